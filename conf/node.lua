@@ -76,8 +76,9 @@ return {
   election_ms = { 150, 170 },
   heartbeat_ms = 50,
 
-  -- Pre-vote before elections, leader step-down on quorum loss, and immediate failover when a
-  -- guardian reports the leader's exit. These should normally stay enabled.
+  -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an
+  -- election as soon as a guardian reports that the leader has exited. They should normally stay
+  -- enabled.
   prevote = true,
   check_quorum = true,
   fast_failover = true,

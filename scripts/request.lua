@@ -89,8 +89,9 @@ for _, method in ipairs(settings.methods) do
   })
 end
 
--- Returns delete operations for all stored requests, oldest first, and the number that exceed
--- `keep`. Reads in pages because bodies can be large. After a failure, the next pass retries.
+-- Returns delete operations for all stored requests, oldest first, and the number of requests in
+-- excess of `keep`. Reads in pages because bodies can be large. A failed read is retried on the
+-- next pass.
 local function plan_trim()
   local ops, after = {}, nil
   repeat

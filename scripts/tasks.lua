@@ -22,7 +22,8 @@ local tables = require "tasks.tables"
 
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
-    -- Writing these keys runs programs, and nodes protect them based on this prefix.
+    -- Anyone who can write these keys can run programs. Nodes identify the keys to protect by this
+    -- prefix.
     if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
   end },
   slots = { type = "integer", min = 1, default = 4 },

@@ -126,7 +126,8 @@ local function backoff_ms(worker, count)
   return math.min(worker.restart_ms << math.min(count, 30), worker.restart_max_ms)
 end
 
--- Suspends a worker after repeated leader failures, for avoid_ms or until its key is deleted.
+-- Suspends a worker after repeated leader failures. The suspension lasts for avoid_ms or until the
+-- worker's key is deleted.
 local function suspend(worker, state)
   local until_ms = state.suspended_until_ms -- cluster time
   if not until_ms then
@@ -152,7 +153,7 @@ end
 
 local function supervise(lead, worker)
   if settings.prefix ~= "worker" then assert(mk.kv.protect(settings.prefix .. "/")) end
-  probation.finish(worker.name) -- An attempt killed on lease expiration did not clean up.
+  probation.finish(worker.name) -- Clean up after any attempt that was killed when the lease expired.
   local state = attempts.new(lead, settings.prefix, worker)
   if worker.give_up_after > 0 and state.losses >= worker.give_up_after then
     mk.task.spawn(suspend, worker, state):join()

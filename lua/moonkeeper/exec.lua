@@ -1,5 +1,5 @@
--- mk.exec: child processes. A process is owned by the task that started it and is stopped when that
--- task finishes. The stop is graceful if time permits.
+-- mk.exec: child processes. A process is owned by the task that started it. When that task
+-- finishes, the process is stopped, gracefully if time permits.
 local core = require "moonkeeper.core"
 local lock_leases = require "moonkeeper.lock_leases"
 local names = require "moonkeeper.names"
@@ -42,7 +42,8 @@ function Process:__tostring()
   return ("process %d (%s)"):format(self.pid, self.program)
 end
 
--- Waits for the process to exit. Returns {code} or {signal}, or nil and an error after ms.
+-- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error on
+-- timeout.
 function Process:wait(ms)
   if not self.exited:wait(ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
@@ -80,7 +81,7 @@ local function read(p, stream, ms)
   return data, err
 end
 
--- Returns the next line of stdout without the newline, nil at EOF, or nil and an error after ms.
+-- Returns the next line of stdout without the newline, nil at EOF, or nil and an error on timeout.
 function Process:read_line(ms)
   if self.output.stdout ~= "capture" then
     error("read_line requires stdout = 'capture'", 2)

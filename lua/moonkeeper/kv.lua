@@ -29,7 +29,7 @@ local function check_key(key)
 end
 
 -- Splits options into command arguments and proposal options. A numeric fence is a leadership token
--- and applies to the proposal, whereas the state machine checks {name, token}.
+-- and becomes a proposal option. A fence of the form {name, token} is passed to the state machine.
 local function split_options(opts, args)
   local proposal = {}
   for name, value in pairs(opts or {}) do

@@ -45,7 +45,8 @@ local function update_deadline(process)
   core.process_set_deadline(process.handle, process.lease:deadline_ms())
 end
 
--- Attempts one renewal, limited to a third of the TTL. Returns the delay before the next attempt.
+-- Attempts one renewal with a timeout of a third of the TTL. Returns the delay before the next
+-- attempt.
 local function renew(self)
   local requested_ms = core.now_ms()
   local reply = raft.propose("kv", "lease_keep", { id = self.id, ttl_ms = self.ttl_ms },

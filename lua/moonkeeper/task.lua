@@ -192,7 +192,7 @@ function Channel:send(value)
   wake_one(self.receivers)
 end
 
--- Returns the oldest value, or nil and a timeout error after ms.
+-- Waits up to ms for a value. Returns the oldest value, or nil and a timeout error.
 function Channel:recv(ms)
   local until_ms = core.until_ms(ms)
   core.reset_budget()

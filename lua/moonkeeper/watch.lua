@@ -4,10 +4,10 @@
 -- and queues them still encoded. Only the task that reads a watch decodes values, so an oversized value fails
 -- only the watches of its key. A failed watch is closed and reports the error to its reader.
 --
--- Initial keys come from the local state, and changes older than the follower from the node's history. A
--- change that the listing already reflects is skipped. If changes are lost (a snapshot was installed or the
--- reader is too slow), the watch emits a "gap" and lists the keys again. All changes of one log entry become
--- readable together.
+-- The initial keys are listed from the local state. Changes made before the follower started are read from
+-- the node's history. A change that the listing already reflects is skipped. If changes are lost (a snapshot
+-- was installed or the reader is too slow), the watch emits a "gap" and lists the keys again. All changes
+-- made by one log entry become readable together.
 --
 -- Tasks can be preempted anywhere in this module, so shared state is changed inside core.call_atomic().
 local core = require "moonkeeper.core"
@@ -18,7 +18,7 @@ local task = require "moonkeeper.task"
 local QUEUE_MAX = 4096
 local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
 local WAIT_MS = 60000
-local REAUTHORIZE_MS = 1000 -- how often an idle watch of a user looks for changed users
+local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
 
 local Watch = {}
 Watch.__index = Watch
@@ -91,7 +91,8 @@ local function mark_gap_all(index)
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do core.call_atomic(mark_gap, watch, index) end
 end
 
--- Frees space in the shared budget. A watch within its fair share displaces the largest queue.
+-- Frees space in the shared budget. If this watch is within its fair share, the largest queue is
+-- discarded to make room.
 local function reserve_bytes(watch, bytes, index)
   while queued_bytes + bytes > QUEUES_BYTES_MAX and not watch.lost do
     local victim = watch
@@ -223,7 +224,7 @@ end
 
 local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
 
--- Fails the watch if repeating the request cannot help.
+-- Fails the watch if the error is permanent.
 local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then watch.failure = err end
 end
@@ -301,7 +302,8 @@ local function needs_page(watch)
   return watch.must_list or listed and not listed.is_last and listed.first > #listed.items
 end
 
--- Makes a request that must precede the next event. Returns false to retry, or nil if none is needed.
+-- Performs any request that must complete before the next event is delivered. Returns false if the
+-- caller should retry, or nil if no request is needed.
 function Watch:read_ahead()
   if needs_authorization(self) then
     return self:reauthorize()
@@ -327,7 +329,8 @@ function Watch:is_listed(event)
   end
 end
 
--- Returns the next event of the listing, or the next encoded change and true, or nil.
+-- Returns the next event of the listing if there is one. Otherwise returns the next encoded change
+-- and true, or nil if no change is available.
 local function pop(watch)
   if needs_authorization(watch) then return nil end
   local listed, history, queue = watch.listed, watch.history, watch.queue
@@ -361,7 +364,8 @@ local function wait_ready(watch, until_ms)
   return needs_authorization(watch) or watch.ready:wait(polls and REAUTHORIZE_MS or ms) or polls or not ms
 end
 
--- Waits for the next event. Returns nil if the watch is closed, and nil, err after ms or if it has failed.
+-- Waits up to ms for the next event. Returns nil if the watch is closed, or nil and an error on
+-- timeout or failure.
 function Watch:next(ms)
   local until_ms = core.until_ms(ms)
   core.reset_budget()
@@ -398,7 +402,8 @@ function Watch:next(ms)
   return nil, self.failure or nil
 end
 
--- The iterator raises a failure, which a for loop would otherwise mistake for the end of the watch.
+-- The iterator raises an error on failure, because a for loop would treat nil as the end of the
+-- watch.
 function Watch:__call(ms)
   local event, err = self:next(ms)
   if event then return event end

@@ -84,7 +84,7 @@ local function state_of(state)
   return (math.tointeger(state.queued) or 0) > 0 and "queued" or "waiting"
 end
 
--- Returns true if the next slot has passed without a decision by the leader.
+-- Returns true if the next slot is in the past and the leader has not processed it.
 local function is_overdue(job, next_ms)
   return next_ms and state_of(job.state) == "waiting" and cli.now_ms() - next_ms > OVERDUE_MS
 end

@@ -145,8 +145,8 @@ function Job:step()
   return math.max(0, math.min(soonest, next_ms and next_ms - now_ms or POLL_MS))
 end
 
--- Refunds the running attempt on a graceful leadership transfer. After a lost lease, the attempt
--- counts, because the same node may remain leader.
+-- Refunds the running attempt on a graceful leadership transfer. If the lease was lost instead, the
+-- attempt still counts toward the retry limit, because the same node may remain leader.
 function Job:refund_attempt()
   if self.lead:is_lost() then return end
   local record = self.running and not self.running.state and self.records:find("running")[1]

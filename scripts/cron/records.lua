@@ -130,9 +130,9 @@ function Records:find(state)
   return found
 end
 
--- Returns true if the slot was already handled. A started or skipped slot must not repeat after a
--- clock change, even if its record was trimmed, so the job key also stores the processed intervals.
--- They exclude missed slots.
+-- Returns true if the slot was already handled. A started or skipped slot must not be processed
+-- again after a clock change, even if its record was trimmed, so the job key also stores the
+-- processed intervals. These intervals exclude missed slots.
 function Records:is_known(slot_ms)
   return self.known[self.runs_prefix .. format_time(slot_ms)] or spans.has(self.state.processed, slot_ms)
 end

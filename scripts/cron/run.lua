@@ -1,5 +1,5 @@
--- Runs the process of one attempt. It starts after the attempt is committed and is stopped when the
--- leadership ends.
+-- Runs the process for one attempt. The process starts after the attempt is committed and is
+-- stopped when the leadership ends.
 local mk = require "moonkeeper"
 
 local Run = {}

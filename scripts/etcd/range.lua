@@ -96,8 +96,8 @@ function range.response(request, found, counted)
   return { kvs = kvs[1] and kvs, count = messages.int(count), more = more or nil }
 end
 
--- Reads and merges all pages. Returns the index of the first page, so that a watch starting there
--- misses no changes.
+-- Reads and merges all pages. Returns the log index at which the first page was read, so that a
+-- watch starting at that index misses no changes.
 local function read_all(op, opts)
   local name, limit, merged = op.op, op.limit, nil
   op.op = nil

@@ -19,7 +19,7 @@ function backoff.new(lead, settings, key, process)
   local self = setmetatable({ lead = lead, settings = settings, key = key, process = process,
     pause_ms = settings.retry_ms, -- delay after the next failure
     until_ms = 0, -- earliest next attempt, in cluster time
-    id = nil, lost = 0, -- current event and its number of leader failures
+    id = nil, lost = 0, -- current event, and leader failures while delivering it
     is_trying = false }, Backoff)
   local record = self:fetch()
   if type(record) ~= "table" then return self end

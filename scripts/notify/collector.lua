@@ -36,7 +36,8 @@ local function deliver_directly(settings, event)
   end
 end
 
--- Starts recording the configured event types. `keys` contains events (a prefix) and trimmed.
+-- Starts recording the configured event types. keys.events is the key prefix for events, and
+-- keys.trimmed is the key that stores the watermark.
 function collector.start(settings, keys)
   local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
   for _, name in ipairs(settings.events) do

@@ -8,12 +8,14 @@ Outbox.__index = Outbox
 
 local outbox = {}
 
--- Creates the outbox for one leadership. `keys` contains events (a prefix), trimmed and attempt.
+-- Creates the outbox when this node becomes leader. keys.events is the key prefix for events.
+-- keys.trimmed and keys.attempt are the keys that store the watermark and the retry state.
 function outbox.new(lead, settings, keys)
   return setmetatable({
     lead = lead, settings = settings, keys = keys,
-    -- Maps keys to { key, value, version, since_ms }. since_ms is the monotonic time at which the
-    -- event was observed or, if it is no longer pending, finished.
+    -- Maps keys to { key, value, version, since_ms }. For a pending event, since_ms is the
+    -- monotonic time at which the event was observed. For any other event, it is the time at which
+    -- the event finished.
     items = {},
     synced = false, -- true once the cache is complete
   }, Outbox)
@@ -74,7 +76,8 @@ function Outbox:sorted()
   return pending, finished
 end
 
--- Returns the delay required by the rate limit, including deliveries by previous leaders.
+-- Returns the delay required by the rate limit. Deliveries by previous leaders count toward the
+-- limit.
 function Outbox:rate_delay_ms(finished)
   local delivered = {}
   for _, item in ipairs(finished) do

@@ -14,7 +14,8 @@ kinds.rule = { type = "table", fields = {
   timeout_ms = { type = "integer", min = 1 },
 } }
 
--- Returns an option of a task, falling back to its kind.
+-- Returns an option of a task. If the task does not set the option, returns the default for its
+-- kind.
 function kinds.option(settings, value, name)
   if value[name] ~= nil then return value[name] end
   local kind = settings.kinds[value.kind]

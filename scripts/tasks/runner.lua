@@ -64,7 +64,8 @@ function Runner:record_loss(id, number, reason)
     plan.after_attempt(self.settings, task.value, { error = reason, lost = true }, false))
 end
 
--- Returns the path of the clean shutdown marker, needed because requeuing fails without a quorum.
+-- Returns the path of the file that records a clean shutdown. The file is needed because a node
+-- cannot requeue its tasks if there is no quorum when it shuts down.
 function Runner:stopped_file() return self.settings.prefix:gsub("[^%w_-]", "_") .. "/stopped" end
 
 function Runner:run_once(id, number)

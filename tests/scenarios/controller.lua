@@ -3,8 +3,8 @@
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 
--- Overlapping runs are detected independently of the script. The simulator records every process;
--- real processes take a file lock and exit with 99 if it is already held.
+-- Overlapping runs are detected independently of the script. The simulator records every process.
+-- Real processes take a file lock and exit with status 99 if the lock is already held.
 local FILES = { "basics", "figure2", "locks", "members", "paper", "programs" }
 
 local function submit(c, mode, i)

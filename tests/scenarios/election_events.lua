@@ -70,7 +70,7 @@ t.describe("an election", function()
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false }
     c:start()
     local old = c:wait_leader()
-    c:pause(old.id) -- On resuming, it still considers itself the leader.
+    c:pause(old.id) -- When the node resumes, it still considers itself the leader.
     local others = {}
     for id = 1, 3 do
       if id ~= old.id then others[#others + 1] = id end

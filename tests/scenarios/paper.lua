@@ -114,7 +114,8 @@ t.describe("Figure 8", function()
   -- (c): S1 is reelected and replicates its old entry, but no later entry, to S3.
   local function stage_c(c, index)
     c:heal()
-    only_candidate(c, 1) -- Do this first, because promises would keep any other new leader in place.
+    -- Do this first. If another node were elected, its followers would refuse to vote for S1.
+    only_candidate(c, 1)
     c:cut(1, 4)
     c:restart(1)
     local s1, s3 = elect(c, 1), c:node(3)

@@ -252,7 +252,7 @@ t.describe("a rejected notification", function()
     local c <close>, leader, id = start_with_failing_receiver(20000)
     c:set_wall(nil, T + YEAR)
     c:run_for(5000)
-    c:crash(leader.id) -- The next leader loads the event under the stepped clock.
+    c:crash(leader.id) -- The next leader loads the event after the clock change.
     c:wait_leader(10000)
     c:run_for(5000)
     t.eq(notices.logged(c)[id].state, "pending")

@@ -23,8 +23,8 @@ t.describe("scripts in a cluster", function()
     t.eq(value(c, "hours"), 24)
   end, { seeds = 1, modes = { "sim" }, timeout_ms = 2 * 24 * 3600 * 1000 })
 
-  -- Starts a graceful shutdown. Returns a function that gives its duration in ms, or nil while it
-  -- is in progress.
+  -- Starts a graceful shutdown. The returned function reports how long the shutdown took in ms, or
+  -- nil if the shutdown is still in progress.
   local function stop(c, id)
     local started_ms, took_ms = c:now_ms(), nil
     task.spawn(function()

@@ -13,7 +13,7 @@ The scripts have no hooks. A script adds one with mk.on:
     mk.on("leader_elected", function(ev) mk.log.info(ev.leader_id) end)]]
 
 local function to_row(id, hook)
-  -- A while_leader hook runs for the whole leadership, so it has no latency.
+  -- A while_leader hook runs for as long as the node is leader, so latency does not apply.
   local latency = hook.event == "while_leader" and "-" or ("%.1f"):format(hook.p99_us / 1000)
   return {
     id, hook.app, hook.event, hook.name, { hook.state, hook.state == "on" and "good" or "bad" }, hook.calls,

@@ -44,7 +44,7 @@ function cli.plural(count, noun) return ("%d %s%s"):format(count, noun, count ==
 -- Reports an error and exits with the corresponding exit code. The hint is optional.
 function cli.fail(code, message, hint) cli.exit(cli.print_error(code, message, hint)) end
 
--- Exits with a usage error for the value of a flag.
+-- Reports an invalid flag value as a usage error and exits.
 function cli.invalid_flag(flags, name, expected)
   cli.usage_error(('invalid --%s "%s": must be %s'):format(name, flags[name], expected))
 end

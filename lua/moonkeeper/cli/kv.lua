@@ -57,7 +57,8 @@ local function put(args, flags)
   propose_change("set", change, options)
 end
 
--- Deletes in batches. If a batch fails, the count of the earlier batches is still printed.
+-- Deletes the keys in batches. If a batch fails, the number of keys deleted so far is still
+-- printed.
 local function delete_prefix(prefix)
   local args, deleted = { prefix = prefix, limit = DELETE_BATCH_KEYS }, 0
   local batch, err

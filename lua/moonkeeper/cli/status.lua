@@ -10,8 +10,8 @@ local NONE = { "-", "dim" }
 
 -- ---- collection ----------------------------------------------------------------------------------
 
--- Returns the status of a member, or nil if it is unreachable. A local client goes through the local node,
--- the only one that can authenticate it.
+-- Returns the status of a member, or nil if the member is unreachable. A local client sends the
+-- request through the local node, because no other node can authenticate that client.
 local function fetch_status(member)
   if member.client == "" then return nil end
   local timeout_ms, socket = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS), cli.local_socket()

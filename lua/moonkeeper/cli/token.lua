@@ -12,7 +12,7 @@ end
 -- Returns the comma-separated client addresses and key hashes of the members. An empty list yields nil.
 function token.nodes(members) return join_field(members, "client"), join_field(members, "key") end
 
--- Returns the token for a secret and a result of the `members` method.
+-- Builds a token from a secret and the member list returned by the `members` method.
 function token.format(secret, members)
   local addresses, keys = token.nodes(members)
   return secret .. (addresses and "@" .. addresses or "") .. (keys and "#" .. keys or "")

@@ -11,10 +11,10 @@
 --   st.protected          list of prefixes that require the "programs" permission; nil when empty
 --   st.fences[name]       highest fencing token seen
 --
--- `version` is the log index of a key's last write, `created` is the index of its creation, and
--- `changes` counts its writes. Versions are globally ordered and never reused, even after a key is
--- deleted and recreated. Comparisons treat these fields of a missing key, and a missing lease, as
--- 0.
+-- `version` is the log index of a key's last write, `created` is the index at which the key was
+-- created, and `changes` counts its writes. Versions are globally ordered and never reused, even
+-- after a key is deleted and recreated. In comparisons, all three fields are 0 for a missing key,
+-- and the lease ID is 0 for a key without a lease.
 --
 -- Replies include `index`: the command's log index or, for a query, the last applied index.
 --
@@ -141,8 +141,8 @@ local function owned_key(account_id, id)
   return format("%016x%016x", account_id, id)
 end
 
--- Returns the account of a lease, or nil if its owner was removed. A new user with the same name has
--- another account and inherits nothing.
+-- Returns the account of a lease, or nil if its owner was removed. A new user with the same name
+-- gets a different account and does not inherit the lease.
 local function account_of(st, lease)
   local account = st.accounts[lease.owner]
   return account and account.id == lease.account and account or nil
@@ -378,7 +378,8 @@ local function lease_revoke(st, args, meta)
   return { ended = true, revoked = lease ~= nil, index = meta.index, deleted = deleted }
 end
 
--- { name = }: revokes the leases of a user, in batches. Nodes apply it when the user is removed.
+-- { name = }: revokes the leases of a user, in batches. Nodes apply this command when the user is
+-- removed.
 local function user_removed(st, args, meta)
   only(args, "name")
   local account = st.accounts[args.name]
@@ -393,7 +394,8 @@ local function user_removed(st, args, meta)
   end
 end
 
--- { name = }: allows a previously removed user name to own leases. Nodes apply it when the user is added.
+-- { name = }: allows a previously removed user name to own leases again. Nodes apply this command
+-- when the user is added.
 local function user_added(st, args)
   only(args, "name")
   if st.accounts[args.name] == false then
@@ -470,8 +472,9 @@ end
 
 -- ---- fences --------------------------------------------------------------------------------------
 
--- Tokens are log indexes, so a future index has not been issued. Neither has a token above that of the
--- current holder of the lock with this name, who has the oldest ticket.
+-- Returns false if the token cannot have been issued yet. Tokens are log indexes, so a valid token
+-- must be less than the current index. If a lock with this name is held, the token must also not
+-- exceed the holder's token, which is the index of the oldest ticket.
 local function is_issued(st, name, token, meta)
   local prefix, scanned = "lock/" .. name .. "/", 0
   for key, record in mk.range(st.keys, prefix .. "0", prefix .. format("%016x", token)) do
@@ -603,7 +606,8 @@ local function set(st, args, meta, changed)
   return reply
 end
 
--- Administrators and scripts can take locks at the quota: one small ticket per lease uses the reserve.
+-- Administrators and scripts can acquire locks even when the quota is exhausted. To allow this, one
+-- small ticket per lease can use the quota reserve.
 local function is_reserve_ticket(st, args, meta)
   return not meta.user and args.lease ~= nil and args.prefix:sub(1, 5) == "lock/"
     and st.leases[args.lease].keys == 1 and type(args.value) == "string" and #args.value <= NAME_BYTES_MAX
@@ -972,7 +976,8 @@ local function protect(st, args, meta)
     reject(format("cannot protect more than %d prefixes. Remove an unused one", PROTECTED_MAX))
   end
   meta.quota("exempt")
-  st.protected = prefixes[1] and prefixes -- Assigned whole, so that kv.c can read it as one entry.
+  -- Assign the whole list at once, so that kv.c can read it as one entry.
+  st.protected = prefixes[1] and prefixes
   return { index = meta.index }
 end
 

@@ -28,7 +28,7 @@ local mk = {}
 ---@field sm string? Target state machine.
 ---@field cmd string? Command name.
 ---@field args any Command arguments.
----@field user string? name of the user who proposed the command, if a token was used
+---@field user string? Name of the user who proposed the command, if a token was used.
 ---@field size integer Size in bytes.
 ---@field id string Identifier that is stable across nodes and restarts.
 ---@field result any Command result, available only for recent entries.
@@ -88,8 +88,8 @@ function mk.emit(event, payload) end
 -- Leader-only work --------------------------------------------------------------------------------
 
 ---@class mk.Lead
----@field term integer Term of this leadership.
----@field token integer Fencing token, which increases with each new leadership.
+---@field term integer Term in which this node became leader.
+---@field token integer Fencing token, which increases each time a node becomes leader.
 local Lead = {}
 -- Returns true while this leadership is valid.
 ---@return boolean
@@ -135,7 +135,7 @@ function mk.while_leader(name, fn, opts) end
 ---@class mk.Task
 local Task = {}
 -- Waits for the task to finish and returns its results. Returns nil and an error if the task failed
--- or is still running after ms.
+-- or is still running after ms milliseconds.
 ---@async
 ---@param ms number?
 function Task:join(ms) end
@@ -194,8 +194,9 @@ function mk.task.defer(fn) end
 ---@async
 ---@param fn async fun(...)
 function mk.task.scope(fn, ...) end
--- Runs fn and returns its results. After ms, cancels fn and returns nil and a `timeout` error. In
--- both cases, all tasks and processes started by fn have finished when the call returns.
+-- Runs fn and returns its results. If fn is still running after ms milliseconds, cancels it and
+-- returns nil and a `timeout` error. In both cases, all tasks and processes started by fn have
+-- finished when the call returns.
 ---@async
 ---@param ms number
 ---@param fn async fun(...)
@@ -360,7 +361,7 @@ function mk.raft.snapshot(ms) end
 ---@field value any Stored value.
 ---@field version integer Log index of the last write.
 ---@field created integer Log index at which the key was created.
----@field changes integer Number of writes, including the creation.
+---@field changes integer Number of writes, including the one that created the key.
 ---@field lease integer? ID of the attached lease.
 
 ---@class mk.KvItem: mk.KvRecord
@@ -377,7 +378,7 @@ function mk.raft.snapshot(ms) end
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
 ---@field keep_lease boolean? Retain the key's current lease.
----@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
+---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
@@ -397,14 +398,14 @@ function mk.raft.snapshot(ms) end
 ---@field prefix string? Key prefix, as an alternative to `key`.
 ---@field from string? Inclusive start of a key range.
 ---@field to string? Exclusive end of a key range.
----@field value any Operand for the value.
----@field version integer? Operand for the version.
----@field created integer? Operand for the creation index.
----@field changes integer? Operand for the write count.
----@field lease integer? Operand for the lease ID.
+---@field value any Value to compare against.
+---@field version integer? Version to compare against.
+---@field created integer? Creation index to compare against.
+---@field changes integer? Write count to compare against.
+---@field lease integer? Lease ID to compare against.
 
 ---@class mk.KvTxnOptions: mk.ProposeOptions
----@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
+---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 ---@field compare mk.KvComparison[]? Conditions that must all be true. They are evaluated before any write.
 ---@field otherwise table[]? Operations to run if a comparison fails. Default: fail with `conflict`.
 
@@ -438,7 +439,7 @@ function Watch:close() end
 
 ---@class mk.WatchOptions
 ---@field initial boolean? Start with a "set" event for each existing key, followed by "synced".
----@field from integer? First log index to deliver, usually the last index seen plus 1. Compacted history causes a "gap".
+---@field from integer? First log index to deliver, usually the last index seen plus 1. If that index has been compacted, the watch reports a "gap".
 
 mk.kv = {}
 -- Returns the value, version and full record of a key, or nil if the key does not exist.
@@ -531,7 +532,7 @@ local Lease = {}
 -- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
 ---@return boolean
 function Lease:valid() end
--- Returns the time for which the lease stays valid without renewal.
+-- Returns how long the lease will remain valid if it is not renewed.
 ---@return integer
 function Lease:remaining_ms() end
 -- Waits until the lease becomes invalid. Returns false on timeout.
@@ -565,7 +566,7 @@ local Lock = {}
 -- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
 ---@return boolean
 function Lock:valid() end
--- Returns the time for which the lock stays valid without renewal.
+-- Returns how long the lock will remain valid if it is not renewed.
 ---@return integer
 function Lock:remaining_ms() end
 -- Releases the lock.
@@ -708,7 +709,7 @@ function mk.http.post(url, opts) end
 ---@field body string Request body.
 ---@field remote string Client address, such as "192.0.2.1:43210".
 ---@field user string? Name of the authenticated user.
----@field authenticated boolean false if the node requires tokens and the request has no valid one
+---@field authenticated boolean False if the node requires tokens and the request does not have a valid token.
 ---@field scheme "http"|"https" Protocol of the connection.
 
 ---@class mk.RouteResponse
@@ -717,10 +718,10 @@ function mk.http.post(url, opts) end
 ---@field body string|(async fun(send: async fun(chunk: string): true?, mk.Error?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task.
 
 ---@class mk.RouteOptions
----@field timeout_ms number? Time limit until the response starts; exceeding it returns 504. Default: 30000.
+---@field timeout_ms number? Time limit for starting the response. On timeout, the client receives status 504. Default: 30000.
 ---@field cross_origin boolean? Allow (true) or reject (false) cross-origin browser requests. Default: allow GET and HEAD.
 ---@field permission string? Required permission, such as "observe" or "write a/", or "public" for none. Default: "route PATH".
----@field as_user boolean? check requests to the node against the caller's permissions. Tasks, timers and hooks created by the function inherit them; it cannot register routes or message handlers
+---@field as_user boolean? Check the handler's requests to the node against the caller's permissions. The same checks apply to any tasks, timers and hooks that the handler creates. The handler cannot register routes or message handlers.
 
 ---@class mk.Route
 local Route = {}
@@ -753,7 +754,7 @@ mk.cluster = {}
 ---@field is_leader boolean Whether the member is the leader.
 ---@field is_self boolean Whether the member is this node.
 
--- Returns the cluster members known to this node.
+-- Returns this node's current list of cluster members.
 ---@return mk.Member[]
 function mk.cluster.members() end
 -- Adds a member as a non-voting learner.
@@ -793,7 +794,7 @@ function mk.cluster.send(id, topic, payload) end
 local Handler = {}
 -- Unregisters the handler.
 function Handler:remove() end
--- Registers the handler for a topic. On each node, a topic belongs to one application.
+-- Registers the handler for a topic. Only one application on each node can handle a given topic.
 ---@param topic string
 ---@param fn async fun(payload: any, from: string): any
 ---@return mk.Handler
@@ -822,8 +823,8 @@ function Machine:propose(cmd, args, opts) end
 function Machine:query(name, args, opts) end
 
 mk.sm = {}
--- Installs the state machine in a file on all nodes, unless it is already installed. A relative
--- path is resolved against the script's directory.
+-- Loads a state machine from a file and installs it on all nodes, unless it is already installed. A
+-- relative path is resolved against the script's directory.
 ---@async
 ---@param file string
 ---@param opts {timeout_ms: number?}?

@@ -186,8 +186,8 @@ function Cluster:partition(...) end
 ---Restores all links to their initial state.
 ---@async
 function Cluster:heal() end
----Overrides the one-way latency of a link. Each frame is affected with the given probability, and 0
----removes the rule. For each message type, the latest rule applies.
+---Overrides the one-way latency of a link. Each frame is affected with the given probability. A
+---probability of 0 removes the rule. For each message type, the latest rule applies.
 ---@async
 ---@param from integer? Default: all nodes.
 ---@param to integer? Default: all nodes.
@@ -425,7 +425,8 @@ function Node:reload(opts) end
 ---@param ... any
 ---@return any ...
 function Node:eval(source, ...) end
----Sends an HTTP request to the node and returns the response. Simulation serves only script routes.
+---Sends an HTTP request to the node and returns the response. Simulated nodes serve only script
+---routes.
 ---@async
 ---@param method string
 ---@param path string URL-encoded path and query.

@@ -480,7 +480,7 @@ local function control(node, method, ...)
   return try("node_control", node.cluster.number, node.id, method, params)
 end
 
--- Returns all fields from one instant, unlike separate calls to the getters below.
+-- Reads all fields atomically, unlike separate calls to the getters below.
 function Node:state() return control(self, "state") end
 
 local function state_getter(field)

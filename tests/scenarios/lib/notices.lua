@@ -56,8 +56,8 @@ function notices.committed(c)
 end
 
 -- Checks that a node never resends a notification under the same token after receiving its
--- acceptance, even if the acceptance could not commit. Valid only without pauses, which can cancel
--- the task before it processes the response.
+-- acceptance, even if the acceptance could not commit. Do not use this check in tests that pause
+-- nodes, because the task can then be canceled before it processes the response.
 function notices.check_no_resend(c)
   local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do

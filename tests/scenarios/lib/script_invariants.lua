@@ -14,8 +14,8 @@ local function split(list)
   return list == "-" and function() end or list:gmatch "[^,]+"
 end
 
--- Checks that processes of different holders of a lock never overlap. A process belongs to all
--- enclosing locks.
+-- Checks that processes started by different holders of a lock never overlap. A process started
+-- inside nested locks is checked against each of those locks.
 function invariants.check_exclusive(runs)
   local running = {} -- lock name -> runs that may still be active
   for _, run in ipairs(runs) do

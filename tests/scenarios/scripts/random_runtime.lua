@@ -60,7 +60,7 @@ local waits = {
 
 local function is_canceled() return not pcall(task.checkpoint) end
 
--- Canceled once, it is seen so by every wait from then on.
+-- After a task is canceled, every blocking call must raise an error.
 local function check_canceled()
   for name, wait in pairs(waits) do
     if pcall(wait) then report_violation("a canceled task was able to block:", name) end

@@ -1,5 +1,5 @@
--- Delays shutdown with a hook that keeps writing, longest on n3. Emits an event when leader work
--- starts.
+-- Delays shutdown with a hook that keeps writing. The delay is longest on n3. Emits an event when
+-- leader work starts.
 local mk = require "moonkeeper"
 
 mk.on("shutdown", function()
