@@ -37,7 +37,8 @@ bool text_is_utf8(struct bytes text)
             return true;
         }
         uint8_t lead = *at++;
-        /* The range of the second byte excludes overlong forms, surrogates and > U+10FFFF. */
+        /* Restricting the second byte rejects overlong forms, surrogates and code points above
+         * U+10FFFF. */
         int more = lead >= 0xf0 ? 3 : lead >= 0xe0 ? 2 : 1;
         uint8_t low = lead == 0xe0 ? 0xa0 : lead == 0xf0 ? 0x90 : 0x80;
         uint8_t high = lead == 0xed ? 0x9f : lead == 0xf4 ? 0x8f : 0xbf;

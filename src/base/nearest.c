@@ -73,7 +73,7 @@ const char *nearest_name(const char *word, const char *const *names, size_t name
             return names[i];
         }
         if (distance <= allowed) {
-            allowed = distance - 1; /* The first match wins ties. */
+            allowed = distance - 1; /* In a tie, keep the first match. */
             best = names[i];
         }
     }

@@ -8,8 +8,9 @@
  * the first 63 bytes. */
 unsigned nearest_distance(const char *a, const char *b);
 
-/* Returns the closest name within an edit distance of one third of the word's length (1 for short
- * words). Falls back to a unique prefix match, or NULL. */
+/* Returns the name closest to word. The edit distance may be at most one third of the word's
+ * length, or 1 for short words. If no name is that close, returns the unique prefix match, or NULL
+ * if there is none. */
 const char *nearest_name(const char *word, const char *const *names, size_t names_count);
 
 #endif

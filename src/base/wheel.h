@@ -34,7 +34,7 @@ void wheel_init(struct wheel *w, uint64_t now_us);
 void wheel_set(struct wheel *w, struct wheel_timer *t, uint64_t due_us);
 /* Cancels a timer. Does nothing if the timer is inactive. */
 void wheel_clear(struct wheel *w, struct wheel_timer *t);
-/* Removes and returns an expired timer, or NULL. */
+/* Removes and returns an expired timer. Returns NULL if no timer has expired. */
 struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us);
 /* Returns the next time to poll the wheel, or UINT64_MAX if it is empty. */
 uint64_t wheel_deadline(const struct wheel *w);

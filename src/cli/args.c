@@ -64,8 +64,9 @@ const char *cli_getenv(const char *key)
     return value != NULL && *value != 0 ? value : NULL;
 }
 
-/* Returns true if the flag's variable is one that moonkeeper exports to child processes with another
- * meaning: MOONKEEPER_FENCE lacks the lock name, and MOONKEEPER_HTTP is an address already in use. */
+/* Returns true if the flag must not be read from the environment, because moonkeeper exports the
+ * same variable to child processes with a different meaning. MOONKEEPER_FENCE lacks the lock name,
+ * and MOONKEEPER_HTTP is an address that is already in use. */
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
     return strcmp(f->name, "fence") == 0 ||

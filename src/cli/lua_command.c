@@ -102,7 +102,8 @@ struct flag_set {
     size_t count;
 };
 
-/* Reads the flag declarations of a definition, which keeps the strings alive. [-0, +0, e] */
+/* Reads the flag declarations from a definition table. The strings remain valid as long as the
+ * table does. [-0, +0, e] */
 static void read_flags(lua_State *L, int definition, struct flag_set *set)
 {
     set->count = lua_getfield(L, definition, "flags") == LUA_TTABLE ? lua_rawlen(L, -1) : 0;

@@ -70,7 +70,7 @@ int cli_unknown_subcommand(struct cli *cli, const char *word)
                            : cli_usage_error(cli, "unknown command; see moonkeeper help");
 }
 
-/* Handles a command line that has no subcommand, or a non-global flag before it. */
+/* Handles a command line in which the subcommand is missing or is preceded by a non-global flag. */
 static int report_missing_subcommand(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {.synopsis = "COMMAND [flags]",

@@ -5,8 +5,8 @@
 #include "base/bytes.h"
 #include "base/err.h"
 
-/* Appends a file, or stdin for "-", to out. Errors: open errors, IO, TOO_LARGE if it exceeds
- * bytes_max. errmsg includes the path. */
+/* Appends the contents of a file to out. The path "-" means stdin. Errors: IO, TOO_LARGE if the
+ * file exceeds bytes_max, or any error from opening the file. errmsg includes the path. */
 enum err read_file(const char *path, size_t bytes_max, struct buffer *out, struct errmsg *errmsg);
 
 #endif

@@ -6,7 +6,8 @@
 
 enum { UTC_TEXT_BYTES = 32 };
 
-/* Format a time as "2026-12-24T09:30:00Z" or with a strftime(3) format. Both return out. */
+/* These functions format a time as "2026-12-24T09:30:00Z" or with a strftime(3) format. Both return
+ * out. */
 const char *utc_text(int64_t wall_ms, char out[UTC_TEXT_BYTES]);
 const char *utc_format(int64_t wall_ms, const char *format, char out[UTC_TEXT_BYTES]);
 

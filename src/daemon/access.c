@@ -80,7 +80,7 @@ enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool 
     *out = default_user(a, is_local, rpc_call_is_from_owner(call));
     if (rpc_call_key(call, a->member_key) && node_has_member_key(a->node, a->member_key)) {
         *out = user_owner;
-        /* The member may be removed later. */
+        /* Record the key, because the member may be removed later. */
         out->token = bytes_of(a->member_key, sizeof a->member_key);
     }
     return ERR_OK;

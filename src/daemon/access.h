@@ -24,11 +24,13 @@ struct daemon_access {
     uint8_t member_key[TLS_HASH_BYTES]; /* key presented by the current call */
 };
 
-/* Authenticates an RPC call; is_local means it arrived on the Unix socket. out is valid only during
- * the call. Errors: DENIED for an unknown token; those of node_find_user(). */
+/* Authenticates an RPC call. is_local indicates that the call arrived on the Unix socket. out is
+ * valid only during the call. Errors: DENIED for an unknown token, or any error from
+ * node_find_user(). */
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
                            struct user *out, struct errmsg *errmsg);
-/* Returns the authenticator for the client listeners, owned by a. NULL: no tokens are required. */
+/* Returns the authenticator for the client listeners, or NULL if tokens are not required. The
+ * result is owned by a. */
 const struct authenticator *daemon_access_authenticator(struct daemon_access *a);
 /* Returns a request header, or empty bytes if absent. */
 struct bytes daemon_http_header(const struct http_call *call, const char *name);
@@ -48,10 +50,10 @@ struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *
 /* Returns true if the stream's user and permissions are unchanged. Call before each write. */
 bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
                               struct daemon_stream_auth *auth);
-/* Logs an authentication failure, rate-limited and without the token. */
+/* Logs an authentication failure. The message is rate-limited and does not include the token. */
 void daemon_access_log_failure(struct daemon_access *a, const char *client);
-/* Authenticates the call's connection. params is [token] or [public key, signature] (net/rpc/login.h).
- * Errors: INVALID, DENIED, those of node_find_user(). */
+/* Authenticates the call's connection. params is [token] or [public key, signature]
+ * (net/rpc/login.h). Errors: INVALID, DENIED, or any error from node_find_user(). */
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                               struct user *out, struct errmsg *errmsg);
 

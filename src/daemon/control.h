@@ -31,7 +31,7 @@ struct daemon_control_options {
     const struct log *log;
 };
 
-/* Errors: as address_listen(). */
+/* Errors: same as address_listen(). */
 enum err daemon_control_open(const struct daemon_control_options *options,
                              struct daemon_control **out, struct errmsg *errmsg);
 /* Call after the script thread has stopped and before freeing the node. Accepts NULL. */

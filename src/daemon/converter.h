@@ -1,5 +1,6 @@
-/* Runs large JSON conversions on a separate thread. A megabyte can take hundreds of milliseconds,
- * which would delay heartbeats. The thread starts on first use. Call everything on the loop. */
+/* Runs large JSON conversions on a separate thread. Converting a megabyte can take hundreds of
+ * milliseconds, which would delay heartbeats. The thread starts on first use. All functions must be
+ * called from the event loop. */
 #ifndef MK_DAEMON_CONVERTER_H
 #define MK_DAEMON_CONVERTER_H
 
@@ -12,7 +13,7 @@ struct converter;
 
 struct conversion {
     share_id user;
-    struct bytes input; /* borrowed for the call of converter_run() */
+    struct bytes input; /* borrowed until converter_run() returns */
     /* Runs on either thread, so it must use only its arguments. */
     enum err (*convert)(struct bytes input, struct buffer *output, struct errmsg *errmsg);
     /* Receives the output or the error, exactly once, on the loop. Additional errors: BUSY (cannot

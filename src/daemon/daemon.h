@@ -19,7 +19,7 @@ struct daemon_test {
     const char *poison;
 };
 
-/* Callback that rereads and validates the configuration. Errors: those of config_load(),
+/* Callback that rereads and validates the configuration. Errors: same as config_load() and
  * config_check(). */
 struct daemon_source {
     void *ctx;

@@ -82,7 +82,7 @@ static void send_value(void *ctx, const struct node_reply *encoded)
 {
     if (encoded->err == ERR_OK) {
         http_reply(ctx, 200, json_type, encoded->result);
-    } else { /* a command has been applied by now, so the error must not invite a retry */
+    } else { /* any command has already been applied, so the error must not be retryable */
         http_fail(ctx, 500, ERR_OUTCOME_UNKNOWN, encoded->message);
     }
 }
@@ -448,7 +448,8 @@ static void dispatch_route(struct daemon_http *h, struct http_call *call,
     }
 }
 
-/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if rejected. */
+/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was
+ * rejected. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
     if (http_host_is_known(daemon_http_header(call, "Host"), h->names)) {

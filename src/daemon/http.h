@@ -31,7 +31,7 @@ struct daemon_http_options {
     const struct log *log;
 };
 
-/* Errors: as address_listen(). */
+/* Errors: same as address_listen(). */
 enum err daemon_http_open(const struct daemon_http_options *options, struct daemon_http **out,
                           struct errmsg *errmsg);
 /* Accepts NULL. */

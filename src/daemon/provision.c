@@ -171,7 +171,7 @@ static void build_initial_identity(const struct config *c,
     }
     if (invitation != NULL) {
         first.invited[first.invited_count++] = *invitation;
-        /* This host has seen the token, so removing it must revoke the token. */
+        /* This host has seen the token, so removing the host must revoke the token. */
         memcpy(self->token, invitation->token, sizeof self->token);
     }
     membership_encode(&first, &out->bootstrap);
@@ -307,7 +307,7 @@ static bool is_permanent_error(enum err e)
            e == ERR_VERSION;
 }
 
-/* Tries each node in the token once, until success or a permanent error. */
+/* Tries each node listed in the token once, stopping at the first success or permanent error. */
 static enum err try_each_node(const struct join_request *j, struct buffer *result,
                               struct errmsg *errmsg)
 {

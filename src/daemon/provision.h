@@ -29,7 +29,7 @@ enum err provision_cluster(const struct config *config,
                            struct errmsg *errmsg);
 
 /* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, the
- * cluster assigns one. Errors: as provision_cluster(). */
+ * cluster assigns one. Errors: same as provision_cluster(). */
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 struct errmsg *errmsg);
 
@@ -39,7 +39,7 @@ enum err provision_join(const struct config *config, const struct log *log, stru
 
 /* Uses an invitation to fetch and persist the current members and keys for a stopped member. Tries
  * each node in the token once. Errors: LOCKED (the node is running), NOT_FOUND (not a member),
- * WRONG_CLUSTER, UNREACHABLE, and those of provision_join(). */
+ * WRONG_CLUSTER, UNREACHABLE, or any error from provision_join(). */
 enum err first_refresh(const struct config *config, const char *token, struct errmsg *errmsg);
 
 #endif

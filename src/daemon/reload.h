@@ -29,8 +29,9 @@ void daemon_reload_free(struct daemon_reload *r);
 /* Starts a reload. Replies with {apps = {{app, generation, outcome, error}, ...}, restart =
  * {setting, ...}}. call is NULL for SIGHUP. Errors are always logged. */
 void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call);
-/* Unloads all applications and rejects reloads, or loads the configured applications again. Call it
- * in every round: a change is deferred while a reload is in progress. */
+/* Suspends or resumes scripts. Suspending unloads all applications and rejects reloads; resuming
+ * loads the configured applications again. Call this function in every round, because the change is
+ * deferred while a reload is in progress. */
 void daemon_reload_suspend(struct daemon_reload *r, bool suspended);
 
 #endif

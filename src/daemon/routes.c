@@ -15,7 +15,7 @@
 /* Sent bytes are acknowledged to the script in batches of ACK_BYTES. */
 enum { NAME_BYTES_MAX = 256, ACK_BYTES = 8 << 10, REVALIDATE_US = 1000000 };
 
-/* Pending requests that users share. A request stops counting when it becomes a stream. */
+/* Limit on pending requests, shared among users. Streaming requests do not count toward it. */
 enum { USER_REQUESTS_MAX = 512 };
 
 /* An in-flight request, shared with the script thread. The loop frees it on completion. */

@@ -19,7 +19,7 @@ struct daemon_scripts_options {
     const struct address *http_override; /* for tests: daemon_test.http; NULL: none */
 };
 
-/* Compiles all configured applications. Sets *out to NULL on failure. Errors: those of
+/* Compiles all configured applications. Sets *out to NULL on failure. Errors: same as
  * script_host_load() and processes_open(). */
 enum err daemon_scripts_open(const struct daemon_scripts_options *options,
                              struct daemon_scripts **out, struct errmsg *errmsg);

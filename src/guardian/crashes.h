@@ -31,8 +31,8 @@ uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node);
 const char *crashes_work_name(uint64_t work);
 /* Returns the index of the entry being applied, or 0. */
 uint64_t crashes_current_entry(const struct guardian_page *page);
-/* Returns true if the current activity caused the exit. The node must not be reaped yet. killed
- * indicates that the guardian killed it for hanging. */
+/* Returns true if the current activity caused the exit. Must be called before the node is reaped.
+ * killed indicates that the guardian killed the node because it was hung. */
 bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool killed);
 /* Records a crash in the page and the file. */
 void crashes_record(struct guardian_page *page, const char *data_dir, const struct log *log);

@@ -43,7 +43,7 @@ struct guardian {
     struct guardian_page *page;
     int signal_fd;
     int wake_fd;
-    struct alarm alarm; /* Unlike a poll() timeout, this counts time suspended. */
+    struct alarm alarm; /* Unlike a poll() timeout, this includes time spent suspended. */
     sigset_t saved_sigmask;
 
     pid_t node;   /* 0 if not running. */
@@ -157,8 +157,8 @@ static void poll_page(struct guardian *g)
     sync_peers(g);
 }
 
-/* Kills a node that exceeds the CPU limit for one entry or query, which blocks its event loop.
- * Measuring CPU time avoids killing a paused process. */
+/* Kills the node if a single entry or query blocks the event loop for longer than the CPU time
+ * limit. Measuring CPU time avoids killing a paused process. */
 static void kill_if_hung(struct guardian *g)
 {
     uint64_t cpu_us =
@@ -278,7 +278,7 @@ static void on_node_exit(struct guardian *g, int status)
     }
 }
 
-/* Reaping can take seconds on a busy host, so kill the node's descendants while it is still a
+/* Reaping can take seconds on a busy host, so kill the descendants first, while the node is still a
  * zombie. */
 static void kill_before_reaping(const struct guardian *g)
 {

@@ -2,8 +2,8 @@
  * no Lua state or store, and no threads unless log output blocks.
  *
  * It assigns each node process an incarnation and preserves its promises in a shared page. When the
- * node exits, the guardian kills and reaps its descendants, only then sends an exit proof to each
- * peer, and restarts the node with backoff.
+ * node exits, the guardian kills and reaps its descendants. Only then does it send an exit proof to
+ * each peer and restart the node with backoff.
  *
  * SIGTERM or SIGINT starts a graceful shutdown, and a second signal kills the node. SIGHUP is
  * forwarded, or starts the node if it is not running.

@@ -16,8 +16,9 @@
 #endif
 #endif
 
-/* Starts the holder as a child of the guardian. Call it from the node before creating threads.
- * *holder is set before the holder runs, or is 0 on failure, which only slows failover. */
+/* Starts the holder as a child of the guardian. The node must call this function before creating
+ * threads. *holder is set before the holder runs. On failure, *holder is 0; the only consequence is
+ * slower failover. */
 void memory_holder_start(pid_t guardian, pid_t *holder);
 
 #endif

@@ -12,8 +12,8 @@
 enum err page_map(struct guardian_page **out, struct errmsg *errmsg);
 void page_unmap(struct guardian_page *page);
 
-/* Resets the page for a new node process and clears any partially written fields. A torn promise
- * sets guardian_is_new, as on the first start. */
+/* Resets the page for a new node process and clears any partially written fields. If a promise was
+ * partially written, sets guardian_is_new, as on the first start. */
 void page_prepare(struct guardian_page *page, const uint8_t incarnation[16]);
 
 /* Copies the peer list if it has changed since sequence *seen (initially 0) and no write is in

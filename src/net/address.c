@@ -277,8 +277,8 @@ enum err address_listen(const struct address *a, int *fd, struct address *bound,
 
 enum err address_reserve(struct address *out, int *fd, struct errmsg *errmsg)
 {
-    /* Binding with SO_REUSEADDR without listening keeps the kernel from assigning the port, while
-     * another SO_REUSEADDR socket can still bind it explicitly. */
+    /* A socket that is bound with SO_REUSEADDR but is not listening keeps the kernel from assigning
+     * the port automatically. Another SO_REUSEADDR socket can still bind to the port explicitly. */
     *out = (struct address){.host = "127.0.0.1"};
     struct socket_address where;
     enum err e = address_resolve_numeric(out, &where);

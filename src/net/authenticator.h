@@ -10,7 +10,7 @@
 
 struct rpc_call;
 
-/* Time allowed to log in (RPC) or to send a request (HTTP) before authentication. */
+/* Time allowed for an unauthenticated client to log in (RPC) or send a request (HTTP). */
 enum { AUTHENTICATION_TIMEOUT_US = 5000000 };
 
 struct authenticator {

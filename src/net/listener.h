@@ -11,7 +11,7 @@ struct listener;
 /* Takes ownership of fd, which is non-blocking, close-on-exec and has TCP_NODELAY set. */
 typedef void listener_accept(void *ctx, int fd, const struct socket_address *from);
 
-/* Errors: as address_listen(). */
+/* Errors: same as address_listen(). */
 enum err listener_open(struct loop *l, const struct address *address, listener_accept *accept,
                        void *ctx, const struct log *log, struct listener **out,
                        struct errmsg *errmsg);

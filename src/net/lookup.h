@@ -1,8 +1,8 @@
 /* Resolves host names in child processes, for callers that can neither block nor use threads
  * (otherwise see resolver.h).
  *
- * A child exits on completion, with its parent, or after LOOKUP_TIMEOUT_S. The caller must reap
- * it. */
+ * A child exits when the lookup completes, when its parent exits, or after LOOKUP_TIMEOUT_S. The
+ * caller must reap it. */
 #ifndef MK_NET_LOOKUP_H
 #define MK_NET_LOOKUP_H
 
@@ -14,10 +14,11 @@ enum { LOOKUP_TIMEOUT_S = 10 };
 typedef enum err lookup_fn(const struct address *a, struct address_list *out,
                            struct errmsg *errmsg);
 
-/* Starts a lookup. Returns a descriptor that becomes readable on completion and that the caller may
- * close at any time, or -1 with errno set. */
+/* Starts a lookup. Returns a descriptor that becomes readable when the lookup completes, or -1 with
+ * errno set. The caller may close the descriptor at any time. */
 int lookup_start(const struct address *a, lookup_fn *resolve);
-/* Reads the result. Errors: those of resolve; UNREACHABLE if the child exited without a result. */
+/* Reads the result. Errors: UNREACHABLE if the child exited without a result, or any error from the
+ * resolve function. */
 enum err lookup_result(int fd, struct address_list *out, struct errmsg *errmsg);
 
 #endif

@@ -8,7 +8,7 @@
 
 /* Returns false if the peer is remote or has already closed its socket. */
 bool peer_user(int fd, uid_t *out);
-/* Returns true if the peer is root or this process's user. */
+/* Returns true if the peer is running as root or as the same user as this process. */
 bool peer_is_owner(int fd);
 
 #endif

@@ -12,7 +12,7 @@ void socket_set_no_delay(int fd);
 void socket_set_user_timeout(int fd, uint32_t timeout_ms);
 /* Enables TCP keepalive to detect a dead host within timeout_s, which must be at least 8. */
 void socket_set_keepalive(int fd, int timeout_s);
-/* Reports the socket as writable only below this many unsent bytes (TCP_NOTSENT_LOWAT). */
+/* Makes the socket writable only when fewer than this many bytes are unsent (TCP_NOTSENT_LOWAT). */
 void socket_set_notsent_lowat(int fd, uint32_t size_bytes);
 /* Starts connecting. Returns the socket, or -1 with errno set. */
 int socket_connect(const struct socket_address *to);

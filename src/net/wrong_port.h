@@ -6,8 +6,8 @@
 #include "base/bytes.h"
 #include "net/stream.h"
 
-/* Returns a log reason for the detected protocol, or fallback if it is unknown. Four bytes
- * suffice. */
+/* Returns a description of the detected protocol for the log, or fallback if the protocol is not
+ * recognized. Only the first four bytes are needed. */
 const char *wrong_port_guess(struct bytes first, const char *fallback);
 
 /* Sends message to an HTTP or RPC client without blocking. TLS clients get a plaintext HTTP error,

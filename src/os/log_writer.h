@@ -15,8 +15,9 @@
 
 struct log_writer;
 
-/* Directs the borrowed, fully configured log to fd. The writer is never freed, because its thread
- * may block forever. A forked child must call this again before logging. */
+/* Directs log output to fd. log is borrowed and must already be fully configured. The writer is
+ * never freed, because its thread may block forever. A forked child must call this function again
+ * before logging. */
 void log_writer_start(struct log *log, int fd);
 /* Waits up to half a second for the queue to drain. Call before exiting. */
 void log_writer_finish(const struct log *log);

@@ -39,19 +39,20 @@ struct clock_port loop_clock(void);
 
 /* Schedules the wake callbacks on the loop thread. Thread-safe; calls may be coalesced. */
 void loop_wake(struct loop *l);
-/* Add or remove a wake callback, identified by cb and ctx. */
+/* These functions add or remove a wake callback, identified by cb and ctx. */
 void loop_on_wake(struct loop *l, loop_callback *cb, void *ctx);
 void loop_on_wake_remove(struct loop *l, loop_callback *cb, void *ctx);
 
 enum loop_phase { LOOP_INTAKE, LOOP_WORK, LOOP_FLUSH, LOOP_PHASES };
-/* Add or remove a hook that runs at the end of every round, ordered by phase and then by
- * registration. */
+/* These functions add or remove a hook that runs at the end of every round. Hooks run in phase
+ * order, and in registration order within a phase. */
 void loop_at_round_end(struct loop *l, enum loop_phase phase, loop_callback *cb, void *ctx);
 void loop_at_round_end_remove(struct loop *l, enum loop_phase phase, loop_callback *cb, void *ctx);
 /* Prevents the next round from blocking. */
 void loop_skip_wait(struct loop *l);
-/* Called from event callbacks that work for clients. Once these have run for 2 ms in a round, the
- * remaining events are deferred to the next round, in order, so that heartbeats are not delayed. */
+/* Call this from event callbacks that serve clients. Once such callbacks have run for 2 ms in a
+ * round, the remaining events are deferred to the next round, in order, so that heartbeats are not
+ * delayed. */
 void loop_limit_client_events(struct loop *l);
 /* Ensures that the phase's hooks run before the loop blocks again. */
 void loop_schedule(struct loop *l, enum loop_phase phase);

@@ -60,8 +60,8 @@ static bool release_spare_fd(struct posix_fs *fs)
     return false;
 }
 
-/* Like openat(), but when out of descriptors it releases spares and then retries for up to a
- * second. Blocking is acceptable on the disk thread. */
+/* Like openat(), but if the process is out of descriptors, releases the spare descriptors and
+ * retries for up to a second. Blocking is acceptable on the disk thread. */
 static int open_with_retries(struct posix_fs *fs, const char *name, int open_flags, mode_t mode)
 {
     enum { TRIES = 100, PAUSE_US = 10000 };

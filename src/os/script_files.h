@@ -22,7 +22,7 @@ struct script_files *script_files_new(const struct script_files_options *options
 /* Finishes queued jobs without replying and joins the thread. Later calls are ignored. Accepts
  * NULL. */
 void script_files_stop(struct script_files *f);
-/* Stops the thread if needed and frees it. Accepts NULL. */
+/* Stops the thread if it is running and frees the object. Accepts NULL. */
 void script_files_free(struct script_files *f);
 const struct files_port *script_files_port(const struct script_files *f);
 

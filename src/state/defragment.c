@@ -8,7 +8,7 @@
 #include "state/node.h"
 
 enum {
-    SLACK_BYTES = 16 << 20,   /* growth of unused memory that never starts a pass */
+    SLACK_BYTES = 16 << 20,   /* minimum growth in unused memory before a pass starts */
     STEP_BYTES = 1 << 20,     /* copied per step */
     LEAF_COST_BYTES = 8 << 10 /* cost of visiting a leaf, in the same unit */
 };

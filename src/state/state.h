@@ -74,7 +74,7 @@ void state_track_reads(struct state *s, struct state_read_set *read_set);
 void state_watch(struct state *s, struct state_read_set *read_set);
 /* Stops watching a read set. Does nothing if it is not being watched. */
 void state_unwatch(struct state *s, struct state_read_set *read_set);
-/* Removes and returns a woken read set, or NULL. */
+/* Removes and returns a woken read set. Returns NULL if there is none. */
 struct state_read_set *state_next_woken(struct state *s);
 
 /* ---- Change notifications -------------------------------------------------------------------- */
@@ -86,7 +86,8 @@ struct state_listener {
     void (*changed)(void *ctx, struct bytes key, struct bytes before, struct bytes after);
     void *ctx;
 };
-/* Sets the only listener. The struct is copied, but the prefix is borrowed. */
+/* Sets the listener; a state can have only one. The struct is copied, but the prefix is
+ * borrowed. */
 void state_set_listener(struct state *s, const struct state_listener *listener);
 
 /* ---- Transactions ---------------------------------------------------------------------------- */
@@ -127,7 +128,8 @@ struct state_hash state_hash_add_pair(struct state_hash sum, struct bytes key, s
 uint64_t state_count(const struct state *s);
 /* Returns the total size of keys and values. */
 uint64_t state_bytes(const struct state *s);
-/* Bytes charged per entry for its header and its share of a tree whose nodes are a quarter full. */
+/* Bytes charged per entry for its header and its share of the tree, assuming that tree nodes are
+ * one-quarter full. */
 #define STATE_ENTRY_OVERHEAD_BYTES 96
 /* Returns the size that counts against the quota: keys, values and the overhead per entry. It
  * depends only on the contents. System entries, whose keys begin with a zero byte, are excluded. */
@@ -192,9 +194,9 @@ uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot);
  * pages are unmapped. */
 bool state_reclaim(struct state *s, size_t nodes_max);
 
-/* Does one step of defragmentation, if deletions have left much memory unused. The contents do not
- * change, but borrowed keys and values become invalid. No transaction may be open. Returns true if
- * more steps are needed. */
+/* Performs one step of defragmentation if deletions have left a large amount of memory unused. The
+ * contents do not change, but borrowed keys and values become invalid. Must not be called during a
+ * transaction. Returns true if more steps are needed. */
 bool state_defragment(struct state *s);
 
 /* ---- Restoring from a snapshot --------------------------------------------------------------- */

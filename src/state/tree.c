@@ -97,7 +97,7 @@ static void make_path_writable(struct tree *t, struct lifetime *l, struct tree_p
 
 /* --- Defragmenting --- */
 
-/* Returns the new address of the object, which is the old one if its slab is well used. */
+/* Moves the object if its slab is sparsely used. Returns the object's current address. */
 static void *relocate(struct lifetime *l, struct object *o, size_t *copied_bytes)
 {
     if (!pool_should_move(&l->pool, o)) {

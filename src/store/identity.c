@@ -97,7 +97,7 @@ static size_t parse_hex(const char *text, uint8_t *out, size_t size_max)
     return size;
 }
 
-/* Leaves out empty if text does not contain the label. */
+/* If text does not contain the label, `out` is left empty. */
 static void parse_hex_line(const char *text, const char *label, struct buffer *out)
 {
     const char *line = strstr(text, label);

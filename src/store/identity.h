@@ -17,7 +17,7 @@ void identity_from_options(const struct store_options *options,
 /* Accepts a zeroed object. */
 void identity_close(struct store_identity *id);
 
-/* Writes the file durably. Errors: see small_file_replace(). */
+/* Writes the file durably. Errors: same as small_file_replace(). */
 enum err identity_write(const struct fs_port *fs, const struct store_identity *id,
                         struct errmsg *errmsg);
 

@@ -44,7 +44,7 @@ struct inspected_segment {
     uint64_t file_bytes;
     uint64_t end_bytes; /* End of the valid data. */
 };
-/* number < segments_count. */
+/* number must be less than segments_count. */
 void inspect_segment(const struct inspection *i, size_t number, struct inspected_segment *out);
 
 struct inspected_entry {

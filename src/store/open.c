@@ -123,7 +123,8 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
     return err == ERR_OK ? replay_entries(s, errmsg) : err;
 }
 
-/* Reserves space for term and vote updates. Without it, the node starts but accepts no entries. */
+/* Reserves space for term and vote updates. If the space is not available, the node starts but does
+ * not accept entries. */
 static enum err reserve_space(struct store *s, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;

@@ -294,7 +294,8 @@ static enum err make_durable(struct wal *w, struct window *v, const struct scan 
         return read_error(w, err != ERR_OK ? err : ERR_IO, name, errmsg);
     }
     err = rewrite(w, v, scan->last_batch_at, bytes_of(data, (size_t)size));
-    /* If the marker does not fit, no record does, and the next segment records the end offset. */
+    /* If the marker does not fit, no other record can fit either. The next segment's header will
+     * record the end offset. */
     if (err == ERR_OK && v->file_bytes - scan->at >= sizeof mark) {
         err = rewrite(w, v, scan->at, bytes_of(mark, sizeof mark));
         s->end_bytes += sizeof mark;

@@ -171,8 +171,8 @@ enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg)
 
 /* ---- Background maintenance ------------------------------------------------------------------ */
 
-/* Returns true if the oldest segment has no live entries. The next segment's header repeats its
- * term, vote and base. */
+/* Returns true if the oldest segment has no live entries. The term, vote and base are preserved in
+ * the next segment's header. */
 static bool oldest_is_obsolete(const struct wal *w)
 {
     if (w->segments_count < 2) {
@@ -246,8 +246,8 @@ enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
         struct wal_spare *spare = spare_to_zero(w);
         err = zero_next_chunk(w, spare, errmsg);
         if (err == ERR_NO_SPACE) {
-            /* The file is preallocated, so this file system does not overwrite in place and zeroing
-             * is useless. */
+            /* Running out of space in a preallocated file means that the file system does not
+             * overwrite in place, so zero-filling has no benefit. */
             spare->zeroed_bytes = w->segment_bytes;
             err = ERR_OK;
         }

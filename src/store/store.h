@@ -76,9 +76,10 @@ struct store_options {
     void *ctx; /* Passed to the callbacks. */
     /* Called first during store_open(), with the borrowed identity. Optional. */
     void (*identity)(void *ctx, const struct store_identity *identity);
-    /* Called next if a snapshot exists, with its header, its pairs in key order, and its end.
-     * snapshot has the same lifetime as store_snapshot(). An error aborts store_open(). Set all
-     * three callbacks, or none to disable snapshots. */
+    /* If a snapshot exists, these callbacks run next: one for the header, one for each pair in key
+     * order, and one at the end. The snapshot argument has the same lifetime as the result of
+     * store_snapshot(). An error aborts store_open(). Set all three callbacks, or set none to
+     * disable snapshots. */
     enum err (*snapshot)(void *ctx, const struct store_snapshot *snapshot, struct errmsg *errmsg);
     enum err (*pair)(void *ctx, struct bytes key, struct bytes value);
     enum err (*snapshot_end)(void *ctx, struct errmsg *errmsg);
@@ -200,8 +201,9 @@ void store_compact(struct store *s, struct store_pos upto);
 /* ---- identity ------------------------------------------------------------------------------- */
 
 const struct store_identity *store_identity(const struct store *s);
-/* Assigns a directory without a cluster to one. Copies the cluster ID, initial members, roster and any
- * nonempty names from joined. Blocks until they are durable. Errors: ERR_IO, ERR_NO_SPACE. */
+/* Records that the node has joined a cluster. The directory must not already belong to a cluster.
+ * Copies the cluster ID, initial members, roster and any nonempty names from joined, and blocks
+ * until they are durable. Errors: ERR_IO, ERR_NO_SPACE. */
 enum err store_join(struct store *s, const struct store_identity *joined, struct errmsg *errmsg);
 
 /* ---- Status ---------------------------------------------------------------------------------- */

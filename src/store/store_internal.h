@@ -2,12 +2,12 @@
  *
  *   store.c             write queues and group commit
  *   open.c              opening and closing
- *   files.c    snapshot pinning and removal
- *   save.c     saving a snapshot
- *   snapshot_send.c     reading chunks
- *   receive.c  receiving chunks
- *   load.c     reading key-value pairs
- *   open.c     snapshot selection at startup
+ *   snapshot/files.c    snapshot pinning and removal
+ *   snapshot/save.c     saving a snapshot
+ *   snapshot/send.c     reading chunks
+ *   snapshot/receive.c  receiving chunks
+ *   snapshot/load.c     reading key-value pairs
+ *   snapshot/open.c     snapshot selection at startup
  *
  * A job's run() executes on the disk thread and accesses only the WAL and the job. All other state
  * belongs to the event loop. */
@@ -205,14 +205,14 @@ void snapshot_install_done(struct store *s, enum err err, const struct errmsg *e
 /* Checks whether the directory contains a snapshot. */
 enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg);
 /* Selects the snapshot after log recovery, removes stale files, and restarts the log if necessary.
- * Errors: see store_open(). */
+ * Errors: same as store_open(). */
 enum err snapshots_recover(struct store *s, struct errmsg *errmsg);
 /* Passes the current snapshot to the recovery callbacks. */
 enum err snapshots_deliver(struct store *s, struct errmsg *errmsg);
 
 /* ---- resume.c ---------------------------------------------------------------------- */
 
-/* Recovers a partial transfer that is still needed and records it in receiver.last. Errors: see
+/* Recovers a partial transfer that is still needed and records it in receiver.last. Errors: same as
  * store_open(). */
 enum err snapshots_resume(struct store *s, struct errmsg *errmsg);
 

@@ -78,7 +78,7 @@ struct wal {
 /* Initializes the WAL without any I/O. */
 void wal_init(struct wal *w, const struct store_options *options,
               const uint8_t uuid[STORE_UUID_BYTES]);
-/* Closes files, frees memory. Accepts a zeroed object. */
+/* Closes the files and frees all memory. Accepts a zeroed object. */
 void wal_close(struct wal *w);
 
 static inline struct wal_segment *wal_active(struct wal *w)
@@ -96,9 +96,9 @@ struct wal_write {
     struct store_pos restart;
 };
 
-/* Writes and syncs one batch of at least one write, and sets *done to the number written. After a
- * transient error such as ERR_NO_SPACE, the log is unchanged and the call may be retried. Other
- * errors are fatal. */
+/* Writes and syncs one batch, and sets *done to the number of writes in the batch, which is at
+ * least one. After a transient error such as ERR_NO_SPACE, the log is unchanged and the call may be
+ * retried. Other errors are fatal. */
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
                     size_t *done, uint64_t *bytes, struct errmsg *errmsg);
 
@@ -106,7 +106,7 @@ enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes
 
 /* Indexes the next entry at an offset in the active segment. */
 void wal_index_add(struct wal *w, uint64_t term, uint64_t offset_bytes);
-/* Drops entries >= from; from > base.index. */
+/* Drops the entries starting at index `from`, which must be greater than base.index. */
 void wal_index_truncate(struct wal *w, uint64_t from);
 /* Advances the base of the log. */
 void wal_index_base(struct wal *w, struct store_pos base);
@@ -114,7 +114,8 @@ void wal_index_base(struct wal *w, struct store_pos base);
 void wal_index_restart(struct wal *w, struct store_pos base);
 /* Returns the size of the uncompacted log. */
 uint64_t wal_index_bytes(struct wal *w);
-/* Returns the term at index <= last.index, or 0 if unknown. */
+/* Returns the term of the entry at index, or 0 if it is unknown. index must not exceed
+ * last.index. */
 uint64_t wal_index_term(const struct wal *w, uint64_t index);
 /* Returns the segment that contains the entry, or NULL. */
 const struct wal_segment *wal_index_find(const struct wal *w, uint64_t index);
@@ -123,7 +124,7 @@ uint64_t wal_index_first(const struct wal *w);
 
 /* ---- spare.c -------------------------------------------------------------------------------- */
 
-/* Starts a new segment with space for at least `bytes` of records. Errors: see wal_append(). */
+/* Starts a new segment with space for at least `bytes` of records. Errors: same as wal_append(). */
 enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg);
 /* Performs one short maintenance step: recycling an obsolete segment or preparing a spare. Sets
  * *more if work remains. Errors: ERR_NO_SPACE (cannot allocate a spare). */

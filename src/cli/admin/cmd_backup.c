@@ -148,7 +148,8 @@ static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file,
     return ERR_OK;
 }
 
-/* Downloads and verifies a backup. The caller closes *out, an unlinked file, unless it is NULL. */
+/* Downloads a backup into an unlinked file and verifies it. If *out is not NULL, the caller must
+ * close it. */
 static enum err fetch_unlinked(const struct cli *cli, bool local, const struct fs_port *fs,
                                struct fs_file **out, struct errmsg *errmsg)
 {

@@ -1,4 +1,4 @@
-/* moonkeeper start: run a node, under its guardian. */
+/* moonkeeper start: runs a node under a guardian process. */
 #include <malloc.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -120,7 +120,7 @@ static void open_log(struct start *s)
 /* ---- running -------------------------------------------------------------------------------- */
 
 /* Rereads the application list so that a restarted node runs the currently configured scripts.
- * Other settings keep the guardian's values. */
+ * Other settings keep the values that they had when the guardian started. */
 static void refresh_apps(struct start *s)
 {
     struct config fresh = {0};

@@ -17,9 +17,9 @@ struct initial_config {
 #define INITIAL_NODE    "n1"
 enum { INITIAL_PORT = 7117, INITIAL_PORT_MAX = 65533 };
 
-/* Applies defaults, writes the file, creates the data directory and switches to its owner. out
- * receives the configuration without the node and cluster names; the caller closes it. Errors:
- * EXISTS if a conflicting file exists; IO, INVALID. */
+/* Applies defaults, writes the file, creates the data directory and switches to the user who owns
+ * that directory. out receives the configuration without the node and cluster names, and must be
+ * closed by the caller. Errors: EXISTS if a conflicting file exists; IO, INVALID. */
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg);
 
 /* Prints the command that starts the node. */

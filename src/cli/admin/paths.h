@@ -21,8 +21,8 @@ struct paths_split {
 /* Splits a path into directory and file name. Returns false if the path is invalid. */
 bool paths_split(const char *path, struct paths_split *out);
 
-/* Creates a directory and any missing parents with mode 0700, owned by owner or, if NULL, the
- * current user. Errors: those of mkdir(2) and chown(2). */
+/* Creates a directory and any missing parents with mode 0700 and the given owner. If owner is NULL,
+ * they belong to the current user. Errors: same as mkdir(2) and chown(2). */
 enum err paths_make_directory(const char *path, const struct passwd *owner, struct errmsg *errmsg);
 /* When running as root, permanently switches to the directory's owner so that new files stay
  * readable by that user. The process must be single-threaded. Errors: INVALID. */

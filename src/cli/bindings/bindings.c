@@ -14,7 +14,7 @@ struct cli *bindings_cli(lua_State *L)
     return *(struct cli **)lua_getextraspace(L);
 }
 
-/* An exit is a Lua error whose value is an integer. */
+/* Exiting is implemented by raising a Lua error whose value is the exit code. */
 int bindings_exit(lua_State *L, int exit_code)
 {
     lua_pushinteger(L, exit_code);

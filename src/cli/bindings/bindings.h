@@ -15,7 +15,7 @@
 /* Opens the module. [-0, +1, m] */
 int bindings_open(lua_State *L);
 
-/* Sets and returns the borrowed options that the primitives use. */
+/* These functions set and get the options that the primitives use. The options are borrowed. */
 void bindings_set_cli(lua_State *L, struct cli *cli);
 struct cli *bindings_cli(lua_State *L);
 /* Copies the parsed global flags to the fields output, color and endpoints. [-0, +0, m] */
@@ -37,7 +37,7 @@ void bindings_push_u64(lua_State *L, uint64_t number);
 void bindings_push_decoded(lua_State *L, struct bytes value);
 /* Appends the value at index, which may contain views. [-0, +0, e] */
 void bindings_write(lua_State *L, int index, struct buffer *out);
-/* Encodes the value at index into a buffer that it pushes. [-0, +1, e] */
+/* Pushes a new buffer and encodes the value at index into it. [-0, +1, e] */
 struct buffer *bindings_encode(lua_State *L, int index);
 
 /* Sets a string field of the table on top of the stack; NULL sets nil. [-0, +0, m] */

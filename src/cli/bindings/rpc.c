@@ -63,7 +63,7 @@ static int core_request_node(lua_State *L)
     return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg);
 }
 
-/* report(error) -> exit code. Prints the error of a request, with a hint. */
+/* report(error) -> exit code. Prints the error from a failed request, with a hint. */
 static int core_report(lua_State *L)
 {
     lua_settop(L, 1);
@@ -91,7 +91,7 @@ static int visit_member(void *ctx, const struct cli *cli, const char *id)
 }
 
 /* each_member(visit) -> first nonzero exit code, or 0. Calls visit(id) for every member, with
- * requests directed to that member. An exit ends only the current call. */
+ * requests directed to that member. If visit exits, the remaining members are still visited. */
 static int core_each_member(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);

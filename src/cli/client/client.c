@@ -43,7 +43,7 @@ static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome
                : e;
 }
 
-/* Over TLS the token itself is never sent, whatever the server replies. */
+/* Over TLS, the token itself is never sent, regardless of how the server responds. */
 static enum err write_login(struct rpc_client *client, const char *token, struct buffer *params,
                             struct errmsg *errmsg)
 {

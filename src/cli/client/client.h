@@ -13,17 +13,18 @@ struct rpc_client;
 
 /* Parses HOST:PORT or a Unix socket path. Errors: INVALID. */
 enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg);
-/* Connects and authenticates to one node. If cli is NULL, uses neither TLS nor a token. Errors:
- * UNREACHABLE, CANCELED if cancel_fd (-1: none) is readable, or the node's login error. */
+/* Connects and authenticates to one node. If cli is NULL, uses neither TLS nor a token. cancel_fd
+ * may be -1. Errors: UNREACHABLE, CANCELED if cancel_fd is readable, or the node's login error. */
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
                      int cancel_fd, struct rpc_client **out, struct errmsg *errmsg);
-/* Sends a request to one node and appends the encoded result to out. Errors: as client_open() and
- * rpc_client_call(), with the node's message in errmsg. */
+/* Sends a request to one node and appends the encoded result to out. Errors: same as client_open()
+ * and rpc_client_call(), with the node's message in errmsg. */
 enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
                      struct bytes params, uint64_t timeout_us, struct buffer *out,
                      struct errmsg *errmsg);
 
-/* Removes the first endpoint from the comma-separated list *rest. Returns false if it is empty. */
+/* Removes the first endpoint from the comma-separated list *rest. Returns false if the list is
+ * empty. */
 bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
 /* Validates --endpoints and reports any error. Returns the exit code. */
 int client_check_endpoints(const struct cli *cli);
@@ -41,8 +42,8 @@ int client_report_error(const struct cli *cli, const char *method, enum err e,
 
 /* Adds the keys of all members listed in a status reply. */
 void client_add_keys(struct bytes status, struct tls_hashes *out);
-/* Extends trust to the members listed by a trusted node, which may have joined after the keys were
- * configured. */
+/* Extends trust to the members listed by a trusted node, because some of them may have joined after
+ * the keys were configured. */
 void client_trust_members(struct cli *cli, struct bytes status);
 
 /* Invokes the callback for each member, passing its ID and a cli with that member as the only

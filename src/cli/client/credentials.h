@@ -16,13 +16,13 @@ bool credentials_has_token_file(void);
 /* Rereads the token file. Keeps the current token if the file is missing or invalid. Invalidates
  * an endpoint list that credentials_endpoints() took from the token. */
 void credentials_reload_token(void);
-/* Returns the first available of: --endpoints, the token's nodes, the local socket, the `moonkeeper
- * dev` default. */
+/* Returns the endpoints to use. In order of preference, these are --endpoints, the nodes listed in
+ * the token, the local socket, or the default for `moonkeeper dev`. */
 const char *credentials_endpoints(const struct cli *cli);
 /* Returns the TLS keys for a connection. Trusts --keys or the token's keys if given. Otherwise, a
  * user of the local socket trusts the members' keys and presents the local node's key. */
 struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to);
-/* Returns a hint for when no node is reachable, or NULL. */
+/* Returns a hint to print when no node is reachable, or NULL if there is no hint. */
 const char *credentials_hint(const struct cli *cli);
 /* Returns true if the endpoint is the Unix socket. Requests for other nodes must then go through
  * the local node. */

@@ -10,8 +10,9 @@
 #include "cli/cli.h"
 #include "port/fs.h"
 
-/* Downloads a snapshot into an empty file, which the caller must verify. With local, uses the
- * node's current state and needs no leader. Errors: those of retry_call(); IO, NO_SPACE. */
+/* Downloads a snapshot into an empty file. The caller must verify the result. If local is set, the
+ * node's current state is used and no leader is required. Errors: IO, NO_SPACE, or any error from
+ * retry_call(). */
 enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
                         struct fs_file *file, struct errmsg *errmsg);
 

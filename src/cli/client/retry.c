@@ -15,14 +15,14 @@
 
 enum {
     CONNECT_US = 1000000,
-    PAUSE_US = 100000, /* between two attempts */
+    PAUSE_US = 100000, /* delay between attempts */
 };
 
 struct retry {
     const struct cli *cli;
     int cancel_fd;
     struct rpc_client *client; /* NULL: not connected */
-    size_t endpoint;           /* Position in the endpoint list, which changes with the token. */
+    size_t endpoint; /* Position in the endpoint list. Reloading the token can change the list. */
 };
 
 uint64_t retry_now_us(void)
@@ -145,7 +145,7 @@ static enum err send_request(struct retry *s, const struct attempt *a, struct bu
     return e;
 }
 
-/* A connection loses its access when its token is rotated out. Logs in again in that case. */
+/* Makes one attempt, and logs in again if a token rotation has revoked the connection's access. */
 static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out, bool *replied,
                         struct errmsg *errmsg)
 {
@@ -200,7 +200,7 @@ enum err retry_call(struct retry *s, const char *method, struct bytes params, ui
             return err_format(errmsg, ERR_CANCELED, "canceled");
         }
     } while (retry_now_us() < deadline_us);
-    /* The deadline truncated the last attempt, so prefer the earlier error. */
+    /* The deadline cut the last attempt short, so report the earlier error. */
     if (e == ERR_TIMEOUT && node_error != ERR_OK) {
         *errmsg = node_errmsg;
         return node_error;

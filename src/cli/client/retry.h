@@ -33,7 +33,7 @@ enum err retry_call(struct retry *s, const char *method, struct bytes params, ui
                     struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg);
 
 /* Sends one long-poll request and waits up to wait_us, without retrying. Errors: TIMEOUT if nothing
- * changed, otherwise as retry_call(). */
+ * changed, or any error from retry_call(). */
 enum err retry_wait(struct retry *s, const char *method, struct bytes params, uint64_t wait_us,
                     struct buffer *out, struct errmsg *errmsg);
 

@@ -12,12 +12,14 @@
 int check_apps(const struct cli *cli, const char *path, const struct config *config,
                struct buffer *notes);
 
-/* Loads and validates a configuration file, then calls check_apps(). cluster, id, peer and data_dir
- * are optional. With for_dev, cluster, id and members are ignored. */
+/* Loads and validates a configuration file, then calls check_apps(). The cluster, id, peer and
+ * data_dir settings are optional. If for_dev is set, the cluster, id and members settings are
+ * ignored. */
 int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes);
 
-/* Checks a script without settings. Errors caused by missing settings are only appended to notes.
- * Errors: as script_check(); INVALID if the script raised any other error. */
+/* Checks a script without supplying any settings. Errors caused by missing settings are appended to
+ * notes and do not fail the check. Errors: same as script_check(), plus INVALID if the script
+ * raised any other error. */
 enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg);
 
 #endif

@@ -1,4 +1,4 @@
-/* moonkeeper test: tests written in Lua, against simulated clusters or real processes. */
+/* moonkeeper test: runs Lua tests against simulated clusters or real processes. */
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -29,7 +29,8 @@ struct load_result {
     uint32_t p50_us, p90_us, p99_us, max_us;
 };
 
-/* Blocks for the duration. Errors: INVALID, UNREACHABLE (no connection, or one was lost). */
+/* Generates load and blocks until the run is complete. Errors: INVALID; UNREACHABLE if a connection
+ * could not be established or was lost. */
 enum err load_run(const struct load_options *options, struct load_result *out,
                   struct errmsg *errmsg);
 

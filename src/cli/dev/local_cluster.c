@@ -188,7 +188,7 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     c->loop = loop_new();
     ssize_t size = readlink("/proc/self/exe", c->program, sizeof c->program - 1);
     ASSERT(size > 0);
-    /* Become a subreaper to be able to wait for nodes whose guardian was killed. */
+    /* Become a subreaper so that this process can wait for nodes whose guardian was killed. */
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     enum err e = make_data_dir(c, errmsg);
     for (unsigned i = 0; i < options->nodes; i++) {

@@ -30,7 +30,7 @@ struct local_options {
     void *ctx;
 };
 
-/* Parse flag values. Return false if invalid or out of range. */
+/* These functions parse flag values. They return false if the value is invalid or out of range. */
 bool local_cluster_parse_nodes(const char *text, unsigned *out);
 bool local_cluster_parse_port(const char *text, unsigned *out);
 
@@ -44,13 +44,14 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
 void local_cluster_close(struct local_cluster *c);
 
 enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg);
-/* Sends SIGKILL to a node. With guardian, kills the guardian first to simulate a host failure. */
+/* Sends SIGKILL to a node. If guardian is set, kills the guardian first to simulate a host
+ * failure. */
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
 /* Starts a shutdown, which local_cluster_pump() completes. The leader stops last so that it does
  * not transfer leadership to a stopping node. */
 void local_cluster_stop(struct local_cluster *c);
-/* Dispatches node output and exits for up to max_ms, returning early on an event or signal. Raises
- * SIGPIPE if stdout has no reader. */
+/* Waits up to max_ms and invokes the output and exit callbacks. Returns early if an event or signal
+ * arrives. Raises SIGPIPE if stdout has no reader. */
 void local_cluster_pump(struct local_cluster *c, int max_ms);
 
 unsigned local_cluster_size(const struct local_cluster *c);
@@ -60,8 +61,8 @@ bool local_cluster_is_running(const struct local_cluster *c, unsigned node);
 /* Returns the leader with the highest term, or the cluster size if there is none. Stores the
  * follower count in *followers. */
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers);
-/* Sets a key via a node, waiting for a leader if necessary. Returns false if not acknowledged in
- * time. */
+/* Sets a key through the given node, waiting for a leader if necessary. Returns false if the write
+ * is not acknowledged in time. */
 bool local_cluster_write(const struct local_cluster *c, unsigned node, const char *key,
                          uint64_t value, uint64_t timeout_us);
 /* "n1" */

@@ -7,7 +7,7 @@
 
 struct log_line;
 
-/* NULL if the text is not a log line. */
+/* Returns NULL if the text is not a log line. */
 struct log_line *log_line_parse(const char *text);
 /* Accepts NULL. */
 void log_line_free(struct log_line *line);

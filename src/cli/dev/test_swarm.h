@@ -9,8 +9,8 @@
 
 enum { TEST_SWARM_SEEDS = 500, TEST_SWARM_FAILS_MAX = 10 };
 
-/* Runs the swarm, overriding done, ctx and fails_max in options. With knobs, also prints the
- * generated parameters. */
+/* Runs the swarm, overriding the done, ctx and fails_max fields of options. If knobs is set, also
+ * prints the generated parameters. */
 int test_swarm(struct cli *cli, const struct swarm_suite_options *options, bool knobs);
 
 #endif

@@ -71,7 +71,7 @@ static void renew(struct supervision *h)
     if (e == ERR_OK && !leads) {
         h->state = SUPERVISE_LOST;
     } else if (e != ERR_OK && e != ERR_CANCELED) {
-        h->next_us = h->until_us; /* Retries already ran until the lease expired. */
+        h->next_us = h->until_us; /* The request was already retried until the lease expired. */
     }
 }
 

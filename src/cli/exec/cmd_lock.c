@@ -1,6 +1,6 @@
 /* moonkeeper lock: runs a command under a distributed lock, compatible with mk.lock. Each contender
- * creates a leased ticket key, lock/NAME/<index>. The lowest index holds the lock and serves as the
- * fencing token. */
+ * creates a leased ticket key, lock/NAME/<index>. The contender with the lowest index holds the
+ * lock, and that index serves as the fencing token. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -304,7 +304,7 @@ static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
         e = list_tickets(l, NEAR, after, errmsg);
     } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
     l->is_far = after[0] != 0;
-    if (l->is_far && known[0] != 0) { /* The previous predecessor is not known to be deleted. */
+    if (l->is_far && known[0] != 0) { /* The ticket found earlier may still exist. */
         memcpy(l->predecessor, known, sizeof known);
         l->predecessor_version = known_version;
         return e;

@@ -127,8 +127,8 @@ static bool is_closed(struct watchdog *w)
     return closed;
 }
 
-/* Reads pings and dates them to the previous poll, because this process may have been suspended
- * since. */
+/* Reads pending pings. They are assumed to have arrived at the time of the previous poll, because
+ * this process may have been suspended since then. */
 static void poll_watchdog(struct run *r)
 {
     struct watchdog *w = &r->watchdog;
@@ -268,8 +268,8 @@ static void release(struct supervision *h)
 
 /* ---- cleanup after being killed -------------------------------------------------------------- */
 
-/* If this process is killed, its supervisor re-executes it with this variable set to the run ID, to
- * revoke the leases. The service does not inherit the variable. */
+/* If this process is killed, the supervisor revokes the leases by running moonkeeper again with
+ * this variable set to the run ID. The service does not inherit the variable. */
 #define CLEANUP_ENV "MOONKEEPER_RUN_IS_OVER"
 
 /* Returns the original command line, or NULL if unavailable. */

@@ -20,7 +20,7 @@ static struct bytes key_of(struct bytes member)
     return read_str(&r, SIZE_MAX);
 }
 
-/* Bounds the work that a hostile list can cause. */
+/* Caps the count to limit the work that a malicious member list can cause. */
 static uint32_t count_members(struct bytes members)
 {
     return view_count(members) <= RAFT_MEMBERS_MAX ? view_count(members) : 0;
@@ -55,7 +55,8 @@ static bool is_confirmed(const struct member_check *check, struct bytes key, uin
            (votes >= required || find_member(&check->confirmed, key).size > 0);
 }
 
-/* Chooses the record of a member. Its own is preferred, because others may not know its address. */
+/* Chooses which record to use for a member. The record that the member itself reported is
+ * preferred, because other nodes may not know the member's address. */
 static struct bytes choose_record(const struct member_check *check, struct bytes key)
 {
     struct bytes chosen = {0};
@@ -93,7 +94,7 @@ static void update_confirmed(struct member_check *check, uint32_t required)
 
 /* ---- querying witnesses --------------------------------------------------------------------- */
 
-/* Counts each key once, however many addresses it answers at. */
+/* Counts each key once, even if it is presented at several addresses. */
 static void add_witness(struct member_check *check, const struct tls_stream *session,
                         struct bytes members)
 {
@@ -151,7 +152,8 @@ static void add_endpoint(struct member_check *check, const char *endpoint)
     }
 }
 
-/* Returns true if the list has changed. Ignores invitations, whose remaining time always does. */
+/* Returns true if the list has changed. Invitations are ignored, because their remaining time
+ * changes constantly. */
 static bool update_claimed(struct member_check *check, struct bytes members)
 {
     struct buffer claimed = {0};

@@ -1,9 +1,10 @@
 /* Decides which members may receive the bearer token that the proxy of `moonkeeper run` forwards.
  *
  * A removed member whose key is still pinned could obtain that token by listing itself. The check
- * therefore collects the member lists of witnesses: nodes with a pinned or confirmed key. A member is
- * confirmed while more than half of the responding witnesses list it. Its first confirmation takes
- * two witnesses, unless only one key is trusted. Without pinned keys there is nothing to check. */
+ * therefore collects the member lists of witnesses: nodes with a pinned or confirmed key. A member
+ * is confirmed while more than half of the responding witnesses list it. Initial confirmation
+ * requires two witnesses, unless only one key is trusted. Without pinned keys there is nothing to
+ * check. */
 #ifndef MK_CLI_EXEC_MEMBER_CHECK_H
 #define MK_CLI_EXEC_MEMBER_CHECK_H
 
@@ -29,9 +30,10 @@ struct member_check {
     uint64_t next_round_us;
 };
 
-/* Returns the confirmed members, valid until the next call. members is one node's unverified list.
- * Starts a round periodically and when that list changes. Returns as soon as cancel_fd is readable,
- * and otherwise after one unresponsive endpoint, provided that a member is confirmed. */
+/* Returns the confirmed members. The result is valid until the next call. members is an unverified
+ * list from one node. A new round starts periodically and whenever that list changes. The function
+ * returns early if cancel_fd becomes readable, or if an endpoint times out and at least one member
+ * is already confirmed. */
 struct bytes member_check_filter(struct member_check *check, const struct cli *cli,
                                  struct bytes members, int cancel_fd);
 void member_check_close(struct member_check *check);

@@ -55,7 +55,7 @@ struct pair {
     unsigned attempts;
     struct http_framing framing;
     struct buffer up, down;
-    struct buffer request; /* bytes received so far of the latest request */
+    struct buffer request; /* part of the latest request received so far */
     bool replied;          /* the response has started */
     unsigned repeats;
     bool rejected; /* the node returned 503 */
@@ -249,7 +249,8 @@ static bool is_hung(const struct run_proxy *r, const struct node *n)
     return n->probed_us != 0 && r->now_us > n->probed_us + PROBE_TIMEOUT_US;
 }
 
-/* Returns the node for the given attempt, healthy nodes first, or NULL if all were tried. */
+/* Returns the node for the given attempt, or NULL if all nodes have been tried. Healthy nodes are
+ * tried first. */
 static const struct node *choose_node(const struct run_proxy *r, unsigned attempt)
 {
     for (int hanging = 0; hanging < 2; hanging++) {

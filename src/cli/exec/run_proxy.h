@@ -11,7 +11,7 @@
 
 struct run_proxy;
 
-/* Starts listening on *address, filling in the port if it is 0. run is the run ID. Errors: as
+/* Starts listening on *address, filling in the port if it is 0. run is the run ID. Errors: same as
  * address_listen(). */
 enum err run_proxy_start(struct address *address, const char *run, struct run_proxy **out,
                          struct errmsg *errmsg);

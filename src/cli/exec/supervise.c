@@ -208,8 +208,8 @@ static void monitor_child(struct run *r)
     }
 }
 
-/* Keeps renewing while unkillable orphans of a killed supervisor remain, since they may still rely
- * on the lease. */
+/* Keeps renewing the lease while any orphans of a killed supervisor are still running, because they
+ * may rely on the lease. */
 static void wait_for_orphans(struct run *r, const struct supervisors *all, int epoll_fd)
 {
     struct supervision *h = r->hold;
@@ -321,8 +321,8 @@ static void print_token(const struct supervision *h)
     fflush(stdout);
 }
 
-/* Descriptor that bounds the lease's lifetime: stdin, the parent's pidfd, or -1 for signals
- * only. */
+/* Descriptor that indicates when to release the lease: stdin or the parent's pidfd. If it is -1,
+ * the lease is held until a signal arrives. */
 struct lifetime {
     int fd;
     bool is_stdin;

@@ -1,8 +1,8 @@
 /* Runs a command only while a lease is valid. The lease is a lock (`moonkeeper lock`), leadership
  * (`lead`) or a watchdog timer (`run`).
  *
- * Renewals extend the deadline. The supervisor (os/process/supervisor.h) kills the command at the deadline
- * even if this process fails; time permitting, the command gets SIGTERM first. Signals are
+ * Renewals extend the deadline. The supervisor (os/process/supervisor.h) kills the command at the
+ * deadline even if this process fails; time permitting, the command gets SIGTERM first. Signals are
  * forwarded to the command. */
 #ifndef MK_CLI_EXEC_SUPERVISE_H
 #define MK_CLI_EXEC_SUPERVISE_H
@@ -30,7 +30,7 @@ struct supervision {
      * behind (os/process/supervisor.h), and gets no SIGTERM before the deadline. */
     bool is_service;
     int wake_fd; /* triggers a renewal when readable; -1: none */
-    /* Cleanup command that the supervisor runs after the child exits if this process was killed.
+    /* If this process is killed, the supervisor runs this cleanup command after the child exits.
      * May be NULL. */
     const char *const *cleanup_argv;
     void *ctx;
@@ -48,15 +48,16 @@ struct supervision {
     /* Set by acquire and renew. */
     enum supervise_state state;
     uint64_t token;
-    uint64_t until_us; /* guaranteed validity of the lease */
+    uint64_t until_us; /* the lease is guaranteed to be valid until this time */
     uint64_t next_us;  /* next renewal time */
     char environment[4][300];
     unsigned environment_count;
 };
 
 /* Acquires the lease, runs argv and releases the lease. If argv is NULL, holds the lease until a
- * signal or EOF on stdin; if stdin is closed or already at EOF, until the parent exits. Returns the
- * command's exit status, 128 + signal, EXIT_LOST, or an error exit code. */
+ * signal arrives or stdin reaches EOF. If stdin is already closed or at EOF, the function waits for
+ * the parent to exit instead of waiting for EOF. Returns the command's exit status, 128 plus the
+ * signal number, EXIT_LOST, or an error exit code. */
 int supervise_run(struct supervision *h, char *const *argv);
 
 /* Parses a duration flag into microseconds; does nothing if text is NULL. Reports invalid input and

@@ -28,7 +28,7 @@ void http_client_free(struct http_client *c);
 
 /* Completion callback. Called once from the loop, never from inside http_client_send(). On success,
  * response is encoded as in wire/http_reply.h; on failure, message describes the error. Both are
- * borrowed. Errors: as in port/http.h, except BUSY. */
+ * borrowed. Errors: same as in port/http.h, except BUSY. */
 typedef void http_client_done(void *ctx, enum err err, const char *message, struct bytes response);
 
 /* Starts a request. spec is borrowed for the call. The exchange is valid until done is called. */

@@ -10,7 +10,7 @@
 
 #include "base/url.h"
 
-/* A NULL member selects the corresponding environment variable. */
+/* If a field is NULL, the corresponding environment variable is used. */
 struct http_proxy_settings {
     const char *http, *https, *no_proxy;
 };

@@ -61,11 +61,11 @@ struct http_request {
 struct http_server_callbacks {
     void *ctx;
     void (*on_request)(void *ctx, struct http_call *call, const struct http_request *request);
-    /* http_is_closing() has become true for some call. May be NULL. */
+    /* Called when http_is_closing() becomes true for any call. May be NULL. */
     void (*on_closing)(void *ctx);
 };
 
-/* Errors: as address_listen(). */
+/* Errors: same as address_listen(). */
 enum err http_server_open(struct loop *loop, const struct http_server_options *options,
                           const struct http_server_callbacks *callbacks, const struct log *log,
                           struct http_server **out, struct errmsg *errmsg);
@@ -80,20 +80,21 @@ const char *http_header(const struct http_call *call, const char *name);
 /* Copies a decoded query parameter. Returns false if it is missing or too long. */
 bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity);
 
-/* Returns true if a parameter is malformed, repeated or not in the NULL-terminated known list, and
- * copies its possibly truncated name. */
+/* Returns true if a parameter is malformed, repeated or missing from known, a NULL-terminated list.
+ * In that case, copies the parameter's name, truncating it if necessary. */
 bool http_query_find_invalid(const struct http_request *request, const char *const *known,
                              char *name, size_t capacity);
 
 /* Writes the request headers as a MessagePack array [name, value, ...]. */
 void http_write_headers(const struct http_call *call, struct buffer *out);
-/* Returns true if the client is a local process of root or the node's user. */
+/* Returns true if the client is a local process running as root or as the node's user. */
 bool http_is_from_owner(const struct http_call *call);
 /* Formats the client address, or "" after disconnect. Returns out. */
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]);
 /* Returns true if the client is connected. A half-close counts as a disconnect. */
 bool http_is_open(const struct http_call *call);
-/* Returns true, at most a second late, if the client has closed or half-closed the connection. */
+/* Returns true if the client has closed or half-closed the connection. Detection can take up to one
+ * second. */
 bool http_is_closing(const struct http_call *call);
 /* Returns the ctx of the server's callbacks. The server must be open. */
 void *http_context(const struct http_call *call);
@@ -104,7 +105,7 @@ bool http_admit(struct http_call *call, share_id user);
 /* Returns the user to whom the connection is charged. */
 share_id http_user(const struct http_call *call);
 
-/* Replace or add a response header. Call before responding. */
+/* These functions replace or add a response header. Call them before responding. */
 void http_set_header(struct http_call *call, const char *name, const char *value);
 void http_add_header(struct http_call *call, const char *name, const char *value);
 /* Sends a response and completes the call. Omits the body for HEAD. */
@@ -123,8 +124,8 @@ void http_stream(struct http_call *call, int status, const char *content_type,
                  void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx);
 /* Calls on_sent with the stream's ctx whenever all queued chunks have been written. */
 void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx));
-/* Queues a chunk. Returns false after disconnect, for HEAD, or if more than body_bytes_max is
- * unsent. */
+/* Queues a chunk. Returns false if the client has disconnected, the method is HEAD, or more than
+ * body_bytes_max bytes are waiting to be sent. */
 bool http_stream_write(struct http_call *call, struct bytes chunk);
 /* Finishes the response and completes the call. */
 void http_stream_end(struct http_call *call);

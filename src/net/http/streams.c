@@ -22,7 +22,7 @@
 
 enum {
     SWEEP_US = 1000000,
-    SMALL_REQUEST_BYTES = 4 << 10, /* bounded by the number of connections alone */
+    SMALL_REQUEST_BYTES = 4 << 10, /* only the connection limit applies up to this size */
     READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
     ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
 };
@@ -37,7 +37,7 @@ struct connection {
     bool rejected;           /* further input is ignored */
     struct http_framing framing;
     struct buffer authorization;    /* filled by framing */
-    struct evhttp_connection *http; /* set on adoption */
+    struct evhttp_connection *http; /* set by attach_connections() */
     share_id user;
     struct share_claim slot;      /* in set->slots */
     struct share_claim body;      /* in set->bodies, while a request is pending */
@@ -97,7 +97,7 @@ static void set_user(struct connection *s, share_id user)
     evhttp_connection_set_max_body_size(s->http, (ev_ssize_t)body_bytes_max);
 }
 
-/* Returns false and leaves the connection unauthenticated if the user has too many. */
+/* Returns false and leaves the connection unauthenticated if the user has too many connections. */
 static bool charge_connection(struct connection *s, share_id user)
 {
     if (s->user == user && user != SHARE_UNAUTHENTICATED) {
@@ -147,8 +147,8 @@ static void revalidate_users(struct http_streams *set)
     }
 }
 
-/* Unread input means that the node is slow, not the client. It extends the deadline, but not beyond
- * the time allowed for any request. */
+/* Unread input means that the node is slow, not the client. In that case the deadline is extended,
+ * up to the normal request timeout. */
 static bool missed_authentication_deadline(struct connection *s, uint64_t now)
 {
     char byte;
@@ -244,7 +244,8 @@ static uint64_t incomplete_since(const struct connection *s)
     return s->call != NULL || s->received_bytes == 0 ? 0 : s->since_us;
 }
 
-/* Selects connections that buffer a large incomplete request, or input behind a pending one. */
+/* Selects connections that have buffered a large incomplete request, or that have sent more input
+ * while a request is pending. */
 static uint64_t buffering_since(const struct connection *s)
 {
     size_t bytes =

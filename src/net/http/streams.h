@@ -7,7 +7,7 @@
  *     request timeout   close the connection
  *
  * With an authenticator, a connection is charged to the user of its latest request. Without a valid
- * token, a client gets public_bytes_max and AUTHENTICATION_TIMEOUT_US for each request. Request
+ * token, each request is limited by public_bytes_max and AUTHENTICATION_TIMEOUT_US. Request
  * framing is validated (wire/http_framing.h) before evhttp parses it.
  *
  * evhttp owns the connections. This module closes a connection by shutting down its socket, which
@@ -63,7 +63,7 @@ void http_streams_begin_call(struct http_streams *set, struct bufferevent *strea
 bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
 share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
 bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
-/* Returns true if the client is a local process of root or the node's user. */
+/* Returns true if the client is a local process running as root or as the node's user. */
 bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *stream);
 /* Stops counting a request body that was freed when streaming began. */
 void http_streams_release(struct http_streams *set, struct bufferevent *stream);

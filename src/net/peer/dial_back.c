@@ -33,8 +33,8 @@ enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errms
     }
     struct dial_back *d = &o->dial_back;
     if (!same_incarnation(&d->duplicate, &i->peer.incarnation)) {
-        /* A clone's log is usually outdated too. If this is the member after all, the outbound
-         * handshake rejects its log. */
+        /* A clone's log is usually outdated too. If the peer turns out to be the real member, the
+         * outbound handshake will reject an outdated log. */
         return ERR_OK;
     }
     char source[ADDRESS_TEXT_MAX];
@@ -76,7 +76,8 @@ void dial_back_ping_replied(struct link_out *o)
         next = TAILQ_NEXT(i, entry);
         if (i->state == LINK_IN_VERIFYING && i->peer.node_id == o->peer &&
             i->received_us <= o->ping_us) {
-            /* Reported only if it connects again: this may be a late hello of a dead process. */
+            /* Report the duplicate only if it connects again, because this may be a delayed hello
+             * from a process that has exited. */
             o->dial_back.duplicate = i->peer.incarnation;
             link_in_close(i);
         }

@@ -19,7 +19,7 @@ struct dial_map {
     } at[RAFT_MEMBERS_MAX];
 };
 
-/* "n2=127.0.0.1:7200,n3=127.0.0.1:7201". Errors: INVALID. */
+/* Parses a list such as "n2=127.0.0.1:7200,n3=127.0.0.1:7201". Errors: INVALID. */
 enum err dial_map_parse(const char *text, struct dial_map *out, struct errmsg *errmsg);
 /* Returns the override for the named peer, or address if there is none. m may be NULL. */
 const char *dial_map_address(const struct dial_map *m, const char *name, const char *address);

@@ -234,7 +234,7 @@ uint32_t exit_notices_connecting(const struct exit_notices *d)
 
 /* ---- the caller's poll loop ----------------------------------------------------------------- */
 
-/* Returns the connection's descriptor, or else the lookup's. */
+/* Returns the descriptor of the connection if there is one, otherwise the lookup descriptor. */
 static int poll_fd(const struct recipient *l)
 {
     return l->fd >= 0 ? l->fd : l->lookup_fd;

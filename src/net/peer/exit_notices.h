@@ -45,7 +45,8 @@ void exit_notices_step(struct exit_notices *d, const struct pollfd *fds, uint32_
  * restarting. */
 void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us);
-/* Return the number of peers not yet notified, and of connections in progress. */
+/* These functions return the number of peers not yet notified and the number of connections in
+ * progress, respectively. */
 uint32_t exit_notices_pending(const struct exit_notices *d);
 uint32_t exit_notices_connecting(const struct exit_notices *d);
 

@@ -127,7 +127,8 @@ static void send_reply(struct link_in *i, const struct handshake_reply *a)
     write_queue(i);
 }
 
-/* Replies to a hello. A node of another cluster receives no details; they are in this node's log. */
+/* Replies to a hello. If the peer belongs to another cluster, the details are logged locally and
+ * omitted from the reply. */
 static void send_handshake_reply(struct link_in *i, enum err verdict, const struct errmsg *errmsg)
 {
     ASSERT(is_authenticated(i));
@@ -146,7 +147,8 @@ static void send_handshake_reply(struct link_in *i, enum err verdict, const stru
     send_reply(i, &a);
 }
 
-/* Closes older connections from the same peer. A peer dials only once, so they are stale. */
+/* Closes older connections from the same peer. They are stale, because a peer keeps only one
+ * connection to this node at a time. */
 static void close_predecessor(struct link_in *i)
 {
     struct link_in *other, *next;
@@ -217,7 +219,7 @@ static void handle_hello(struct link_in *i, struct bytes frame)
     }
 }
 
-/* Handles bootstrap data from a member that claims this node for its cluster. */
+/* Handles bootstrap data from a member that is adding this node to its cluster. */
 static void handle_bootstrap(struct link_in *i, struct bytes frame)
 {
     const struct links_callbacks *callbacks = &i->links->callbacks;
@@ -242,7 +244,7 @@ static void handle_exit_proof(struct link_in *i, const struct exit_proof *proof)
     }
 }
 
-/* Rejects an unauthenticated peer with a fixed text that discloses nothing about this node. */
+/* Rejects an unauthenticated peer with a fixed message that discloses nothing about this node. */
 static void deny(struct link_in *i, enum err verdict, const char *reason)
 {
     struct handshake_reply a = {.verdict = verdict};
@@ -298,7 +300,7 @@ static void take_first_frame(struct link_in *i, struct bytes frame)
 
 static void reply_ping(struct link_in *i)
 {
-    if (i->queue.count >= PONGS_MAX) { /* The peer does not read the replies. */
+    if (i->queue.count >= PONGS_MAX) { /* The peer is not reading the replies. */
         link_in_close(i);
     } else {
         frame_queue_push(&i->queue, (struct slice){0});
@@ -445,7 +447,8 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
         receive_frames(i);
         return;
     }
-    /* Stop polling the socket while it waits: a ready peer event would starve all client events. */
+    /* Stop polling the socket while the handshake is queued, because a peer event that stays ready
+     * would starve all client events. */
     event_del(i->readable);
     i->handshake_pending = true;
     if (!i->links->handshakes_paused) {

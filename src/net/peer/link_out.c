@@ -1,5 +1,5 @@
-/* Outbound peer connections. Each cycles through waiting, resolving, connecting, handshake and
- * up. */
+/* Outbound peer connections. Each connection cycles through the waiting, resolving, connecting,
+ * handshake and up states. */
 #include "net/peer/links_internal.h"
 
 #include <errno.h>
@@ -12,8 +12,8 @@
 #include "net/socket.h"
 
 enum {
-    /* Small frames (heartbeats, votes, replies) may exceed the queue limit by a reserve, so that a
-     * backlog of entries cannot block them. */
+    /* Small frames (heartbeats, votes, replies) may use reserved space beyond the queue limit, so
+     * that a backlog of entries cannot block them. */
     SMALL_FRAME_BYTES = 4096,
     SMALL_RESERVE_BYTES = 256 * 1024,
     /* Low-priority frames: queue limit, kernel send buffer low-water mark, and batch size. */
@@ -21,8 +21,8 @@ enum {
     LOW_PRIORITY_UNSENT_BYTES = 64 * 1024,
     LOW_PRIORITY_BATCH_BYTES = 16 * 1024,
     UNREACHABLE_WARN_US = 2000000,
-    /* A link outlives an address change by this long, so that the member at the previous address
-     * can help to commit the change. */
+    /* After an address change, the link stays open for this long so that the member at the previous
+     * address can help commit the change. */
     ADDRESS_GRACE_US = 1000000,
     ROUND_TRIP_WEIGHT = 8, /* each sample has weight 1/N */
 };
@@ -301,9 +301,10 @@ static void finish_authentication(struct link_out *o)
     send_hello(o);
 }
 
-/* Runs after the TLS handshake. An unknown key receives nothing, except for a proof of the
- * bootstrap secret at an address where a new node is expected. A known member also receives the
- * proof, because it may not have the join data yet and then knows no keys. */
+/* Runs after the TLS handshake. Nothing is sent to a peer with an unknown key, unless a new node is
+ * expected at that address, in which case the peer receives a proof of the bootstrap secret. A
+ * known member also receives the proof, because it cannot recognize any keys until it has the join
+ * data. */
 static void authenticate(struct link_out *o)
 {
     enum err e = link_auth_check_key(o->links, &o->stream, o->peer);

@@ -56,19 +56,19 @@ struct links_callbacks {
     /* Link state changes. Frames sent while a link is down are dropped. */
     void (*on_up)(void *ctx, uint64_t peer);
     void (*on_down)(void *ctx, uint64_t peer);
-    /* Authenticates a TLS key as that of the given member (0: any member). Required with TLS.
-     * Errors: NOT_FOUND (the key of a removed member), DENIED. */
+    /* Checks that a TLS key belongs to the given member, or to any member if the ID is 0. Required
+     * with TLS. Errors: NOT_FOUND if the key belongs to a removed member; DENIED. */
     enum err (*check_key)(void *ctx, uint64_t member, const uint8_t key[HANDSHAKE_KEY_BYTES]);
-    /* Authorizes a peer after its protocol version, cluster name and (if outbound) node ID were
-     * checked. An error rejects the peer and is reported to it. If NULL, all nodes of the cluster
-     * are accepted. */
+    /* Authorizes a peer after its protocol version, cluster name and (if outbound) node ID have
+     * been checked. If the callback returns an error, the peer is rejected and receives that error.
+     * If the callback is NULL, all nodes in the cluster are accepted. */
     enum err (*check_peer)(void *ctx, const struct handshake *peer, struct errmsg *errmsg);
-    /* Reports each rejection of this node by an authenticated member. May be NULL. */
+    /* Called each time an authenticated member rejects this node. May be NULL. */
     void (*on_rejected)(void *ctx, enum err verdict);
     /* Updates the local handshake before it is sent. May be NULL. */
     void (*refresh)(void *ctx, struct handshake *self);
-    /* Called when an uninitialized node is found at a peer's address. Returns true and fills in the
-     * bootstrap data if it is a member. May be NULL. */
+    /* Called when an uninitialized node is found at a peer's address. If that node is a member,
+     * fills in the bootstrap data and returns true. May be NULL. */
     bool (*on_joiner)(void *ctx, const struct handshake *joiner, struct buffer *bootstrap);
     /* Delivers bootstrap data to this uninitialized node. May be NULL. */
     enum err (*on_join)(void *ctx, struct bytes bootstrap, struct errmsg *errmsg);
@@ -76,11 +76,11 @@ struct links_callbacks {
     void (*on_exit_proof)(void *ctx, uint64_t dead, const uint8_t revealed[16]);
 };
 
-/* Starts listening. Dialing begins with set_peers(). Errors: as address_listen(). */
+/* Starts listening. Dialing begins with set_peers(). Errors: same as address_listen(). */
 enum err links_open(struct loop *loop, const struct links_options *options,
                     const struct links_callbacks *callbacks, const struct log *log,
                     struct links **out, struct errmsg *errmsg);
-/* Accepts NULL. No callbacks. */
+/* Closes all links without invoking any callbacks. Accepts NULL. */
 void links_close(struct links *l);
 
 struct transport_port links_transport(struct links *l);

@@ -20,7 +20,7 @@ enum link_proof { LINK_PROOF_ABSENT, LINK_PROOF_INVALID, LINK_PROOF_VALID };
 
 /* Starts TLS with an input limit, which the caller removes once the peer is authenticated. */
 void link_auth_start_tls(const struct links *l, struct stream *s, enum tls_role role);
-/* Checks the key from a completed TLS handshake. Errors: as links_callbacks.check_key. */
+/* Checks the key from a completed TLS handshake. Errors: same as links_callbacks.check_key. */
 enum err link_auth_check_key(const struct links *l, const struct stream *s, uint64_t member);
 /* Queues a proof of the bootstrap secret. The proof is all zeros if this node has no secret. */
 void link_auth_queue_proof(const struct links *l, const struct stream *s, enum link_side sender,
@@ -44,8 +44,9 @@ enum link_out_state {
 };
 
 struct dial_back {
-    struct raft_incarnation verified;  /* Process that last answered at the registered address. */
-    struct raft_incarnation duplicate; /* Process that connected while that one was alive. */
+    struct raft_incarnation verified; /* Process that last answered at the registered address. */
+    /* Another process that connected while the verified process was running. */
+    struct raft_incarnation duplicate;
     struct errmsg report;
     uint64_t report_until_us;
 };
@@ -61,7 +62,7 @@ struct link_out {
     enum link_out_state state;
     bool removed;  /* removed; freed at the end of the round */
     bool dirty;    /* on links->dirty: has frames to write in this round */
-    bool reported; /* on_up() was called, and on_down() not since */
+    bool reported; /* the last callback was on_up(), not on_down() */
     bool blocked;  /* waiting for the socket to become writable */
     struct stream stream;
     struct event *readable;
@@ -79,7 +80,7 @@ struct link_out {
     uint64_t up_us;
     uint64_t ping_us; /* send time of the outstanding ping, or 0 */
     struct log_limit warnings;
-    uint64_t redial_us; /* When to leave the previous address; 0: the address is current. */
+    uint64_t redial_us; /* When to reconnect to the new address; 0 if the address is unchanged. */
     struct dial_back dial_back;
     struct links_peer_stats stats;
 };
@@ -91,7 +92,7 @@ void link_out_free(struct link_out *o);
 /* Both functions trigger a reconnect without backoff. */
 void link_out_set_address(struct link_out *o, const char *address);
 void link_out_retry_now(struct link_out *o);
-/* Finds out promptly which process is at the address, by dialing or pinging it. */
+/* Dials or pings the peer's address to find out which process is listening there. */
 void link_out_probe(struct link_out *o);
 void link_out_send(struct link_out *o, struct slice frame);
 /* Returns false if the frame was dropped. */
@@ -131,8 +132,8 @@ struct link_in {
 void link_in_new(struct links *l, int fd, const struct socket_address *source);
 void link_in_close(struct link_in *i);
 void link_in_free(struct link_in *i);
-/* Processes pending input from unauthenticated TLS connections. Pauses after each time slice, so that
- * handshakes use about half of the thread at most. ctx is the struct links. */
+/* Processes pending input from unauthenticated TLS connections. Pauses after each time slice, so
+ * that handshakes take no more than about half of the thread's time. ctx is the struct links. */
 void link_in_run_handshakes(void *ctx);
 /* Starts delivering frames, and closes the peer's previous connection. */
 void link_in_admit(struct link_in *i);
@@ -140,11 +141,13 @@ void link_in_admit(struct link_in *i);
 /* ---- duplicate detection (dial_back.c) ---- */
 
 bool dial_back_is_required(const struct link_in *i);
-/* Amends the verdict of links_check_peer() on a hello. Returns CONFLICT for a proven duplicate. */
+/* Adjusts the result of links_check_peer() for a hello. Returns CONFLICT if the peer is a confirmed
+ * duplicate. */
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg);
 /* Records the process that completed the outbound handshake, and admits its held connection. */
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);
-/* Closes the connections that were already held when the replyed ping was sent. */
+/* Handles a ping reply by closing the connections that were already on hold when the ping was
+ * sent. */
 void dial_back_ping_replied(struct link_out *o);
 /* Describes a recently rejected duplicate, or returns NULL. Borrowed until the next event. */
 const char *dial_back_report(const struct link_out *o);

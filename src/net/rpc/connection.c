@@ -214,7 +214,7 @@ void rpc_connection_resume(struct rpc_connection *c)
     }
 }
 
-/* Finds the end of the next request and enforces the size limits. Errors: as rpc_scan(). */
+/* Finds the end of the next request and enforces the size limits. Errors: same as rpc_scan(). */
 static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
 {
     if (c->class == RPC_CLASS_UNAUTHENTICATED) {
@@ -328,7 +328,7 @@ bool rpc_connection_in_handshake(const struct rpc_connection *c)
            (c->stream.tls == NULL || !tls_stream_is_up(c->stream.tls));
 }
 
-/* Starts TLS. Returns false if the client sent plaintext or nothing yet. */
+/* Starts TLS. Returns false if the client sent plaintext or has not sent anything yet. */
 static bool begin_tls(struct rpc_connection *c)
 {
     uint8_t first[STREAM_PEEK_BYTES];

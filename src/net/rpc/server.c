@@ -434,7 +434,7 @@ static void tick(void *ctx)
         if (c->closed) {
             continue;
         }
-        if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* the delay is the node's */
+        if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* waiting for this node */
             c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
         }
         if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||

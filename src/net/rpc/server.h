@@ -30,11 +30,11 @@ struct rpc_server_options {
     uint32_t frame_bytes_max;  /* [4 MiB] a larger request fails and closes the connection */
     uint32_t in_flight_max;    /* [4096] pending requests per connection before reading pauses */
     uint32_t output_bytes_max; /* [1 MiB] unsent bytes per connection before reading pauses */
-    /* [32 MiB] above this, clients with unsent replies are paused; at 4 times this, stalled clients
-     * are closed */
+    /* [32 MiB] Above this limit, clients with unsent replies are paused. At four times the limit,
+     * stalled clients are disconnected. */
     uint32_t output_bytes_total;
-    /* [32 MiB, at least 4 messages] partial requests; above this, the longest-idle senders are
-     * closed */
+    /* [32 MiB, at least 4 messages] Total size of partial requests. Above this limit, the senders
+     * that have been idle the longest are disconnected. */
     uint32_t input_bytes_total;
     uint32_t request_ms;       /* [30000] time to receive a request, plus 1 s per 16 KiB */
     uint32_t connections_max;  /* [1024] further connections are rejected */
@@ -50,7 +50,7 @@ struct rpc_server_callbacks {
     void (*on_drain)(void *ctx);
 };
 
-/* Errors: as address_listen(). */
+/* Errors: same as address_listen(). */
 enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *options,
                          const struct rpc_server_callbacks *callbacks, const struct log *log,
                          struct rpc_server **out, struct errmsg *errmsg);
@@ -80,26 +80,26 @@ bool rpc_call_is_notification(const struct rpc_call *call);
 bool rpc_call_can_reply(struct rpc_call *call);
 /* Returns true if the connection is open or half-closed. */
 bool rpc_call_connected(const struct rpc_call *call);
-/* Registers a callback for a close or half-close before the reply. The call must still be
- * completed. */
+/* Registers a callback that runs if the client closes or half-closes the connection before the
+ * reply is sent. The call must still be completed. */
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
                             void *ctx);
-/* Sends a notification on the call's connection. Returns false if it is closed or its output is
- * full. */
+/* Sends a notification on the call's connection. Returns false if the connection is closed or its
+ * output buffer is full. */
 bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params);
-/* Returns true if the client is a local process of root or the node's user. */
+/* Returns true if the client is a local process running as root or as the node's user. */
 bool rpc_call_is_from_owner(struct rpc_call *call);
 /* Verifies a login proof against the connection's TLS session. Returns false without TLS. Only one
  * signature is checked per connection, because each check occupies the event loop. */
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof);
-/* Copies the hash of the client's TLS key. Returns false if it presented none. */
+/* Copies the hash of the client's TLS key. Returns false if the client did not present a key. */
 bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
 /* Opaque identity that the application attaches to a connection. NULL until set. */
 enum { RPC_IDENTITY_BYTES = 32 };
 const uint8_t *rpc_call_identity(const struct rpc_call *call);
 void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES]);
-/* Charges the connection to the user who has just logged in. Returns false and removes the mark if
- * that user has too many connections. */
+/* Charges the connection to the user who has just logged in. Returns false and leaves the
+ * connection unauthenticated if that user has too many connections. */
 bool rpc_call_admit(struct rpc_call *call);
 /* Returns true if the client has closed or half-closed the connection. */
 bool rpc_call_is_closing(const struct rpc_call *call);

@@ -125,7 +125,8 @@ static bool add_extension(X509 *certificate, X509 *issuer, int kind, const char 
     return added;
 }
 
-/* Sets an unlimited validity period, so that wrong clocks do not matter. */
+/* Sets an unlimited validity period, so that an incorrect clock cannot cause verification to
+ * fail. */
 static bool set_dates(X509 *certificate)
 {
     return ASN1_TIME_set_string(X509_getm_notBefore(certificate), "19700101000000Z") == 1 &&

@@ -37,7 +37,8 @@ struct tls_plaintext_handler {
 struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
                                       const struct tls_plaintext_handler *plaintext_handler);
 
-/* Subjects the handshake to loop_limit_client_events(). Call it once the stream has its socket. */
+/* Applies loop_limit_client_events() to the handshake. Call it after the stream's socket has been
+ * set. */
 void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop);
 
 #endif

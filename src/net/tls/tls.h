@@ -40,7 +40,8 @@ void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes);
  * UNREACHABLE. */
 enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg);
 bool tls_stream_is_up(const struct tls_stream *s);
-/* Copies the peer's key hash after the handshake. Returns false if it presented no key. */
+/* Copies the peer's key hash after the handshake. Returns false if the peer did not present a
+ * key. */
 bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES]);
 /* Appends the server's CA certificate as PEM after the handshake. Returns false if there is
  * none. */
@@ -59,8 +60,8 @@ bool tls_stream_has_more(const struct tls_stream *s);
 /* Returns the number of bytes sent, or -1 with errno set. Requires a completed handshake. After
  * EAGAIN, retry with the same data, which is already encrypted. */
 ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int count);
-/* Returns true if output is buffered. The caller must then write, even zero bytes, when the socket
- * is writable. */
+/* Returns true if output is buffered. The caller must then call tls_stream_write() when the socket
+ * becomes writable, even if there is no new data to send. */
 bool tls_stream_wants_write(const struct tls_stream *s);
 /* Sends close_notify. Call after all data is sent. */
 void tls_stream_shutdown(struct tls_stream *s);

@@ -30,10 +30,11 @@ pid_t child_pid(const struct child *c);
 /* Returns the first child of a process, or 0. */
 pid_t process_first_child(pid_t parent);
 
-/* Sends SIGKILL to any process and waits up to two seconds for it to exit. */
+/* Sends SIGKILL to a process, which need not be a child, and waits up to two seconds for it to
+ * exit. */
 void process_kill_and_wait(pid_t pid);
 
-/* Watches any process for exit, without reaping it. */
+/* Watches for a process to exit, without reaping it. The process need not be a child. */
 struct process_watch;
 /* Returns NULL if the process does not exist. The callback runs once, on the loop. */
 struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*exit_cb)(void *ctx),

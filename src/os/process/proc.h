@@ -14,7 +14,7 @@ void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx);
 /* Calls visit for each descendant of root, breadth first, with the same caveats. */
 void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
 
-/* Returns true if pid is certainly the calling thread's only child. */
+/* Returns true only if pid is known to be the calling thread's only child. */
 bool process_is_only_child(pid_t pid);
 
 /* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for

@@ -25,12 +25,13 @@ struct processes;
 /* Errors: IO. */
 enum err processes_open(const struct processes_options *options, struct processes **out,
                         struct errmsg *errmsg);
-/* Waits for the supervisors of a previous run to release their lock on the data directory, then
- * takes it. Call before starting any child. Errors: IO, BUSY after five seconds. */
+/* Locks the data directory, first waiting for any supervisors from a previous run to release the
+ * lock. Call before starting any child. Errors: IO; BUSY if the lock is still held after five
+ * seconds. */
 enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg);
 /* Kills all children and joins the thread. Pending and later calls get no reply. Accepts NULL. */
 void processes_stop(struct processes *all);
-/* Stops the thread if needed and frees it. Accepts NULL. */
+/* Stops the thread if it is running and frees the object. Accepts NULL. */
 void processes_close(struct processes *all);
 const struct process_port *processes_port(const struct processes *all);
 

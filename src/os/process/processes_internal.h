@@ -102,7 +102,7 @@ bool subprocess_has_exited(struct subprocess *r);
 
 void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
                      struct slice result_take);
-/* Returns the current lease deadline for the spec's leadership. */
+/* Returns the current deadline of the leader lease that the spec refers to. */
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
 /* Registers a process, applying any lease extension made during startup. */
 void processes_add(struct processes *all, struct subprocess *r);

@@ -269,7 +269,7 @@ static bool should_restart(const struct supervisor_state *s)
     return s->program == 0 && s->shared->restart && !s->terminating && s->killed_us == 0;
 }
 
-/* Restarts the program. A failure, for example during an upgrade, is retried. */
+/* Restarts the program. If that fails, for example during an upgrade, the restart is retried. */
 static void restart_program(struct supervisor_state *s)
 {
     s->shared->failed = 0;
@@ -378,9 +378,9 @@ static bool open_events(struct supervisor_state *s)
 }
 
 /* Closes inherited descriptors, keeping the program's stdio only for restarts, and leaves the
- * owner's process group to avoid its signals. Also leaves the session: otherwise the program's exit
- * could orphan the owner's group (e.g. under cron), and the kernel would send it SIGHUP if the
- * owner were stopped. */
+ * owner's process group to avoid receiving the group's signals. Also leaves the session. Otherwise,
+ * the program's exit could orphan the owner's group (for example, under cron), and the kernel would
+ * send SIGHUP to that group if the owner were stopped. */
 static void detach_from_owner(struct supervisor_state *s, int lock_fd)
 {
     int stdio[STDIO];

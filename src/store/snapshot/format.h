@@ -1,5 +1,5 @@
 /* Snapshot file format: a header, node metadata, blocks of sorted key-value pairs, and a footer.
- * See README.md for the layout. The file contains nothing specific to its writer, so equal states
+ * See README.md for the layout. Nothing in the file depends on which node wrote it, so equal states
  * produce identical files. */
 #ifndef MK_STORE_SNAPSHOT_FORMAT_H
 #define MK_STORE_SNAPSHOT_FORMAT_H

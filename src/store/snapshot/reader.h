@@ -32,8 +32,8 @@ enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *f
 /* Accepts a zeroed object. */
 void snapshot_reader_close(struct snapshot_reader *r);
 
-/* Reads and validates the next block, which is valid until the next call. After the last block,
- * verifies the footer and sets *end. Errors: ERR_CORRUPT, ERR_IO. */
+/* Reads and verifies the next block. The data remains valid until the next call. After the last
+ * block, verifies the footer and sets *end. Errors: ERR_CORRUPT, ERR_IO. */
 enum err snapshot_reader_next(struct snapshot_reader *r, struct bytes *pairs, bool *end,
                               struct errmsg *errmsg);
 
@@ -41,11 +41,11 @@ enum err snapshot_reader_next(struct snapshot_reader *r, struct bytes *pairs, bo
 enum err snapshot_reader_pairs(struct snapshot_reader *r,
                                enum err (*pair)(void *ctx, struct bytes key, struct bytes value),
                                void *ctx, struct errmsg *errmsg);
-/* Reads all pairs and verifies the state hash. Errors: see snapshot_reader_next(). */
+/* Reads all pairs and verifies the state hash. Errors: same as snapshot_reader_next(). */
 enum err snapshot_reader_check(struct snapshot_reader *r, struct errmsg *errmsg);
 
 /* Opens and validates the snapshot at position last. info points into r, which the caller must
- * close even on failure. Errors: see snapshot_reader_open(). */
+ * close even on failure. Errors: same as snapshot_reader_open(). */
 enum err snapshot_reader_verify(struct snapshot_reader *r, const struct fs_port *fs,
                                 struct store_pos last, uint64_t cluster_id,
                                 struct store_snapshot *info, struct errmsg *errmsg);

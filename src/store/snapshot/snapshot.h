@@ -34,8 +34,8 @@ struct store_snapshot {
     struct bytes meta;      /* Opaque node metadata. */
 };
 
-/* Returns the current snapshot, whose last is {0, 0} if there is none. Valid until the next save or
- * install completes. */
+/* Returns the current snapshot. If there is none, the `last` field is {0, 0}. The result is valid
+ * until the next save or install completes. */
 const struct store_snapshot *store_snapshot(const struct store *s);
 
 /* ---- saving --------------------------------------------------------------------------------- */
