@@ -7,6 +7,7 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 #include "lua/collisions.h"
+#include "wire/extent.h"
 #include "wire/writer.h"
 
 /* Registry key (by address) of the metatable that marks arrays. */
@@ -206,6 +207,9 @@ enum { COST_TABLE = 64, COST_ELEMENT = 16, COST_PAIR = 40, COST_STRING = 32 };
  * decode. */
 enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
 
+/* Cost of unpacking, which grows the Lua table one element at a time and scans nested tables. */
+enum { UNITS_PER_ELEMENT = 3, UNITS_PER_PAIR = 12, SCANNED_VALUES_PER_UNIT = 2 };
+
 struct decoder {
     lua_State *L;
     struct reader *r;
@@ -216,7 +220,17 @@ struct decoder {
     struct buffer *packing;
     struct meter *meter;
     uint64_t collisions;
+    bool is_canonical; /* the input has already been validated and canonicalized */
 };
+
+static bool spend(struct decoder *d, uint64_t units)
+{
+    if (d->meter != NULL && !meter_spend(d->meter, units)) {
+        reader_fail(d->r, ERR_TOO_LARGE);
+        return false;
+    }
+    return true;
+}
 
 static bool charge(struct decoder *d, size_t count, size_t each_bytes)
 {
@@ -259,12 +273,11 @@ static bool charge_collisions(struct decoder *d, struct reader pairs, uint32_t c
 {
     uint64_t collisions = collisions_estimate(pairs, count);
     d->collisions += collisions;
-    if (d->collisions > COLLISIONS_MAX ||
-        (d->meter != NULL && !meter_spend(d->meter, collisions / COLLISIONS_PER_UNIT))) {
+    if (d->collisions > COLLISIONS_MAX) {
         reader_fail(d->r, ERR_TOO_LARGE);
         return false;
     }
-    return true;
+    return spend(d, collisions / COLLISIONS_PER_UNIT);
 }
 
 /* Reads pairs into the table on top of the stack. */
@@ -300,26 +313,39 @@ static bool read_pairs(struct decoder *d, uint32_t depth)
     return read_pairs_into(d, count, depth);
 }
 
+void value_push_packed(lua_State *L, struct bytes canonical, uint32_t levels)
+{
+    lua_createtable(L, 0, 1);
+    uint8_t *packed = lua_newuserdatauv(L, 1 + canonical.size, 0);
+    packed[0] = (uint8_t)levels;
+    memcpy(packed + 1, canonical.data, canonical.size);
+    lua_rawsetp(L, -2, &value_packed_key);
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &value_packed_key);
+    lua_setmetatable(L, -2);
+}
+
 /* Pushes the next table in packed form. Returns false on error. Also returns false, without
  * consuming input, if the table is too small to pack. */
 static bool read_packed(struct decoder *d, uint32_t depth)
 {
     struct reader ahead = *d->r;
-    if (read_raw(&ahead).size < d->packed_bytes_min) {
+    struct extent table = read_extent(&ahead);
+    if (table.bytes.size < d->packed_bytes_min) {
         return false;
     }
-    uint32_t levels;
-    buffer_clear(d->packing);
-    if (!value_copy(d->r, depth, d->packing, &levels) || !charge(d, d->packing->size, 1)) {
+    bool ok;
+    if (d->is_canonical) {
+        *d->r = ahead;
+        ok = spend(d, table.values / SCANNED_VALUES_PER_UNIT);
+    } else {
+        buffer_clear(d->packing);
+        ok = value_copy(d->r, depth, d->meter, d->packing, &table.levels);
+        table.bytes = buffer_bytes(d->packing);
+    }
+    if (!ok || !charge(d, table.bytes.size, 1)) {
         return false;
     }
-    lua_createtable(d->L, 0, 1);
-    uint8_t *packed = lua_newuserdatauv(d->L, 1 + d->packing->size, 0);
-    packed[0] = (uint8_t)levels;
-    memcpy(packed + 1, d->packing->data, d->packing->size);
-    lua_rawsetp(d->L, -2, &value_packed_key);
-    lua_rawgetp(d->L, LUA_REGISTRYINDEX, &value_packed_key);
-    lua_setmetatable(d->L, -2);
+    value_push_packed(d->L, table.bytes, table.levels);
     return true;
 }
 
@@ -404,6 +430,7 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
     const uint8_t *packed = lua_touserdata(L, -1);
     struct reader r = reader_of(bytes_of(packed + 1, lua_rawlen(L, -1) - 1));
     struct decoder d = make_decoder(L, &r, limits, *memory_bytes);
+    d.is_canonical = true;
     int top = lua_gettop(L);
     lua_pushvalue(L, index);
     bool array = reader_peek(&r) == WIRE_ARRAY;
@@ -411,7 +438,8 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
     if (array) {
         value_mark_array(L, -1);
     }
-    if (charge(&d, count, array ? COST_ELEMENT : COST_PAIR)) {
+    if (spend(&d, (uint64_t)count * (array ? UNITS_PER_ELEMENT : UNITS_PER_PAIR)) &&
+        charge(&d, count, array ? COST_ELEMENT : COST_PAIR)) {
         (array ? read_elements_into : read_pairs_into)(&d, count, d.depth_max - 1);
     }
     lua_settop(L, top);

@@ -109,8 +109,11 @@ struct value_limits {
      * used as scratch space. */
     size_t packed_bytes_min;
     struct buffer *packing;
-    struct meter *meter; /* charged for colliding keys (collisions.h); may be NULL */
+    struct meter *meter; /* charged for sorting, unpacking and colliding keys; may be NULL */
 };
+
+/* Pushes a packed table with a copy of canonical, an array or map nested levels deep. [-0, +1, m] */
+void value_push_packed(lua_State *L, struct bytes canonical, uint32_t levels);
 
 /* Decodes and pushes a value. Raises only memory errors. [-0, +1 on success, m] Errors: TRUNCATED,
  * INVALID, TOO_LARGE. */
@@ -126,8 +129,10 @@ enum err value_read(lua_State *L, struct reader *r, const struct value_limits *l
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
                       size_t *memory_bytes);
 /* Appends the next value in canonical form and stores its nesting depth. On failure, sets r->err,
- * leaves out unchanged and returns false. */
-bool value_copy(struct reader *r, uint32_t depth_max, struct buffer *out, uint32_t *depth);
+ * leaves out unchanged and returns false. 
+ * Sorting is charged to meter, which may be NULL; r fails with TOO_LARGE if it is exhausted. */
+bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struct buffer *out,
+                uint32_t *depth);
 
 /* Pushes an empty garbage-collected buffer, which does not leak on Lua errors. The caller may close
  * it early. [-0, +1, m] */

@@ -7,7 +7,10 @@
 #include "lua/value.h"
 #include "wire/writer.h"
 
+enum { UNITS_PER_COMPARISON = 3 };
+
 struct canonical {
+    struct meter *meter;
     struct reader *r;
     struct buffer *out;
     uint32_t depth_max;
@@ -105,6 +108,20 @@ static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_star
     buffer_close(&copy);
 }
 
+/* Charges for n log n comparisons in advance. The actual number depends on the C library. */
+static bool charge_sort(struct canonical *c, uint32_t count)
+{
+    uint64_t comparisons = 0;
+    for (uint32_t run = count; run > 0; run /= 2) {
+        comparisons += count;
+    }
+    if (c->meter != NULL && !meter_spend(c->meter, comparisons * UNITS_PER_COMPARISON)) {
+        reader_fail(c->r, ERR_TOO_LARGE);
+        return false;
+    }
+    return true;
+}
+
 static bool copy_pairs(struct canonical *c, uint32_t depth)
 {
     uint32_t count = read_map(c->r);
@@ -132,7 +149,7 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
         sequence = sequence && key.kind == VALUE_KEY_INTEGER && key.integer == (int64_t)i + 1;
         last = key;
     }
-    if (c->r->err == ERR_OK && (!in_order || sequence)) {
+    if (c->r->err == ERR_OK && (!in_order || sequence) && charge_sort(c, count)) {
         canonicalize_map(c->out, start, pairs_start, count, largest);
     }
     return c->r->err == ERR_OK;
@@ -179,9 +196,10 @@ static bool copy_value(struct canonical *c, uint32_t depth)
     return r->err == ERR_OK;
 }
 
-bool value_copy(struct reader *r, uint32_t depth_max, struct buffer *out, uint32_t *depth)
+bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struct buffer *out,
+                uint32_t *depth)
 {
-    struct canonical c = {.r = r, .out = out, .depth_max = depth_max};
+    struct canonical c = {.meter = meter, .r = r, .out = out, .depth_max = depth_max};
     size_t start = out->size;
     bool ok = copy_value(&c, 0);
     out->size = ok ? out->size : start;

@@ -195,7 +195,7 @@ static bool write_value(struct bytes value, struct buffer *out)
     struct reader r = reader_of(value);
     uint32_t depth;
     return reader_peek(&r) != WIRE_NIL && is_cheap(value) &&
-           value_copy(&r, TABLE_DEPTH_MAX, out, &depth);
+           value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
 }
 
 static bool mark_changed(struct kv_context *t, struct bytes key)

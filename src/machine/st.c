@@ -9,11 +9,13 @@
 #include "machine/st_inline.h"
 #include "machine/st_path.h"
 #include "machine/st_tree.h"
+#include "wire/extent.h"
 
 enum {
     /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
     COST_PER_ACCESS = 16,
     COST_PER_STEP = 32,
+    SCANNED_VALUES_PER_UNIT = 4,
     CHILD_CACHE_MAX = 64,
 };
 
@@ -233,22 +235,6 @@ static int proxy_equal(lua_State *L)
 
 /* ---- writing ------------------------------------------------------------------------------- */
 
-/* Consumes one value and returns its nesting depth. */
-static uint32_t read_depth(struct reader *r)
-{
-    enum wire_type type = reader_peek(r);
-    if (type != WIRE_ARRAY && type != WIRE_MAP) {
-        read_skip(r);
-        return 0;
-    }
-    uint32_t deepest = 0;
-    for (uint32_t left = type == WIRE_MAP ? 2 * read_map(r) : read_array(r); left > 0; left--) {
-        uint32_t depth = read_depth(r);
-        deepest = depth > deepest ? depth : deepest;
-    }
-    return deepest + 1;
-}
-
 enum err st_write(struct value_writer *w, int index, void *ctx)
 {
     (void)ctx;
@@ -265,7 +251,11 @@ enum err st_write(struct value_writer *w, int index, void *ctx)
         return err_format(w->errmsg, e, "the value is too large");
     }
     struct reader written = reader_of(bytes_of(w->out->data + start, w->out->size - start));
-    if (w->depth + read_depth(&written) > VALUE_DEPTH_MAX) {
+    struct extent extent = read_extent(&written);
+    if (!meter_spend(p->st->tree.meter, extent.values / SCANNED_VALUES_PER_UNIT)) {
+        return err_format(w->errmsg, ERR_TIMEOUT, "command exceeded the instruction limit");
+    }
+    if (w->depth + extent.levels > VALUE_DEPTH_MAX) {
         return err_format(w->errmsg, ERR_INVALID, "table is nested too deeply");
     }
     return ERR_OK;

@@ -33,7 +33,12 @@ bool st_elements_next(struct st_elements *e, struct value_key *key, struct bytes
     } else if (!value_key_read(&e->reader, key)) {
         return false;
     }
-    *value = read_raw(&e->reader);
+    if (e->left > 0) {
+        *value = read_raw(&e->reader);
+    } else { /* The last value ends where the table does, so it needs no parsing. */
+        *value = bytes_of(e->reader.at, reader_left(&e->reader));
+        e->reader.at = e->reader.end;
+    }
     return e->reader.err == ERR_OK;
 }
 

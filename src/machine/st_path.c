@@ -27,18 +27,26 @@ static uint64_t number_at(const uint8_t *at)
     return sortable;
 }
 
+static void add_escaped(struct buffer *path, struct bytes text)
+{
+    uint8_t *to = buffer_reserve(path, 2 * text.size);
+    for (size_t i = 0; i < text.size; i++) {
+        *to++ = text.data[i];
+        if (text.data[i] == 0) {
+            *to++ = ESCAPED_ZERO;
+        }
+    }
+    path->size = (size_t)(to - path->data);
+}
+
 static void add_string(struct buffer *path, struct bytes text)
 {
     buffer_add_u8(path, TAG_STRING);
-    const uint8_t *at = text.data;
-    const uint8_t *end = text.data + text.size;
-    const uint8_t *zero;
-    while (at < end && (zero = memchr(at, 0, (size_t)(end - at))) != NULL) {
-        buffer_add(path, at, (size_t)(zero + 1 - at));
-        buffer_add_u8(path, ESCAPED_ZERO);
-        at = zero + 1;
+    if (text.size == 0 || memchr(text.data, 0, text.size) == NULL) {
+        buffer_add_bytes(path, text);
+    } else {
+        add_escaped(path, text);
     }
-    buffer_add(path, at, (size_t)(end - at));
     buffer_add_u8(path, 0);
     buffer_add_u8(path, END_OF_STRING);
 }
@@ -66,31 +74,24 @@ static size_t parse_string(struct bytes rest, struct value_key *out, struct buff
 {
     const uint8_t *start = rest.data + 1;
     const uint8_t *end = rest.data + rest.size;
-    bool unescaped = false;
-    for (;;) {
-        const uint8_t *zero = memchr(start, 0, (size_t)(end - start));
-        if (zero == NULL || zero + 1 == end) {
-            return 0;
-        }
-        if (zero[1] == END_OF_STRING && !unescaped) {
-            out->string = bytes_of(start, (size_t)(zero - start));
-            return (size_t)(zero + 2 - rest.data);
-        }
-        if (!unescaped) {
-            buffer_clear(scratch);
-            unescaped = true;
-        }
-        if (zero[1] == END_OF_STRING) {
-            buffer_add(scratch, start, (size_t)(zero - start));
-            out->string = buffer_bytes(scratch);
-            return (size_t)(zero + 2 - rest.data);
-        }
-        if (zero[1] != ESCAPED_ZERO) {
-            return 0;
-        }
-        buffer_add(scratch, start, (size_t)(zero + 1 - start));
-        start = zero + 2;
+    const uint8_t *zero = memchr(start, 0, (size_t)(end - start));
+    if (zero != NULL && zero + 1 < end && zero[1] == END_OF_STRING) {
+        out->string = bytes_of(start, (size_t)(zero - start));
+        return (size_t)(zero + 2 - rest.data);
     }
+    buffer_clear(scratch);
+    uint8_t *to = buffer_reserve(scratch, rest.size);
+    const uint8_t *at = start;
+    while (end - at >= 2 && (at[0] != 0 || at[1] == ESCAPED_ZERO)) {
+        *to++ = at[0];
+        at += at[0] == 0 ? 2 : 1;
+    }
+    if (end - at < 2 || at[1] != END_OF_STRING) {
+        return 0;
+    }
+    scratch->size = (size_t)(to - scratch->data);
+    out->string = buffer_bytes(scratch);
+    return (size_t)(at + 2 - rest.data);
 }
 
 size_t st_path_parse(struct bytes rest, struct value_key *out, struct buffer *scratch)

@@ -45,11 +45,19 @@ static struct st_node decode_node(struct bytes value)
                             .value = value};
 }
 
-/* Charges for scanning an inline table, by value count rather than size. */
+/* Charges for scanning an inline table, by value count rather than size. The contents of the last
+ * element are free, because st_elements_next() does not parse them. */
 static bool charge_inline_scan(struct st_tree *t, struct bytes table)
 {
-    struct reader r = reader_of(table);
-    return meter_spend(t->meter, 0) && meter_spend(t->meter, 1 + read_skip(&r));
+    if (!meter_spend(t->meter, 2)) {
+        return false;
+    }
+    struct st_elements e = st_elements_of(table);
+    uint64_t values = 0;
+    for (uint64_t left = (uint64_t)e.left * (e.array ? 1 : 2); left > 0; left--) {
+        values += left > 1 ? read_skip(&e.reader) : 1;
+    }
+    return meter_spend(t->meter, values);
 }
 
 static bool is_large(struct bytes table)

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "wire/extent.h"
 #include "wire/head.h"
 
 void reader_fail(struct reader *r, enum err e)
@@ -227,35 +228,7 @@ void read_array_of(struct reader *r, uint32_t count)
 
 uint64_t read_skip(struct reader *r)
 {
-    /* Count the remaining values per level to avoid recursion on untrusted input. */
-    uint64_t remaining[READER_DEPTH_MAX + 1];
-    uint32_t depth = 0;
-    remaining[0] = 1;
-    uint64_t skipped = 0;
-    for (;;) {
-        while (remaining[depth] == 0) {
-            if (depth == 0) {
-                return skipped;
-            }
-            depth--;
-        }
-        remaining[depth]--;
-        skipped++;
-        struct head h;
-        if (!read_head(r, &h)) {
-            return skipped;
-        }
-        read_body(r, head_body_bytes(&h), SIZE_MAX);
-        uint64_t children = head_children(&h);
-        if (children == 0) {
-            continue;
-        }
-        if (depth == READER_DEPTH_MAX || children > reader_left(r)) {
-            reader_fail(r, depth == READER_DEPTH_MAX ? ERR_INVALID : ERR_TRUNCATED);
-            return skipped;
-        }
-        remaining[++depth] = children;
-    }
+    return read_extent(r).values;
 }
 
 struct bytes read_raw(struct reader *r)

@@ -28,7 +28,7 @@ static void check(lua_State *L, struct bytes input)
         /* value_copy() must produce the same encoding without using Lua. */
         struct reader r = reader_of(input);
         uint32_t depth;
-        ASSERT(value_copy(&r, VALUE_DEPTH_MAX, &text, &depth));
+        ASSERT(value_copy(&r, VALUE_DEPTH_MAX, NULL, &text, &depth));
         ASSERT(bytes_equal(buffer_bytes(&once), buffer_bytes(&text)));
         buffer_clear(&text);
         ASSERT(value_decode(L, buffer_bytes(&once), &limits, NULL) == ERR_OK);

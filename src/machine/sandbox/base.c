@@ -14,6 +14,7 @@
 #include "machine/sandbox/sandbox.h"
 #include "machine/sandbox/source.h"
 #include "machine/st.h"
+#include "wire/extent.h"
 
 /* ---- length -------------------------------------------------------------------------------- */
 
@@ -327,7 +328,7 @@ static int mk_size(lua_State *L)
 /* copy(value): returns a deep copy that is unaffected by later writes to st. */
 static int mk_copy(lua_State *L)
 {
-    enum { LARGE_BYTES = 4096, UNITS_PER_VALUE = 2 };
+    enum { LARGE_BYTES = 4096 };
     if (!lua_istable(L, 1) && !st_is_proxy(L, 1)) {
         lua_settop(L, 1);
         return 1;
@@ -337,10 +338,12 @@ static int mk_copy(lua_State *L)
     struct reader r = reader_of(buffer_bytes(packed));
     size_t memory_bytes = 0;
     machine_charge_bytes(L, packed->size);
-    /* many small values cost far more than their total size suggests */
-    if (packed->size > LARGE_BYTES) {
-        struct reader values = r;
-        machine_charge(L, UNITS_PER_VALUE * read_skip(&values));
+    if (packed->size > LARGE_BYTES) { /* Most copies are only returned or stored: decode lazily. */
+        struct extent table = read_extent(&r);
+        machine_charge(L, table.values);
+        value_push_packed(L, table.bytes, table.levels);
+        buffer_close(packed);
+        return 1;
     }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
     buffer_close(packed);

@@ -180,6 +180,58 @@ static void fence_accepts_only_issued_tokens(void **ctx)
     run(h, "fence", "{name='a', token=3}");
 }
 
+#define ZEROS "(function() local t = {} for i = 1, 149000 do t[i] = 0 end return t end)()"
+
+static void deletion_cost_is_independent_of_the_values(void **ctx)
+{
+    struct host *h = *ctx;
+    for (int i = 0; i < 8; i++) {
+        run(h, "set", "{key='z/%d', value=" ZEROS "}", i);
+    }
+    run(h, "delete_range", "{prefix='z/'}");
+    assert_in_range(machines_last_cost(h->machines), 0, 40000);
+    assert_value(h, "z/7", NULL, 0);
+}
+
+static void large_previous_values_are_returned_without_decoding(void **ctx)
+{
+    struct host *h = *ctx;
+    for (int i = 0; i < 3; i++) {
+        run(h, "set", "{key='z/%d', value=" ZEROS "}", i);
+    }
+    run(h, "delete_range", "{prefix='z/', previous=true}");
+    assert_in_range(h->result.size, 3 * 149000, 3 * 150000);
+}
+
+/* Sets a key to a map with the keys step, 2 * step, and so on, in that order. */
+static enum err set_map(struct host *h, uint32_t count, int64_t step)
+{
+    struct buffer payload = {0};
+    write_array(&payload, 2);
+    write_str(&payload, bytes_of_string("set"));
+    write_map(&payload, 2);
+    write_str(&payload, bytes_of_string("key"));
+    write_str(&payload, bytes_of_string("k"));
+    write_str(&payload, bytes_of_string("value"));
+    write_map(&payload, count);
+    for (int64_t i = 1; i <= count; i++) {
+        write_i64(&payload, i * step);
+        write_bool(&payload, true);
+    }
+    const struct machine_command command = {
+        .machine = bytes_of_string("kv"), .payload = buffer_bytes(&payload), .at = {.index = 2}};
+    enum err e = machines_apply(h->machines, &command, &h->result, &h->errmsg);
+    buffer_close(&payload);
+    return e;
+}
+
+static void sorting_a_map_is_metered(void **ctx)
+{
+    assert_int_equal(set_map(*ctx, 74000, 2), ERR_OK);
+    assert_int_equal(set_map(*ctx, 20000, -2), ERR_OK);
+    assert_int_equal(set_map(*ctx, 74000, -2), ERR_REJECTED);
+}
+
 int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
@@ -193,6 +245,9 @@ int main(void)
         TEST(user_revokes_only_its_own_leases_of_a_group),
         TEST(existing_keys_are_protected_only_on_request),
         TEST(fence_accepts_only_issued_tokens),
+        TEST(deletion_cost_is_independent_of_the_values),
+        TEST(large_previous_values_are_returned_without_decoding),
+        TEST(sorting_a_map_is_metered),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
