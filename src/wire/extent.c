@@ -40,6 +40,16 @@ static inline enum err skip_head(struct reader *r, struct head *h)
         *h = (struct head){.type = code < 0x90 ? WIRE_MAP : WIRE_ARRAY, .argument = code & 0x0f};
         return ERR_OK;
     }
+    if (reader_left(r) >= 5 && (*r->at & 0xfc) == 0xdc) { /* array or map, 16 or 32 bits */
+        const uint8_t *at = r->at;
+        bool is_wide = (at[0] & 1) != 0;
+        uint32_t count = (uint32_t)at[1] << 8 | at[2];
+        *h =
+            (struct head){.type = at[0] < 0xde ? WIRE_ARRAY : WIRE_MAP,
+                          .argument = is_wide ? count << 16 | (uint32_t)at[3] << 8 | at[4] : count};
+        r->at += is_wide ? 5 : 3;
+        return ERR_OK;
+    }
     enum err e = head_parse(r->at, r->end, h);
     if (e != ERR_OK) {
         return e;

@@ -4,8 +4,9 @@
 An ordinary user sends each request to a single node. Prints the median and maximum in
 milliseconds, and the outcome. Requests that exceed a limit are expected to be rejected.
 
-    tests/bench/request_cost.py build/moonkeeper [--repeat 3]"""
+    tests/bench/request_cost.py build/moonkeeper [--repeat 3] [--gateway]"""
 import argparse
+import itertools
 import os
 import random
 import select
@@ -13,8 +14,9 @@ import statistics
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import Cluster  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
-from secured import rpc, secured_cluster, users  # noqa: E402
+from secured import SETTINGS, rpc, users  # noqa: E402
 
 ZEROS = [0] * 149000
 MEGABYTE = "x" * 1000000
@@ -31,8 +33,9 @@ class Bench:
             return int(f.read().split()[0]) / 1e6
 
     def fill(self, keys, **args):
-        for sent in [self.client.send("propose", "kv", "set", {"key": key, **args}) for key in keys]:
-            self.client.wait(sent, 60)
+        keys = iter(keys)
+        while batch := [{"op": "set", "key": key, **args} for key in itertools.islice(keys, 100)]:
+            self.call("propose", "txn", {"ops": batch})
 
     def call(self, method, name, args):
         """Buffers the reply first, because the client parses it again after every TLS record."""
@@ -40,7 +43,7 @@ class Bench:
         sent = client.send(method, "kv", name, args)
         while select.select([client.sock], [], [], timeout)[0] and (data := client.sock.recv(65536)):
             client.buffer += data
-            timeout = 0.05 if len(client.buffer) > 1024 else 0
+            timeout = 0.05 if len(client.buffer) > 8192 else 0
         client.wait(sent, 60)
 
     def measure(self, label, method, name, once=False, **args):
@@ -61,7 +64,7 @@ def unsorted_map(count):
 
 def large_values():
     nested = ZEROS
-    for _ in range(24):
+    for _ in range(10):
         nested = {"b": nested, "a": 1}
     return {
         "string": MEGABYTE,
@@ -95,7 +98,8 @@ def measure_ranges(bench):
 
 
 def measure_deletion(bench):
-    bench.fill((f"app/z/{i}" for i in range(8)), value=ZEROS)
+    for i in range(8):
+        bench.fill([f"app/z/{i}"], value=ZEROS)
     bench.measure("delete 8 large arrays", "propose", "delete_range", once=True, prefix="app/z/")
     lease = bench.client.call("propose", "kv", "lease_grant", {"ttl_ms": 90000})["id"]
     bench.fill((f"app/{i}".ljust(1024, "\0") for i in range(1024)), value=1, lease=lease)
@@ -106,8 +110,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
     parser.add_argument("--repeat", type=int, default=3)
+    parser.add_argument("--gateway", action="store_true", help="also run the etcd gateway script")
     args = parser.parse_args()
-    with secured_cluster("", n=1) as cluster:
+    apps = '{ script = "bundled:etcd" }' if args.gateway else ""
+    with Cluster(os.path.abspath(args.binary), n=1, extra=SETTINGS, apps=apps) as cluster:
         bench = Bench(cluster.wait_leader(), args.repeat)
         for label, value in large_values().items():
             measure_value(bench, label, value)
