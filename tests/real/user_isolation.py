@@ -95,7 +95,7 @@ class UserIsolation(unittest.TestCase):
         """Keeps all further commands pending. Returns the stopped nodes."""
         followers = [node for node in self.cluster.nodes if node is not self.node]
         for node in followers:
-            node.kill()
+            node.stop()
         return followers
 
     def propose(self, client, command, **args):

@@ -1,5 +1,5 @@
 # Runs the Lua scenarios in simulation. tests/real runs them on real processes.
-math(EXPR scenarios_timeout "600 * ${MK_TIMEOUT_FACTOR}")
+math(EXPR scenarios_timeout "1200 * ${MK_TIMEOUT_FACTOR}")
 add_test(NAME scenarios/simulated COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)

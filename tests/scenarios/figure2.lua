@@ -9,6 +9,8 @@ t.describe("a Raft node (Figure 2)", function()
   t.it("keeps its term, its vote and its log when it is killed", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false }
     c:start()
+    -- Without pre-vote, a node that the leader has not reached yet can force another election.
+    lab.commit(c, "first", 3)
     local leader = c:wait_leader()
     local index = t.ok(leader:submit "kept")
     c:run_until(function()
