@@ -31,6 +31,9 @@ endforeach()
 if(MK_SANITIZE)
     set_property(TEST unit/sim/test_snapshot_faults PROPERTY ENVIRONMENT MK_STRIDE=4)
     set_property(TEST unit/store/test_snapshot_crash PROPERTY ENVIRONMENT SEEDS=50)
+else()
+    set_tests_properties(unit/sim/test_snapshot_faults unit/sim/test_snapshot_transfer
+                         unit/store/test_snapshot_crash PROPERTIES LABELS long)
 endif()
 
 foreach(part fuzz bench real interop traces scenarios swarm mutate lint)

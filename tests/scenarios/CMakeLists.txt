@@ -18,7 +18,8 @@ add_test(NAME scenarios/runner
 set_tests_properties(scenarios/runner PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
 
 # The default suite runs each scenario with one seed; ./do test --long runs all seeds.
-set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace PROPERTIES LABELS long)
+set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner
+                     PROPERTIES LABELS long)
 add_test(NAME scenarios/one_seed COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR} --seed 1 --jobs 1
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/one_seed PROPERTIES TIMEOUT ${scenarios_timeout} COST 200)

@@ -5,7 +5,7 @@ moonkeeper=$1
 here=$(dirname "$0")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-# Skip the slow week-long cron scenario. chaos/cron.lua covers the same script.
+# Skip the slow cron scenarios. chaos/cron.lua covers the same script.
 set -- "$here/chaos/cron.lua"
 for file in "$here"/*.lua; do
     [ "${file##*/}" = script_cron.lua ] || set -- "$@" "$file"
