@@ -427,18 +427,27 @@ static bool is_raw_run_lease(struct http_call *call, struct bytes params)
     return http_header(call, RUN_HEADER) != NULL && strcmp(command, "lease_grant") == 0;
 }
 
+/* Applies the value limit of RPC requests. Like a request, params is an array of four elements. */
+static enum err check_value_count(struct bytes params, struct errmsg *errmsg)
+{
+    struct rpc_scan scan = {0};
+    size_t size;
+    if (rpc_scan(&scan, params, UINT32_MAX, READER_DEPTH_MAX, &size) != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot accept the request: it is nested too deeply");
+    }
+    return scan.values > RPC_VALUES_MAX ? err_format(errmsg, ERR_TOO_LARGE, RPC_TOO_MANY_VALUES)
+                                        : ERR_OK;
+}
+
 /* Converts a JSON request body to RPC parameters. Errors: INVALID, TOO_LARGE. */
 static enum err decode_body(struct bytes text, const char *name, struct buffer *params,
                             struct errmsg *errmsg)
 {
     struct buffer body = {0};
     enum err e = json_to_msgpack(text, &body, errmsg);
-    struct reader r = reader_of(buffer_bytes(&body));
-    if (e == ERR_OK && read_skip(&r) > RPC_VALUES_MAX) {
-        e = err_format(errmsg, ERR_TOO_LARGE,
-                       "cannot accept the request: it has more than %d values", RPC_VALUES_MAX);
-    }
     e = e != ERR_OK ? e : write_call_params(buffer_bytes(&body), name, params, errmsg);
+    e = e != ERR_OK ? e : check_value_count(buffer_bytes(params), errmsg);
     buffer_close(&body);
     return e;
 }

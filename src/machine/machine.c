@@ -213,6 +213,10 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
     if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
+    if (command->user.size > 0 && in.machine->is_builtin_kv && bytes_is(in.name, "txn")) {
+        /* The allowance for the payload is just enough to store the largest value. */
+        in.instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX + command->payload.size / 3;
+    }
     m->run.at = command->at;
     m->run.fence = command->fence;
     m->run.user = command->user;

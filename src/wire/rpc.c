@@ -38,6 +38,9 @@ static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_byt
         return ERR_INVALID;
     }
     s->values = (s->position == 0 ? 1 : s->values) + children;
+    if (h->type == WIRE_ARRAY || h->type == WIRE_MAP) {
+        s->values += RPC_CONTAINER_WEIGHT - 1;
+    }
     s->position += h->head_bytes + (size_t)body;
     if (s->depth > 0) {
         s->remaining[s->depth - 1]--;

@@ -20,12 +20,18 @@ enum { RPC_METHOD_MAX = 128 };
 /* Maximum number of values in a client's request, including nested values and map keys. The cost of
  * validating a request depends on the number of values rather than the size in bytes. */
 enum { RPC_VALUES_MAX = 150000 };
+/* Each array or map counts as this many values, because it becomes a Lua table. */
+enum { RPC_CONTAINER_WEIGHT = 10 };
+/* Error message for a request over the limit: a format string and its arguments. */
+#define RPC_TOO_MANY_VALUES                                                                 \
+    "cannot accept the request: it has more than %d values (an array or map counts as %d)", \
+        RPC_VALUES_MAX, RPC_CONTAINER_WEIGHT
 
 /* State of an incremental message scan. Initialize it to zero. */
 struct rpc_scan {
     size_t position; /* Bytes scanned. */
     uint32_t depth;
-    uint64_t values; /* values declared so far; remains valid when the message is complete */
+    uint64_t values; /* weighted value count; remains valid when the message is complete */
     uint32_t remaining[READER_DEPTH_MAX]; /* Remaining values per nesting level. */
 };
 

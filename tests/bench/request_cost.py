@@ -69,8 +69,8 @@ def large_values():
     return {
         "string": MEGABYTE,
         "floats": [i / 7 for i in range(100000)],
-        "empty arrays": [[]] * 149000,
-        "small maps": [{"b": 1, "a": 1}] * 29000,
+        "empty arrays": [[]] * 14900,
+        "small maps": [{"b": 1, "a": 1}] * 10600,
         "20,000 unsorted keys": unsorted_map(20000),
         "74,000 unsorted keys": unsorted_map(74000),
         "colliding keys": {i * 32767: 1 for i in range(30000)},

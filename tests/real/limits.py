@@ -123,6 +123,27 @@ class Limits(unittest.TestCase):
         body = json.dumps({"machine": "kv", "query": "get", "args": args})
         self.assertEqual(request(self.node, "POST", "/query", body, self.token)[0], 413)
 
+    def test_containers_count_as_several_values(self):
+        args = {"key": "app/x", "value": [[]] * 15000}
+        self.assert_fails("too_large", self.connect(self.token).call, "query", "kv", "get", args)
+        body = json.dumps({"machine": "kv", "query": "get", "args": args})
+        self.assertEqual(request(self.node, "POST", "/query", body, self.token)[0], 413)
+
+    def test_write_transactions_are_limited_but_allow_the_documented_sizes(self):
+        client = self.connect(users(self.node, "add", "writer", "--write", "w/"))
+        self.addCleanup(users, self.node, "remove", "writer")
+
+        def transact(ops):
+            return client.call("propose", "kv", "txn", {"ops": ops})
+        transact([{"op": "set", "key": "w/large", "value": "x" * 1000000}])
+        for batch in range(8):
+            transact([{"op": "set", "key": f"w/k/{batch}/{i}", "value": "x" * 50} for i in range(125)])
+        page = {"op": "list", "prefix": "w/k/", "limit": 1000}
+        transact([page])
+        self.assert_fails("rejected", transact, [page] * 2)
+        self.connect(self.admin).call("propose", "kv", "txn", {"ops": [page] * 2})
+        transact([{"op": "delete_range", "prefix": "w/k/"}])
+
     def test_a_read_only_user_adds_nothing_to_the_log(self):
         client, transaction = self.connect(self.token), {"ops": [{"op": "get", "key": "app/x"}]}
         committed = self.connect(self.admin).call("propose", "kv", "txn", transaction)
@@ -132,9 +153,9 @@ class Limits(unittest.TestCase):
         client, get = self.connect(self.token), {"op": "get", "key": "app/zeros"}
         self.connect(self.admin).call("propose", "kv", "set", {"key": "app/zeros", "value": [0] * 50000})
         client.call("query", "kv", "txn", {"ops": [get]})
-        self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 3})
+        self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 10})
         admin = self.connect(self.admin)
-        admin.call("query", "kv", "txn", {"ops": [get] * 3})
+        admin.call("query", "kv", "txn", {"ops": [get] * 10})
         self.assert_fails("rejected", admin.call, "query", "kv", "txn", {"ops": [get] * 20})
         self.assert_fails("too_large", client.call, "query", "kv", "txn", {"ops": [get] * 5000})
 

@@ -146,8 +146,7 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
             "cannot accept more than %d bytes before authentication. Log in with a token first.",
             UNAUTHENTICATED_BYTES_MAX);
     } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
-        snprintf(text, sizeof text, "cannot accept the request: it has more than %d values",
-                 RPC_VALUES_MAX);
+        snprintf(text, sizeof text, RPC_TOO_MANY_VALUES);
     } else if (e == ERR_TOO_LARGE) {
         snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
                  c->server->options.frame_bytes_max);
