@@ -120,7 +120,7 @@ include(GNUInstallDirs)
 install(TARGETS moonkeeper)
 install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta) # Editor annotations.
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
-foreach(page README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
+foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
              scripts/README.md tests/README.md SECURITY.md)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.

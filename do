@@ -242,7 +242,7 @@ do_package() {
     rm -rf "$dir"
     mkdir -p "$tree"
     mkdir -p "$tree/tests"
-    cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md ARCHITECTURE.md SECURITY.md LICENSE src lua scripts conf "$tree"
+    cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md LICENSE src lua scripts conf "$tree"
     cp tests/README.md "$tree/tests"
     mv "$tree/conf/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"

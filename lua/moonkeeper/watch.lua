@@ -2,7 +2,7 @@
 --
 -- The watches of a script share one follower task. It fetches changes from the node, matches their keys in C
 -- and queues them still encoded. Only the task that reads a watch decodes values, so an oversized value fails
--- only the watches of its key. A failed watch is closed and reports the error to its reader.
+-- only the watches on its key. A failed watch is closed and reports the error to its reader.
 --
 -- The initial keys are listed from the local state. Changes made before the follower started are read from
 -- the node's history. A change that the listing already reflects is skipped. If changes are lost (a snapshot

@@ -19,7 +19,7 @@ unsigned civil_month_days(int64_t year, unsigned month)
     return days[month - 1] + (month == 2 && civil_is_leap(year) ? 1u : 0u);
 }
 
-/* Returns the days from March 1 to the start of a month (0 is March). Month lengths repeat every
+/* Returns the number of days from March 1 to a month (0 is March). Month lengths repeat every
  * five months, or 153 days. */
 static int64_t days_before_month(int64_t month)
 {

@@ -339,7 +339,7 @@ void lin_explain(const struct lin_partition *part, uint32_t operation, struct li
 {
     const struct explanation x = begin_explanation(part, operation, budget, text);
     format_operation(&x, x.suspect);
-    buffer_add_format(text, ", which no order of the operations explains\n");
+    buffer_add_format(text, ", which no ordering of the operations explains\n");
     if (x.appends) {
         explain_lost_append(&x);
         explain_by_example(&x);

@@ -286,7 +286,7 @@ class Demo(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         for part in ("is the leader; the first write committed", "granted its vote",
                      "hook leader_elected", "$ moonkeeper status", "kill -9",
-                     "the next write committed", "is back as a follower",
+                     "the next write committed", "rejoined as a follower",
                      "Demo completed successfully"):
             self.assertIn(part, done.stdout)
 

@@ -16,7 +16,7 @@ from retrying_client import RetryingClient  # noqa: E402
 SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 
 # The oldest commit whose disk and wire formats are compatible with the current binary.
-OLDEST = "b4268a5"
+OLDEST = "5c4f07d"
 
 
 def older_binary():

@@ -32,7 +32,7 @@ end
 
 for name, size in pairs(sizes) do
   t.describe("a full disk, " .. name .. " values", function()
-    t.it("on the leader: another node takes over and the full node rejects requests", function(mode)
+    t.it("on the leader: another node takes over and the old leader rejects requests", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local full = c:wait_leader()

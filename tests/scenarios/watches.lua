@@ -27,7 +27,7 @@ t.describe("watches", function()
     return agree
   end
 
-  t.it("an oversized value fails only the watches of its key", function(mode)
+  t.it("an oversized value fails only the watches on its key", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local result = t.ok(c:wait_leader():eval [[

@@ -233,7 +233,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field name string
 ---@field arguments string Space-separated arguments.
 ---@field pid integer
----@field token integer? Fencing token of the owning leadership.
+---@field token integer? Fencing token of the leader that started the process.
 ---@field started_ms number
 ---@field ended_ms number? Exit time, or nil while the process is running.
 ---@field code integer?

@@ -323,9 +323,9 @@ static void restart_node(struct demo *d, unsigned node, bool whole_host)
     if (!should_stop(d) && whole_host) {
         uint64_t took_us = now_us(d) - started_us;
         pause_ms(d, PAUSE_MS / 2);
-        print_result(d, "%s is back as a follower after %.0f ms", id, (double)took_us / 1e3);
+        print_result(d, "%s rejoined as a follower after %.0f ms", id, (double)took_us / 1e3);
     } else if (!should_stop(d)) {
-        print_result(d, "%s is back as a follower, restarted by its guardian", id);
+        print_result(d, "%s rejoined as a follower, restarted by its guardian", id);
     }
     pause_ms(d, PAUSE_MS);
 }

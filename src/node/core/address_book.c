@@ -117,7 +117,7 @@ enum err address_book_load(const struct fs_port *fs, struct address_book *out,
     }
     if (line == NULL || e == ERR_CORRUPT) {
         e = err_format(errmsg, ERR_CORRUPT,
-                       "cannot read %s/%s: the file is corrupt. Delete it and repeat moonkeeper "
+                       "cannot read %s/%s: the file is corrupt. Delete it and rerun moonkeeper "
                        "members update --offline",
                        fs->v->path(fs->ctx), file_name);
     }
