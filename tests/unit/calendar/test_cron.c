@@ -162,7 +162,7 @@ static void errors_report_field_and_cause(void **state)
     expect_error("5/15 * * * *", "minute: a step needs a range: 5-59/15, or */15");
     expect_error("*/0 * * * *", "minute: the step '0' is outside the range 1-59");
     expect_error("*/99 * * * *", "minute: the step '99'");
-    expect_error("*/ * * * *", "minute: the step '' is not");
+    expect_error("*/ * * * *", "minute: the step '' is outside");
     expect_error("1,,2 * * * *", "minute: a value is missing");
     expect_error("1- * * * *", "minute: a value is missing");
     expect_error("* * ? * *", "day of month: unexpected character '?'");
