@@ -21,7 +21,8 @@ t.it("a simulated week of cron with 50 failovers: every slot is accounted for", 
     c:wait_leader(30 * MINUTE)
     c:restart(leader.id)
   end
-  c:run_for(math.max(0, 7 * DAY + HOUR - c:now_ms()))
+  -- Stop between two runs. Exactly on the hour, the next run may already be queued.
+  c:run_for(math.max(0, 7 * DAY + 59 * MINUTE - c:now_ms()))
   local runs, states, starts = cron.runs(c, "a"), {}, cron.check_starts(c, 1)
   for i, run in ipairs(runs) do
     states[run.state] = (states[run.state] or 0) + 1
