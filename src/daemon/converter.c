@@ -3,6 +3,8 @@
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <sys/queue.h>
+#include <sys/resource.h>
+#include <unistd.h>
 
 #include "base/alloc.h"
 #include "os/disk_thread.h"
@@ -10,6 +12,7 @@
 enum {
     INLINE_BYTES_MAX = 8 << 10, /* a few milliseconds at worst */
     USER_BYTES_MAX = 1 << 20,
+    NICE_INCREMENT = 5,
 };
 
 struct job {
@@ -37,6 +40,14 @@ static void run(struct executor_job *base)
     if (!atomic_load(&j->converter->closing)) {
         j->err = j->conversion.convert(j->conversion.input, &j->output, &j->errmsg);
     }
+}
+
+/* Lowers the worker thread's priority, so that it does not delay heartbeats when CPUs are scarce. */
+static void run_in_background(struct executor_job *base)
+{
+    int loop_priority = getpriority(PRIO_PROCESS, (id_t)getpid());
+    setpriority(PRIO_PROCESS, (id_t)gettid(), loop_priority + NICE_INCREMENT);
+    run(base);
 }
 
 static void finish(struct executor_job *base)
@@ -71,7 +82,7 @@ static void drain(void *ctx)
 void converter_run(struct converter *c, const struct conversion *conversion)
 {
     struct job *j = NEW(struct job);
-    j->base = (struct executor_job){.run = run, .done = finish};
+    j->base = (struct executor_job){.run = run_in_background, .done = finish};
     j->converter = c;
     j->conversion = *conversion;
     LIST_INSERT_HEAD(&c->jobs, j, link);
