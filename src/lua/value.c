@@ -286,7 +286,7 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
     const struct reader pairs = *d->r;
     uint32_t numeric_keys = 0;
     for (uint32_t i = 0; i < count; i++) {
-        struct value_key key;
+        struct value_key key = {0};
         if (!value_key_read(d->r, &key)) {
             return false;
         }
