@@ -6,7 +6,6 @@ import json
 import os
 import socket
 import sys
-import threading
 import unittest
 from urllib.parse import quote
 
@@ -161,12 +160,10 @@ class Changes(unittest.TestCase):
         slow.sendall(b"GET /changes HTTP/1.1\r\nHost: localhost\r\n\r\n")
         self.assertTrue(slow.recv(12))
         before = self.memory_kib()
-        quick, received = EventSource(self, self.node), []
-        reader = threading.Thread(target=lambda: received.extend(quick.next()[1]["index"] for _ in range(60)))
-        reader.start()
-        indexes = [self.put("a", "x" * 900_000) for _ in range(60)]
-        reader.join(60)
-        self.assertEqual(received, indexes)
+        quick = EventSource(self, self.node)
+        for _ in range(60):
+            index = self.put("a", "x" * 900_000)
+            self.assertEqual(quick.next()[1]["index"], index)
         # Allows for the log cache and one shared 16 MiB change history.
         self.assertLess(self.memory_kib() - before, 150 << 10)
         slow.close()
