@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "lua/compile.h"
 #include "machine/internal.h"
 #include "machine/sandbox/freeze.h"
 #include "machine/sandbox/source.h"
@@ -39,8 +40,7 @@ static bool is_valid_name(const char *name, size_t size)
 /* Compiles and runs the source under chunk_name, and pushes its result. */
 static void run_source(lua_State *L, const struct load_context *l, const char *chunk_name)
 {
-    struct bytes text = buffer_bytes(&l->translated);
-    if (luaL_loadbufferx(L, (const char *)text.data, text.size, chunk_name, "t") != LUA_OK) {
+    if (compile_chunk(L, buffer_bytes(&l->translated), chunk_name) != LUA_OK) {
         lua_error(L);
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, l->m->environment_ref);

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/nearest.h"
+#include "lua/compile.h"
 #include "lua/embed.h"
 
 static const char prefix[] = "bundled:";
@@ -89,8 +90,7 @@ int bundled_load_module(lua_State *L, const struct embedded_file *module)
     lua_pushfstring(L, "@%s", prefix);
     lua_pushlstring(L, module->name, stem_size(module));
     lua_concat(L, 2);
-    int status =
-        luaL_loadbufferx(L, (const char *)module->data, module->size, lua_tostring(L, -1), "t");
+    int status = compile_chunk(L, bytes_of(module->data, module->size), lua_tostring(L, -1));
     lua_remove(L, -2);
     return status;
 }

@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "lua/compile.h"
 
 struct call {
     uint64_t time_us;
@@ -32,6 +33,7 @@ enum { HEAP_WIDTH = 4 };
 
 struct world *world_new(uint64_t seed)
 {
+    compile_enable_cache();
     struct world *w = NEW(struct world);
     w->seed = seed;
     rng_seed(&w->rng, seed);

@@ -105,7 +105,7 @@ static struct bytes scan_name(struct scan *s)
 
 static bool is_one_of(struct bytes name, const char *const *words)
 {
-    while (*words != NULL && !bytes_is(name, *words)) {
+    while (*words != NULL && (name.data[0] != (uint8_t) * *words || !bytes_is(name, *words))) {
         words++;
     }
     return *words != NULL;

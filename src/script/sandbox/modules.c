@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "lua/compile.h"
 #include "lua/embed.h"
 #include "machine/machine.h"
 #include "script/api/api.h"
@@ -25,8 +26,7 @@ static int search_embedded(lua_State *L)
         struct bytes source = embed_find(name);
         if (source.data != NULL) {
             lua_pushfstring(L, "@%s", name);
-            if (luaL_loadbufferx(L, (const char *)source.data, source.size, lua_tostring(L, -1),
-                                 "t") != LUA_OK) {
+            if (compile_chunk(L, source, lua_tostring(L, -1)) != LUA_OK) {
                 return lua_error(L);
             }
             lua_pushstring(L, name);

@@ -1,0 +1,67 @@
+#include "lua/compile.h"
+
+#include <lauxlib.h>
+#include <stdbool.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+
+struct cached_chunk {
+    struct cached_chunk *next;
+    char *name;
+    struct buffer source;
+    struct buffer bytecode; /* empty if the source has an error */
+};
+
+static _Thread_local struct {
+    bool enabled;
+    struct cached_chunk *first;
+} cache;
+
+static int load(lua_State *L, struct bytes chunk, const char *name, const char *mode)
+{
+    return luaL_loadbufferx(L, (const char *)chunk.data, chunk.size, name, mode);
+}
+
+static int append_bytecode(lua_State *L, const void *data, size_t size, void *buffer)
+{
+    (void)L;
+    buffer_add(buffer, data, size);
+    return 0;
+}
+
+static struct bytes get_bytecode(struct bytes source, const char *name)
+{
+    for (const struct cached_chunk *c = cache.first; c != NULL; c = c->next) {
+        if (strcmp(c->name, name) == 0 && bytes_equal(buffer_bytes(&c->source), source)) {
+            return buffer_bytes(&c->bytecode);
+        }
+    }
+    struct cached_chunk *c = NEW(struct cached_chunk);
+    *c = (struct cached_chunk){.next = cache.first, .name = alloc_string(name)};
+    cache.first = c;
+    buffer_add_bytes(&c->source, source);
+    /* Use a separate state, because the compiler's garbage would affect the caller's collector. */
+    lua_State *scratch = luaL_newstate();
+    ASSERT((scratch != NULL));
+    if (load(scratch, source, name, "t") == LUA_OK) {
+        lua_dump(scratch, append_bytecode, &c->bytecode, false);
+    }
+    lua_close(scratch);
+    return buffer_bytes(&c->bytecode);
+}
+
+int compile_chunk(lua_State *L, struct bytes source, const char *chunk_name)
+{
+    struct bytes bytecode = cache.enabled ? get_bytecode(source, chunk_name) : (struct bytes){0};
+    if (bytecode.size > 0) {
+        return load(L, bytecode, chunk_name, "b");
+    }
+    return load(L, source, chunk_name, "t");
+}
+
+void compile_enable_cache(void)
+{
+    cache.enabled = true;
+}

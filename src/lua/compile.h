@@ -1,0 +1,20 @@
+/* Compilation of Lua source, with an optional bytecode cache.
+ *
+ * A simulation starts nodes hundreds of times and would spend more than half of its time compiling
+ * the same modules. A server compiles each module only a few times and does not use the cache. */
+#ifndef MK_LUA_COMPILE_H
+#define MK_LUA_COMPILE_H
+
+#include <lua.h>
+
+#include "base/bytes.h"
+
+/* Pushes the compiled function or an error message, and returns the status of lua_load(). The
+ * source must be text; precompiled chunks are rejected. [-0, +1, -] */
+int compile_chunk(lua_State *L, struct bytes source, const char *chunk_name);
+
+/* Enables the cache for the calling thread. Entries are never freed. A hit and a miss have the same
+ * effect on the caller's Lua state, so the cache does not affect determinism. */
+void compile_enable_cache(void);
+
+#endif
