@@ -71,10 +71,9 @@ return {
   data_dir = "data/n1",
 
   -- Range of the randomized election timeout, and the heartbeat interval, which should be at most a
-  -- third of the minimum timeout. The defaults suit a single data center. Across continents, use
-  -- about { 1000, 1200 } and 300.
-  election_ms = { 150, 170 },
-  heartbeat_ms = 50,
+  -- third of the minimum timeout. See "Choosing timeouts" in README.md.
+  election_ms = { 1000, 1200 },
+  heartbeat_ms = 100,
 
   -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an
   -- election as soon as a guardian reports that the leader has exited. They should normally stay

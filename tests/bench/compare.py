@@ -32,7 +32,7 @@ VALUE = b"v" * 256
 
 
 def our_cluster(build):
-    return Cluster(os.path.join(build, "moonkeeper"), election="")
+    return Cluster(os.path.join(build, "moonkeeper"))
 
 
 def report(text):

@@ -39,7 +39,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--turns", type=int, default=3)
     o = parser.parse_args()
-    with Etcd() as etcd, Cluster(o.binary, election="", apps='{ script = "bundled:etcd" }') as ours:
+    with Etcd() as etcd, Cluster(o.binary, apps='{ script = "bundled:etcd" }') as ours:
         leader = wait_until(lambda: (etcd.leader(),) if etcd.leader() is not None else None, 20, "etcd's leader")[0]
         ports = {"etcd": etcd.clients[leader], "ours": ours.wait_settled().http}
         print("clients  request       etcd       ours   ratio")

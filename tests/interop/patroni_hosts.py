@@ -22,7 +22,6 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import ELECTION  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from postgres import AS_POSTGRES, BIN, OURS, Server, send, streaming  # noqa: E402
@@ -121,7 +120,7 @@ class PatroniHostsTest(unittest.TestCase):
         self.hosts = Hosts(BINARY)
         self.addCleanup(self.end)
         os.chmod(self.hosts.directory, 0o755)
-        self.hosts.configure(f'{ELECTION} apps = {{ {{ script = "bundled:etcd" }} }},')
+        self.hosts.configure('apps = { { script = "bundled:etcd" } },')
         leader = self.hosts.start()
         with open(os.path.join(CONF, "README.md"), encoding="utf-8") as page:
             token = leader.moonkeeper(*re.search(r"`moonkeeper (users add patroni [^>]*) >", page.read())[1].split()).stdout.strip()

@@ -163,16 +163,10 @@ class Node:
         return total
 
 
-# Long enough to avoid spurious elections on a loaded host. Tests that depend on the election
-# timeout set it in `extra`.
-ELECTION = "election_ms = { 500, 1000 },"
-
-
 class Cluster:
-    """A cluster of n nodes. Only the `first` nodes are initial members and start automatically.
-    election is the timeout setting; an empty string selects the node's default."""
+    """A cluster of n nodes. Only the `first` nodes are initial members and start automatically."""
 
-    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, election=ELECTION, node_type=Node):
+    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, node_type=Node):
         self.first = first or n
         self.binary = os.path.abspath(binary)
         self.directory = directory or tempfile.mkdtemp(prefix="moonkeeper-")
@@ -181,7 +175,6 @@ class Cluster:
             node_type(self, f"n{i + 1}", ports[3 * i], ports[3 * i + 1], ports[3 * i + 2])
             for i in range(n)]
         self.extra = extra
-        self.election = election if n > 1 and "election_ms" not in extra else ""
         self.flags = []  # extra flags for `moonkeeper start`
         self.tls = "tls = { loopback = true" in extra
         self.set_apps(apps or "")
@@ -195,7 +188,7 @@ class Cluster:
             with open(x.config, "w") as f:
                 f.write(f'return {{ cluster = "test", id = "{x.name}", members = {{ {members} }},\n'
                         f'  peer = "127.0.0.1:{x.peer}", client = "127.0.0.1:{x.client}", http = "127.0.0.1:{x.http}",\n'
-                        f'  data_dir = "{x.data}", {self.election} {self.extra}\n'
+                        f'  data_dir = "{x.data}", {self.extra}\n'
                         f'  apps = {{ {apps} }} }}\n')
 
     def __enter__(self):

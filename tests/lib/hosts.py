@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 
-from cluster import Cluster, ELECTION, Node, wait_until
+from cluster import Cluster, Node, wait_until
 
 INSIDE = "MK_HOSTS_INSIDE"
 CLIENT, PEER, HTTP = 7117, 7118, 7119
@@ -156,7 +156,7 @@ class Hosts(Cluster):
         self.nodes.append(Host(self, len(self.nodes) + 1))
         return self.nodes[-1]
 
-    def configure(self, extra=ELECTION):
+    def configure(self, extra=""):
         """Writes each host's configuration file. Only the node ID and HTTP address differ."""
         members = ", ".join(f'{{ id = "{x.name}", peer = "{x.host}:{PEER}", client = "{x.host}:{CLIENT}" }}' for x in self.nodes)
         for x in self.nodes:

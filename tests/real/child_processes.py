@@ -185,8 +185,8 @@ def is_alive(pid):
 
 class ChildProcesses(unittest.TestCase):
     def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(),
-              election_ms=(500, 1000)):
-        self.cluster = cluster = Cluster(BINARY, n=n, extra="election_ms = { %d, %d }," % election_ms)
+              election_ms=(1000, 1200)):
+        self.cluster = cluster = Cluster(BINARY, n=n, extra="election_ms = { %d, %d }, heartbeat_ms = 50," % election_ms)
         cluster.flags = flags
         worker = os.path.join(cluster.directory, "worker.py")
         script = os.path.join(cluster.directory, "script.lua")

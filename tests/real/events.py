@@ -60,7 +60,7 @@ class Failover(unittest.TestCase):
     def setUpClass(cls):
         # A killed process exits only after its disk write completes. Long timeouts ensure that the
         # exit proof still arrives before an election starts.
-        cls.cluster = c = Cluster(BINARY, extra="election_ms = { 1000, 1500 },")
+        cls.cluster = c = Cluster(BINARY)
         path = os.path.join(c.directory, "events.lua")
         with open(path, "w") as f:
             f.write(SCRIPT)

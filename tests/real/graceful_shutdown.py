@@ -15,7 +15,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 
-ELECTION_MIN_MS = 150
+ELECTION_MIN_MS = 1000  # The default.
 STOPS = 5
 WRITERS = 3
 
@@ -42,7 +42,7 @@ class Writer(threading.Thread):
 
 class GracefulShutdown(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra=f"election_ms = {{ {ELECTION_MIN_MS}, 300 }},")
+        self.cluster = Cluster(BINARY)
         self.cluster.__enter__()
 
     def tearDown(self):

@@ -11,7 +11,6 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
-from cluster import ELECTION  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 
 NOBODY = 65534
@@ -21,7 +20,7 @@ class ThreeHosts(unittest.TestCase):
     def setUp(self):
         self.hosts = Hosts(BINARY)
 
-    def start(self, extra=ELECTION, **how):
+    def start(self, extra="", **how):
         self.hosts.configure(extra)
         return self.hosts.start(**how)
 
@@ -92,12 +91,12 @@ class ThreeHosts(unittest.TestCase):
             self.assertEqual(os.stat(f"/proc/{host.node_pid()}").st_uid, NOBODY)
 
     def test_loopback_http_address_is_not_advertised(self):
-        leader = self.start(f'{ELECTION} http = "127.0.0.1:7119",')
+        leader = self.start('http = "127.0.0.1:7119",')
         self.assertEqual({member["http"] for member in leader.status()["members"]}, {""})
         self.assertIn("no node has an HTTP address that other hosts can reach", leader.moonkeeper("run", "--", "true").stderr)
 
     def test_proxied_watch_closes_when_its_host_is_unreachable(self):
-        self.start(f'{ELECTION} apps = {{ {{ script = "bundled:etcd" }} }},')
+        self.start('apps = { { script = "bundled:etcd" } },')
         first, second, _ = self.hosts.nodes
         token = first.moonkeeper("users", "add", "a", "--write", "a").stdout.split("@")[0]
         watch = subprocess.Popen(second.command(
@@ -123,7 +122,7 @@ class SmallDisks(unittest.TestCase):
         self.hosts.__exit__(*failure(self))
 
     def test_status_reports_full_disks_on_a_majority(self):
-        self.hosts.configure(f"{ELECTION} limits = {{ segment_bytes = 1048576 }},")
+        self.hosts.configure("limits = { segment_bytes = 1048576 },")
         leader = self.hosts.start()
         self.assertEqual(leader.moonkeeper("status").returncode, 0)
         full = self.hosts.others(leader)

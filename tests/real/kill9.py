@@ -27,7 +27,7 @@ def main():
     rng = random.Random(args.seed)
     print(f"kill9: {args.kills} kills, seed {args.seed}", flush=True)
 
-    with Cluster(args.binary, extra="election_ms = { 150, 300 },") as c:
+    with Cluster(args.binary, extra="election_ms = { 150, 300 }, heartbeat_ms = 50,") as c:
         leader = c.wait_leader()
         journal.load(leader)
         stop = threading.Event()

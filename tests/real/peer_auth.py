@@ -12,7 +12,7 @@ import unittest
 from pathlib import Path
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import ELECTION, Cluster, wait_until  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError, pack, unpack_first  # noqa: E402
 
@@ -146,7 +146,7 @@ class PeerAuthentication(unittest.TestCase):
     def configure(self, node, listen):
         Path(node.config).write_text(
             f'return {{ host = "127.0.0.1", peer = "{listen}:{node.peer}", client = "127.0.0.1:{node.client}",'
-            f' http = "127.0.0.1:{node.http}", data_dir = "{node.data}", {ELECTION} {TLS} }}')
+            f' http = "127.0.0.1:{node.http}", data_dir = "{node.data}", {TLS} }}')
 
     def hand_over(self, old, new):
         """Replaces the only voter."""

@@ -17,7 +17,7 @@ from msgpack_rpc import Client  # noqa: E402
 
 UNDISTURBED_SECONDS = 3
 KILLS = 5
-ELECTION_MIN_MS, ELECTION_MAX_MS = 500, 1000  # Long enough to keep the lease on a loaded host.
+ELECTION_MIN_MS, ELECTION_MAX_MS = 1000, 1200  # Long enough to keep the lease on a loaded host.
 TICK_MS = 5
 
 # A leadership transfer waits for this task to finish.
@@ -183,7 +183,7 @@ class WhileLeader(unittest.TestCase):
         frozen_ms = now_ms()
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        # The lease expires before the leader steps down, which takes up to ELECTION_MAX_MS.
+        # The lease expires before the leader steps down, which takes two election timeouts.
         time.sleep(ELECTION_MAX_MS / 1000)
         seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name])

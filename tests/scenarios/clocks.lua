@@ -83,7 +83,7 @@ t.describe("a lease", function()
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
   t.it("does not count down while the leader is suspended or has no quorum", function(mode)
-    local c <close> = t.cluster { n = 3, mode = mode }
+    local c <close> = t.cluster { n = 3, mode = mode, election_ms = { 150, 170 }, heartbeat_ms = 50 }
     c:start()
     local leader = c:wait_leader()
     local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 10000 })).id

@@ -56,12 +56,11 @@ t.describe("an election", function()
   end
 
   t.it("does not start while heartbeats arrive", function(mode)
-    local c <close> = t.cluster { n = 3, mode = mode, prevote = false,
-      election_ms = mode == "real" and { 500, 1000 } or nil }
+    local c <close> = t.cluster { n = 3, mode = mode, prevote = false }
     c:start()
     check_notified_once(c, c:nodes(), 0)
     local mark = c:now_ms()
-    c:run_for(3000) -- many election timeouts
+    c:run_for(3000) -- several election timeouts
     t.eq(c:events { name = "election_started", since_ms = mark }, {})
     t.eq(c:events { name = "leader_elected", since_ms = mark }, {})
   end, BOTH)

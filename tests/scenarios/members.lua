@@ -47,7 +47,8 @@ t.describe("members", function()
   -- votes of {1,4,5} and overwrite the removal. S2 must therefore first commit an entry in its own
   -- term, which requires three of the four nodes.
   t.it("a new leader defers changes until it has committed an entry in its term", function(mode)
-    local c <close> = t.cluster { n = 4, spares = 1, mode = mode, prevote = false, check_quorum = false }
+    local c <close> = t.cluster { n = 4, spares = 1, mode = mode, prevote = false, check_quorum = false,
+      election_ms = { 150, 170 }, heartbeat_ms = 50 }
     local function only_candidate(id)
       c:drop(nil, nil, 1, { type = "vote" })
       c:drop(id, nil, 0, { type = "vote" })

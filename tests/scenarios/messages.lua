@@ -136,8 +136,7 @@ t.describe("messages between scripts", function()
   end, { seeds = 3, modes = { "sim", "real" } })
 
   t.it("do not trigger elections when sent in bulk", function(mode)
-    -- Real processes need a longer election timeout on a loaded host.
-    local c <close> = cluster(mode, mode == "real" and { election_ms = { 500, 1000 } } or nil)
+    local c <close> = cluster(mode)
     c:start()
     local leader = c:wait_leader()
     c:run_for(500)

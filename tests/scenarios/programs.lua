@@ -98,7 +98,8 @@ t.describe("a process started by a deferred function in while_leader", function(
     ["reload"] = function(c, id) t.eq(t.ok(c:reload(id))[1].outcome, "reloaded") end,
   } do
     t.it("exits before the next run starts: " .. what, function(mode)
-      local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/address.lua" } }
+      local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/address.lua" },
+        election_ms = { 150, 170 }, heartbeat_ms = 50 }
       c:program("address", { run_ms = { 1, 3 } })
       c:http_server("http://switch.example/")
       c:start()

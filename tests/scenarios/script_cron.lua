@@ -266,7 +266,7 @@ t.it("cron counts attempts interrupted by a brief loss of the leader lease", fun
   for _ = 1, 5 do
     local leader = c:wait_leader()
     c:isolate(leader.id)
-    c:run_for(100)
+    c:run_for(790)
     c:connect(leader.id)
     c:run_for(5000)
   end

@@ -181,9 +181,7 @@ end)
 t.describe("membership changes", function()
   t.it("are reported in order", function(mode)
     local events = { "member_added", "member_promoted", "member_removed" }
-    -- A longer timeout avoids spurious elections on a loaded host.
-    local c <close> = notices.cluster(mode, config { events = events },
-      { spares = 1, election_ms = mode == "real" and { 500, 1000 } or nil })
+    local c <close> = notices.cluster(mode, config { events = events }, { spares = 1 })
     c:http_server(notices.URL)
     c:start()
     c:wait_leader()

@@ -212,7 +212,7 @@ t.describe("worker", function()
     end
     c:run_until(function() return #c:programs("web") == 3 end, 5000, "a trial run")
     c:pause(1)
-    c:run_for(200) -- longer than its lease
+    c:run_for(1000) -- longer than its lease
     c:resume(1)
     c:run_until(function() return #c:programs("web") == 4 end, 5000, "the next attempt")
     t.eq(c:programs("web")[4].token, c:programs("web")[3].token)

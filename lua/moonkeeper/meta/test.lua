@@ -89,8 +89,8 @@ function t.fail(message) end
 ---@field spares integer? Number of extra hosts available to c:add(). Default: 0.
 ---@field mode t.Mode? Default: the test's mode.
 ---@field seed integer? Default: the test's seed.
----@field election_ms integer[]? Default: { 150, 170 }.
----@field heartbeat_ms integer? Default: 50.
+---@field election_ms integer[]? Default: { 1000, 1200 }.
+---@field heartbeat_ms integer? Default: 100.
 ---@field latency_ms number[]? One-way latency range. Default: { 1, 3 }.
 ---@field loss number? Probability per frame. Default: 0.
 ---@field duplicate number? Probability per frame. Default: 0.

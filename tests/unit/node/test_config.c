@@ -50,9 +50,9 @@ static void minimal_config_uses_defaults(void **state)
     assert_string_equal(c.cluster, "demo");
     assert_string_equal(c.client, "127.0.0.1:7117");
     assert_string_equal(c.http, "127.0.0.1:7119");
-    assert_int_equal(c.election_min_ms, 150);
-    assert_int_equal(c.election_max_ms, 170);
-    assert_int_equal(c.heartbeat_ms, 50);
+    assert_int_equal(c.election_min_ms, 1000);
+    assert_int_equal(c.election_max_ms, 1200);
+    assert_int_equal(c.heartbeat_ms, 100);
     assert_true(c.prevote && c.check_quorum && c.fast_failover);
     assert_false(c.insecure);
     assert_null(c.log_format);
@@ -239,9 +239,9 @@ static void inconsistent_values_are_rejected(void **state)
         "return {" MINIMUM ", election_ms={300, 150}}",
         "node.lua: election_ms is {300, 150}; the first (minimum) must be below the second "
         "(maximum)");
-    assert_error_equals("return {" MINIMUM ", heartbeat_ms=150}",
-                        "node.lua: heartbeat_ms is 150, which must be below the minimum of "
-                        "election_ms (150); one third is recommended");
+    assert_error_equals("return {" MINIMUM ", heartbeat_ms=1000}",
+                        "node.lua: heartbeat_ms is 1000, which must be below the minimum of "
+                        "election_ms (1000); one third is recommended");
     assert_error_equals(
         "return {cluster='c', id='n9', data_dir='d', members={{id='a', peer='x:1'}, {id='b', "
         "peer='x:2'}}}",

@@ -38,9 +38,9 @@ static void omitted_options_have_defaults(void **state)
     assert_int_equal(o.nodes, 3);
     assert_int_equal(o.spares, 0);
     assert_int_equal(o.seed, 7);
-    assert_int_equal(o.node.raft.election_min_us, 150000);
-    assert_int_equal(o.node.raft.election_max_us, 170000);
-    assert_int_equal(o.node.raft.heartbeat_us, 50000);
+    assert_int_equal(o.node.raft.election_min_us, 1000000);
+    assert_int_equal(o.node.raft.election_max_us, 1200000);
+    assert_int_equal(o.node.raft.heartbeat_us, 100000);
     assert_int_equal(o.latency_min_us, 1000);
     assert_int_equal(o.latency_max_us, 3000);
     assert_true(o.node.raft.prevote && o.node.raft.check_quorum && o.node.raft.fast_failover);
@@ -87,10 +87,10 @@ static void invalid_values_have_specific_errors(void **state)
     assert_rejected("loss", &value, "t.cluster: loss must be a probability between 0 and 1");
     write_u64(&value, 1);
     assert_rejected("prevote", &value, "t.cluster: prevote must be true or false, not a number");
-    write_u64(&value, 200);
+    write_u64(&value, 2000);
     assert_rejected(
         "heartbeat_ms", &value,
-        "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); "
+        "t.cluster: heartbeat_ms is 2000, which must be below the minimum of election_ms (1000); "
         "one third is recommended");
     write_array(&value, 2);
     write_u64(&value, 300);
