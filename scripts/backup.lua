@@ -80,9 +80,9 @@ local function load_last(lead, now_ms)
   return last
 end
 
--- Leader work can be killed without cleanup, so the alert is cleared here.
+-- Leader work can be killed without cleanup, so the problem is cleared here.
 mk.on("role_change", function(ev)
-  if ev.to ~= "leader" then mk.alert "backup" end
+  if ev.to ~= "leader" then mk.health.clear "backup" end
 end, { name = "backup" })
 
 mk.while_leader("backup", function(lead)
@@ -101,13 +101,14 @@ mk.while_leader("backup", function(lead)
         assert(mk.kv.set(KEY, { at_ms = now_ms, file = file, node = mk.info().id },
           { fence = lead.token, reserve = true }))
         completed:add()
-        mk.alert "backup"
+        mk.health.clear "backup"
         mk.log.info("backup: completed", { file = file })
         retry_ms = RETRY_MS
       else
         failed:add()
         local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
-        mk.alert("backup", ("no backup since %s: %s"):format(since, reason))
+        mk.health.report("backup", { cause = ("no backup since %s: %s"):format(since, reason),
+          remedy = "Check that the backup directory is writable and has free space" })
         mk.log.error("backup: failed", { reason = reason, retry_in_ms = retry_ms })
         mk.task.sleep(retry_ms)
         retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)

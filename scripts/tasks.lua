@@ -64,9 +64,9 @@ mk.while_leader("tasks", function(lead)
   run_controller(lead, settings, view)
 end)
 
--- Only the leader shows the controller's alert.
+-- Only the leader reports lost tasks.
 mk.on("role_change", function(ev)
-  if ev.to ~= "leader" then mk.alert("lost", nil) end
+  if ev.to ~= "leader" then mk.health.clear "lost" end
 end)
 
 mk.on("node_offline", function(ev)

@@ -78,7 +78,7 @@ local suspended = {} -- alert text by worker name
 -- Updates the alert and gauge for a suspended worker. A nil text clears the alert.
 local function set_suspended(name, text)
   suspended[name] = text
-  mk.alert(name, text)
+  if text then mk.health.report(name, { cause = text }) else mk.health.clear(name) end
   local count = 0
   for _ in pairs(suspended) do count = count + 1 end
   given_up:set(count)

@@ -51,19 +51,20 @@ function Controller:trim_history()
   for i = 1, #finished - self.settings.history do self.view.store:delete(finished[i], self.lead.token) end
 end
 
--- Raises an alert for tasks that failed permanently because their node was lost.
-function Controller:update_alert(count)
+-- Reports tasks that failed permanently because their node was lost.
+function Controller:report_lost(count)
   if count == self.lost then return end
   self.lost = count
-  local text = "%d task(s) failed due to node loss; see moonkeeper tasks list --state failed"
-  mk.alert("lost", count > 0 and text:format(count) or nil)
+  if count == 0 then return mk.health.clear "lost" end
+  mk.health.report("lost", { severity = "warning", cause = count .. " task(s) failed due to node loss",
+    remedy = "See moonkeeper tasks list --state failed" })
 end
 
 -- Performs all pending work and returns the delay until the next step.
 function Controller:step()
   local survey, soonest = plan.survey(self.settings, self.view), self.settings.rebalance_ms
   mk.task.checkpoint()
-  self:update_alert(survey.lost)
+  self:report_lost(survey.lost)
   for _, id in ipairs(survey.todo) do
     soonest = math.min(soonest, self:schedule(id, survey) or soonest)
   end
@@ -76,7 +77,7 @@ end
 local function run_controller(lead, settings, view)
   local controller = setmetatable({ lead = lead, settings = settings, view = view,
     next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller)
-  mk.task.defer(function() mk.alert("lost", nil) end)
+  mk.task.defer(function() mk.health.clear "lost" end)
   while true do
     view.changed:clear()
     local ok, wait_ms = pcall(controller.step, controller)

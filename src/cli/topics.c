@@ -14,6 +14,7 @@
 #include "daemon/http.h"
 #include "node/api/methods.h"
 #include "script/hooks/event_kinds.h"
+#include "wire/problem.h"
 #include "wire/writer.h"
 
 /* ---- the topics ----------------------------------------------------------------------------- */
@@ -92,10 +93,21 @@ static void list_http(struct topic_rows *rows)
     daemon_http_list(list_path, rows);
 }
 
+static void list_problems(struct topic_rows *rows)
+{
+    for (size_t i = 0; i < PROBLEM_COUNT; i++) {
+        const struct problem_kind *kind = &problem_kinds[i];
+        char help[1024];
+        snprintf(help, sizeof help, "%s. %s", kind->description, kind->remedy);
+        topic_row(rows, kind->code, severity_name(kind->severity), help);
+    }
+}
+
 const struct topic topics[] = {
     {"config", "node settings and their defaults", list_config},
     {"events", "hook events (* can be replayed)", list_events},
     {"errors", "error codes (err.code) for Lua and clients", list_errors},
+    {"problems", "health problems and their remedies", list_problems},
     {"http", "HTTP endpoints", list_http},
     {"permissions", "user permissions", list_permissions},
     {"methods", "MessagePack-RPC methods", list_methods},

@@ -29,6 +29,7 @@
 #include "wire/membership.h"
 
 struct node;
+struct problems;
 struct script_host;
 struct script_request;
 
@@ -48,6 +49,8 @@ struct node_ports {
     void (*flush)(void *ctx);
     /* Asks the driver to call node_shutdown() on behalf of a script. Optional. */
     void (*want_shutdown)(void *ctx);
+    /* Adds the driver's own problems to the result of node_check_health(). Optional. */
+    void (*check_health)(void *ctx, struct problems *out);
     /* Reports a fatal error; the process must exit. Called at most once, and never during a
      * turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);
@@ -313,6 +316,8 @@ const char *node_quarantine(const struct node *n);
  * space), or NULL if it is healthy. Both /readyz and `moonkeeper status` use this definition. The
  * string is valid until the next event. */
 const char *node_health_error(struct node *n);
+/* Adds this node's current problems (wire/problem.h) to out, which the caller must close. */
+void node_check_health(struct node *n, struct problems *out);
 /* Describes which nodes have diverged, or returns NULL if all states match. */
 const char *node_divergence(const struct node *n);
 /* Returns the leader's HTTP address, or NULL if unknown. */

@@ -1,6 +1,7 @@
 #include "script/app.h"
 
 #include <errno.h>
+#include <inttypes.h>
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -177,6 +178,29 @@ const char *app_state_name(enum app_state state)
     return names[state];
 }
 
+void app_check_health(const struct app *app, struct problems *out)
+{
+    /* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
+    enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
+    const char *name = app->name;
+    if (app->failure != NULL) {
+        problems_add(out, PROBLEM_APP_FAILED, name, "application \"%s\" failed: %s", name,
+                     app->failure);
+    } else if (app->last_error[0] != 0 &&
+               host_now_us(app->host) - app->last_error_us < ERROR_SHOWN_US) {
+        problems_add(out, PROBLEM_SCRIPT_ERROR, name,
+                     "application \"%s\": %s (total errors: %" PRIu64 ")", name, app->last_error,
+                     app->errors);
+    }
+    if (app->reload_error != NULL) {
+        problems_add(out, PROBLEM_RELOAD_FAILED, name,
+                     "cannot reload application \"%s\", generation %" PRIu32
+                     " is still running: %s",
+                     name, app->generation, app->reload_error);
+    }
+    problems_add_all(out, &app->reports);
+}
+
 void app_free(struct app *app)
 {
     if (app->main != NULL) {
@@ -193,5 +217,6 @@ void app_free(struct app *app)
     free(app->failure);
     free(app->traceback);
     free(app->reload_error);
+    problems_close(&app->reports);
     free(app);
 }

@@ -15,6 +15,8 @@ void app_mark_failed(struct app *app, const char *failure, const char *traceback
 /* Returns the running app with this name, or NULL. */
 struct app *app_find(const struct script_host *host, const char *name);
 const char *app_state_name(enum app_state state);
+/* Adds the app's failures and the problems that it has reported to out. */
+void app_check_health(const struct app *app, struct problems *out);
 /* Destroys the app's tasks and hooks and closes its Lua state. */
 void app_free(struct app *app);
 

@@ -130,6 +130,7 @@ void script_host_free(struct script_host *host)
     slice_close(&host->published_hooks);
     slice_close(&host->published_apps);
     slice_close(&host->published_metrics);
+    problems_close(&host->published_problems);
     pthread_mutex_destroy(&host->publish_lock);
     free(host->node_id);
     free(host->node_addr);
@@ -413,36 +414,9 @@ static void write_text_or_nil(struct buffer *out, const char *text)
     }
 }
 
-/* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
-enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
-
-static void write_alerts(struct buffer *out, const struct app *app)
-{
-    uint64_t now_us = host_now_us(app->host);
-    bool raised = app->last_error[0] != 0 && now_us - app->last_error_us < ERROR_SHOWN_US &&
-                  app->failure == NULL; /* load failures are reported separately */
-    uint32_t count = raised;
-    for (size_t i = 0; i < SCRIPT_ALERTS; i++) {
-        count += app->alerts[i].name[0] != 0;
-    }
-    write_array(out, count);
-    if (raised) {
-        char text[sizeof app->last_error + 64];
-        snprintf(text, sizeof text, "%s (total errors: %" PRIu64 ")", app->last_error, app->errors);
-        write_text(out, text);
-    }
-    for (size_t i = 0; i < SCRIPT_ALERTS; i++) {
-        if (app->alerts[i].name[0] != 0) {
-            write_text(out, app->alerts[i].text);
-        }
-    }
-}
-
 static void write_app(struct buffer *out, const struct app *app)
 {
-    write_map(out, 11);
-    write_text(out, "alerts");
-    write_alerts(out, app);
+    write_map(out, 10);
     write_text(out, "app");
     write_text(out, app->name);
     write_text(out, "path");
@@ -496,6 +470,19 @@ static void publish_metrics(struct script_host *host)
     pthread_mutex_unlock(&host->publish_lock);
 }
 
+static void publish_problems(struct script_host *host)
+{
+    struct problems problems = {0};
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        app_check_health(app, &problems);
+    }
+    pthread_mutex_lock(&host->publish_lock);
+    problems_close(&host->published_problems);
+    host->published_problems = problems;
+    pthread_mutex_unlock(&host->publish_lock);
+}
+
 void host_publish_lists(struct script_host *host)
 {
     struct slice hooks = describe_hooks(host), described = describe_apps(host);
@@ -508,6 +495,7 @@ void host_publish_lists(struct script_host *host)
     host->published_apps = described;
     pthread_mutex_unlock(&host->publish_lock);
     publish_metrics(host);
+    publish_problems(host);
 }
 
 /* Shortens the GC pause as the heap nears its limit. By default Lua waits for the heap to double,
@@ -620,4 +608,11 @@ struct slice script_host_apps(const struct script_host *host)
 struct slice script_host_metrics(const struct script_host *host)
 {
     return ref_published(host, &host->published_metrics);
+}
+
+void script_host_check_health(struct script_host *host, struct problems *out)
+{
+    pthread_mutex_lock(&host->publish_lock);
+    problems_add_all(out, &host->published_problems);
+    pthread_mutex_unlock(&host->publish_lock);
 }

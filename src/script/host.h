@@ -25,6 +25,7 @@
 #include "script/tasks/lead.h"
 #include "script/tasks/process.h"
 #include "script/tasks/request_table.h"
+#include "wire/problem.h"
 
 struct eval;
 struct hook;
@@ -39,13 +40,7 @@ LIST_HEAD(served_list, served);
 TAILQ_HEAD(task_list, task);
 TAILQ_HEAD(hook_list, hook);
 
-enum { SCRIPT_RECENT = 64, SCRIPT_ALERTS = 16 };
-
-/* Script alert shown by `moonkeeper status`. */
-struct alert {
-    char name[SCRIPT_NAME_MAX]; /* empty if the slot is unused */
-    char text[256];
-};
+enum { SCRIPT_RECENT = 64 };
 
 /* Reason for a yield. Set before yielding and read by the resumer. */
 enum yield_kind {
@@ -95,8 +90,8 @@ struct app {
     bool declared;                 /* mk.config.declare() was called */
     bool config_valid;             /* configuration matches the declared schema */
     bool missing_settings;         /* a required setting is missing */
-    struct alert alerts[SCRIPT_ALERTS];
-    char last_error[256]; /* last reported error, including its location */
+    struct problems reports;       /* from mk.health.report() */
+    char last_error[256];          /* last reported error, including its location */
     uint64_t last_error_us;
     char *reload_error; /* error from the last reload, or NULL */
     uint64_t serial;    /* unique in this host */
@@ -187,6 +182,7 @@ struct script_host {
     struct slice published_hooks;
     struct slice published_apps;
     struct slice published_metrics;
+    struct problems published_problems;
     pthread_mutex_t publish_lock;
 };
 

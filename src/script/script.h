@@ -35,6 +35,7 @@
 #include "port/process.h"
 #include "port/zones.h"
 
+struct problems;
 struct script_host;
 
 enum { SCRIPT_NAME_MAX = 64 };
@@ -424,11 +425,14 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
  * name, state, calls, errors, killed, lag, p99_us, sum_us, buckets, dropped}. buckets is a call
  * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
-/* Returns a MessagePack array of {alerts, app, path, state, error, generation, reload_error, tasks,
+/* Returns a MessagePack array of {app, path, state, error, generation, reload_error, tasks,
  * tasks_killed, errors, memory_bytes}, at most 250 ms old. state is "starting", "running" (the main
  * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
  * reload. The caller owns the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
+
+/* Adds the problems of all apps, at most 250 ms old, to out. [any thread] */
+void script_host_check_health(struct script_host *host, struct problems *out);
 
 /* Returns mk.metrics output for /metrics (base/metrics.h), at most 250 ms old. The caller owns the
  * result. [any thread] */

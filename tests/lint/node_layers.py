@@ -7,8 +7,8 @@ import os
 import subprocess
 import sys
 
-LAYERS = ["node/core", "node/events", "node/requests", "node/membership", "node/apply", "node/api",
-          "node"]
+LAYERS = ["node/core", "node/events", "node/requests", "node/membership", "node/apply", "node/health",
+          "node/api", "node"]
 # Every layer submits events to the Raft core through this function.
 ALLOWED = {"node_turn"}
 

@@ -63,12 +63,12 @@ t.describe("the backup script", function()
     local count = #c:programs "sh"
     t.ge(count, 3)
     t.le(count, 6)
-    local alert = c:wait_leader():status().apps[1].alerts[1]
+    local alert = c:wait_leader():status().problems[1].cause
     t.match(alert, "no backup since 2024%-01%-01T.*: moonkeeper backup failed %(1%): no space$")
     c:program("sh", { run_ms = 10, stdout = FILE })
     c:run_for(20 * MINUTE)
     t.eq(last(c).file, FILE)
-    t.eq(#c:wait_leader():status().apps[1].alerts, 0)
+    t.eq(#c:wait_leader():status().problems, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("resumes its schedule after the leader's clock was ahead", function(mode)

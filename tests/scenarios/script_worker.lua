@@ -162,8 +162,8 @@ t.describe("worker", function()
     t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not blamed")
     t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
     c:run_until(function()
-      local alert = c:wait_leader():status().apps[1].alerts[1]
-      return alert and alert:find "worker poison is suspended"
+      local alert = c:wait_leader():status().problems[1]
+      return alert and alert.cause:find "worker poison is suspended"
     end, 2000, "a status alert")
     c:transfer()
     t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")

@@ -1,6 +1,6 @@
 -- moonkeeper hooks: lists script hooks and their statistics.
-local apps = require "moonkeeper.cli.apps"
 local cli = require "moonkeeper.cli"
+local problems = require "moonkeeper.cli.problems"
 
 local NO_SCRIPTS = [[
 %s %s no scripts. Add one under apps in the configuration file:
@@ -42,7 +42,7 @@ local function run()
   elseif #statuses > 0 then
     print_empty_hint(statuses)
   end
-  apps.print_problems(statuses)
+  problems.print(statuses)
   cli.exit(exit_code)
 end
 

@@ -1,7 +1,7 @@
 -- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
 -- the leader.
-local apps = require "moonkeeper.cli.apps"
 local cli = require "moonkeeper.cli"
+local problems = require "moonkeeper.cli.problems"
 local mk = require "moonkeeper"
 
 local MEMBER_TIMEOUT_MS, CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 1000, 10000, 1000
@@ -109,7 +109,7 @@ local function print_problems(cluster)
     if peer and peer.error then cli.alert("bad", "%s is unhealthy: %s", node.id, peer.error) end
     if node.status then print_node_problems(node.status) end
   end
-  apps.print_problems(cluster.statuses)
+  problems.print(cluster.statuses)
 end
 
 local function print_unreachable_hints(cluster)

@@ -938,10 +938,25 @@ function mk.metrics.gauge(name, labels, opts) end
 ---@return mk.Histogram
 function mk.metrics.histogram(name, labels, opts) end
 
--- Sets or replaces a named alert in the node's status. Pass nil as the text to clear it.
----@param name string
----@param text string?
-function mk.alert(name, text) end
+-- Health ------------------------------------------------------------------------------------------
+
+mk.health = {}
+
+---@class mk.HealthReport
+---@field severity "warning"|"error"? an error (the default) makes `moonkeeper status` exit with status 1
+---@field cause string description of what is wrong, shortened to 1 KiB
+---@field remedy string? action that the operator should take
+
+-- Adds a problem to this node's health, replacing the app's previous report with the same key. Fails
+-- with `too_large` if the app already has 256 problems.
+---@param key string
+---@param report mk.HealthReport
+---@return true? ok, mk.Error? err
+function mk.health.report(key, report) end
+
+-- Removes the problem with this key, if there is one.
+---@param key string
+function mk.health.clear(key) end
 
 -- Reloading scripts -------------------------------------------------------------------------------
 

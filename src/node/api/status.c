@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "node/node_internal.h"
+#include "wire/problem.h"
 #include "wire/writer.h"
 
 static const char *progress_name(enum raft_progress_mode mode)
@@ -133,6 +134,15 @@ static void put_health_error(struct node *n, struct buffer *out)
     }
 }
 
+static void put_health(struct node *n, struct buffer *out)
+{
+    struct problems problems = {0};
+    node_check_health(n, &problems);
+    write_text(out, "problems");
+    problems_write(&problems, out);
+    problems_close(&problems);
+}
+
 /* Writes the stuck status, or nil. */
 static void put_stuck(const struct node *n, struct buffer *out)
 {
@@ -255,7 +265,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 30);
+    write_map(out, 31);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -283,6 +293,7 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "cluster_version", n->cluster_version.current);
     put_wait_reason(n, out);
     put_health_error(n, out);
+    put_health(n, out);
     put_stuck(n, out);
     write_text(out, "quarantine");
     quarantine_write_status(n, out);

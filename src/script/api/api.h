@@ -50,7 +50,8 @@ void api_http_prepare(lua_State *L);
 void api_lead_prepare(lua_State *L);
 void api_metrics_prepare(lua_State *L);
 
-/* Open mk.json, mk.msgpack and mk.base64. Stack: [-0, +1]. */
+/* Open mk.health, mk.json, mk.msgpack and mk.base64. Stack: [-0, +1]. */
+int api_health_open(lua_State *L);
 int api_json_open(lua_State *L);
 int api_msgpack_open(lua_State *L);
 int api_base64_open(lua_State *L);

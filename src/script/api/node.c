@@ -219,29 +219,6 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
-/* alert(name, text | nil): sets or clears an alert in the node status */
-static int core_alert(lua_State *L)
-{
-    struct app *app = thread_app(L);
-    const char *name = luaL_checkstring(L, 1), *text = luaL_optstring(L, 2, NULL);
-    luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof app->alerts[0].name, 1,
-                  "name is empty or too long");
-    struct alert *free_slot = NULL, *same = NULL;
-    for (size_t i = SCRIPT_ALERTS; i-- > 0;) {
-        struct alert *alert = &app->alerts[i];
-        same = strcmp(alert->name, name) == 0 ? alert : same;
-        free_slot = alert->name[0] == 0 ? alert : free_slot;
-    }
-    same = same != NULL ? same : free_slot;
-    if (same == NULL) {
-        return luaL_error(L, "too many alerts (limit is %d)", SCRIPT_ALERTS);
-    }
-    text_copy(same->name, sizeof same->name, text != NULL ? name : "");
-    text_copy(same->text, sizeof same->text, text != NULL ? text : "");
-    app->host->unpublished = true;
-    return 0;
-}
-
 /* ---- generations ----------------------------------------------------------------------------- */
 
 /* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
@@ -469,7 +446,6 @@ void api_node_add(lua_State *L)
         {"config", core_config},
         {"mark_config_validated", core_mark_config_validated},
         {"mark_setting_missing", core_mark_setting_missing},
-        {"alert", core_alert},
         {"on_reload", core_on_reload},
         {"on_end", core_on_end},
         {"saved", core_saved},
@@ -497,6 +473,8 @@ int api_core_open(lua_State *L)
     api_exec_add(L);
     api_fs_add(L);
     api_http_add(L);
+    api_health_open(L);
+    lua_setfield(L, -2, "health");
     api_json_open(L);
     lua_setfield(L, -2, "json");
     api_msgpack_open(L);

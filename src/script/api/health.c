@@ -1,0 +1,78 @@
+/* mk.health. */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "script/api/api.h"
+#include "script/host.h"
+#include "script/report.h"
+#include "script/thread.h"
+#include "wire/problem.h"
+
+enum { KEY_BYTES_MAX = 255, REPORTS_MAX = 256 };
+
+/* Returns the subject for the key in argument 1. Stack: [-0, +1]. Raises: invalid key. */
+static const char *push_subject(lua_State *L)
+{
+    size_t size;
+    const char *key = luaL_checklstring(L, 1, &size);
+    luaL_argcheck(L, size > 0 && size <= KEY_BYTES_MAX && strlen(key) == size, 1,
+                  "key must be 1 to 255 bytes of text");
+    return lua_pushfstring(L, "%s/%s", thread_app(L)->name, key);
+}
+
+/* Returns a string field of argument 2. The field is required if fallback is NULL.
+ * Stack: [-0, +1]. Raises: wrong type. */
+static const char *push_field(lua_State *L, const char *name, const char *fallback)
+{
+    int type = lua_getfield(L, 2, name);
+    if (type == LUA_TNIL && fallback != NULL) {
+        return fallback;
+    }
+    if (type != LUA_TSTRING) {
+        luaL_argerror(L, 2, lua_pushfstring(L, "%s must be a string", name));
+    }
+    return lua_tostring(L, -1);
+}
+
+/* health.report(key, {severity?, cause, remedy?}) -> true | nil, err. Stack: [-2, +1 or +2]. */
+static int health_report(lua_State *L)
+{
+    static const char *const known[] = {"severity", "cause", "remedy", NULL};
+    luaL_checktype(L, 2, LUA_TTABLE);
+    api_check_options(L, 2, known);
+    const char *subject = push_subject(L);
+    const char *severity = push_field(L, "severity", "error");
+    const char *cause = push_field(L, "cause", NULL);
+    const char *remedy = push_field(L, "remedy", problem_kinds[PROBLEM_APP_REPORT].remedy);
+    bool is_warning = strcmp(severity, "warning") == 0;
+    luaL_argcheck(L, is_warning || strcmp(severity, "error") == 0, 2,
+                  "severity must be \"warning\" or \"error\"");
+
+    struct app *app = thread_app(L);
+    problems_remove(&app->reports, PROBLEM_APP_REPORT, subject);
+    if (app->reports.count == REPORTS_MAX) {
+        return report_fail(L, ERR_TOO_LARGE,
+                           "cannot report the problem: the application already has 256 problems");
+    }
+    struct problem *problem = problems_add(&app->reports, PROBLEM_APP_REPORT, subject,
+                                           "application \"%s\": %s", app->name, cause);
+    problem->severity = is_warning ? SEVERITY_WARNING : SEVERITY_ERROR;
+    problem_set_remedy(problem, "%s", remedy);
+    lua_pushboolean(L, true);
+    return 1;
+}
+
+/* health.clear(key). Stack: [-1, +0]. */
+static int health_clear(lua_State *L)
+{
+    problems_remove(&thread_app(L)->reports, PROBLEM_APP_REPORT, push_subject(L));
+    return 0;
+}
+
+int api_health_open(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"report", health_report}, {"clear", health_clear}, {NULL, NULL}};
+    luaL_newlib(L, functions);
+    return 1;
+}

@@ -1,0 +1,137 @@
+#include "wire/problem.h"
+
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "wire/writer.h"
+
+const struct problem_kind problem_kinds[PROBLEM_COUNT] = {
+#define PROBLEM(name, code, severity, description, remedy) \
+    {code, SEVERITY_##severity, description, remedy},
+#include "wire/problem_codes.h"
+#undef PROBLEM
+};
+
+const char *severity_name(enum severity severity)
+{
+    static const char *const names[SEVERITY_COUNT] = {"warning", "error", "critical"};
+    return names[severity];
+}
+
+__attribute__((format(printf, 1, 0))) static char *format_text(const char *format, va_list args)
+{
+    static const char ellipsis[] = "...";
+    char text[PROBLEM_TEXT_BYTES_MAX + 1];
+    if (vsnprintf(text, sizeof text, format, args) > PROBLEM_TEXT_BYTES_MAX) {
+        size_t end = sizeof text - sizeof ellipsis;
+        while (end > 0 && (text[end] & 0xc0) == 0x80) { /* Do not split a UTF-8 sequence. */
+            end--;
+        }
+        memcpy(text + end, ellipsis, sizeof ellipsis);
+    }
+    return alloc_string(text);
+}
+
+struct problem *problems_add(struct problems *list, enum problem_code code, const char *subject,
+                             const char *format, ...)
+{
+    list->at = alloc_resize(list->at, list->count + 1, sizeof *list->at);
+    struct problem *problem = &list->at[list->count++];
+    va_list args;
+    va_start(args, format);
+    *problem = (struct problem){.code = code,
+                                .severity = problem_kinds[code].severity,
+                                .subject = alloc_string(subject),
+                                .cause = format_text(format, args),
+                                .remedy = alloc_string(problem_kinds[code].remedy)};
+    va_end(args);
+    return problem;
+}
+
+void problem_set_remedy(struct problem *problem, const char *format, ...)
+{
+    va_list args;
+    va_start(args, format);
+    char *remedy = format_text(format, args);
+    va_end(args);
+    free(problem->remedy);
+    problem->remedy = remedy;
+}
+
+void problems_add_all(struct problems *list, const struct problems *from)
+{
+    for (uint32_t i = 0; i < from->count; i++) {
+        const struct problem *p = &from->at[i];
+        struct problem *copy = problems_add(list, p->code, p->subject, "%s", p->cause);
+        copy->severity = p->severity;
+        problem_set_remedy(copy, "%s", p->remedy);
+    }
+}
+
+struct problem *problems_find(const struct problems *list, enum problem_code code,
+                              const char *subject)
+{
+    for (uint32_t i = 0; i < list->count; i++) {
+        if (list->at[i].code == code && strcmp(list->at[i].subject, subject) == 0) {
+            return &list->at[i];
+        }
+    }
+    return NULL;
+}
+
+static void problem_close(struct problem *problem)
+{
+    free(problem->subject);
+    free(problem->cause);
+    free(problem->remedy);
+}
+
+void problems_remove(struct problems *list, enum problem_code code, const char *subject)
+{
+    struct problem *problem = problems_find(list, code, subject);
+    if (problem != NULL) {
+        problem_close(problem);
+        list->count--;
+        memmove(problem, problem + 1, (size_t)(list->at + list->count - problem) * sizeof *problem);
+    }
+}
+
+const struct problem *problems_find_critical(const struct problems *list)
+{
+    for (uint32_t i = 0; i < list->count; i++) {
+        if (list->at[i].severity == SEVERITY_CRITICAL) {
+            return &list->at[i];
+        }
+    }
+    return NULL;
+}
+
+void problems_close(struct problems *list)
+{
+    for (uint32_t i = 0; i < list->count; i++) {
+        problem_close(&list->at[i]);
+    }
+    free(list->at);
+    *list = (struct problems){0};
+}
+
+void problem_write_fields(const struct problem *problem, struct buffer *out)
+{
+    write_text_field(out, "code", problem_kinds[problem->code].code);
+    write_text_field(out, "severity", severity_name(problem->severity));
+    write_text_field(out, "subject", problem->subject);
+    write_text_field(out, "cause", problem->cause);
+    write_text_field(out, "remedy", problem->remedy);
+}
+
+void problems_write(const struct problems *list, struct buffer *out)
+{
+    write_array(out, list->count);
+    for (uint32_t i = 0; i < list->count; i++) {
+        write_map(out, PROBLEM_FIELDS);
+        problem_write_fields(&list->at[i], out);
+    }
+}

@@ -1,0 +1,72 @@
+/* Health problems. The health of a node is the list of its current problems. */
+#ifndef MK_WIRE_PROBLEM_H
+#define MK_WIRE_PROBLEM_H
+
+#include "base/bytes.h"
+
+enum severity {
+    SEVERITY_WARNING,  /* Needs attention, but nothing has failed. */
+    SEVERITY_ERROR,    /* Something has failed, but this node still serves requests. */
+    SEVERITY_CRITICAL, /* This node is not ready. */
+    SEVERITY_COUNT,
+};
+const char *severity_name(enum severity severity);
+
+enum problem_code {
+#define PROBLEM(name, code, severity, description, remedy) PROBLEM_##name,
+#include "wire/problem_codes.h"
+#undef PROBLEM
+    PROBLEM_COUNT
+};
+
+struct problem_kind {
+    const char *code;
+    enum severity severity;
+    const char *description;
+    const char *remedy;
+};
+extern const struct problem_kind problem_kinds[PROBLEM_COUNT];
+
+/* A longer cause or remedy is shortened and ends with an ellipsis. */
+enum { PROBLEM_TEXT_BYTES_MAX = 1024 };
+
+/* A problem is identified by its code and subject. The list that contains it owns the strings. */
+struct problem {
+    enum problem_code code;
+    enum severity severity;
+    char *subject; /* Affected peer, app or job; empty for the node itself. */
+    char *cause;
+    char *remedy;
+};
+
+/* A zeroed list is empty. Adding or removing a problem invalidates pointers into the list. */
+struct problems {
+    struct problem *at;
+    uint32_t count;
+};
+
+/* Adds a problem with the severity and remedy that are declared for its code, and returns it. The
+ * format produces the cause. */
+struct problem *problems_add(struct problems *list, enum problem_code code, const char *subject,
+                             const char *format, ...) __attribute__((format(printf, 4, 5)));
+/* Replaces the default remedy with a more specific one. */
+void problem_set_remedy(struct problem *problem, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+/* Appends copies of all problems in from. */
+void problems_add_all(struct problems *list, const struct problems *from);
+/* Returns the problem with this code and subject, or NULL. */
+struct problem *problems_find(const struct problems *list, enum problem_code code,
+                              const char *subject);
+/* Removes the problem with this code and subject, if there is one. */
+void problems_remove(struct problems *list, enum problem_code code, const char *subject);
+/* Returns the first critical problem, or NULL if the list describes a node that is ready. */
+const struct problem *problems_find_critical(const struct problems *list);
+void problems_close(struct problems *list);
+
+/* Writes the map entries code, severity, subject, cause and remedy, without a map header. */
+enum { PROBLEM_FIELDS = 5 };
+void problem_write_fields(const struct problem *problem, struct buffer *out);
+/* Writes the list as a MessagePack array of maps. */
+void problems_write(const struct problems *list, struct buffer *out);
+
+#endif

@@ -1,0 +1,16 @@
+/* Declares every health problem as PROBLEM(NAME, code, severity, description, default remedy).
+ * The includer defines the macro. `moonkeeper help problems` and the reference list these rows. */
+
+/* ---- scripts ---- */
+
+PROBLEM(APP_FAILED, "app_failed", ERROR, "an application failed to load",
+        "Fix the script or its configuration, and run moonkeeper reload")
+PROBLEM(RELOAD_FAILED, "reload_failed", WARNING,
+        "an application failed to reload, so its previous generation is still running",
+        "Fix the script or its configuration, and run moonkeeper reload")
+PROBLEM(SCRIPT_ERROR, "script_error", WARNING, "a hook or task recently raised an uncaught error",
+        "See the traceback in the node's log")
+PROBLEM(APP_REPORT, "app_report", ERROR,
+        "a script reported a problem, such as a failing job, with `mk.health.report`. The subject "
+        "is APP/KEY, and the script can lower the severity to warning",
+        "See the node's log")
