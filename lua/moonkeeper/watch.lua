@@ -147,7 +147,7 @@ local function dispatch_batch(batch)
   until not index
 end
 
-local FOLLOWER_FAILED = core.error("canceled", "cannot follow changes: the script's watch task failed")
+local FOLLOWER_FAILED = core.error("canceled", "cannot watch for changes: the script's watch task failed")
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.

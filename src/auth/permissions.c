@@ -18,7 +18,7 @@ const struct permission_info permission_table[] = {
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
     {"write", "PREFIX",
      "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},
-    {"lock", "NAME", "acquire the locks NAME and NAME/..., and raise their fences"},
+    {"lock", "NAME", "acquire the locks NAME and NAME/..., and advance their fencing tokens"},
     {"command", "MACHINE", "run commands and queries on a state machine other than kv"},
     {"query", "MACHINE", "run queries on a state machine other than kv"},
     {"route", "PATH", "access script HTTP routes with this path prefix"},

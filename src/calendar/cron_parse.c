@@ -159,8 +159,8 @@ static enum err parse_item(struct parse *p, uint64_t *set)
         }
     }
     if (e == ERR_OK && single && *p->at == '/') {
-        e = fail(p, "a step needs a range: %u-%u%s, or *%s", range.from, p->field->max, p->at,
-                 p->at);
+        e = fail(p, "a step requires a range, such as %u-%u%s, or *%s", range.from, p->field->max,
+                 p->at, p->at);
     }
     if (e == ERR_OK) {
         e = parse_step(p, &range.step);

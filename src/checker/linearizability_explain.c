@@ -153,7 +153,7 @@ static void explain_needed_value(const struct explanation *x)
     buffer_add_format(x->text, "  ");
     if (last != NULL) {
         format_operation(x, last);
-        buffer_add_format(x->text, ", but after that ");
+        buffer_add_format(x->text, ", but afterward ");
         format_operation(x, find_overwriter(x, last));
     } else if (is_initial(x, required_value(x))) {
         buffer_add_format(x->text, "that was only the initial value");
@@ -339,7 +339,7 @@ void lin_explain(const struct lin_partition *part, uint32_t operation, struct li
 {
     const struct explanation x = begin_explanation(part, operation, budget, text);
     format_operation(&x, x.suspect);
-    buffer_add_format(text, ", which no ordering of the operations explains\n");
+    buffer_add_format(text, ", which is inconsistent with every ordering of the operations\n");
     if (x.appends) {
         explain_lost_append(&x);
         explain_by_example(&x);

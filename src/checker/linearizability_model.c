@@ -91,8 +91,8 @@ static int compare_joined(struct bytes v, struct bytes prefix, struct bytes rest
 }
 
 /* Returns the state for prefix + rest, searching the observed values starting at index lo. */
-static lin_state state_of_joined(const struct register_part *p, uint32_t lo, struct bytes prefix,
-                                 struct bytes rest)
+static lin_state find_concatenated_state(const struct register_part *p, uint32_t lo,
+                                         struct bytes prefix, struct bytes rest)
 {
     size_t size = prefix.size + rest.size;
     uint32_t hi = p->observed_count;
@@ -123,7 +123,7 @@ static uint32_t find_observed(const struct register_part *p, struct bytes v)
 static lin_state state_of(const struct register_part *p, struct bytes v)
 {
     if (p->appends) {
-        return state_of_joined(p, 0, bytes_of("", 0), v);
+        return find_concatenated_state(p, 0, bytes_of("", 0), v);
     }
     uint32_t found = find_observed(p, v);
     return found == NOTHING ? LIN_DEAD : state_at(found, v.size);
@@ -367,7 +367,7 @@ static lin_state append(const struct register_part *p, lin_state from, uint32_t 
         memcmp(first.data + before.size, rest.data, rest.size) == 0) {
         return state_at(lo, before.size + rest.size);
     }
-    return state_of_joined(p, lo, before, rest);
+    return find_concatenated_state(p, lo, before, rest);
 }
 
 static bool step(const void *part, lin_state from, const struct lin_operation *o, lin_state *to)

@@ -109,16 +109,15 @@ static enum err check_member_pair(const struct config *c, uint32_t i, uint32_t j
                           j + 1, a->id);
     }
     if (strcmp(a->peer, b->peer) == 0) {
-        return err_format(
-            errmsg, ERR_INVALID,
-            "%s: members[%u] and members[%u] have the same peer address %s; each node "
-            "needs its own",
-            c->path, i + 1, j + 1, a->peer);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: members[%u] and members[%u] have the same peer address %s; each "
+                          "node must have a unique address",
+                          c->path, i + 1, j + 1, a->peer);
     }
     if (a->client != NULL && b->client != NULL && strcmp(a->client, b->client) == 0) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: members[%u] and members[%u] have the same client address %s; each "
-                          "node needs its own",
+                          "node must have a unique address",
                           c->path, i + 1, j + 1, a->client);
     }
     return ERR_OK;
@@ -367,9 +366,9 @@ static enum err check_tls(const struct config *c, struct errmsg *errmsg)
                           c->path);
     }
     if ((c->tls_certificate == NULL) != (c->tls_key == NULL)) {
-        return err_format(errmsg, ERR_INVALID, "%s: tls has a %s without a %s; both are required",
-                          c->path, c->tls_key == NULL ? "certificate" : "key",
-                          c->tls_key == NULL ? "key" : "certificate");
+        return err_format(
+            errmsg, ERR_INVALID, "%s: tls.%s is set but tls.%s is not; both are required", c->path,
+            c->tls_key == NULL ? "certificate" : "key", c->tls_key == NULL ? "key" : "certificate");
     }
     return ERR_OK;
 }

@@ -127,7 +127,7 @@ static enum err check_keys(const struct config_parser *r, const struct setting *
             const char *type = luaL_typename(r->L, -1);
             lua_pop(r->L, 1);
             return err_format(r->errmsg, ERR_INVALID,
-                              "%s: %s has a %s as a key; keys must be strings", r->file,
+                              "%s: %s has a key of type %s; keys must be strings", r->file,
                               *path != 0 ? path : "the table", type);
         }
         const char *key = lua_tostring(r->L, -1);

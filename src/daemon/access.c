@@ -8,7 +8,7 @@
 #include "wire/reader.h"
 
 _Static_assert((int)RPC_IDENTITY_BYTES == (int)TOKEN_HASH_BYTES,
-               "connections are marked with hashes of tokens");
+               "a connection identity must have the size of a token hash");
 
 void daemon_access_log_failure(struct daemon_access *a, const char *client)
 {
@@ -45,7 +45,7 @@ static enum err check_credentials(struct daemon_access *a, struct rpc_call *call
     struct bytes token = read_str_or_bin(&r, SIZE_MAX);
     if (reader_end(&r) != ERR_OK) {
         return err_format(errmsg, ERR_INVALID,
-                          "login takes a token, or a public key and a signature");
+                          "login requires either a token, or a public key and a signature");
     }
     token_hash(token, hash);
     return node_find_user(a->node, hash, out, errmsg);

@@ -188,13 +188,13 @@ static bool add_fence(struct http_call *call, const struct http_request *request
     struct errmsg errmsg = {""};
     bool present = http_query(request, "fence", text, sizeof text);
     if (fence_parse(present ? text : NULL, &fence, &errmsg) != ERR_OK ||
-        (fence_is_argument(&fence) && !has_key)) {
+        (fence_is_lock(&fence) && !has_key)) {
         http_fail(call, 400, ERR_INVALID,
                   errmsg.text[0] != 0 ? errmsg.text : "lock fences apply only to keys");
         return false;
     }
-    fence_write(&fence, fence_is_argument(&fence) ? args : options);
-    *args_count += fence_is_argument(&fence);
+    fence_write(&fence, fence_is_lock(&fence) ? args : options);
+    *args_count += fence_is_lock(&fence);
     *options_count += fence_is_option(&fence);
     return true;
 }

@@ -4,7 +4,8 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-_Static_assert((int)LOGIN_KEY_BYTES == (int)TLS_HASH_BYTES, "IDs are formatted like key hashes");
+_Static_assert((int)LOGIN_KEY_BYTES == (int)TLS_HASH_BYTES,
+               "IDs must have the same format as key hashes");
 
 static enum err id_of_token(struct bytes token, char id[TLS_HASH_TEXT_MAX], struct errmsg *errmsg)
 {

@@ -37,7 +37,7 @@ static void peer_metrics(struct metrics *m, struct bytes peers)
 
 static void peer_up_metrics(struct metrics *m, struct bytes peers)
 {
-    metrics_family(m, "peer_up", METRICS_GAUGE, "1 if this node has a link to the peer.");
+    metrics_family(m, "peer_up", METRICS_GAUGE, "1 if this node is connected to the peer.");
     for (uint32_t i = 0; i < view_count(peers); i++) {
         char id[64];
         struct bytes peer = view_at(peers, i);

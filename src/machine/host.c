@@ -143,7 +143,7 @@ static enum err read_error(lua_State *L, void *ctx)
         return err_format(errmsg, code, "%s", lua_tostring(L, 1));
     }
     if (lua_type(L, 1) != LUA_TTABLE) {
-        return err_format(errmsg, code, "error with a %s value", luaL_typename(L, 1));
+        return err_format(errmsg, code, "error object is a %s value", luaL_typename(L, 1));
     }
     machine_unpack(L, 1);
     lua_pushliteral(L, "code");

@@ -62,7 +62,7 @@ static enum err read_info(lua_State *L, struct load_context *l)
     if (!is_valid_name(name, size)) {
         return err_format(
             l->errmsg, ERR_INVALID,
-            "name must be a lower-case letter, then letters, digits, _ - or . (%d bytes "
+            "name must be a lowercase letter followed by letters, digits, _ - or . (%d bytes "
             "at most)",
             MACHINE_NAME_BYTES_MAX);
     }

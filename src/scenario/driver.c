@@ -349,9 +349,9 @@ void scenario_run(const struct scenario_run *run, struct scenario_result *out)
         const struct stage_real_options options = {.program = run->program,
                                                    .tmp_dir = run->tmp_dir,
                                                    .timeout_scale = get_timeout_scale(run)};
-        err = stage_real_new(&options, &d.stage, &errmsg);
+        err = stage_new_real(&options, &d.stage, &errmsg);
     } else {
-        d.stage = stage_sim_new(run->seed);
+        d.stage = stage_new_simulated(run->seed);
     }
     if (err != ERR_OK) {
         driver_fail(&d, NULL, "%s", errmsg.text);
@@ -370,7 +370,8 @@ enum err scenario_file_load(const char *path, struct scenario_file *out, struct 
     }
     struct scenario_run run = {.file = out};
     struct scenario_result result = {.outcome = SCENARIO_PASSED};
-    struct driver d = {.run = &run, .file = out, .result = &result, .stage = stage_sim_new(0)};
+    struct driver d = {
+        .run = &run, .file = out, .result = &result, .stage = stage_new_simulated(0)};
     d.deadline_us = now_us(&d) + LOAD_TIMEOUT_MS * 1000;
     run_and_close(&d, out);
     if (result.outcome == SCENARIO_FAILED) {

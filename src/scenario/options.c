@@ -359,7 +359,8 @@ static enum err parse_options(struct parser *g, const struct option *table, size
         }
     }
     if (g->err == ERR_OK && g->r.err != ERR_OK) {
-        g->err = err_format(g->errmsg, ERR_INVALID, "%s takes a table of named options", g->action);
+        g->err =
+            err_format(g->errmsg, ERR_INVALID, "%s expects a table of named options", g->action);
     }
     return g->err;
 }

@@ -286,7 +286,7 @@ struct stage {
     int64_t start_wall_ms; /* wall-clock time at now_us() == 0 */
 };
 
-struct stage *stage_sim_new(uint64_t seed);
+struct stage *stage_new_simulated(uint64_t seed);
 
 struct stage_real_options {
     const char *program;    /* node executable; NULL for /proc/self/exe */
@@ -294,7 +294,7 @@ struct stage_real_options {
     uint32_t timeout_scale; /* timeout multiplier; at least 1 */
 };
 /* Errors: IO. */
-enum err stage_real_new(const struct stage_real_options *options, struct stage **out,
+enum err stage_new_real(const struct stage_real_options *options, struct stage **out,
                         struct errmsg *errmsg);
 
 #endif

@@ -14,7 +14,8 @@ struct retired_chunk {
     size_t count;
     struct object *objects[CHUNK_CAPACITY];
 };
-_Static_assert(sizeof(struct retired_chunk) <= POOL_OBJECT_BYTES_MAX, "must fit in a slab");
+_Static_assert(sizeof(struct retired_chunk) <= POOL_OBJECT_BYTES_MAX,
+               "struct retired_chunk must fit in a slab");
 
 /* State of the post-order traversal that frees a replaced tree. */
 struct retired_tree {

@@ -68,7 +68,7 @@ static struct bytes key_suffix(struct bytes key, size_t shared)
 }
 
 /* Searches the keys with an equal head, starting at lo. */
-static size_t rank_equal_heads(const struct state_node *n, struct bytes key, uint64_t head,
+static size_t search_by_suffix(const struct state_node *n, struct bytes key, uint64_t head,
                                size_t lo, bool *equal_out)
 {
     struct bytes rest = key_suffix(key, n->shared);
@@ -114,7 +114,7 @@ size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out)
     if (at == n->count || n->heads[at] != head) {
         return at;
     }
-    return rank_equal_heads(n, key, head, at, equal_out);
+    return search_by_suffix(n, key, head, at, equal_out);
 }
 
 size_t node_child(const struct state_node *n, struct bytes key)

@@ -219,7 +219,7 @@ static enum err check_chain(struct wal *w, const struct segment_header *header,
         header->term != w->term || header->vote != w->vote || header->last.index != w->last.index ||
         header->last.term != w->last.term || header->base.index != w->base.index) {
         return err_format(errmsg, ERR_CORRUPT,
-                          "%s/%s does not continue the segment before it: " STORE_REPLACE,
+                          "%s/%s is not contiguous with the previous segment: " STORE_REPLACE,
                           w->fs->v->path(w->fs->ctx), name);
     }
     return ERR_OK;

@@ -29,7 +29,7 @@ enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg)
 
 void fence_write(const struct fence *f, struct buffer *out)
 {
-    if (fence_is_argument(f)) {
+    if (fence_is_lock(f)) {
         write_text(out, "fence");
         write_map(out, 2);
         write_text(out, "name");

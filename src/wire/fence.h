@@ -17,7 +17,7 @@ struct fence {
 enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg);
 
 /* A lock fence is sent as a command argument, and a leadership fence as an option. */
-static inline bool fence_is_argument(const struct fence *f)
+static inline bool fence_is_lock(const struct fence *f)
 {
     return f->lock.size > 0;
 }

@@ -19,7 +19,7 @@ static const char *end_request_line(struct http_framing *f)
     static const uint64_t http_1_x = UINT64_C(0x485454502f312e00); /* "HTTP/1." */
     char minor = (char)f->last_word;
     if (f->line_bytes == 0) {
-        return "an empty line where a request should begin";
+        return "an empty line in place of a request line";
     }
     if (f->spaces != 2 || f->last_word_bytes != 8 || (f->last_word & ~UINT64_C(0xff)) != http_1_x ||
         minor < '0' || minor > '9') {

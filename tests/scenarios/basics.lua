@@ -249,7 +249,7 @@ t.describe("three nodes", function()
     commit_value(c, "101", 3)
     local first = c:leader()
     c:isolate(first.id)
-    for i = 102, 104 do t.ok(first:submit(i .. " of the lost leader")) end
+    for i = 102, 104 do t.ok(first:submit(i .. " of the failed leader")) end
     local index = commit_value(c, "103", 2)
     local second = c:wait_leader(5000)
     t.ne(second.id, first.id)

@@ -114,7 +114,7 @@ t.describe("a lease", function()
 end)
 
 t.describe("an acknowledgment", function()
-  t.it("of a membership change implies that the change is committed", function(mode)
+  t.it("implies that a membership change is committed", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -132,7 +132,7 @@ t.describe("an acknowledgment", function()
     c:run_until(function() return #c:leader():status().members == 4 end, 1000, "n4 is admitted")
   end, { modes = { "sim" } })
 
-  t.it("of a transfer implies that leadership was confirmed", function(mode)
+  t.it("implies that leadership was confirmed during a transfer", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()

@@ -256,7 +256,7 @@ t.describe("presence", function()
     c:run_until(views_match(c, ALL), 60000, "all nodes are eventually online")
   end, { seeds = 5, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("of every node is replayed to a hook with replay = true", function(mode)
+  t.it("is replayed for every node to a hook with replay = true", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:run_until(views_match(c, ALL), 5000, "all nodes are online")

@@ -84,7 +84,7 @@ t.describe("a route", function()
     t.eq(node:http("GET", "/unknown").body, "rest")
   end)
 
-  t.it("that is built in returns a hint to use --real in simulation", function(mode)
+  t.it("returns a hint to use --real if it is built in and the test is simulated", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.match(node:http("GET", "/status").body, "moonkeeper test %-%-real")

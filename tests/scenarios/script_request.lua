@@ -115,7 +115,7 @@ t.describe("a request to any node", function()
     c:run_until(function()
       local items = t.ok(c:query("kv", "list", { prefix = "request/stored/" })).items
       return #items == 5 and items[1].value.query.age == "8"
-    end, 30000, "the newest five are left")
+    end, 30000, "the five newest requests are retained")
   end, { modes = { "sim" } })
 end)
 

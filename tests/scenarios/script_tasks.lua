@@ -59,7 +59,7 @@ t.describe("tasks", function()
     t.match(value.error, "unknown kind 'paint'; available: flaky, greet, hasty, repeated, stubborn, sum")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("with malformed records fail without blocking other tasks", function(mode)
+  t.it("fail without blocking other tasks if their records are malformed", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local malformed = {
@@ -83,7 +83,7 @@ t.describe("tasks", function()
     t.eq(#c:programs("works"), 1)
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("with a kind run its command or handler and record the result", function(mode)
+  t.it("run the command or handler of their kind and record the result", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1, 2, 3 } }), "done").result, 6)
@@ -236,7 +236,7 @@ t.describe("tasks", function()
     end
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("that are movable are rebalanced once when a node returns", function(mode)
+  t.it("are rebalanced once when a node returns, if they are movable", function(mode)
     local c <close> = tasks.cluster(mode, { rebalance_ms = 1000 })
     local leader = tasks.start(c)
     local back = leader.id % 3 + 1

@@ -149,7 +149,7 @@ t.describe("worker", function()
     return #killed
   end
 
-  t.it("that crashes leaders is disabled until its record is deleted", function()
+  t.it("is disabled after crashing leaders, until its record is deleted", function()
     local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = {
       avoid_ms = 300000, workers = { { name = "good", argv = { "good" } },
         { name = "poison", argv = { "poison" } } } } }
@@ -159,7 +159,7 @@ t.describe("worker", function()
     t.eq(poison(c, "poison", 100000), 5)
     t.eq(kv(c, "worker/workers/poison").state, "given_up")
     t.eq(kv(c, "worker/workers/poison").losses, 5)
-    t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not blamed")
+    t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not suspended")
     t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
     c:run_until(function()
       local alert = c:wait_leader():status().problems[1]
@@ -172,7 +172,7 @@ t.describe("worker", function()
     singleton.check(c, "good")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("that crashes leaders is retried after avoid_ms or a command change", function()
+  t.it("is enabled again after avoid_ms or a change to its command", function()
     local c <close> = cluster({ give_up_after = 3 }, { avoid_ms = 60000 })
     c:program("web")
     c:program("fixed")

@@ -49,10 +49,10 @@ end
 local function read_token(args)
   local hash, key = args.hash, args.login_key
   if type(hash) ~= "string" or #hash ~= HASH_BYTES then
-    reject(format("hash must have %d bytes", HASH_BYTES))
+    reject(format("hash must be %d bytes long", HASH_BYTES))
   end
   if key ~= nil and (type(key) ~= "string" or #key ~= KEY_BYTES) then
-    reject(format("login_key must have %d bytes", KEY_BYTES))
+    reject(format("login_key must be %d bytes long", KEY_BYTES))
   end
   return { hash = hash, login_key = key }
 end

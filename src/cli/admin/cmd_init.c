@@ -37,7 +37,8 @@ static void print_next_steps(const struct initial_config *f, const struct config
     initial_config_print_start_hint(f);
     printf("On each additional host, run this command and then start the node:\n\n"
            "    moonkeeper join %s@%s%s%s\n\n"
-           "The token admits %u host%s within %d hours. Use moonkeeper invite to add more.\n",
+           "The token is valid for %u host%s and expires in %d hours. Use moonkeeper invite to add "
+           "more.\n",
            secret, c->client, *key != 0 ? "#" : "", key, hosts, hosts == 1 ? "" : "s", HOURS);
 }
 
@@ -73,8 +74,9 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (f.address == NULL) {
-        return cli_usage_error(cli, "--address IP is required: the address at which other hosts "
-                                    "reach this host (127.0.0.1 for a standalone node)");
+        return cli_usage_error(cli,
+                               "--address IP is required; specify the address at which other hosts "
+                               "reach this host (127.0.0.1 for a standalone node)");
     }
     if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);

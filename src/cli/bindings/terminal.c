@@ -140,7 +140,7 @@ static int core_parse_fence(lua_State *L)
         return bindings_exit(L, cli_usage_error(bindings_cli(L), "--fence: %s", errmsg.text));
     }
     bindings_push_u64(L, fence.token);
-    if (fence_is_argument(&fence)) {
+    if (fence_is_lock(&fence)) {
         lua_pushlstring(L, (const char *)fence.lock.data, fence.lock.size);
     } else {
         lua_pushnil(L);

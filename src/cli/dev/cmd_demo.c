@@ -264,7 +264,7 @@ static unsigned show_election(struct demo *d)
 
 static void show_commands(struct demo *d)
 {
-    print_heading(d, "commands: accepted by any node, replicated to a majority");
+    print_heading(d, "any node accepts commands and replicates them to a majority");
     COMMAND(d, "kv put failed", "kv", "put", "greeting", "hello");
     COMMAND(d, "kv get failed", "kv", "get", "greeting");
     if (!isatty(STDOUT_FILENO)) {

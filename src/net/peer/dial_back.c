@@ -39,11 +39,10 @@ enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errms
     }
     char source[ADDRESS_TEXT_MAX];
     d->report_until_us = links_now_us(i->links) + REPORT_US;
-    err_format(
-        &d->report, ERR_CONFLICT,
-        "a second process claims to be %s, from %s, while the member answers at %s. It uses a "
-        "copy of the data directory; stop it",
-        o->name, socket_address_text(&i->source, source), o->address);
+    err_format(&d->report, ERR_CONFLICT,
+               "a second process claims to be %s, from %s, but the member is still running at %s. "
+               "Stop the second process, which uses a copy of the data directory",
+               o->name, socket_address_text(&i->source, source), o->address);
     *errmsg = d->report;
     return ERR_CONFLICT;
 }

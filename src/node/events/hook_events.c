@@ -278,7 +278,7 @@ void hook_events_note(struct node *n, const struct raft_note *note)
     case RAFT_NOTE_LOG_CONFLICT:
         break;
     case RAFT_NOTE_PROMISE_VOIDED:
-        log_debug(n->ports.log, "promise to previous leader voided");
+        log_debug(n->ports.log, "released the promise to the previous leader");
         break;
     }
 }

@@ -62,7 +62,7 @@ static void dispatch_call(struct node *n, struct script_call *request, node_repl
                           void *ctx)
 {
     if (n->scripts == NULL) {
-        reply_error(n, reply, ctx, ERR_NOT_FOUND, "the target node runs no scripts");
+        reply_error(n, reply, ctx, ERR_NOT_FOUND, "the target node has no scripts loaded");
         return;
     }
     if (n->shutdown.stage >= SHUTDOWN_HOOKS) {

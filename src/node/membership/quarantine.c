@@ -131,7 +131,7 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
     if (n->quarantine.conflict_index != 0) {
         err_format(
             message, ERR_STUCK,
-            "log conflict: the leader contradicts entries that this node committed (up to "
+            "log conflict: the leader's log conflicts with entries that this node committed (up to "
             "index %" PRIu64 "), probably because another member's disk was rolled back. This "
             "node may hold the only copy of acknowledged writes; copy its data directory. To "
             "keep its history, stop all nodes and run moonkeeper recover on its host. To "
@@ -150,7 +150,7 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
     }
     if (n->quarantine.duplicate_until_us != 0) {
         err_format(message, ERR_STUCK,
-                   "another process answers as %s at its registered address, so this node is a "
+                   "another process is running as %s at its registered address, so this node is a "
                    "clone. Stop it. To move the member here, stop the other process and change the "
                    "DNS record or run moonkeeper members update",
                    n->name);

@@ -88,7 +88,7 @@ static void compare_logs(struct real_check *c, const struct disk_log *logs, uint
     if (index != 0) {
         record_violation(c,
                          "log_matching: n%u and n%u differ at index %" PRIu64
-                         ", below an index at which their terms are the same",
+                         ", although their terms match at a later index",
                          a + 1, b + 1, index);
     }
     uint64_t commit_a = c->statuses[a].commit_index, commit_b = c->statuses[b].commit_index;

@@ -444,7 +444,7 @@ static enum err find_program(const struct stage_real_options *options, char out[
     return ERR_OK;
 }
 
-enum err stage_real_new(const struct stage_real_options *options, struct stage **out,
+enum err stage_new_real(const struct stage_real_options *options, struct stage **out,
                         struct errmsg *errmsg)
 {
     struct stage_real *s = NEW(struct stage_real);

@@ -306,7 +306,7 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
         };
         err = write_log(&w, errmsg);
         sim_fs_crash_process(fs); /* release open files and locks */
-        sim_process_skip_promise_wait(cluster_host(t->cluster, i));
+        sim_process_skip_startup_delay(cluster_host(t->cluster, i));
     }
     return err;
 }
@@ -410,7 +410,7 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
     set_time(s, now_us > s->now_us ? now_us : s->now_us);
 }
 
-struct stage *stage_sim_new(uint64_t seed)
+struct stage *stage_new_simulated(uint64_t seed)
 {
     static const struct stage_vtable vtable = {
         .free = sim_stage_free,

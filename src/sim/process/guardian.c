@@ -49,7 +49,7 @@ void sim_process_boot(struct sim_process *p)
     schedule_start(p, 0);
 }
 
-void sim_process_skip_promise_wait(struct sim_process *p)
+void sim_process_skip_startup_delay(struct sim_process *p)
 {
     p->skip_promise_wait = true;
 }

@@ -112,7 +112,7 @@ void sim_process_free(struct sim_process *p);
 void sim_process_boot(struct sim_process *p);
 /* Skips the startup wait for outstanding promises on the next start. Use for a disk that was
  * populated externally. */
-void sim_process_skip_promise_wait(struct sim_process *p);
+void sim_process_skip_startup_delay(struct sim_process *p);
 /* Restarts the node after SIM_END_KILLED or SIM_END_FAILED, starting a guardian if needed. The host
  * must be down. */
 void sim_process_restart(struct sim_process *p);

@@ -191,7 +191,7 @@ static void record_commits(struct safety *s, uint32_t host)
     }
     if (!safety_durable_on_majority(s, safety_log_voters(s, host), hi,
                                     safety_log_hash(s, host, hi))) {
-        safety_fail(s, host, "committed means durable on a majority",
+        safety_fail(s, host, "committed entries are durable on a majority",
                     "entry %llu is committed in term %llu, but is not on the disks of a majority",
                     (unsigned long long)hi, (unsigned long long)h->term);
     }

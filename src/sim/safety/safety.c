@@ -345,11 +345,11 @@ static void check_progress(struct safety *s, uint32_t leader)
             }
             if (peer.match > follower->durable_index ||
                 safety_log_hash(s, i, peer.match) != safety_log_hash(s, leader, peer.match)) {
-                safety_fail(
-                    s, leader, "match is on the follower's disk",
-                    "match is %llu for n%u, but its durable log matches only up to %llu at most",
-                    (unsigned long long)peer.match, i + 1,
-                    (unsigned long long)follower->durable_index);
+                safety_fail(s, leader, "the match index is durable on the follower",
+                            "the match index is %llu for n%u, but its durable log matches only up "
+                            "to %llu at most",
+                            (unsigned long long)peer.match, i + 1,
+                            (unsigned long long)follower->durable_index);
             }
         }
     }

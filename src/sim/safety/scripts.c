@@ -68,7 +68,7 @@ static void on_commit_delivered(void *ctx, uint32_t host, uint64_t cursor, uint6
                     "hook received index %llu, but the applied index is %llu",
                     (unsigned long long)index, (unsigned long long)h->last_applied);
     } else if (position->last != 0 && index <= position->last) {
-        safety_fail(s, host, "commit hooks: once and in order",
+        safety_fail(s, host, "commit hooks receive each entry once, in order",
                     "hook received index %llu after %llu", (unsigned long long)index,
                     (unsigned long long)position->last);
     } else if (position->last != 0 && index != position->last + 1 &&

@@ -18,7 +18,7 @@ void safety_time_check(struct safety *s, uint32_t host)
     int64_t ahead_us = (int64_t)s->elapsed_us - (int64_t)allowed_us;
     if (ahead_us > s->min_lead_us + ROUNDING_US) {
         safety_fail(s, host, "cluster time respects the drift bound",
-                    "cluster time gained %lld us on the fastest allowed clock",
+                    "cluster time advanced %lld us more than the fastest allowed clock",
                     (long long)(ahead_us - s->min_lead_us));
     }
     s->min_lead_us = ahead_us < s->min_lead_us ? ahead_us : s->min_lead_us;

@@ -49,7 +49,7 @@ const char *fault_text(enum fault fault)
 
 /* ---- scheduled calls ------------------------------------------------------------------------ */
 
-bool faults_is_current(const struct faults *f, uint64_t arg)
+bool faults_round_is_current(const struct faults *f, uint64_t arg)
 {
     return arg >> 8 == f->round;
 }
@@ -86,7 +86,7 @@ static uint32_t pick_host(struct faults *f)
 static void on_fault(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (!faults_is_current(f, arg)) {
+    if (!faults_round_is_current(f, arg)) {
         return;
     }
     uint32_t kind = (uint32_t)rng_range(&f->rng, 0, FAULT_COUNT);
@@ -108,7 +108,7 @@ void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *p
 static void on_members(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         f->count[FAULT_MEMBERS] += fault_members(f, pick_host(f));
         faults_schedule(f, rng_range(&f->rng, 1, 6 * f->plan.unit_us), on_members, 0);
     }

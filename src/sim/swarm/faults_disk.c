@@ -31,7 +31,7 @@ bool fault_disk_error(struct faults *f, uint32_t host)
 static void on_disk_space(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         sim_fs_set_capacity(sim_process_disk(faults_host(f, arg)), UINT64_MAX);
         faults_on_boot(ctx, arg);
     }
@@ -103,7 +103,7 @@ static void record_log_position(struct faults *f)
 static void on_flip_log(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (!faults_is_current(f, arg)) {
+    if (!faults_round_is_current(f, arg)) {
         return;
     }
     if (is_disk_idle(f)) {

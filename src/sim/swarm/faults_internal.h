@@ -13,7 +13,7 @@
 #include "sim/swarm/faults.h"
 
 /* A callback argument encodes the scheduling round and the target host. */
-bool faults_is_current(const struct faults *f, uint64_t arg);
+bool faults_round_is_current(const struct faults *f, uint64_t arg);
 struct sim_process *faults_host(const struct faults *f, uint64_t arg);
 void faults_schedule(struct faults *f, uint64_t delay_us, world_fn fn, uint32_t host);
 /* Returns a random duration of up to about 12 units, skewed toward short values. */

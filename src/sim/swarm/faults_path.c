@@ -6,7 +6,7 @@ enum { NO_HOST = UINT32_MAX };
 static void on_paths_heal(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         cluster_note(f->cluster, TIMELINE_WORLD, "network faults cleared");
         sim_net_heal(cluster_net(f->cluster));
     }
@@ -67,7 +67,7 @@ static void on_restart_followers(void *ctx, uint64_t arg)
     struct faults *f = ctx;
     uint32_t candidate = (uint32_t)(arg & 0xff);
     uint32_t leader = cluster_leader(f->cluster);
-    if (!faults_is_current(f, arg) || leader == CLUSTER_NO_HOST || leader == candidate) {
+    if (!faults_round_is_current(f, arg) || leader == CLUSTER_NO_HOST || leader == candidate) {
         return;
     }
     cluster_isolate(f->cluster, leader);
@@ -85,7 +85,7 @@ static void on_restart_followers(void *ctx, uint64_t arg)
 static void on_resume_clients(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         sim_clients_start(cluster_clients(f->cluster));
     }
 }
@@ -95,7 +95,7 @@ static void on_partition_follower(void *ctx, uint64_t arg)
     struct faults *f = ctx;
     uint32_t host = (uint32_t)(arg & 0xff);
     uint32_t leader = cluster_leader(f->cluster);
-    if (!faults_is_current(f, arg) || leader == CLUSTER_NO_HOST) {
+    if (!faults_round_is_current(f, arg) || leader == CLUSTER_NO_HOST) {
         return;
     }
     uint32_t candidate = host != leader ? host : (leader + 1) % cluster_nodes(f->cluster);
@@ -180,7 +180,7 @@ static void on_restore_speed(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
     uint32_t host = (uint32_t)(arg & 0xff);
-    if (!faults_is_current(f, arg)) {
+    if (!faults_round_is_current(f, arg)) {
         return;
     }
     for (uint32_t i = 0; i < cluster_nodes(f->cluster); i++) {

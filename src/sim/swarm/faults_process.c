@@ -6,7 +6,7 @@ enum { LOOPS_MAX = 20 };
 void faults_on_boot(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg) && sim_process_down(faults_host(f, arg))) {
+    if (faults_round_is_current(f, arg) && sim_process_down(faults_host(f, arg))) {
         sim_process_boot(faults_host(f, arg));
     }
 }
@@ -54,7 +54,7 @@ bool fault_crash_after_promise(struct faults *f, uint32_t host)
 static void on_crash_host(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         fault_crash_host(f, (uint32_t)(arg & 0xff));
     }
 }
@@ -96,7 +96,7 @@ static void on_loop(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
     uint32_t host = (uint32_t)(arg & 0xff);
-    if (!faults_is_current(f, arg)) {
+    if (!faults_round_is_current(f, arg)) {
         return;
     }
     sim_process_terminate(cluster_host(f->cluster, host), SIM_END_CRASH);
@@ -127,7 +127,7 @@ bool fault_stop(struct faults *f, uint32_t host)
 static void on_resume(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_is_current(f, arg)) {
+    if (faults_round_is_current(f, arg)) {
         sim_process_resume(faults_host(f, arg));
     }
 }

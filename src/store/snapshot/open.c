@@ -105,8 +105,8 @@ static enum err restart_log(struct store *s, struct store_pos last, struct errms
 {
     size_t done;
     uint64_t bytes;
-    log_info(s->options.log, "restarting log after received snapshot", log_u64("index", last.index),
-             log_u64("last_index", s->wal.last.index));
+    log_info(s->options.log, "resetting the log after receiving a snapshot",
+             log_u64("index", last.index), log_u64("last_index", s->wal.last.index));
     return wal_append(&s->wal, &(struct wal_write){.restart = last}, 1, &done, &bytes, errmsg);
 }
 

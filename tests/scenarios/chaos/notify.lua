@@ -15,13 +15,13 @@ local function cluster_in_chaos(mode, faults)
 end
 
 t.describe("notifications under random faults", function()
-  t.it("are delivered and are not resent after their acceptance commits", function(mode)
+  t.it("are delivered and are not resent once the delivery is recorded", function(mode)
     local c <close> = cluster_in_chaos(mode)
     t.gt(notices.check(c, 60), 3)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 600000 })
 
   -- Pauses are excluded because a paused node may never process the response.
-  t.it("are not resent by a node that received the acceptance", function(mode)
+  t.it("are not resent by a node that received a successful response", function(mode)
     local c <close> = cluster_in_chaos(mode, { "crash", "crash_host", "crash_restart", "stop", "clock",
       "transfer", "isolate", "partition", "partition", "cut", "cut", "slow", "loss" })
     notices.check(c, 60)

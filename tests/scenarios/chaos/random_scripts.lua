@@ -77,7 +77,7 @@ t.describe("generated scripts under random faults", function()
     repeat -- A node that is still restarting can miss the event.
       for id = 1, c.n do c:node(id):eval 'mk.emit("generated.stop")' end
       c:run_for(500)
-      t.le(c:now_ms() - since_ms, 120000, "all tasks and programs end")
+      t.le(c:now_ms() - since_ms, 120000, "all tasks and programs terminate")
     until not is_busy(c)
     for id = 1, c.n do
       for _, lock in ipairs(generator.locks) do

@@ -52,7 +52,7 @@ t.describe("a leader-only worker under random faults", function()
     singleton.check(c, "worker")
   end, { modes = { "sim" }, seeds = 10, timeout_ms = 300000 })
 
-  t.it("is detected on two nodes if it relies only on election events", function(mode)
+  t.it("runs on two nodes at once if it relies only on election events", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode,
       scripts = { "tests/scenarios/scripts/unsafe_worker.lua" } }
     c:program("worker")
@@ -62,6 +62,6 @@ t.describe("a leader-only worker under random faults", function()
       rounds = rounds + 1
       chaos.run(c, { seconds = 60, faults = { "pause", "partition", "isolate" } })
     until rounds == 5 or singleton.overlap(c:programs("worker"))
-    t.ok(singleton.overlap(c:programs("worker")), "the faults expose an overlap")
+    t.ok(singleton.overlap(c:programs("worker")), "the injected faults cause two workers to overlap")
   end, { modes = { "sim" }, timeout_ms = 300000 })
 end)

@@ -60,7 +60,7 @@ function cron.settle(c, job, count, ms)
       if run.state == "running" or run.state == "queued" then return false end
     end
     return #runs >= count
-  end, ms or cron.HOUR, ("%d settled runs of %s"):format(count, job))
+  end, ms or cron.HOUR, ("%d finished runs of %s"):format(count, job))
 end
 
 -- Checks that no slot exceeded its retries and no attempt started twice. Returns the number of

@@ -70,7 +70,7 @@ end
 function lab.check_no_leader(c)
   for i = 1, c.n do
     if is_reachable(c, i) then
-      t.ne(c:node(i):role(), "leader", "n" .. i .. " leads without a majority")
+      t.ne(c:node(i):role(), "leader", "n" .. i .. " is the leader without a majority")
     end
   end
 end

@@ -88,12 +88,12 @@ function notices.check(c, late_ms)
       if value.state == "accepted" and not committed[id] then return false end
     end
     return true
-  end, 20000, "every acceptance is reported as applied")
+  end, 20000, "every successful delivery is recorded")
   for _, notice in ipairs(notices.received(c)) do
     accepted[notice.id] = accepted[notice.id] or notice.status == 200
     local at_ms, value = committed[notice.id], logged[notice.id]
     if at_ms and notice.at_ms > at_ms + late_ms and not (value and notice.token < value.token) then
-      t.fail(("%s was sent at %.3f ms (token %d), but its acceptance committed by %.3f ms (token %d)"):format(
+      t.fail(("%s was sent at %.3f ms (token %d), but its delivery was recorded by %.3f ms (token %d)"):format(
         notice.id, notice.at_ms, notice.token, at_ms, value and value.token or 0))
     end
   end

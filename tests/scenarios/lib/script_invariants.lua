@@ -25,7 +25,7 @@ function invariants.check_exclusive(runs)
       for _, other in ipairs(running[name] or {}) do
         if (other.run.ended_ms or math.huge) > run.started_ms then
           if other.holder ~= holder then
-            t.fail(("processes of two holders of %s overlap:\n  %s\n  %s"):format(name, format_run(other.run),
+            t.fail(("two holders of %s ran processes concurrently:\n  %s\n  %s"):format(name, format_run(other.run),
               format_run(run)))
           end
           left[#left + 1] = other

@@ -34,7 +34,7 @@ function tasks.start(c)
   local leader = c:wait_leader()
   c:run_until(function()
     return #t.ok(c:query("kv", "list", { prefix = "tasks/node/" })).items == c.n
-  end, 5000, "every node offers its slots")
+  end, 5000, "every node advertises its slots")
   return leader
 end
 

@@ -5,7 +5,7 @@ return {
   init = function(st) st.n = {} end,
   apply = {
     add = function(st, args)
-      assert(math.type(args.by) == "integer", "by must be a whole number")
+      assert(math.type(args.by) == "integer", "the increment must be an integer")
       st.n[args.name] = (st.n[args.name] or 0) + args.by
       return st.n[args.name]
     end,

@@ -159,7 +159,7 @@ static void errors_report_field_and_cause(void **state)
     expect_error("* * * juni *", "month: unknown name 'juni'; valid names are jan, feb, ...");
     expect_error("mon * * * *", "minute: 'mon' is not a number");
     expect_error("10-5 * * * *", "minute: the range 10-5 goes backwards");
-    expect_error("5/15 * * * *", "minute: a step needs a range: 5-59/15, or */15");
+    expect_error("5/15 * * * *", "minute: a step requires a range, such as 5-59/15, or */15");
     expect_error("*/0 * * * *", "minute: the step '0' is outside the range 1-59");
     expect_error("*/99 * * * *", "minute: the step '99'");
     expect_error("*/ * * * *", "minute: the step '' is outside");

@@ -62,8 +62,9 @@ static void stale_read_is_illegal(void **state)
         R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2") R("0 :ok :write 2")
             R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :invoke :write 1") R("0 :ok :write 1"),
         6,
-        "client 1 read \"1\" (line 5 to 6), which no ordering of the operations explains\n"
-        "  client 0 wrote \"1\" (line 1 to 2), but after that client 0 wrote \"2\" (line 3 to 4)\n"
+        "client 1 read \"1\" (line 5 to 6), which is inconsistent with every ordering of the "
+        "operations\n"
+        "  client 0 wrote \"1\" (line 1 to 2), but afterward client 0 wrote \"2\" (line 3 to 4)\n"
         "  possible values: \"2\"\n"
         "the shortest illegal prefix has 6 of 8 events; it ends at line 6\n");
 }
@@ -71,13 +72,14 @@ static void stale_read_is_illegal(void **state)
 static void overwritten_value_cannot_reappear(void **state)
 {
     (void)state;
-    expect_illegal(
-        R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2") R("1 :invoke :read nil")
-            R("1 :ok :read 2") R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :ok :write 2"),
-        7,
-        "client 1 read \"1\" (line 6 to 7), which no ordering of the operations explains\n"
-        "  possible values: \"2\"\n"
-        "the shortest illegal prefix has 7 of 8 events; it ends at line 7\n");
+    expect_illegal(R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2")
+                       R("1 :invoke :read nil") R("1 :ok :read 2") R("1 :invoke :read nil")
+                           R("1 :ok :read 1") R("0 :ok :write 2"),
+                   7,
+                   "client 1 read \"1\" (line 6 to 7), which is inconsistent with every ordering "
+                   "of the operations\n"
+                   "  possible values: \"2\"\n"
+                   "the shortest illegal prefix has 7 of 8 events; it ends at line 7\n");
 }
 
 static void reading_unwritten_value_is_illegal(void **state)
@@ -85,7 +87,8 @@ static void reading_unwritten_value_is_illegal(void **state)
     (void)state;
     expect_illegal(
         R("0 :invoke :write 1") R("1 :invoke :read nil") R("1 :ok :read 7") R("0 :ok :write 1"), 3,
-        "client 1 read \"7\" (line 2 to 3), which no ordering of the operations explains\n"
+        "client 1 read \"7\" (line 2 to 3), which is inconsistent with every ordering of the "
+        "operations\n"
         "  \"7\" had never been written\n"
         "  possible values: \"1\" or nil\n"
         "the shortest illegal prefix has 3 of 4 events; it ends at line 3\n");
@@ -97,8 +100,8 @@ static void lost_update_is_illegal(void **state)
     expect_illegal(R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :cas [1 2]")
                        R("1 :invoke :cas [1 3]") R("0 :ok :cas [1 2]") R("1 :ok :cas [1 3]"),
                    6,
-                   "client 1 replaced \"1\" with \"3\" (line 4 to 6), which no ordering of the "
-                   "operations explains\n"
+                   "client 1 replaced \"1\" with \"3\" (line 4 to 6), which is inconsistent with "
+                   "every ordering of the operations\n"
                    "  possible values: \"2\"\n"
                    "the shortest illegal prefix has 6 of 6 events; it ends at line 6\n");
     expect_illegal("{:process 0, :type :invoke, :f :append, :key \"k\", :value \"a\"}\n"
@@ -108,8 +111,8 @@ static void lost_update_is_illegal(void **state)
                    "{:process 1, :type :invoke, :f :get, :key \"k\", :value nil}\n"
                    "{:process 1, :type :ok, :f :get, :key \"k\", :value \"b\"}\n",
                    6,
-                   "key \"k\": client 1 read \"b\" (line 5 to 6), which no ordering of the "
-                   "operations explains\n"
+                   "key \"k\": client 1 read \"b\" (line 5 to 6), which is inconsistent with every "
+                   "ordering of the operations\n"
                    "  missing append: client 0 appended \"a\" (line 1 to 3)\n"
                    "  value in one legal order: \"ab\"\n"
                    "  value read:               \"b\"\n"
@@ -122,28 +125,29 @@ static void failed_operation_has_no_effect(void **state)
     (void)state;
     expect_legal(R("0 :invoke :write 1") R("0 :fail :write 1") R("1 :invoke :read nil")
                      R("1 :ok :read nil"));
-    expect_illegal(
-        R("0 :invoke :write 1") R("0 :fail :write 1") R("1 :invoke :read nil") R("1 :ok :read 1"),
-        4,
-        "client 1 read \"1\" (line 3 to 4), which no ordering of the operations explains\n"
-        "  \"1\" had never been written\n"
-        "  possible values: nil\n"
-        "the shortest illegal prefix has 4 of 4 events; it ends at line 4\n");
+    expect_illegal(R("0 :invoke :write 1") R("0 :fail :write 1") R("1 :invoke :read nil")
+                       R("1 :ok :read 1"),
+                   4,
+                   "client 1 read \"1\" (line 3 to 4), which is inconsistent with every ordering "
+                   "of the operations\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
+                   "the shortest illegal prefix has 4 of 4 events; it ends at line 4\n");
 }
 
 static void failure_response_can_make_history_illegal(void **state)
 {
     (void)state;
-    expect_illegal(
-        R("0 :invoke :write 1") R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :fail :write 1")
-            R("1 :invoke :read nil"),
-        4,
-        "client 0 did not write \"1\" (line 1 to 4), according to its response; without "
-        "that operation:\n"
-        "client 1 read \"1\" (line 2 to 3), which no ordering of the operations explains\n"
-        "  \"1\" had never been written\n"
-        "  possible values: nil\n"
-        "the shortest illegal prefix has 4 of 5 events; it ends at line 4\n");
+    expect_illegal(R("0 :invoke :write 1") R("1 :invoke :read nil") R("1 :ok :read 1")
+                       R("0 :fail :write 1") R("1 :invoke :read nil"),
+                   4,
+                   "client 0 did not write \"1\" (line 1 to 4), according to its response; without "
+                   "that operation:\n"
+                   "client 1 read \"1\" (line 2 to 3), which is inconsistent with every ordering "
+                   "of the operations\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
+                   "the shortest illegal prefix has 4 of 5 events; it ends at line 4\n");
 }
 
 static void unknown_operation_takes_effect_at_most_once(void **state)
@@ -156,23 +160,23 @@ static void unknown_operation_takes_effect_at_most_once(void **state)
     expect_legal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
                      R("1 :ok :read nil") R("1 :invoke :read nil") R("1 :ok :read 1"));
     /* The write cannot take effect twice. */
-    expect_illegal(
-        R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
-            R("1 :ok :read 1") R("1 :invoke :write 2") R("1 :ok :write 2") R("1 :invoke :read nil")
-                R("1 :ok :read 1"),
-        8,
-        "client 1 read \"1\" (line 7 to 8), which no ordering of the operations explains\n"
-        "  possible values: \"2\"\n"
-        "the shortest illegal prefix has 8 of 8 events; it ends at line 8\n");
+    expect_illegal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
+                       R("1 :ok :read 1") R("1 :invoke :write 2") R("1 :ok :write 2")
+                           R("1 :invoke :read nil") R("1 :ok :read 1"),
+                   8,
+                   "client 1 read \"1\" (line 7 to 8), which is inconsistent with every ordering "
+                   "of the operations\n"
+                   "  possible values: \"2\"\n"
+                   "the shortest illegal prefix has 8 of 8 events; it ends at line 8\n");
     /* The write cannot take effect before its invocation. */
-    expect_illegal(
-        R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :invoke :write 1")
-            R("0 :info :write :timed-out"),
-        2,
-        "client 1 read \"1\" (line 1 to 2), which no ordering of the operations explains\n"
-        "  \"1\" had never been written\n"
-        "  possible values: nil\n"
-        "the shortest illegal prefix has 2 of 4 events; it ends at line 2\n");
+    expect_illegal(R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :invoke :write 1")
+                       R("0 :info :write :timed-out"),
+                   2,
+                   "client 1 read \"1\" (line 1 to 2), which is inconsistent with every ordering "
+                   "of the operations\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
+                   "the shortest illegal prefix has 2 of 4 events; it ends at line 2\n");
 }
 
 static void unknown_write_can_enable_another(void **state)
