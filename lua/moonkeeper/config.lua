@@ -1,13 +1,17 @@
 -- mk.config: access to application settings and schema validation.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
+local reconciler = require "moonkeeper.reconciler"
 
 local ERRORS_MAX = 10 -- errors reported per validation
 
 local config = {}
 
+local current = core.config()
+local declared_schema, has_handler
+
 local function lookup(path)
-  local value = core.config()
+  local value = current
   for key in path:gmatch "[^.]+" do
     if type(value) ~= "table" then return nil end
     local found = value[key]
@@ -212,18 +216,67 @@ function check_schema(prefix, schema)
   for _, key in ipairs(sorted_keys(schema)) do check_rule(prefix .. key, schema[key]) end
 end
 
+-- Fills in defaults. Returns nil, or a message with one line per invalid setting.
+local function validate(values, schema)
+  local errors = {}
+  checks.fields("", values, schema, errors)
+  local omitted = #errors - ERRORS_MAX
+  if omitted > 0 then errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted) end
+  return errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
+end
+
 -- Validates the configuration, fills in defaults and returns it. Raises an error with one line per
 -- invalid setting. See mk.ConfigRule in meta/moonkeeper.lua for the rule attributes.
 function config.declare(schema)
   local ok, problem = pcall(check_schema, "", schema)
   if not ok then error(problem, 2) end
-  local values, errors = core.config(), {}
-  checks.fields("", values, schema, errors)
-  core.mark_config_validated(#errors == 0)
-  local omitted = #errors - ERRORS_MAX
-  if omitted > 0 then errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted) end
-  if #errors > 0 then error(table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1)), 0) end
-  return values
+  problem = validate(current, schema)
+  core.mark_config_validated(not problem)
+  if problem then error(problem, 0) end
+  declared_schema = schema
+  return current
+end
+
+-- Reconfiguration ---------------------------------------------------------------------------------
+
+-- Registers fn(new, old) to apply a changed configuration without a restart.
+function config.on_change(fn)
+  if type(fn) ~= "function" then error("on_change(fn): fn must be a function, got " .. type(fn), 2) end
+  if has_handler then error("an application can call mk.config.on_change or reconcile only once", 2) end
+  has_handler = true
+  core.on_reconfigure(function(values)
+    local problem = declared_schema and validate(values, declared_schema)
+    if problem then error(problem, 0) end
+    if fn(values, current) == false then return false end
+    current = values
+    return true
+  end)
+end
+
+local function encode_without(values, excluded)
+  local rest = {}
+  for name, value in pairs(values) do rest[name] = value end
+  rest[excluded] = nil
+  return core.msgpack.encode(rest)
+end
+
+local action_types = { key = "string", start = "function", stop = "function", update = "function" }
+
+-- Starts an instance for each element of a list setting and follows changes to the list.
+function config.reconcile(setting, actions)
+  names.check_options(actions, action_types, 2)
+  if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then
+    error("reconcile(setting, actions): a setting name and the actions start and stop are required", 2)
+  end
+  local instances, other_settings = reconciler.new(actions), encode_without(current, setting)
+  instances:apply(current[setting] or {})
+  config.on_change(function(new, old)
+    if encode_without(new, setting) ~= other_settings then return false end
+    local ok, err = pcall(instances.apply, instances, new[setting] or {})
+    if ok then return true end
+    instances:apply(old[setting] or {})
+    error(err, 0)
+  end)
 end
 
 return config

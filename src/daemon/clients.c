@@ -3,13 +3,14 @@
 #include <string.h>
 
 #include "daemon/invitation.h"
+#include "wire/reader.h"
 #include "wire/writer.h"
 
 const struct node_method daemon_methods[] = {
     {"login", NULL, "token; or public key, signature", "{user, permissions}",
      "authenticate this connection with a bearer token, or with a signature of the TLS session",
      NULL, 0},
-    {"reload", "admin", "", "{apps, restart}", "reload this node's scripts", NULL, 0},
+    {"reload", "admin", "force?", "{apps, restart}", "reload this node's scripts", NULL, 0},
     {0},
 };
 
@@ -72,6 +73,19 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
     buffer_close(&result);
 }
 
+static void start_reload(struct daemon_clients *c, struct rpc_call *call, struct bytes params,
+                         const struct user *user)
+{
+    struct reader r = reader_of(params);
+    bool force = read_array(&r) > 0 && read_bool(&r);
+    if (reader_end(&r) != ERR_OK) {
+        reject(call, ERR_INVALID, "cannot reload scripts: the only parameter is the boolean force");
+        return;
+    }
+    node_log_admin_request(c->access->node, "reload", bytes_of_string(""), user);
+    daemon_reload_start(c->reload, call, force);
+}
+
 void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes method,
                                struct bytes params)
 {
@@ -95,8 +109,7 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     if (e != ERR_OK) {
         reject(call, e, errmsg.text);
     } else if (reloads) {
-        node_log_admin_request(c->access->node, "reload", bytes_of_string(""), &user);
-        daemon_reload_start(c->reload, call);
+        start_reload(c, call, params, &user);
     } else {
         const struct node_caller caller = {.reply = on_reply,
                                            .ctx = call,

@@ -248,7 +248,7 @@ static void on_terminate(void *ctx)
 static void on_hangup(void *ctx)
 {
     struct daemon *d = ctx;
-    daemon_reload_start(d->reload, NULL);
+    daemon_reload_start(d->reload, NULL, false);
 }
 
 static void wake_loop(void *ctx)

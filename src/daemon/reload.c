@@ -11,6 +11,7 @@ struct reload_request {
     struct mailbox_item item; /* must be first */
     struct rpc_call *call;    /* NULL for SIGHUP */
     struct buffer restart;    /* MessagePack array */
+    bool force;               /* see struct script_reload */
     enum err err;
     char *message; /* or NULL */
     struct buffer apps;
@@ -119,7 +120,7 @@ static void submit(struct daemon_reload *r, const struct config *config,
 {
     r->pending++;
     mailbox_register(r->replies, &request_take->item);
-    daemon_scripts_reload(r->options.scripts, config, on_done, request_take);
+    daemon_scripts_reload(r->options.scripts, config, request_take->force, on_done, request_take);
 }
 
 void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
@@ -134,16 +135,17 @@ void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
     if (suspended) {
         submit(r, &(struct config){.apps_count = 0}, NEW(struct reload_request));
     } else {
-        daemon_reload_start(r, NULL);
+        daemon_reload_start(r, NULL, false);
     }
 }
 
-void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call)
+void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool force)
 {
     struct reload_request *a = NEW(struct reload_request);
     struct config fresh = {0};
     struct errmsg errmsg = {""};
     a->call = call;
+    a->force = force;
     a->err =
         r->suspended
             ? err_format(&errmsg, ERR_STUCK,

@@ -28,7 +28,7 @@ struct daemon_reload *daemon_reload_new(const struct daemon_reload_options *opti
 void daemon_reload_free(struct daemon_reload *r);
 /* Starts a reload. Replies with {apps = {{app, generation, outcome, error}, ...}, restart =
  * {setting, ...}}. call is NULL for SIGHUP. Errors are always logged. */
-void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call);
+void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool force);
 /* Suspends or resumes scripts. Suspending unloads all applications and rejects reloads; resuming
  * loads the configured applications again. Call this function in every round, because the change is
  * deferred while a reload is in progress. */

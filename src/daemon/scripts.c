@@ -108,7 +108,7 @@ static void load_apps(struct daemon_scripts *s, const struct config *config)
     }
 }
 
-void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config,
+void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config, bool force,
                            void (*done)(void *ctx, enum err err, const char *message,
                                         struct bytes results),
                            void *ctx)
@@ -117,9 +117,11 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
     for (uint32_t i = 0; i < config->apps_count; i++) {
         apps[i] = app_from_config(&config->apps[i]);
     }
-    script_host_reload(
-        s->host, &(struct script_reload){
-                     .apps = apps, .apps_count = config->apps_count, .done = done, .ctx = ctx});
+    script_host_reload(s->host, &(struct script_reload){.apps = apps,
+                                                        .apps_count = config->apps_count,
+                                                        .force = force,
+                                                        .done = done,
+                                                        .ctx = ctx});
 }
 
 /* ---- processes, HTTP and files --------------------------------------------------------------- */

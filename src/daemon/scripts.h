@@ -31,7 +31,7 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
  * woken when this happens. */
 bool daemon_scripts_loaded(const struct daemon_scripts *s);
 /* Replaces the applications with those in config. done runs on the script thread. */
-void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config,
+void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config, bool force,
                            void (*done)(void *ctx, enum err err, const char *message,
                                         struct bytes results),
                            void *ctx);

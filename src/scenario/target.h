@@ -176,7 +176,7 @@ struct target_vtable {
      * closed. The reply is the same as for the "reload" method (daemon/reload.h). Errors:
      * UNREACHABLE (the node is not running; the scripts take effect at the next start), BUSY. */
     void (*reload)(struct target *t, uint32_t node, const struct target_options *scripts,
-                   node_reply_fn reply, void *ctx);
+                   bool force, node_reply_fn reply, void *ctx);
 
     /* Cuts or restores a link. As with TCP retransmission, data is held until the link is restored
      * or the connection breaks. */

@@ -54,6 +54,7 @@ static int compile(lua_State *L, struct open_args *open_args)
         lua_pushfstring(L, "@%s", spec->path);
         status = luaL_loadbufferx(L, (const char *)text.data, text.size, lua_tostring(L, -1), "t");
     } else {
+        sources_add_file(&thread_app(L)->sources, spec->path);
         errno = 0;
         status = luaL_loadfilex(L, spec->path, "t");
         if (status == LUA_ERRFILE) {
@@ -138,6 +139,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->name = alloc_string(spec->name);
     app->path = alloc_string(spec->path);
     app->config = slice_copy(spec->config);
+    sources_init(&app->sources, spec);
     app->memory.limit_bytes = host->options.limits.memory_bytes;
     app->memory.fail_after = host->fail_after;
     app->phase = phase;
@@ -214,6 +216,7 @@ void app_free(struct app *app)
     free(app->name);
     free(app->path);
     slice_close(&app->config);
+    sources_close(&app->sources);
     free(app->failure);
     free(app->traceback);
     free(app->reload_error);

@@ -21,6 +21,7 @@
 #include "script/metric.h"
 #include "script/sandbox/memory.h"
 #include "script/script.h"
+#include "script/sources.h"
 #include "script/tasks/deadlines.h"
 #include "script/tasks/lead.h"
 #include "script/tasks/process.h"
@@ -70,6 +71,7 @@ struct app {
     char *name;
     char *path;
     struct slice config; /* MessagePack map, or empty */
+    struct sources sources;
     lua_State *main;
     struct memory memory;
     struct log_limit failures;     /* rate limit for app_protect() errors */

@@ -9,9 +9,9 @@
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/app.h"
-#include "script/bundled.h"
 #include "script/config_change.h"
 #include "script/hooks/hook.h"
+#include "script/reconfigure.h"
 #include "script/report.h"
 #include "script/serve.h"
 #include "script/tasks/task.h"
@@ -26,7 +26,15 @@ enum { STOP_US = 10000000 };
 
 static const char reload_reason[] = "the script is being reloaded";
 
-enum phase { PHASE_DRAIN, PHASE_SAVE, PHASE_MAIN, PHASE_STOP, PHASE_FAILED, PHASE_DONE };
+enum phase {
+    PHASE_RECONFIGURE,
+    PHASE_DRAIN,
+    PHASE_SAVE,
+    PHASE_MAIN,
+    PHASE_STOP,
+    PHASE_FAILED,
+    PHASE_DONE
+};
 
 /* Reload state of one application. */
 struct handover {
@@ -41,8 +49,9 @@ struct handover {
     bool daemons_canceled; /* daemon tasks have been canceled */
     bool processes_killed; /* leftover processes have been killed */
     struct buffer saved;
+    struct reconfiguration reconfiguration;
     bool failed;
-    bool unchanged;
+    const char *outcome; /* set in PHASE_DONE; see struct script_reload */
     uint32_t generation; /* active generation in PHASE_DONE, or 0 */
     struct errmsg errmsg;
 };
@@ -59,6 +68,7 @@ struct reload *reload_new(const struct script_reload *spec)
     struct reload *r = NEW(struct reload);
     r->done = spec->done;
     r->ctx = spec->ctx;
+    r->force = spec->force;
     r->apps_count = spec->apps_count;
     r->apps = alloc_zeroed(spec->apps_count + 1, sizeof r->apps[0]);
     r->configs = alloc_zeroed(spec->apps_count + 1, sizeof r->configs[0]);
@@ -398,10 +408,10 @@ static void emit_reload_event(const struct handover *h)
 /* Appends the changed configuration keys and returns their count. */
 static uint32_t changed_keys(const struct handover *h, struct buffer *keys)
 {
-    if (h->old == NULL || h->staged == NULL) {
+    if (h->old == NULL || h->spec == NULL) {
         return 0;
     }
-    return config_change_keys(slice_bytes(h->old->config), slice_bytes(h->staged->config), keys);
+    return config_change_keys(slice_bytes(h->old->config), h->spec->config, keys);
 }
 
 static void emit_config_change(const struct handover *h, uint32_t count, struct bytes keys)
@@ -421,6 +431,7 @@ static void activate_generation(struct handover *h)
 {
     struct buffer keys = {0};
     uint32_t keys_count = changed_keys(h, &keys);
+    h->outcome = h->staged == NULL ? "stopped" : h->old == NULL ? "started" : "reloaded";
     enter_phase(h, PHASE_DONE);
     if (h->staged != NULL) {
         h->generation = h->staged->generation;
@@ -467,6 +478,7 @@ static void fail(struct handover *h)
 {
     enter_phase(h, PHASE_DONE);
     h->failed = true;
+    h->outcome = "failed";
     const char *traceback = h->staged != NULL ? h->staged->traceback : NULL;
     if (h->old != NULL) {
         resume_old_generation(h, traceback);
@@ -480,6 +492,51 @@ static void fail(struct handover *h)
 }
 
 /* ---- phase transitions ----------------------------------------------------------------------- */
+
+static void compile(struct handover *h)
+{
+    if (app_new(h->host, h->spec, APP_STAGED, &h->staged, &h->errmsg) != ERR_OK) {
+        h->phase = PHASE_FAILED;
+    } else if (h->old == NULL) {
+        start_main_chunk(h);
+    } else {
+        h->staged->generation = h->old->generation + 1;
+        h->old->phase = APP_PAUSED;
+        enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
+    }
+}
+
+static void keep_generation(struct handover *h, const char *outcome)
+{
+    h->phase = PHASE_DONE;
+    h->outcome = outcome;
+    h->generation = h->old->generation;
+    free(h->old->reload_error);
+    h->old->reload_error = NULL;
+}
+
+static void finish_reconfiguration(struct handover *h)
+{
+    struct buffer keys = {0};
+    uint32_t keys_count = changed_keys(h, &keys);
+    slice_close(&h->old->config);
+    h->old->config = slice_copy(h->spec->config);
+    keep_generation(h, "reconfigured");
+    log_info(h->host->options.log, "application reconfigured", log_text("app", h->name));
+    emit_config_change(h, keys_count, buffer_bytes(&keys));
+    buffer_close(&keys);
+}
+
+static void reconfigure_step(struct handover *h)
+{
+    if (h->reconfiguration.outcome == RECONFIGURE_APPLIED) {
+        finish_reconfiguration(h);
+    } else if (h->reconfiguration.outcome == RECONFIGURE_REJECTED) {
+        enter_phase(h, PHASE_FAILED);
+    } else if (h->reconfiguration.outcome == RECONFIGURE_RESTART) {
+        compile(h);
+    }
+}
 
 static void main_step(struct handover *h)
 {
@@ -524,6 +581,9 @@ static void step(struct handover *h)
     do {
         before = h->phase;
         switch (h->phase) {
+        case PHASE_RECONFIGURE:
+            reconfigure_step(h);
+            break;
         case PHASE_DRAIN:
             if (h->timed_out || !has_call(h->old)) {
                 h->staged != NULL ? begin_save(h) : stop_old_generation(h);
@@ -560,11 +620,7 @@ static void complete_reload(struct reload *r, enum err err)
         write_text(&results, "generation");
         write_u64(&results, h->generation);
         write_text(&results, "outcome");
-        write_text(&results, h->failed           ? "failed"
-                             : h->unchanged      ? "unchanged"
-                             : h->staged == NULL ? "stopped"
-                             : h->old == NULL    ? "started"
-                                                 : "reloaded");
+        write_text(&results, h->outcome);
         write_text(&results, "error");
         if (h->failed) {
             write_text(&results, h->errmsg.text);
@@ -608,39 +664,19 @@ static bool includes_app(const struct reload *r, const char *name)
     return false;
 }
 
-/* Returns true for a running bundled script whose configuration is unchanged. The code of such a
- * script cannot have changed either, so a reload would needlessly interrupt work such as a backup
- * job. */
-static bool is_unchanged(const struct handover *h, const struct script_app *spec)
-{
-    const struct app *old = h->old;
-    return old != NULL && old->state == APP_RUNNING && spec->source == NULL &&
-           is_bundled_path(spec->path) && strcmp(old->path, spec->path) == 0 &&
-           bytes_equal(slice_bytes(old->config), spec->config);
-}
-
-static void mark_unchanged(struct handover *h)
-{
-    h->phase = PHASE_DONE;
-    h->unchanged = true;
-    h->generation = h->old->generation;
-    free(h->old->reload_error);
-    h->old->reload_error = NULL;
-}
-
-static void compile(struct handover *h, const struct script_app *spec)
+static void begin_handover(struct handover *h, const struct script_app *spec)
 {
     h->spec = spec;
-    if (is_unchanged(h, spec)) {
-        mark_unchanged(h);
-    } else if (app_new(h->host, spec, APP_STAGED, &h->staged, &h->errmsg) != ERR_OK) {
-        h->phase = PHASE_FAILED;
-    } else if (h->old == NULL) {
-        start_main_chunk(h);
+    if (h->host->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
+        !sources_are_current(&h->old->sources, spec)) {
+        compile(h);
+    } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
+        keep_generation(h, "unchanged");
     } else {
-        h->staged->generation = h->old->generation + 1;
-        h->old->phase = APP_PAUSED;
-        enter_timed_phase(h, PHASE_DRAIN, DRAIN_US);
+        h->phase = PHASE_RECONFIGURE;
+        h->reconfiguration =
+            (struct reconfiguration){.app = h->old, .config = spec->config, .errmsg = &h->errmsg};
+        reconfigure_start(&h->reconfiguration);
     }
 }
 
@@ -664,7 +700,7 @@ static void start_reload(struct script_host *host, struct reload *r)
     host->reload = r;
     r->handovers = alloc_zeroed(count + 1, sizeof r->handovers[0]);
     for (uint32_t i = 0; i < r->apps_count; i++) {
-        compile(add_handover(r, host, r->apps[i].name), &r->apps[i]);
+        begin_handover(add_handover(r, host, r->apps[i].name), &r->apps[i]);
     }
     TAILQ_FOREACH (app, &host->apps, link) {
         if (!app->ad_hoc && !includes_app(r, app->name)) {
@@ -696,7 +732,7 @@ void reload_shutdown(struct script_host *host)
     struct reload *r = host->reload;
     for (uint32_t i = 0; r != NULL && i < r->handovers_count; i++) {
         struct handover *h = &r->handovers[i];
-        if (h->phase < PHASE_STOP && h->phase != PHASE_SAVE) {
+        if (h->phase == PHASE_DRAIN || h->phase == PHASE_MAIN) {
             err_format(&h->errmsg, ERR_SHUTDOWN, "the node is shutting down");
             enter_phase(h, PHASE_FAILED);
         }

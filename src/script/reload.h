@@ -13,7 +13,8 @@
  * If any phase before stop fails, the old generation resumes and receives the queued events. A
  * newly added app that fails is listed as failed. See reload.c for the phase timeouts.
  *
- * A bundled script is not reloaded if its configuration is unchanged. */
+ * An app whose code is unchanged (sources.h) keeps running if its configuration is also unchanged
+ * or if it can apply the new one in place (reconfigure.h). */
 #ifndef MK_SCRIPT_RELOAD_H
 #define MK_SCRIPT_RELOAD_H
 
@@ -27,6 +28,7 @@ struct reload {
     struct script_app *apps; /* owns its strings */
     struct slice *configs;   /* one per app */
     uint32_t apps_count;
+    bool force;
     struct handover *handovers; /* allocated when the reload starts */
     uint32_t handovers_count;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);

@@ -173,10 +173,12 @@ void script_host_load_failed(struct script_host *host, const struct script_app *
 struct script_reload {
     const struct script_app *apps; /* complete new list; unlisted apps are stopped */
     uint32_t apps_count;
+    bool force; /* restart apps even if their code is unchanged */
     /* Called once on the script thread when the reload completes. results is a borrowed MessagePack
      * array of {app, generation, outcome, error}, where outcome is:
-     *   reloaded, started (added) or ended (removed)
-     *   unchanged: a bundled script with the same configuration
+     *   reloaded, started (added) or stopped (removed)
+     *   unchanged: same code and configuration
+     *   reconfigured: the running generation applied the new configuration
      *   failed: see error; the old generation (0 if none) keeps running
      * Errors: BUSY (another reload is in progress), SHUTDOWN. */
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);

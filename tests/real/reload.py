@@ -68,8 +68,9 @@ class Reload(unittest.TestCase):
         return self.cluster.wait_leader()
 
     def write(self, text):
-        with open(self.script, "w") as f:
+        with open(self.script + ".new", "w") as f:
             f.write(text)
+        os.replace(f.name, self.script)  # A reload may be reading the file.
 
     def write_part(self, text, directory="app"):
         """Writes the module part.lua into the given subdirectory."""
@@ -116,12 +117,14 @@ class Reload(unittest.TestCase):
         self.write_part('return "a tree of modules"', "tree")
         self.write('require("moonkeeper").log.info("found: " .. require "part")\n')
         for generation in (2, 3):
-            self.assertIn("reloaded", self.cli(node, "reload").stdout)
+            self.assertIn("reloaded", self.cli(node, "reload", "--force").stdout)
             wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, 10, "the module")
 
     def test_reload_reports_each_outcome(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
-        done = self.cli(node, "reload")
+        self.wait_log(node, "this is one")
+        self.assertRegex(self.cli(node, "reload").stdout, r"(?m)^n1 +app +unchanged +1$")
+        done = self.cli(node, "reload", "--force")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertRegex(done.stdout, r"(?m)^n1 +app +reloaded +2$")
         self.cluster.extra = "heartbeat_ms = 40,"
@@ -148,7 +151,7 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "key=k1")
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/hello") as r:
             self.assertEqual(r.read(), b"hello")
-        self.assertRegex(self.cli(node, "reload").stdout, r"(?m)^n1 +app +reloaded +2$")
+        self.assertRegex(self.cli(node, "reload", "--force").stdout, r"(?m)^n1 +app +reloaded +2$")
         self.assertEqual(node.stop(), 0)
 
     def test_modules_are_reloaded_and_named_in_errors(self):
@@ -238,6 +241,7 @@ class Reload(unittest.TestCase):
         for i in range(600):
             client.call("propose", "kv", "set", {"key": f"k{i}", "value": i})
             if i % 60 == 0:
+                self.write(SCRIPT.replace("GEN", str(i)))
                 os.kill(node.guardian_pid(), signal.SIGHUP)
         self.wait_log(node, "key=k599")
         delivered = [line.split("key=")[1].split()[0] for line in self.log(node).splitlines() if "observed" in line]

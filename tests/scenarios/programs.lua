@@ -95,7 +95,9 @@ t.describe("a process started by a deferred function in while_leader", function(
     ["leadership transfer"] = function(c) t.ok(c:transfer()) end,
     ["graceful shutdown"] = function(c, id) c:stop(id) end,
     ["lease loss"] = function(c, id) c:isolate(id) end,
-    ["reload"] = function(c, id) t.eq(t.ok(c:reload(id))[1].outcome, "reloaded") end,
+    ["reload"] = function(c, id)
+      t.eq(t.ok(c:reload(id, { force = true }))[1].outcome, "reloaded")
+    end,
   } do
     t.it("exits before the next run starts: " .. what, function(mode)
       local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/address.lua" },

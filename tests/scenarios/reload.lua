@@ -4,7 +4,8 @@ local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
 local chaos = require "lib.chaos"
 
-local RECORDER = { scripts = { { script = "tests/scenarios/scripts/commit_recorder.lua", name = "app" } } }
+local RECORDER = { scripts = { { script = "tests/scenarios/scripts/commit_recorder.lua", name = "app" } },
+  force = true }
 local BROKEN = { scripts = { { script = "tests/scenarios/scripts/broken.lua", name = "app" } } }
 local LISTENERS = { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "app" } } }
 
@@ -59,7 +60,7 @@ t.describe("reload", function()
     local bare = t.ok(c:reload(1, { scripts = { script.script } }))
     t.eq(bare[1].outcome, "failed")
     t.match(bare[1].error, "module 'greeting' not found")
-    t.eq(t.ok(c:reload(1, { scripts = { script } }))[1].outcome, "reloaded")
+    t.eq(t.ok(c:reload(1, { scripts = { script }, force = true }))[1].outcome, "reloaded")
   end, { modes = { "sim", "real" } })
 
   t.it("a commit hook receives past entries only with from_index", function(mode)
@@ -70,7 +71,7 @@ t.describe("reload", function()
     t.ok(c:propose("kv", "set", { key = "a", value = 1 }))
     local total = 0 -- total over all generations
     for _ = 1, 3 do
-      t.ok(c:reload(1, LISTENERS))
+      t.ok(c:reload(1, { scripts = LISTENERS.scripts, force = true }))
       total = total + node:status().last_applied
       c:run_until(function() return count "from_one" == total end, 5000, "the log is replayed")
       t.eq(count "from_now" or 0, 0)
@@ -80,27 +81,31 @@ t.describe("reload", function()
       "the next commit")
   end, { modes = { "sim" } })
 
-  t.it("a bundled script is reloaded only if its configuration changed", function(mode)
-    local job = { name = "a", schedule = "@yearly", argv = { "job" } }
-    local function setting() return { scripts = { "bundled:cron" }, config = { jobs = { job } } } end
-    local c <close> = t.cluster { n = 3, mode = mode, scripts = setting().scripts, config = setting().config }
-    c:program("job", { run_ms = 60000 })
+  t.it("a configuration change affects only the changed entries", function(mode)
+    local scripts, a, b = { "tests/scenarios/scripts/entries.lua" }, { name = "a" }, { name = "b" }
+    local c <close> = t.cluster { n = 1, mode = mode, scripts = scripts, config = { entries = { a, b } } }
+    c:program("entry", { stop_ms = 100 })
     c:start()
-    local leader = c:wait_leader()
-    t.ok(leader:eval 'return mk.kv.create("cron/requests/a/", true)')
-    local program = c:run_until(function() return c:programs("job")[1] end, 10000, "a run")
-    local apps = t.ok(c:reload(leader.id, setting()))
-    t.eq({ apps[1].outcome, apps[1].generation }, { "unchanged", 1 })
-    c:run_for(1000)
-    t.eq(program.ended_ms or c:programs("job")[1].ended_ms, nil)
-    job.history = 5
-    apps = t.ok(c:reload(leader.id, setting()))
-    t.eq({ apps[1].outcome, apps[1].generation }, { "reloaded", 2 })
-    t.eq({ #c:programs "job", c:programs("job")[1].signal }, { 1, "TERM" })
-    c:run_until(function()
-      return (value(c, "cron/jobs/a").last or {}).state == "interrupted"
-    end, 10000, "the run is recorded as interrupted")
-  end, { modes = { "sim" }, timeout_ms = 60000 })
+    c:run_until(function() return #c:programs "entry" == 2 end, 10000, "both entries start")
+    -- Returns the outcome and all programs so far, with stopped ones in parentheses.
+    local function reload(entries, label)
+      local app = t.ok(c:reload(1, { scripts = scripts, config = { entries = entries, label = label } }))[1]
+      local words = { app.outcome }
+      for i, p in ipairs(c:programs "entry") do
+        words[i + 1] = (p.ended_ms and "(%s)" or "%s"):format(p.arguments)
+      end
+      return table.concat(words, " ")
+    end
+    t.eq(reload { a, b }, "unchanged a1 b1")
+    t.eq(reload { b, a }, "reconfigured a1 b1")
+    t.eq(reload { { name = "a", version = "two" } }, "failed a1 b1")
+    t.eq(reload { a, a }, "failed a1 b1")
+    t.eq(reload { a, { name = "b", version = 2 } }, "reconfigured a1 (b1) b2")
+    t.eq(reload { a, { name = "b", version = 0 } }, "failed a1 (b1) (b2) b2")
+    t.eq(reload { a }, "reconfigured a1 (b1) (b2) (b2)")
+    t.eq(reload { a }, "unchanged a1 (b1) (b2) (b2)")
+    t.eq(reload({}, "other"), "reloaded (a1) (b1) (b2) (b2)")
+  end, { modes = { "sim" } })
 
   t.it("a failed reload reports its error, and a restarted node loads the new scripts", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode, scripts = RECORDER.scripts }
@@ -126,7 +131,7 @@ t.describe("reload", function()
     local reloads = 0
     chaos.run(c, { seconds = 30, between = function()
       local leader = c:leader()
-      if leader and leader:alive() and leader:reload(math.random(4) == 1 and worker or nil) then
+      if leader and leader:alive() and leader:reload { force = true } then
         reloads = reloads + 1
       end
     end })

@@ -72,7 +72,7 @@ t.describe("an election", function()
       node:propose("kv", "set", { key = "k", value = ("x"):rep(20000) }, { timeout_ms = 10 })
       return node:status().disk.full
     end, 300, "the disk is full")
-    t.eq(t.ok(c:reload(1))[1].outcome, "reloaded")
+    t.eq(t.ok(c:reload(1, { force = true }))[1].outcome, "reloaded")
     c:disk(1, "ok")
     c:run_for(5000)
     t.eq(#notices.received(c), 1)

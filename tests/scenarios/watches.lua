@@ -173,7 +173,9 @@ t.describe("watches", function()
     c:wait_leader()
     for i = 1, 20 do
       t.ok(c:propose("kv", "set", { key = "w/" .. i % 7, value = i }))
-      if i % 5 == 0 then t.eq(t.ok(c:reload(i // 5 % 3 + 1))[1].outcome, "reloaded") end
+      if i % 5 == 0 then
+        t.eq(t.ok(c:reload(i // 5 % 3 + 1, { force = true }))[1].outcome, "reloaded")
+      end
     end
     c:run_until(function() return mirrors_agree(c) end, 5000, "all mirrors to agree")
     t.eq(#c:events { name = "error" }, 0)

@@ -24,8 +24,8 @@ local function describe_failure(app)
   return ('application "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
 end
 
-local function reload_node(id)
-  local reply, exit_code = cli.call "reload", nil
+local function reload_node(id, flags)
+  local reply, exit_code = cli.call("reload", flags.force == true), nil
   if cli.output == "table" then print_outcomes(id, reply) else cli.print(reply) end
   for _, app in ipairs(reply.apps) do
     if app.outcome == "failed" then exit_code = cli.print_error("invalid", describe_failure(app)) end
@@ -35,14 +35,17 @@ end
 
 local function run(_, flags)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
-  if flags.all then cli.exit(cli.each_member(reload_node)) end
-  reload_node(cli.call("status").id)
+  if flags.all then cli.exit(cli.each_member(function(id) reload_node(id, flags) end)) end
+  reload_node(cli.call("status").id, flags)
 end
 
 return {
-  synopsis = "reload [--all]", run = run,
+  synopsis = "reload [--all] [--force]", run = run,
   about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. If a script "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
     .. "in progress. See lua/REFERENCE.md for the state that is preserved across a reload.",
-  flags = { { "all", false, "reload every node, one at a time", "a" } },
+  flags = {
+    { "all", false, "reload every node, one at a time", "a" },
+    { "force", false, "also restart applications whose code is unchanged" },
+  },
 }

@@ -858,6 +858,24 @@ function mk.config.get(path, default) end
 ---@param schema table<string, mk.ConfigRule>
 ---@return table
 function mk.config.declare(schema) end
+-- Registers fn to apply a changed configuration while the application keeps running. `new` has been
+-- validated against the declared schema. fn can raise an error to reject the change, or return
+-- false to have the application restarted, which also happens if fn runs for more than 60 s.
+---@param fn fun(new: table, old: table): boolean?
+function mk.config.on_change(fn) end
+
+---@class mk.ReconcileActions
+---@field key string? field that identifies an entry (default: "name")
+---@field start fun(entry: table): any starts an entry and returns its instance
+---@field stop fun(instance: any, is_removed: boolean) stops a removed or changed entry; may wait
+---@field update fun(instance: any, entry: table)? applies a change instead of stop and start
+
+-- Starts each entry of a list setting. When the list changes, stops and starts only the affected
+-- entries. If an action fails, restores the previous list and rejects the change. A change to any
+-- other setting restarts the application. Use either this function or `mk.config.on_change`.
+---@param setting string name of a top-level setting
+---@param actions mk.ReconcileActions
+function mk.config.reconcile(setting, actions) end
 
 -- Files -------------------------------------------------------------------------------------------
 

@@ -151,11 +151,12 @@ function Cluster:resume(id) end
 ---@async
 ---@param id integer
 function Cluster:wipe(id) end
----Reloads a node's scripts, like SIGHUP. Changes in opts persist across restarts.
+---Reloads a node's scripts, like SIGHUP. Changes in opts persist across restarts. With `force`,
+---unchanged scripts are restarted too.
 ---@async
 ---@param id integer
----@param opts { scripts: (string|table)[]?, config: table? }?
----@return { app: string, generation: integer, outcome: "reloaded"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
+---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
+---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
 ---Stops the cluster permanently and checks its invariants.
 ---@async
@@ -415,7 +416,7 @@ function Node:query(sm, name, args, opts) end
 function Node:metrics() end
 ---Calls c:reload() for this node.
 ---@async
----@param opts { scripts: (string|table)[]?, config: table? }?
+---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
 ---@return { app: string, generation: integer, outcome: string, error: string? }[]?, mk.Error?
 function Node:reload(opts) end
 ---Runs Lua source on the node with `mk` in scope and returns its results, including nils and

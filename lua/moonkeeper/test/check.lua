@@ -18,7 +18,7 @@ local OPTIONS = {
     ignores_stop = "boolean", node = "number" },
   http_server = { status = true, body = "string", headers = "table", latency_ms = true,
     failure_rate = "number", down = "boolean", blocked_nodes = "table" },
-  reload = { scripts = "table", config = "table" },
+  reload = { scripts = "table", config = "table", force = "boolean" },
   leader = { among = "table" },
   wait_leader = { among = "table" },
   propose = options.propose,

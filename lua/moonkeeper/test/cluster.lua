@@ -85,7 +85,9 @@ function Cluster:wipe(id) must("cluster_wipe", self.number, self:node(id).id) en
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
 -- application, or nil and an error.
 function Cluster:reload(id, opts)
-  local reply, err = try("cluster_reload", self.number, self:node(id).id, check.options("reload", opts))
+  opts = check.options("reload", opts) or {}
+  local apps = (opts.scripts or opts.config) and { scripts = opts.scripts, config = opts.config }
+  local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
   return reply and reply.apps, err
 end
 

@@ -108,12 +108,13 @@ void action_wipe(struct test_request *a)
     test_request_reply_nil(a);
 }
 
-/* cluster_reload [cluster, node, {scripts, config} or nil] -> {apps, restart} */
+/* cluster_reload [cluster, node, force, {scripts, config} or nil] -> {apps, restart} */
 void action_reload(struct test_request *a)
 {
+    bool force = read_bool(&a->params);
     struct target *t = a->cluster->target;
     if (test_request_next_is_nil(a)) {
-        t->vtable->reload(t, a->node, NULL, test_request_forward_reply, a);
+        t->vtable->reload(t, a->node, NULL, force, test_request_forward_reply, a);
         return;
     }
     struct target_options *options = NEW(struct target_options);
@@ -127,7 +128,7 @@ void action_reload(struct test_request *a)
     struct target_options **kept = &a->cluster->reloaded[a->node - 1], *before = *kept;
     *kept = options;
     a->cluster->has_other_writers |= options->scripts_count > 0;
-    t->vtable->reload(t, a->node, options, test_request_forward_reply, a); /* may free a */
+    t->vtable->reload(t, a->node, options, force, test_request_forward_reply, a); /* may free a */
     target_options_free(before);
 }
 

@@ -15,6 +15,7 @@
 #include "os/system_entropy.h"
 #include "scenario/real/internal.h"
 #include "scenario/write_log.h"
+#include "wire/writer.h"
 
 enum { WALK_FDS = 16 };
 
@@ -94,7 +95,7 @@ static enum err real_wipe(struct target *target, uint32_t node, struct errmsg *e
 }
 
 static void real_reload(struct target *target, uint32_t node, const struct target_options *scripts,
-                        node_reply_fn reply, void *ctx)
+                        bool force, node_reply_fn reply, void *ctx)
 {
     struct host *h = get_host(target, node);
     struct errmsg errmsg = {""};
@@ -105,7 +106,11 @@ static void real_reload(struct target *target, uint32_t node, const struct targe
         return;
     }
     target_real_note(target_real_of(target), node, "reloads");
-    target_real_call(target, node, "reload", (struct bytes){0}, reply, ctx);
+    struct buffer params = {0};
+    write_array(&params, 1);
+    write_bool(&params, force);
+    target_real_call(target, node, "reload", buffer_bytes(&params), reply, ctx);
+    buffer_close(&params);
 }
 
 static bool real_alive(const struct target *t, uint32_t node)

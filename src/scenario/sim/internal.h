@@ -104,7 +104,7 @@ void target_sim_http_close(struct target_sim *t);
 /* ---- reload.c ---- */
 
 void target_sim_reload(struct target *t, uint32_t node, const struct target_options *scripts,
-                       node_reply_fn reply, void *ctx);
+                       bool force, node_reply_fn reply, void *ctx);
 /* Converts the scripts in o to app specifications, which borrow from o. */
 void target_sim_list_scripts(const struct target_options *o,
                              struct script_app out[TARGET_SCRIPTS_MAX]);

@@ -41,7 +41,7 @@ static void on_reloaded(void *ctx, enum err err, const char *message, struct byt
 }
 
 void target_sim_reload(struct target *target, uint32_t node, const struct target_options *scripts,
-                       node_reply_fn reply, void *ctx)
+                       bool force, node_reply_fn reply, void *ctx)
 {
     struct target_sim *t = target_sim_of(target);
     struct sim_process *p = target_sim_process(t, node);
@@ -52,7 +52,7 @@ void target_sim_reload(struct target *target, uint32_t node, const struct target
     }
     struct pending_reload *w = NEW(struct pending_reload);
     *w = (struct pending_reload){.target = t, .reply = reply, .ctx = ctx};
-    if (!sim_process_reload(p, on_reloaded, w)) {
+    if (!sim_process_reload(p, force, on_reloaded, w)) {
         free(w);
         reply(ctx, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
     }

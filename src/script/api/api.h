@@ -21,6 +21,10 @@ void api_prepare(lua_State *L, struct bytes config);
 void api_set_saved(lua_State *L, struct bytes saved);
 /* Pushes the mk.on_reload callback. If unset, pushes nil and returns false. Stack: [-0, +1]. */
 bool api_push_on_reload(lua_State *L);
+/* Like api_push_on_reload(), for the function that applies a new configuration. */
+bool api_push_on_reconfigure(lua_State *L);
+/* Decodes an app's configuration. Stack: [-0, +1]. Raises: out of memory, invalid encoding. */
+void api_push_config(lua_State *L, struct bytes config);
 
 /* Pushes the core.on_end callback, which stops the app's child processes. If unset, pushes nil and
  * returns false. Stack: [-0, +1]. */

@@ -17,6 +17,7 @@ static const char config_key;
 /* Registry keys: the previous generation's saved value and the lifecycle callbacks. */
 static const char saved_key;
 static const char on_reload_key;
+static const char on_reconfigure_key;
 static const char on_end_key;
 
 /* Encodes all arguments after the first as an array. Errors: see value_encode(). */
@@ -195,7 +196,17 @@ static int core_cluster_time_ms(lua_State *L)
     return 1;
 }
 
-/* config() -> the app's configuration; the same table every time */
+void api_push_config(lua_State *L, struct bytes config)
+{
+    struct errmsg errmsg = {0};
+    if (config.size == 0) {
+        lua_newtable(L);
+    } else if (value_decode(L, config, NULL, &errmsg) != ERR_OK) {
+        luaL_error(L, "configuration: %s", errmsg.text);
+    }
+}
+
+/* config() -> the app's initial configuration; the same table every time */
 static int core_config(lua_State *L)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &config_key);
@@ -235,6 +246,20 @@ static int core_on_reload(lua_State *L)
 bool api_push_on_reload(lua_State *L)
 {
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reload_key) == LUA_TFUNCTION;
+}
+
+/* on_reconfigure(fn): fn(config) returns whether it applied the configuration, or raises an error */
+static int core_on_reconfigure(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    lua_settop(L, 1);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key);
+    return 0;
+}
+
+bool api_push_on_reconfigure(lua_State *L)
+{
+    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key) == LUA_TFUNCTION;
 }
 
 /* on_end(fn): registers fn to run as a task when this generation ends */
@@ -416,12 +441,7 @@ void api_prepare(lua_State *L, struct bytes config)
     api_cron_prepare(L);
     api_exec_prepare(L);
     api_http_prepare(L);
-    struct errmsg errmsg = {0};
-    if (config.size == 0) {
-        lua_newtable(L);
-    } else if (value_decode(L, config, NULL, &errmsg) != ERR_OK) {
-        luaL_error(L, "configuration: %s", errmsg.text);
-    }
+    api_push_config(L, config);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &config_key);
 }
 
@@ -447,6 +467,7 @@ void api_node_add(lua_State *L)
         {"mark_config_validated", core_mark_config_validated},
         {"mark_setting_missing", core_mark_setting_missing},
         {"on_reload", core_on_reload},
+        {"on_reconfigure", core_on_reconfigure},
         {"on_end", core_on_end},
         {"saved", core_saved},
         {"log", core_log},

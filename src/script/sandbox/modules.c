@@ -73,6 +73,7 @@ static int search_path(lua_State *L)
         return 1; /* list of paths tried */
     }
     const char *file = lua_tostring(L, -2);
+    sources_add_file(&thread_app(L)->sources, file);
     if (luaL_loadfilex(L, file, "t") != LUA_OK) {
         return luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1),
                           file, lua_tostring(L, -1));
@@ -199,6 +200,7 @@ static int read_relative_file(lua_State *L)
     }
     struct buffer text = {0}, message = {0};
     enum err e = ERR_OK;
+    sources_add_file(&thread_app(L)->sources, path);
     FILE *file = fopen(path, "re");
     if (file == NULL) {
         e = errno == ENOENT ? ERR_NOT_FOUND : ERR_IO;

@@ -282,7 +282,7 @@ void sim_process_set_scripts(struct sim_process *p, const struct script_app *scr
     p->options.scripts_count = count;
 }
 
-bool sim_process_reload(struct sim_process *p,
+bool sim_process_reload(struct sim_process *p, bool force,
                         void (*done)(void *ctx, enum err err, const char *message,
                                      struct bytes results),
                         void *ctx)
@@ -293,6 +293,7 @@ bool sim_process_reload(struct sim_process *p,
     script_host_reload(sim_scripts_host(p->scripts),
                        &(struct script_reload){.apps = p->options.scripts,
                                                .apps_count = p->options.scripts_count,
+                                               .force = force,
                                                .done = done,
                                                .ctx = ctx});
     return true;

@@ -158,7 +158,7 @@ void sim_process_http_disconnect(struct sim_process *p, uint64_t request);
 void sim_process_set_scripts(struct sim_process *p, const struct script_app *scripts,
                              uint32_t count);
 /* Reloads the configured scripts. The result and callback behave as in sim_process_eval(). */
-bool sim_process_reload(struct sim_process *p,
+bool sim_process_reload(struct sim_process *p, bool force,
                         void (*done)(void *ctx, enum err err, const char *message,
                                      struct bytes results),
                         void *ctx);

@@ -68,7 +68,7 @@ t.describe("generated scripts under random faults", function()
       local id, config = math.random(c.n), configs[math.random(2)]
       if c:node(id):alive() then
         reloads[#reloads + 1] = mk.task.spawn(function()
-          c:reload(id, { scripts = { SCRIPT }, config = config })
+          c:reload(id, { scripts = { SCRIPT }, config = config, force = true })
         end)
       end
     end })

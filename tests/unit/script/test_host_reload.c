@@ -56,8 +56,9 @@ static void reload_apps(struct fixture *f, struct replies *a, const struct scrip
                         uint32_t count)
 {
     a->host = f->host;
-    script_host_reload(f->host, &(struct script_reload){
-                                    .apps = apps, .apps_count = count, .done = on_done, .ctx = a});
+    script_host_reload(
+        f->host, &(struct script_reload){
+                     .apps = apps, .apps_count = count, .force = true, .done = on_done, .ctx = a});
 }
 
 /* Reloads the only application and runs the host until it is idle. */

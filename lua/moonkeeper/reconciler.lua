@@ -1,0 +1,56 @@
+-- Keeps one running instance for each element of a list of named entries (mk.config.reconcile).
+local core = require "moonkeeper.core"
+local task = require "moonkeeper.task"
+
+local Reconciler = {}
+Reconciler.__index = Reconciler
+
+-- Stops the instances whose entries were removed, or were changed and cannot be updated. `wanted`
+-- maps names to encoded entries.
+function Reconciler:stop_obsolete(wanted)
+  local obsolete = {}
+  for name, running in pairs(self.running) do
+    if not wanted[name] or wanted[name] ~= running.encoded and not self.actions.update then
+      obsolete[#obsolete + 1] = name
+    end
+  end
+  if #obsolete == 0 then return end
+  table.sort(obsolete)
+  task.map(obsolete, #obsolete, function(name)
+    local running = self.running[name]
+    self.running[name] = nil
+    self.actions.stop(running.instance, not wanted[name])
+  end)
+end
+
+-- Makes the instances match the entries. After an error, `running` is still accurate, so that the
+-- caller can apply the previous entries again.
+function Reconciler:apply(entries)
+  local wanted = {}
+  for _, entry in ipairs(entries) do
+    local name = entry[self.key]
+    if name == nil or wanted[name] then
+      error(("config: every entry must have a unique '%s'"):format(self.key), 0)
+    end
+    wanted[name] = core.msgpack.encode(entry)
+  end
+  self:stop_obsolete(wanted)
+  for _, entry in ipairs(entries) do
+    local name = entry[self.key]
+    local running, encoded = self.running[name], wanted[name]
+    -- The actions receive copies, so that their modifications are not mistaken for changes.
+    if not running then
+      self.running[name] = { encoded = encoded, instance = self.actions.start(core.msgpack.decode(encoded)) }
+    elseif running.encoded ~= encoded then
+      self.actions.update(running.instance, core.msgpack.decode(encoded))
+      running.encoded = encoded
+    end
+  end
+end
+
+-- Creates a reconciler from mk.ReconcileActions. `running` maps names to { encoded, instance }.
+local function new(actions)
+  return setmetatable({ actions = actions, key = actions.key or "name", running = {} }, Reconciler)
+end
+
+return { new = new }

@@ -1,0 +1,57 @@
+#include "script/reconfigure.h"
+
+#include <lauxlib.h>
+
+#include "script/api/api.h"
+#include "script/report.h"
+#include "script/tasks/task.h"
+
+enum { HANDLER_TIMEOUT_US = 60000000 };
+
+/* Derives the outcome from a finished task. Runs under app_protect(). */
+static int read_outcome(lua_State *L)
+{
+    const struct task *task = lua_touserdata(L, 1);
+    struct reconfiguration *r = task->owner;
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_RESULT);
+    if (task->outcome == TASK_FAILED) {
+        err_format(r->errmsg, ERR_REJECTED, "%s", report_text(L, -1));
+        r->outcome = RECONFIGURE_REJECTED;
+    } else if (task->outcome == TASK_RETURNED && lua_istable(L, -1)) {
+        lua_rawgeti(L, -1, 1);
+        r->outcome = lua_toboolean(L, -1) ? RECONFIGURE_APPLIED : RECONFIGURE_RESTART;
+    }
+    return 0;
+}
+
+static void on_handler_finished(struct task *task)
+{
+    struct reconfiguration *r = task->owner;
+    r->outcome = RECONFIGURE_RESTART;
+    app_protect(r->app, read_outcome, task);
+}
+
+/* Runs under app_protect(). */
+static int spawn_handler(lua_State *L)
+{
+    struct reconfiguration *r = lua_touserdata(L, 1);
+    if (!api_push_on_reconfigure(L)) {
+        return 0;
+    }
+    api_push_config(L, r->config);
+    const struct task_spec spec = {.kind = TASK_EVAL,
+                                   .where = "config.on_change",
+                                   .on_finish = on_handler_finished,
+                                   .owner = r};
+    struct task *task = task_spawn(L, &spec, 1);
+    task_set_kill_deadline(task, host_now_us(r->app->host) + HANDLER_TIMEOUT_US, "timed out");
+    r->outcome = RECONFIGURE_PENDING;
+    return 0;
+}
+
+void reconfigure_start(struct reconfiguration *r)
+{
+    r->outcome = RECONFIGURE_RESTART;
+    app_protect(r->app, spawn_handler, r);
+}
