@@ -40,9 +40,9 @@ log() {
 # is installed if both are missing.
 build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev libevent-dev
     libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev
-    libcurl4-openssl-dev"
+    libcurl4-openssl-dev libnghttp2-dev libprotobuf-c-dev protobuf-c-compiler"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
-interop_packages="etcd-server patroni postgresql python3-etcd python3-etcd3gw"
+interop_packages="etcd-client etcd-server patroni postgresql python3-etcd python3-etcd3gw"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"

@@ -1,100 +1,82 @@
--- etcd: serves the etcd v3 JSON gateway API on the same keys as mk.kv. See scripts/README.md for
--- the differences from etcd.
+-- etcd: serves the etcd v3 API over gRPC and JSON on the same keys as mk.kv. See scripts/README.md
+-- for the differences from etcd.
 --
---   etcd.messages   JSON encoding and error mapping
+--   etcd.grpc       the gRPC protocol
+--   etcd.json       the JSON gateway protocol
+--   etcd.transport  call handling for both protocols
+--   etcd.messages   errors and parts of responses
 --   etcd.range      range reads with sorting, filtering and counting
 --   etcd.txn        put, delete and transactions
 --   etcd.lease      leases
 --   etcd.watch      watch streams
+--   etcd.cluster    members, status and authentication
 local mk = require "moonkeeper"
 
-mk.config.declare {}
+local config = mk.config.declare {
+  progress_interval_ms = { type = "integer", default = 5000, min = 100 },
+}
 
+local cluster = require "etcd.cluster"
+local json = require "etcd.json"
 local lease = require "etcd.lease"
-local messages = require "etcd.messages"
+local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
-local VERSION = "3.4.0" -- Clients select paths and fields based on this version.
+local function serve_watches(stream) watch.serve(stream, config.progress_interval_ms) end
 
--- Programs under `moonkeeper run` and unauthenticated clients see only the address that they
--- already use. Patroni lists the members before it authenticates.
-local function list_members(_, req)
-  local members = {}
-  local is_run = req.headers["moonkeeper-run"] ~= nil
-  local url = (is_run and "http" or req.scheme) .. "://" .. (req.headers.host or "")
-  if not req.authenticated then return { members = { { clientURLs = { url } } } } end
-  if is_run then
-    members[1] = { ID = messages.id_of "run", name = "run", clientURLs = { url } }
-    return { header = messages.header(), members = members }
-  end
-  for i, member in ipairs(mk.cluster.members()) do
-    members[i] = { ID = messages.id_of(member.id), name = member.id,
-      peerURLs = { req.scheme .. "://" .. member.addr },
-      clientURLs = member.http and { req.scheme .. "://" .. member.http },
-      isLearner = not member.voter or nil }
-  end
-  return { header = messages.header(), members = members }
-end
-
-local function status()
-  local now = mk.raft.status()
-  return { header = messages.header(now.last_applied), version = VERSION,
-    leader = now.leader_id and messages.id_of(now.leader_id), raftTerm = messages.int(now.term),
-    raftIndex = messages.int(now.last_index), raftAppliedIndex = messages.int(now.last_applied) }
-end
-
--- The password is a moonkeeper token, which also serves as the etcd auth token.
-local function authenticate(request)
-  local name, err = mk.http.user_of(request.password or "")
-  if err and err.code ~= "denied" then messages.raise(err) end
-  if not name or name ~= request.name then
-    messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
-  end
-  return { header = messages.header(), token = request.password }
-end
-
--- Request schema and handler for each endpoint.
-local calls = {
-  ["kv/range"] = { range.request, range.handle },
-  ["kv/put"] = { txn.put_request, txn.put },
-  ["kv/deleterange"] = { txn.delete_request, txn.delete },
-  ["kv/txn"] = { txn.request, txn.handle },
-  ["kv/compaction"] = { { revision = "int" }, range.compact },
-  watch = { watch.request, watch.handle },
-  ["lease/grant"] = { lease.grant_request, lease.grant },
-  ["lease/revoke"] = { lease.request, lease.revoke },
-  ["lease/keepalive"] = { lease.request, lease.keep_alive, is_stream = true },
-  ["lease/timetolive"] = { lease.request, lease.time_to_live },
-  ["lease/leases"] = { {}, lease.list },
-  ["cluster/member/list"] = { {}, list_members },
-  ["maintenance/status"] = { {}, status },
-  ["auth/authenticate"] = { { name = "text", password = "text" }, authenticate },
+--- A method has one handler. Requests and responses are tables with the fields in etcd.proto.
+---@class etcd.Method
+---@field [integer] string Paths in the JSON gateway.
+---@field unary? fun(request: table, req: table): table
+---@field each? fun(request: table, req: table): table Answers one request of a stream.
+---@field stream? fun(stream: etcd.Stream)
+---@field check? fun(request: table) Validates the first request of a JSON stream.
+---@field is_public? boolean Whether unauthenticated clients may call it.
+---@field input string Request type, from the schema.
+---@field output string Response type, from the schema.
+local methods = {
+  ["KV/Range"] = { "kv/range", unary = range.handle },
+  ["KV/Put"] = { "kv/put", unary = txn.put },
+  ["KV/DeleteRange"] = { "kv/deleterange", unary = txn.delete },
+  ["KV/Txn"] = { "kv/txn", unary = txn.handle },
+  ["KV/Compact"] = { "kv/compaction", unary = range.compact },
+  ["Watch/Watch"] = { "watch", stream = serve_watches, check = watch.check },
+  ["Lease/LeaseGrant"] = { "lease/grant", unary = lease.grant },
+  ["Lease/LeaseRevoke"] = { "lease/revoke", "kv/lease/revoke", unary = lease.revoke },
+  ["Lease/LeaseKeepAlive"] = { "lease/keepalive", each = lease.keep_alive },
+  ["Lease/LeaseTimeToLive"] = { "lease/timetolive", "kv/lease/timetolive", unary = lease.time_to_live },
+  ["Lease/LeaseLeases"] = { "lease/leases", "kv/lease/leases", unary = lease.list },
+  ["Cluster/MemberList"] = { "cluster/member/list", unary = cluster.list_members, is_public = true },
+  ["Maintenance/Status"] = { "maintenance/status", unary = cluster.status },
+  ["Maintenance/Alarm"] = { "maintenance/alarm", unary = cluster.alarm },
+  ["Maintenance/Defragment"] = { "maintenance/defragment", unary = cluster.defragment },
+  ["Auth/Authenticate"] = { "auth/authenticate", unary = cluster.authenticate, is_public = true },
 }
-for _, name in ipairs { "lease/revoke", "lease/timetolive", "lease/leases" } do
-  calls["kv/" .. name] = calls[name]
+
+local by_json_path = {}
+for name, method in pairs(methods) do
+  local schema = protobuf.methods["etcdserverpb." .. name]
+  method.input, method.output = schema.input, schema.output
+  for _, path in ipairs(method) do by_json_path[path] = method end
 end
 
-local function dispatch(req)
-  local call = calls[req.params.call]
-  if not call then return { status = 404, body = "Not Found\n" } end
-  if not req.authenticated and call[2] ~= authenticate then -- the body is not parsed
-    if call[2] == list_members then return messages.json(200, list_members(nil, req)) end
-    return messages.unauthenticated()
-  end
-  return (call.is_stream and messages.handle_stream or messages.handle)(req, call[1], call[2])
-end
+-- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
+local AS_USER = { permission = "public", as_user = true }
 
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
-  mk.http.route("POST", prefix .. "/*call", dispatch, { permission = "public", as_user = true })
+  mk.http.route("POST", prefix .. "/*call", function(req)
+    local method = by_json_path[req.params.call]
+    return method and json.serve(method, req) or { status = 404, body = "Not Found\n" }
+  end, AS_USER)
 end
 
 mk.http.route("GET", "/version", function()
-  return messages.json(200, { etcdserver = VERSION, etcdcluster = VERSION })
+  return json.response(200, { etcdserver = cluster.VERSION, etcdcluster = "3.5.0" })
 end, { permission = "public" })
 
 mk.http.route("GET", "/health", function()
   local is_healthy = mk.raft.read_index(1000) ~= nil
-  return messages.json(is_healthy and 200 or 503, { health = tostring(is_healthy) })
+  return json.response(is_healthy and 200 or 503, { health = tostring(is_healthy) })
 end, { permission = "public" })

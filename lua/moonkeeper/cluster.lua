@@ -25,6 +25,9 @@ end
 cluster.promote = membership_method "members_promote"
 cluster.remove = membership_method "members_remove"
 
+-- Returns the state quota and its use on this node.
+function cluster.quota() return core.request "quota" end
+
 -- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then

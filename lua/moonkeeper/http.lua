@@ -8,7 +8,7 @@ local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
 local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true, DELETE = true,
-  OPTIONS = true, PATCH = true }
+  OPTIONS = true, PATCH = true, GRPC = true }
 
 local options = { method = "string", url = "string", headers = "table", body = "string",
   timeout_ms = "number", max_body = "number" }
@@ -22,8 +22,9 @@ end
 -- Flattens a header table into a list of alternating names and values. A list value produces one
 -- header per element.
 local function flatten_headers(headers, level)
+  if not headers then return {} end
   local given, list = {}, {}
-  for name in pairs(headers or {}) do
+  for name in pairs(headers) do
     if type(name) ~= "string" then error("headers: names must be strings", level + 1) end
     given[#given + 1] = name
   end
@@ -115,6 +116,7 @@ end
 -- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins.
 local function parse_query(text)
   local query = {}
+  if text == "" then return query end
   for name, value in text:gmatch "([^&=]+)=?([^&]*)" do
     name = url_decode(name)
     if query[name] == nil then query[name] = url_decode(value) end
@@ -122,14 +124,15 @@ local function parse_query(text)
   return query
 end
 
--- Streams a response whose body is a function.
+-- Streams a response whose body is a function. Returns the trailers in the form of a response.
 local function send_body(res, headers)
   local stream, err = core.http_stream(res.status or 200, headers)
   if not stream then error(err, 0) end
   res.body(function(chunk)
     if type(chunk) ~= "string" then error("send(chunk): chunk must be a string, got " .. type(chunk), 2) end
     return core.http_send(stream, chunk)
-  end)
+  end, function() return core.http_receive(stream) end)
+  return 200, flatten_headers(res.trailers, 1), ""
 end
 
 -- Converts a handler's result into the status, headers and body that the core expects.

@@ -176,6 +176,7 @@ local function follow(self)
       self.next_index = next_index -- watches added from now on start after this batch
       if compacted then mark_gap_all(from - 1) end
       dispatch_batch(batch)
+      self.queued_until = next_index
     else -- The node is shutting down or overloaded.
       task.sleep(100)
     end
@@ -184,6 +185,7 @@ end
 
 local function start_follower()
   local self = setmetatable({ next_index = core.next_index() }, Follower)
+  self.queued_until = self.next_index -- all earlier changes are in the queues
   core.spawn_shared(follow, self)
   return self
 end
@@ -388,7 +390,10 @@ function Watch:next(ms)
     elseif is_read == nil then
       local event, is_change = core.call_atomic(pop, self)
       if not event then
-        if not wait_ready(self, until_ms) then
+        self.is_waiting = true
+        local is_ready = wait_ready(self, until_ms)
+        self.is_waiting = false
+        if not is_ready then
           return nil, core.error("timeout", "timed out waiting for a change")
         end
       elseif not is_change then
@@ -400,6 +405,24 @@ function Watch:next(ms)
     end
   end
   return nil, self.failure or nil
+end
+
+-- Returns the first index whose changes the reader may not have received, or nil if it is unknown.
+local function first_unread_index(watch)
+  if not watch.is_waiting or watch.closed or watch.lost or watch.failure then return nil end
+  local change = watch.queue[watch.queue.first]
+  return change and change.index or follower.queued_until
+end
+
+-- Returns a log index up to which next() has returned every change. Returns nil unless another task
+-- is waiting in next().
+function Watch:progress()
+  local from = core.call_atomic(first_unread_index, self)
+  if not from then return nil end
+  -- The follower does not advance over entries that change no key.
+  local batch <close>, next_index, compacted = core.changes(self.prefix, from, 0)
+  if not batch or compacted then return from - 1 end
+  return (batch:next() or next_index) - 1
 end
 
 -- The iterator raises an error on failure, because a for loop would treat nil as the end of the

@@ -6,9 +6,6 @@ local lease = {}
 
 local TTL_MIN, TTL_MAX = 2, 9000000000 -- same limits as etcd
 
-lease.grant_request = { TTL = "int", ID = "int" }
-lease.request = { ID = "int", keys = "bool" }
-
 function lease.grant(request, req)
   local ttl = math.max(request.TTL or 0, TTL_MIN)
   if ttl > TTL_MAX then messages.fail(11, "etcdserver: too large lease TTL") end
@@ -16,7 +13,7 @@ function lease.grant(request, req)
     ttl_ms = ttl * 1000, id = request.ID ~= 0 and request.ID or nil,
     group = req.headers["moonkeeper-run"], -- `moonkeeper run` revokes the group when its program exits.
   })
-  return { header = messages.header(result.index), ID = messages.int(result.id), TTL = messages.int(ttl) }
+  return { header = messages.header(result.index), ID = result.id, TTL = ttl }
 end
 
 function lease.revoke(request)
@@ -28,28 +25,25 @@ end
 -- Handles one keepalive request. The response omits TTL if the lease has expired.
 function lease.keep_alive(request)
   local result = (request.ID or 0) ~= 0 and messages.propose("lease_keep", { id = request.ID }) or {}
-  return { result = { header = messages.header(result.index), ID = messages.int(request.ID),
-    TTL = messages.int((result.ttl_ms or 0) // 1000) } }
+  return { header = messages.header(result.index), ID = request.ID, TTL = (result.ttl_ms or 0) // 1000 }
 end
 
 function lease.time_to_live(request)
-  if (request.ID or 0) == 0 then return { header = messages.header(), TTL = "-1" } end
+  if (request.ID or 0) == 0 then return { header = messages.header(), TTL = -1 } end
   local found = messages.query("lease", { id = request.ID, keys = request.keys })
-  local keys = {}
-  for i, key in ipairs(found.keys or {}) do keys[i] = messages.bytes(key) end
-  return { header = messages.header(found.index), ID = messages.int(request.ID),
-    TTL = found.id and messages.int(found.remaining_ms // 1000) or not found.id and "-1" or nil,
-    grantedTTL = messages.int((found.ttl_ms or 0) // 1000), keys = keys[1] and keys }
+  return { header = messages.header(found.index), ID = request.ID, keys = found.keys,
+    TTL = found.id and found.remaining_ms // 1000 or -1, grantedTTL = (found.ttl_ms or 0) // 1000 }
 end
 
-function lease.list()
-  local leases, after, index = {}, nil, nil
+function lease.list(_, req)
+  local leases, after, index = messages.records(req, "LeaseLeasesResponse", "leases"), nil, nil
   repeat
-    local page = messages.query("leases", { after = after })
-    for _, id in ipairs(page.ids) do leases[#leases + 1] = { ID = messages.int(id) } end
+    local page, elements = messages.query("leases", { after = after }), {}
+    for i, id in ipairs(page.ids) do elements[i] = { ID = id } end
+    messages.check_buffered(leases:add(elements))
     index, after = index or page.index, page.next ~= mk.null and page.next or nil
   until not after
-  return { header = messages.header(index), leases = leases[1] and leases }
+  return { header = messages.header(index), leases = leases }
 end
 
 return lease

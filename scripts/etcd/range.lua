@@ -6,14 +6,6 @@ local range = {}
 
 local PAGE = 1000 -- maximum page size of kv
 
-range.request = {
-  key = "bytes", range_end = "bytes", limit = "int", revision = "int",
-  sort_order = { "NONE", "ASCEND", "DESCEND" },
-  sort_target = { "KEY", "VERSION", "CREATE", "MOD", "VALUE" },
-  serializable = "bool", keys_only = "bool", count_only = "bool",
-  min_mod_revision = "int", max_mod_revision = "int",
-  min_create_revision = "int", max_create_revision = "int",
-}
 local SORTED_BY = { [0] = "key", "changes", "created", "version", "value" }
 
 function range.check_key(request)
@@ -80,7 +72,7 @@ end
 
 -- Builds a RangeResponse, without its header, from the results of operations().
 function range.response(request, found, counted)
-  if request.count_only then return { count = messages.int(found.count or found.version and 1) } end
+  if request.count_only then return { count = found.count or found.version and 1 } end
   local items = found.items or (found.version and { found }) or {}
   if range.is_single(request) and items[1] then items[1].key = request.key end
   local count = counted and counted.count or #items
@@ -91,9 +83,10 @@ function range.response(request, found, counted)
   if limit > 0 then more = #items > limit end
   for i = 1, limit > 0 and math.min(limit, #items) or #items do
     if request.keys_only then items[i].value = nil end
+    if i % 500 == 0 then mk.task.checkpoint() end
     kvs[i] = messages.record(items[i])
   end
-  return { kvs = kvs[1] and kvs, count = messages.int(count), more = more or nil }
+  return { kvs = kvs[1] and kvs, count = count, more = more or nil }
 end
 
 -- Reads and merges all pages. Returns the log index at which the first page was read, so that a

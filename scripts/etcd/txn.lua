@@ -8,34 +8,10 @@ local txn = {}
 local OPERATIONS_MAX = 128
 local DELETE_MAX = 1000 -- keys deleted per command
 
-txn.put_request = { key = "bytes", value = "bytes", lease = "int", prev_kv = "bool", ignore_value = "bool",
-  ignore_lease = "bool" }
-txn.delete_request = { key = "bytes", range_end = "bytes", prev_kv = "bool" }
-
-local comparison = { result = { "EQUAL", "GREATER", "LESS", "NOT_EQUAL" },
-  target = { "VERSION", "CREATE", "MOD", "VALUE", "LEASE" }, key = "bytes", range_end = "bytes",
-  version = "int", create_revision = "int", mod_revision = "int", value = "bytes", lease = "int" }
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
 -- The etcd and kv field names for each comparison target.
 local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" },
   { "mod_revision", "version" }, { "value", "value" }, { "lease", "lease" } }
-
-local function read_operation(from) return messages.read(txn.operation, from) end
-
-local function read_operations(values)
-  local list = {}
-  for i, value in ipairs(values) do list[i] = read_operation(value) end
-  return list
-end
-
-txn.request = { compare = messages.list_of(comparison), success = read_operations, failure = read_operations }
-
-local function reader_for(fields)
-  return function(from) return messages.read(fields, from) end
-end
-
-txn.operation = { request_range = reader_for(range.request), request_put = reader_for(txn.put_request),
-  request_delete_range = reader_for(txn.delete_request), request_txn = reader_for(txn.request) }
 
 -- ---- request validation -------------------------------------------------------------------------
 
@@ -134,7 +110,7 @@ local function delete_response(request, result)
   end
   local prev_kvs = {}
   for i, item in ipairs(previous or {}) do prev_kvs[i] = messages.record(item, deleted[i]) end
-  return { deleted = messages.int(#deleted), prev_kvs = prev_kvs[1] and prev_kvs }
+  return { deleted = #deleted, prev_kvs = prev_kvs[1] and prev_kvs }
 end
 
 local transaction, transaction_response
@@ -185,7 +161,7 @@ function transaction_response(request, result)
     local name, op_request, kind = kind_of(op)
     local count = name == "range" and #range.operations(op_request) or 1
     local response = kind[2](op_request, table.unpack(result.results, at, at + count - 1))
-    response.header = { revision = messages.int(result.index) }
+    response.header = { revision = result.index }
     responses[i] = { ["response_" .. name] = response }
     at = at + count
   end
@@ -221,7 +197,7 @@ function txn.delete(request)
     count = count + (batch.deleted or 0)
     for _, kv in ipairs(batch.prev_kvs or {}) do prev_kvs[#prev_kvs + 1] = kv end
   until not result.more
-  return { header = messages.header(result.index), deleted = messages.int(count),
+  return { header = messages.header(result.index), deleted = count,
     prev_kvs = prev_kvs[1] and prev_kvs }
 end
 

@@ -1,25 +1,65 @@
--- The etcd Watch API: a streaming response with one JSON message per line.
+-- The etcd Watch API. A stream carries any number of watches.
+--
+-- The stream's main task handles requests in order. Each watch has a task that sends its events, and
+-- one more task reports progress. Tasks hold the stream's lock while they send or change the session.
+local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
+local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
 
 local watch = {}
 
-local kinds = { kind = { "NOPUT", "NODELETE" } }
+local WATCHES_MAX = 8192 -- per node
+local FRAGMENT_BYTES = 1 << 20
+local PROGRESS_RETRY_MS = 20
+local PROGRESS_REQUESTS_MAX = 64 -- unanswered requests per stream
+local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
+local EVENT_TYPES = { set = 0, delete = 1 } -- also the numbers of the filters that exclude them
 
-local function read_filters(values)
-  if type(values) ~= "table" then messages.fail(3, "expected a list") end
-  local excluded = {}
-  for _, value in ipairs(values) do
-    local kind = messages.read(kinds, { kind = value }).kind
-    excluded[kind == 0 and "set" or "delete"] = true
+---@class etcd.Session
+---@field stream etcd.Stream
+---@field watchers table<integer, etcd.Watcher> Open watches by ID.
+---@field next_id integer
+---@field revision integer Highest revision sent. Clients resume from a progress report, so it must
+---  not be lower.
+---@field progress_requests table Channel of the revisions at which progress was requested.
+
+---@class etcd.Watcher
+---@field id integer
+---@field request table The WatchCreateRequest.
+---@field excluded table<integer, true> Filtered event types.
+---@field changes mk.Watch
+---@field created integer Revision at which the watch was created.
+---@field next_revision integer All events of earlier revisions have been sent.
+---@field is_sending? boolean Whether the task holds changes that it has not sent.
+---@field is_quiet boolean Whether no event was sent in this progress interval.
+
+-- ---- limits --------------------------------------------------------------------------------------
+
+local total, totals_by_user = 0, {}
+
+local function count_watch(user, change)
+  total = total + change
+  if user then
+    local count = (totals_by_user[user] or 0) + change
+    totals_by_user[user] = count > 0 and count or nil
   end
-  return excluded
 end
 
-local create = { key = "bytes", range_end = "bytes", start_revision = "int", prev_kv = "bool",
-  watch_id = "int", filters = read_filters }
-watch.request = { create_request = function(from) return messages.read(create, from) end }
+local Slot = { __close = function(slot) core.call_atomic(count_watch, slot.user, -1) end }
+
+-- As with other resources, a user may hold only as many watches as remain free.
+local function check_capacity(user)
+  if (totals_by_user[user] or 0) >= WATCHES_MAX - total then messages.raise { code = "busy" } end
+end
+
+local function take_slot(user)
+  core.call_atomic(count_watch, user, 1)
+  return setmetatable({ user = user }, Slot)
+end
+
+-- ---- events --------------------------------------------------------------------------------------
 
 -- Returns the common prefix of a range, computed in the same way as for permission checks.
 local function prefix_of(request)
@@ -31,49 +71,214 @@ local function prefix_of(request)
   return first:sub(1, is_next and size + 1 or size) -- "a/" and "a0"
 end
 
-local function matches(request, event)
-  if request.filters and request.filters[event.type] then return false end
-  if range.is_single(request) then return event.key == request.key end
-  return event.key >= request.key and (request.range_end == "\0" or event.key < request.range_end)
+local function matches(watcher, change)
+  local request = watcher.request
+  if watcher.excluded[EVENT_TYPES[change.type]] then return false end
+  if range.is_single(request) then return change.key == request.key end
+  return change.key >= request.key and (request.range_end == "\0" or change.key < request.range_end)
 end
 
-local function event_of(event, prev_kv)
-  local is_set = event.type == "set"
-  return { type = not is_set and "DELETE" or nil,
-    kv = is_set and messages.record(event)
-      or { key = messages.bytes(event.key), mod_revision = messages.int(event.index) },
-    prev_kv = prev_kv and event.previous and messages.record(event.previous, event.key) or nil }
+local function event_of(change, prev_kv)
+  return { type = EVENT_TYPES[change.type],
+    kv = change.type == "set" and messages.record(change)
+      or { key = change.key, mod_revision = change.index },
+    prev_kv = prev_kv and change.previous and messages.record(change.previous, change.key) }
 end
 
--- Checks read permission for the range and returns the function that streams the response.
-function watch.handle(request)
-  request = request.create_request or messages.fail(3, "expected a create_request")
-  if (request.key or "") == "" then request.key = "\0" end -- same as etcd
-  local prefix = prefix_of(request)
-  local probe = { prefix = prefix, keys_only = true, limit = 1 }
-  local now = messages.query("list", probe, { read = "local" }).index
-  local from = (request.start_revision or 0) > 0 and request.start_revision or now + 1
-  return function(send)
-    local function send_result(index, result)
-      result.header, result.watch_id = messages.header(index), messages.int(request.watch_id)
-      send(mk.json.encode { result = result } .. "\n")
-    end
-    local changes <close> = mk.kv.watch(prefix, { from = from })
-    send_result(now, { created = true })
-    local event, err = changes:next()
-    while event and event.type ~= "gap" do
-      local index, events = event.index, {}
-      repeat -- All changes of one log entry are available together.
-        if matches(request, event) then events[#events + 1] = event_of(event, request.prev_kv) end
-        event = changes:next(0)
-      until not event or event.type == "gap" or event.index ~= index
-      if events[1] then send_result(index, { events = events }) end
-      if not event then event, err = changes:next() end
-    end
-    if err then return send_result(now, { canceled = true, cancel_reason = tostring(err) }) end
-    local applied = mk.raft.status().last_applied -- Clients reread the range and start a new watch.
-    send_result(applied, { canceled = true, compact_revision = messages.int(applied + 1) })
+local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
+
+-- Sends the events of one revision, starting with `change`. All changes of a log entry are available
+-- together. Returns the first change of a later revision if one was read.
+local function send_revision(session, watcher, change)
+  local stream, revision = session.stream, change.index
+  local _ <close> = stream:lock()
+  local events <close> = protobuf.list(stream.req.format, "WatchResponse", "events")
+  local is_complete, is_started
+  local function flush(is_fragment)
+    is_started = true
+    session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+    stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
+      fragment = is_fragment }
   end
+  if not is_open(session, watcher) then return nil end
+  repeat
+    if matches(watcher, change) then
+      if watcher.request.fragment and #events >= FRAGMENT_BYTES then flush(true) end
+      messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
+    end
+    local err
+    change, err = watcher.changes:next(0)
+    is_complete = change and change.type ~= "gap" or err and err.code == "timeout"
+  until not change or change.type == "gap" or change.index ~= revision
+  if is_started and not is_complete then messages.fail(14, "cannot finish a fragmented response") end
+  if not is_complete then return change end
+  if #events > 0 then flush(false) end
+  watcher.next_revision = revision + 1
+  return change
+end
+
+local function close_watcher(session, watcher, response)
+  local _ <close> = session.stream:lock()
+  if not is_open(session, watcher) then return end
+  session.watchers[watcher.id] = nil
+  if watcher.changes then watcher.changes:close() end
+  response.header, response.watch_id, response.canceled = messages.header(), watcher.id, true
+  session.stream:write(response)
+end
+
+-- Sends events until the watch is closed, fails or has a gap. Returns the error in the second case.
+local function send_events(session, watcher)
+  local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
+  if not changes or not is_open(session, watcher) then return open_err end
+  watcher.changes = changes
+  local change, err
+  while true do
+    if not change then
+      watcher.is_sending = false
+      change, err = changes:next()
+      watcher.is_sending = true
+    end
+    if not change or change.type == "gap" then return err end
+    watcher.next_revision = change.index
+    change = send_revision(session, watcher, change)
+  end
+end
+
+-- A gap usually means that the client reads slowly, so the watch resumes from the history. A second
+-- gap at the same revision means that the history no longer has it.
+local function run_watcher(session, watcher)
+  local _ <close> = take_slot(session.stream.req.user)
+  local gap_revision
+  while is_open(session, watcher) do
+    local err = send_events(session, watcher)
+    if err then
+      close_watcher(session, watcher, { cancel_reason = tostring(err) })
+    elseif gap_revision == watcher.next_revision then
+      close_watcher(session, watcher, { compact_revision = mk.raft.status().last_applied + 1 })
+    end
+    gap_revision = watcher.next_revision
+  end
+end
+
+-- ---- progress ------------------------------------------------------------------------------------
+
+-- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
+local function progress_of(watcher)
+  local revision = watcher.changes and watcher.changes:progress()
+  if revision and not watcher.is_sending then
+    watcher.next_revision = math.max(watcher.next_revision, revision + 1)
+  end
+  return watcher.next_revision - 1
+end
+
+-- Reports the progress of the whole stream. Returns false if a watch has not reached the target.
+local function try_report_stream(session, target)
+  local _ <close> = session.stream:lock()
+  local revision = math.max(target, session.revision)
+  for _, watcher in pairs(session.watchers) do
+    if watcher.next_revision <= revision and progress_of(watcher) < revision then return false end
+  end
+  session.revision = revision
+  session.stream:write { header = messages.header(revision), watch_id = NO_WATCH }
+  return true
+end
+
+local function report_quiet_watchers(session)
+  local _ <close> = session.stream:lock()
+  for id, watcher in pairs(session.watchers) do
+    local revision = watcher.request.progress_notify and watcher.is_quiet and progress_of(watcher)
+    if revision and revision >= watcher.created and revision <= mk.raft.status().last_applied then
+      session.revision = math.max(session.revision, revision)
+      session.stream:write { header = messages.header(revision), watch_id = id }
+    end
+    watcher.is_quiet = true
+  end
+end
+
+local function report_progress(session, interval_ms)
+  local due_ms = mk.time.now_ms() + interval_ms
+  while true do
+    local target = session.progress_requests:recv(math.max(0, due_ms - mk.time.now_ms()))
+    while target and not try_report_stream(session, target) do mk.task.sleep(PROGRESS_RETRY_MS) end
+    if mk.time.now_ms() >= due_ms then
+      report_quiet_watchers(session)
+      due_ms = mk.time.now_ms() + interval_ms
+    end
+  end
+end
+
+-- ---- requests ------------------------------------------------------------------------------------
+
+-- Checks that the user may read the range. Returns the node's current revision.
+local function authorize(request)
+  if (request.key or "") == "" then request.key = "\0" end -- same as etcd
+  local probe = { prefix = prefix_of(request), keys_only = true, limit = 1 }
+  return messages.query("list", probe, { read = "local" }).index
+end
+
+local function choose_id(session, requested)
+  if requested ~= 0 then
+    if session.watchers[requested] then
+      messages.fail(3, "mvcc: duplicate watch ID provided on the WatchStream")
+    end
+    return requested
+  end
+  while session.watchers[session.next_id] do session.next_id = session.next_id + 1 end
+  session.next_id = session.next_id + 1
+  return session.next_id - 1
+end
+
+local function new_watcher(session, request)
+  local now, start, excluded = authorize(request), request.start_revision or 0, {}
+  if not range.is_single(request) and request.range_end ~= "\0" and request.key >= request.range_end then
+    messages.fail(3, "mvcc: watcher range is empty")
+  end
+  check_capacity(session.stream.req.user)
+  for _, filter in ipairs(request.filters or {}) do excluded[filter] = true end
+  return { id = choose_id(session, request.watch_id or 0), request = request, excluded = excluded,
+    created = now, next_revision = start > 0 and start or now + 1, is_quiet = true }
+end
+
+local function create(session, request)
+  local stream = session.stream
+  local watcher, err = messages.try(new_watcher, session, request)
+  if err and err.grpc_code == 14 then error(err, 0) end -- The client retries on a new stream.
+  if err then
+    return stream:send { header = messages.header(), watch_id = NO_WATCH, created = true,
+      canceled = true, cancel_reason = err.message }
+  end
+  local _ <close> = stream:lock()
+  session.watchers[watcher.id] = watcher
+  stream:write { header = messages.header(watcher.created), watch_id = watcher.id, created = true }
+  mk.task.spawn(run_watcher, session, watcher)
+end
+
+local function handle_request(session, request)
+  if request.create_request then
+    create(session, request.create_request)
+  elseif request.cancel_request then
+    local watcher = session.watchers[request.cancel_request.watch_id or 0]
+    if watcher then close_watcher(session, watcher, {}) end
+  elseif request.progress_request then
+    session.progress_requests:send(mk.raft.status().last_applied)
+  end
+end
+
+--- Raises the error that the JSON gateway reports with an HTTP status.
+function watch.check(request)
+  authorize(request.create_request or messages.fail(3, "expected a create_request"))
+end
+
+--- Serves a stream until the client has sent its last request and all watches have ended.
+---@param stream etcd.Stream
+function watch.serve(stream, progress_interval_ms)
+  local session = { stream = stream, watchers = {}, next_id = 0, revision = 0,
+    progress_requests = mk.task.channel(PROGRESS_REQUESTS_MAX) }
+  local reporter = mk.task.spawn(report_progress, session, progress_interval_ms)
+  mk.task.scope(function()
+    for request in stream.receive do handle_request(session, request) end
+  end)
+  reporter:cancel()
 end
 
 return watch

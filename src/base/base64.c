@@ -6,6 +6,9 @@ static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 
 void base64_add(struct buffer *out, struct bytes data)
 {
+    size_t size = (data.size + 2) / 3 * 4;
+    uint8_t *text = size > 0 ? buffer_reserve(out, size) : NULL;
+    out->size += size;
     for (size_t i = 0; i < data.size; i += 3) {
         size_t left = data.size - i;
         uint32_t group = (uint32_t)data.data[i] << 16;
@@ -14,7 +17,7 @@ void base64_add(struct buffer *out, struct bytes data)
         const char encoded[] = {digits[group >> 18], digits[group >> 12 & 63],
                                 left > 1 ? digits[group >> 6 & 63] : '=',
                                 left > 2 ? digits[group & 63] : '='};
-        buffer_add(out, encoded, sizeof encoded);
+        memcpy(text + i / 3 * 4, encoded, sizeof encoded);
     }
 }
 

@@ -221,7 +221,7 @@ static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
     reload_start_queued(host, &batch->reloads);
     calls_start_queued(host, &batch->calls);
     serve_dispatch_queued(host, &batch->served);
-    serve_process_acks(host, &batch->acks);
+    serve_process_events(host, &batch->streams);
 }
 
 /* Processes all items received since the last run. */

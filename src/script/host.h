@@ -19,6 +19,7 @@
 #include "script/hooks/handler.h"
 #include "script/inbox.h"
 #include "script/metric.h"
+#include "script/protobuf/spool.h"
 #include "script/sandbox/memory.h"
 #include "script/script.h"
 #include "script/sources.h"
@@ -136,6 +137,7 @@ struct script_host {
     struct served_list served;         /* HTTP requests in progress */
     struct served *streams;            /* streaming responses, hashed by ID */
     struct served_items deferred_http; /* HTTP requests deferred during a reload */
+    struct spool_budget spools;        /* buffered responses of all apps */
     struct feed feed;
     uint64_t event_seq; /* sequence number of the last delivered event */
     struct queued_event *state_events[STATES_COUNT];    /* latest event per category, for replay */

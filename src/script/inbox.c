@@ -60,7 +60,7 @@ void inbox_init(struct inbox *box, const struct script_options *options)
     STAILQ_INIT(&box->reloads);
     STAILQ_INIT(&box->calls);
     STAILQ_INIT(&box->served);
-    STAILQ_INIT(&box->acks);
+    STAILQ_INIT(&box->streams);
 }
 
 void inbox_close(struct inbox *box)
@@ -83,9 +83,9 @@ void inbox_close(struct inbox *box)
         STAILQ_REMOVE_HEAD(&box->calls, waiting);
         call_free(call);
     }
-    struct stream_ack *taken;
-    while ((taken = STAILQ_FIRST(&box->acks)) != NULL) {
-        STAILQ_REMOVE_HEAD(&box->acks, link);
+    struct stream_event *taken;
+    while ((taken = STAILQ_FIRST(&box->streams)) != NULL) {
+        STAILQ_REMOVE_HEAD(&box->streams, link);
         free(taken);
     }
     drop_commits(&box->commits);
@@ -128,7 +128,7 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     STAILQ_INIT(&out->reloads);
     STAILQ_INIT(&out->calls);
     STAILQ_INIT(&out->served);
-    STAILQ_INIT(&out->acks);
+    STAILQ_INIT(&out->streams);
     STAILQ_CONCAT(&out->replies, &box->replies);
     STAILQ_CONCAT(&out->events, &box->events);
     STAILQ_CONCAT(&out->commits, &box->commits);
@@ -138,7 +138,7 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     box->messages_count = 0;
     box->messages_bytes = 0;
     STAILQ_CONCAT(&out->served, &box->served);
-    STAILQ_CONCAT(&out->acks, &box->acks);
+    STAILQ_CONCAT(&out->streams, &box->streams);
     box->events_count = 0;
     pthread_mutex_unlock(&box->lock);
 }
@@ -406,25 +406,39 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
     return id;
 }
 
-static void post_stream_ack(struct script_host *host, uint64_t request, size_t bytes)
+/* If message is not NULL, event->bytes of it are copied. */
+static void post_stream_event(struct script_host *host, const struct stream_event *event,
+                              const void *message)
 {
-    struct stream_ack *item = NEW(struct stream_ack);
-    *item = (struct stream_ack){.request = request, .bytes = bytes};
+    struct stream_event *item = alloc_bytes(sizeof *item + (message != NULL ? event->bytes : 0));
+    *item = *event;
+    if (message != NULL) {
+        memcpy(item->message, message, event->bytes);
+    }
     pthread_mutex_lock(&host->inbox.lock);
-    STAILQ_INSERT_TAIL(&host->inbox.acks, item, link);
+    STAILQ_INSERT_TAIL(&host->inbox.streams, item, link);
     unlock_and_wake(&host->inbox);
 }
 
 void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes)
 {
-    if (bytes > 0) {
-        post_stream_ack(host, request, bytes);
-    }
+    const struct stream_event event = {.request = request, .kind = STREAM_READ, .bytes = bytes};
+    post_stream_event(host, &event, NULL);
+}
+
+void script_host_http_message(struct script_host *host, uint64_t request,
+                              const struct bytes *message)
+{
+    const struct stream_event event = {.request = request,
+                                       .kind = message != NULL ? STREAM_SENT : STREAM_HALF_CLOSED,
+                                       .bytes = message != NULL ? message->size : 0};
+    post_stream_event(host, &event, message != NULL ? message->data : NULL);
 }
 
 void script_host_http_disconnect(struct script_host *host, uint64_t request)
 {
-    post_stream_ack(host, request, 0);
+    const struct stream_event event = {.request = request, .kind = STREAM_DISCONNECTED};
+    post_stream_event(host, &event, NULL);
 }
 
 void inbox_release_http_slot(struct inbox *box)

@@ -53,13 +53,15 @@ STAILQ_HEAD(call_items, call);
 struct served;
 STAILQ_HEAD(served_items, served);
 
-/* Flow-control acknowledgment for a streaming response. */
-struct stream_ack {
+/* Something that the client of a streaming response has done. */
+struct stream_event {
     uint64_t request;
-    size_t bytes; /* bytes read by the client; 0 on disconnect */
-    STAILQ_ENTRY(stream_ack) link;
+    enum { STREAM_READ, STREAM_SENT, STREAM_HALF_CLOSED, STREAM_DISCONNECTED } kind;
+    size_t bytes; /* number of bytes read, or size of the message sent */
+    STAILQ_ENTRY(stream_event) link;
+    char message[];
 };
-STAILQ_HEAD(stream_acks, stream_ack);
+STAILQ_HEAD(stream_events, stream_event);
 
 enum inbox_flag {
     INBOX_VIEW = 1,
@@ -92,7 +94,7 @@ struct inbox {
     struct served_items served;
     uint32_t served_count; /* queued and running HTTP requests, excluding streams */
     uint64_t served_ids;
-    struct stream_acks acks;
+    struct stream_events streams;
 
     struct commit_items commits;
     uint64_t feed;         /* current feed ID; other feeds are ignored */
@@ -117,7 +119,7 @@ struct inbox_batch {
     struct reload_items reloads;
     struct call_items calls;
     struct served_items served;
-    struct stream_acks acks;
+    struct stream_events streams;
     uint64_t events_dropped; /* cumulative */
 };
 /* Moves all queued items to out. Updates view if INBOX_VIEW is set. */

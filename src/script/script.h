@@ -385,7 +385,7 @@ struct script_http_request {
     struct bytes fields; /* MessagePack array [name, value, name, value, ...]; empty: none */
     struct bytes body;
     const struct user *user; /* authenticated user; NULL if unrestricted */
-    /* Both callbacks run on the script thread and borrow their arguments.
+    /* The callbacks run on the script thread and borrow their arguments.
      *
      * For a streaming response, the first call carries the encoded status and headers, and later
      * calls carry body chunks. */
@@ -393,6 +393,10 @@ struct script_http_request {
     /* Called once per accepted request with the encoded response, which may be an error response.
      * After a stream, the argument is empty unless the stream was truncated. */
     void (*done)(void *ctx, struct bytes reply);
+    /* Set only for a gRPC call, whose method is "GRPC" and whose body is its first message. Requests
+     * one call of script_host_http_message(). A gRPC stream that ends normally passes its trailers
+     * to done, as a response with status 200. */
+    void (*receive)(void *ctx);
     void *ctx;
 };
 /* Queues a copy of the request and returns its ID. Returns 0 without calling done if too many
@@ -402,6 +406,9 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
 /* Acknowledges streamed bytes read by the client, reopening the script's send window. [any
  * thread] */
 void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes);
+/* Delivers a copy of the next message of a gRPC call, or NULL after the last one. [any thread] */
+void script_host_http_message(struct script_host *host, uint64_t request,
+                              const struct bytes *message);
 /* Cancels the handler of a stream whose client has disconnected. [any thread] */
 void script_host_http_disconnect(struct script_host *host, uint64_t request);
 

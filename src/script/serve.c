@@ -80,12 +80,13 @@ void route_remove(struct app *app, uint64_t id)
 
 static bool accepts_method(const struct route *r, const char *method)
 {
-    return strcmp(r->method, "*") == 0 || strcmp(r->method, method) == 0 ||
+    return (strcmp(r->method, "*") == 0 && strcmp(method, "GRPC") != 0) ||
+           strcmp(r->method, method) == 0 ||
            (strcmp(r->method, "GET") == 0 && strcmp(method, "HEAD") == 0);
 }
 
 /* Returns the most specific matching route, preferring an explicit method over "*". Sets
- * *path_known if any route matches the path. */
+ * *path_known if any route of the same protocol matches the path. */
 static const struct route *find_route(const struct script_host *host, const struct served *s,
                                       bool *path_known)
 {
@@ -96,7 +97,7 @@ static const struct route *find_route(const struct script_host *host, const stru
         if (r->app->phase == APP_STAGED || route_match(r->pattern, s->path, parts) < 0) {
             continue;
         }
-        *path_known = true;
+        *path_known |= (strcmp(r->method, "GRPC") == 0) == (s->receive != NULL);
         int order = best != NULL ? route_compare(r->pattern, best->pattern) : -1;
         if (accepts_method(r, s->method) &&
             (order < 0 || (order == 0 && strcmp(best->method, "*") == 0))) {
@@ -171,7 +172,9 @@ struct served *serve_request_new(struct script_host *host,
     s->chunk = request->chunk;
     s->done = request->done;
     s->ctx = request->ctx;
+    s->receive = request->receive;
     TAILQ_INIT(&s->senders);
+    TAILQ_INIT(&s->receivers);
     return s;
 }
 
@@ -181,6 +184,7 @@ static void free_request(struct served *s)
     free(s->path);
     free(s->query);
     free(s->remote);
+    free(s->received);
     slice_close(&s->fields);
     slice_close(&s->body);
     slice_close(&s->user);
@@ -212,8 +216,8 @@ static void send_error(struct served *s, int status, const char *code, const cha
     buffer_add_format(&body, "}}\n");
     bool unauthenticated = status == 401;
     write_array(&fields, unauthenticated ? 4 : 2);
-    write_text(&fields, "content-type");
-    write_text(&fields, "application/json");
+    write_text(&fields, s->receive != NULL ? "grpc-message" : "content-type");
+    write_text(&fields, s->receive != NULL ? message : "application/json");
     if (unauthenticated) {
         write_text(&fields, "www-authenticate");
         write_text(&fields, HTTP_CHALLENGE);
@@ -225,21 +229,22 @@ static void send_error(struct served *s, int status, const char *code, const cha
     buffer_close(&fields);
 }
 
-static void wake_senders(struct served *s)
+static void wake_all(struct task_list *waiters)
 {
-    struct task *sender;
-    while ((sender = TAILQ_FIRST(&s->senders)) != NULL) {
-        task_wake(sender, WAKE_CALL);
+    struct task *task;
+    while ((task = TAILQ_FIRST(waiters)) != NULL) {
+        task_wake(task, WAKE_CALL);
     }
 }
 
-/* Unregisters the stream and wakes blocked senders. */
+/* Unregisters the stream and wakes the tasks that are blocked on it. */
 static void close_stream(struct served *s)
 {
     if (s->streaming && serve_find_stream(s->host, s->id) != NULL) {
         HASH_DEL(s->host->streams, s);
     }
-    wake_senders(s);
+    wake_all(&s->senders);
+    wake_all(&s->receivers);
 }
 
 static void finish_request(struct served *s)
@@ -303,7 +308,7 @@ static void on_handler_finished(struct task *task)
 {
     struct served *s = task->owner;
     struct completion completion = {.served = s, .task = task};
-    if (task->outcome == TASK_RETURNED && s->streaming && s->done != NULL) {
+    if (task->outcome == TASK_RETURNED && s->streaming && s->receive == NULL && s->done != NULL) {
         s->done(s->ctx, (struct bytes){0});
         s->done = NULL;
     } else if (task->outcome == TASK_RETURNED && s->done != NULL) {
@@ -357,13 +362,19 @@ void serve_chunk(struct served *s, struct bytes chunk)
     s->chunk(s->ctx, chunk);
 }
 
-void serve_process_acks(struct script_host *host, struct stream_acks *items)
+void serve_process_events(struct script_host *host, struct stream_events *items)
 {
-    struct stream_ack *item;
+    struct stream_event *item;
     while ((item = STAILQ_FIRST(items)) != NULL) {
         struct served *s = serve_find_stream(host, item->request);
         STAILQ_REMOVE_HEAD(items, link);
-        if (s != NULL && item->bytes == 0) {
+        if (s != NULL && (item->kind == STREAM_SENT || item->kind == STREAM_HALF_CLOSED)) {
+            ASSERT(s->received == NULL);
+            s->received = item;
+            wake_all(&s->receivers);
+            continue;
+        }
+        if (s != NULL && item->kind == STREAM_DISCONNECTED) {
             close_stream(s);
             task_cancel(s->task, ERR_CANCELED, "client disconnected",
                         task_unwind_deadline(s->task));
@@ -371,7 +382,7 @@ void serve_process_acks(struct script_host *host, struct stream_acks *items)
             ASSERT(item->bytes <= s->unread_bytes);
             s->unread_bytes -= item->bytes;
             if (s->unread_bytes < STREAM_WINDOW_BYTES) {
-                wake_senders(s);
+                wake_all(&s->senders);
             }
         }
         free(item);

@@ -43,6 +43,7 @@ struct served {
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);
+    void (*receive)(void *ctx); /* NULL unless this is a gRPC call */
     void *ctx;
     const struct route *route; /* valid until the task starts */
     struct task *task;         /* handler task, or NULL */
@@ -50,9 +51,12 @@ struct served {
     struct deadline timeout;
     /* Streaming state. */
     bool streaming;
-    UT_hash_handle hh;        /* host->streams */
-    size_t unread_bytes;      /* sent but not acknowledged */
-    struct task_list senders; /* tasks blocked on the send window */
+    UT_hash_handle hh;             /* host->streams */
+    size_t unread_bytes;           /* sent but not acknowledged */
+    struct task_list senders;      /* tasks blocked on the send window */
+    struct task_list receivers;    /* tasks waiting for a message */
+    bool receiving;                /* the next message has been requested */
+    struct stream_event *received; /* the next message or the end of input; may be NULL */
 };
 
 /* Returns a heap-allocated copy of the request. [any thread] */
@@ -60,8 +64,8 @@ struct served *serve_request_new(struct script_host *host,
                                  const struct script_http_request *request);
 /* Dispatches the requests received from the inbox. */
 void serve_dispatch_queued(struct script_host *host, struct served_items *items);
-/* Processes stream acknowledgments and disconnects. */
-void serve_process_acks(struct script_host *host, struct stream_acks *items);
+/* Processes stream acknowledgments, messages and disconnects. */
+void serve_process_events(struct script_host *host, struct stream_events *items);
 /* Dispatches requests that were deferred during a reload. */
 void serve_dispatch_deferred(struct script_host *host);
 /* Removes an app's routes and fails its requests with status 503. */

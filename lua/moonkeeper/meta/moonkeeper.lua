@@ -434,6 +434,11 @@ local Watch = {}
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err
 function Watch:next(ms) end
+-- Returns a log index up to which `next` has returned every change. Returns nil unless another task
+-- is waiting in `next`.
+---@async
+---@return integer? index
+function Watch:progress() end
 -- Closes the watch.
 function Watch:close() end
 
@@ -715,7 +720,8 @@ function mk.http.post(url, opts) end
 ---@class mk.RouteResponse
 ---@field status integer? HTTP status code. Default: 200.
 ---@field headers table<string, string|number|(string|number)[]>? Response headers.
----@field body string|(async fun(send: async fun(chunk: string): true?, mk.Error?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task.
+---@field body string|(async fun(send: (async fun(chunk: string): true?, mk.Error?), receive: async fun(): string?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task. In a gRPC call, `receive` waits for the next message and returns nil after the last one.
+---@field trailers table<string, string|number>? Status of a streaming gRPC call, read when `body` returns.
 
 ---@class mk.RouteOptions
 ---@field timeout_ms number? Time limit for starting the response. On timeout, the client receives status 504. Default: 30000.
@@ -729,8 +735,10 @@ local Route = {}
 function Route:remove() end
 -- Registers a handler on this node's HTTP port. In the path, `:name` matches one segment and a
 -- final `*name` matches the remainder. Registering the same method and path again replaces the
--- handler.
----@param method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|"*"
+-- handler. The method "GRPC" serves gRPC calls: the request body is the first message, the response
+-- body consists of length-prefixed messages, and the only response headers are `grpc-status` and
+-- `grpc-message`.
+---@param method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|"GRPC"|"*"
 ---@param path string
 ---@param fn async fun(request: mk.HttpRequest): mk.RouteResponse
 ---@param opts mk.RouteOptions?
@@ -757,6 +765,10 @@ mk.cluster = {}
 -- Returns this node's current list of cluster members.
 ---@return mk.Member[]
 function mk.cluster.members() end
+-- Returns the state quota and the size of the state on this node.
+---@async
+---@return { limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
+function mk.cluster.quota() end
 -- Adds a member as a non-voting learner.
 ---@async
 ---@param id string

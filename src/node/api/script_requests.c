@@ -52,6 +52,14 @@ static void find_user(struct node *n, const struct script_request *request)
     buffer_close(&name);
 }
 
+static void report_quota(struct node *n, const struct script_request *request)
+{
+    struct buffer quota = {0};
+    quota_write_status(n, &quota);
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&quota)));
+    buffer_close(&quota);
+}
+
 /* Finds the user whose permissions apply to a request. A named user is looked up on every request,
  * because a timer can fire after its user has been removed. Errors: DENIED; see also
  * users_find_by_name(). */
@@ -113,6 +121,8 @@ void node_script_request(struct node *n, struct script_request *request_take)
         script_messages_reply(n, slice_bytes(request->params));
     } else if (strcmp(request->method, "user_of") == 0) {
         find_user(n, request);
+    } else if (strcmp(request->method, "quota") == 0) {
+        report_quota(n, request);
     } else {
         dispatch_method(n, request, as_user ? &user : NULL);
     }

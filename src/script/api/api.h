@@ -12,6 +12,8 @@
 
 /* Opens "moonkeeper.core". Stack: [-0, +1]. Raises: out of memory. */
 int api_core_open(lua_State *L);
+/* Opens "moonkeeper.protobuf". Stack: [-n, +1]. Raises: out of memory. */
+int api_protobuf_open(lua_State *L);
 /* Registers metatables and the app configuration. Call once per state, before any script runs.
  * Stack: [-0, +0]. */
 void api_prepare(lua_State *L, struct bytes config);

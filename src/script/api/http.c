@@ -1,5 +1,6 @@
 /* moonkeeper.core: HTTP client and routing primitives for lua/moonkeeper/http.lua. */
 #include <lauxlib.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "port/http.h"
@@ -171,7 +172,7 @@ static const char *check_route_permission(lua_State *L, int index)
 static int core_http_route(lua_State *L)
 {
     static const char *const methods[] = {"*",      "GET",     "HEAD",  "POST", "PUT",
-                                          "DELETE", "OPTIONS", "PATCH", NULL};
+                                          "DELETE", "OPTIONS", "PATCH", "GRPC", NULL};
     const char *method = methods[luaL_checkoption(L, 1, NULL, methods)];
     size_t size;
     const char *pattern = luaL_checklstring(L, 2, &size);
@@ -259,6 +260,40 @@ static int core_http_send(lua_State *L)
     return send_chunk(L, LUA_OK, 0);
 }
 
+/* Expects the stream ID at stack index 1. */
+static int receive_message(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *task = task_require_waitable(L);
+    struct served *s = serve_find_stream(task->app->host, (uint64_t)lua_tointeger(L, 1));
+    if (s == NULL || s->receive == NULL ||
+        (s->received != NULL && s->received->kind == STREAM_HALF_CLOSED)) {
+        lua_pushnil(L);
+        return 1;
+    }
+    if (s->received == NULL) {
+        if (!s->receiving) {
+            s->receiving = true;
+            s->receive(s->ctx);
+        }
+        task_enqueue_waiter(task, &s->receivers);
+        return task_wait(L, UINT64_MAX, receive_message, 0);
+    }
+    lua_pushlstring(L, s->received->message, s->received->bytes);
+    free(s->received);
+    s->received = NULL;
+    s->receiving = false;
+    return 1;
+}
+
+/* http_receive(id) -> the next message of a gRPC call, or nil after the last one. Blocks. */
+static int core_http_receive(lua_State *L)
+{
+    luaL_checkinteger(L, 1);
+    return receive_message(L, LUA_OK, 0);
+}
+
 /* http_unroute(id) */
 static int core_http_unroute(lua_State *L)
 {
@@ -278,9 +313,13 @@ void api_http_prepare(lua_State *L)
 void api_http_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"http_request", core_http_request}, {"http_route", core_http_route},
-        {"http_unroute", core_http_unroute}, {"http_stream", core_http_stream},
-        {"http_send", core_http_send},       {NULL, NULL},
+        {"http_request", core_http_request},
+        {"http_route", core_http_route},
+        {"http_unroute", core_http_unroute},
+        {"http_stream", core_http_stream},
+        {"http_send", core_http_send},
+        {"http_receive", core_http_receive},
+        {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }

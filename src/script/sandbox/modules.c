@@ -156,6 +156,8 @@ void modules_open(lua_State *L, const struct script_app *app)
     lua_getfield(L, -1, "preload");
     lua_pushcfunction(L, api_core_open);
     lua_setfield(L, -2, "moonkeeper.core");
+    lua_pushcfunction(L, api_protobuf_open);
+    lua_setfield(L, -2, "moonkeeper.protobuf");
     lua_pop(L, 2);
 }
 

@@ -1,0 +1,111 @@
+-- Call handling that gRPC and the JSON gateway share.
+--
+-- `req` is the route's request, to which the protocol adds `format` (for moonkeeper.protobuf) and
+-- `requires_leader`. A `frame` function takes the size of an encoded message and returns the text
+-- that precedes and follows it.
+local messages = require "etcd.messages"
+local mk = require "moonkeeper"
+local protobuf = require "moonkeeper.protobuf"
+
+local transport = {}
+
+local STALL_MS = 30000 -- time for which a client that does not read may hold a large response
+local LEADER_POLL_MS = 500
+local LEADERLESS_POLLS_MAX = 4 -- long enough for an ordinary election
+
+--- Raises an error if the call must be rejected before its request is parsed.
+function transport.admit(method, req)
+  if not req.authenticated and not method.is_public then messages.raise { code = "denied" } end
+  if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
+end
+
+--- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
+--- in chunks.
+function transport.encode(req, type_name, response, frame)
+  local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
+  local prefix, suffix = frame(#encoded)
+  if type(encoded) == "string" then return prefix .. encoded .. suffix end
+  local first = encoded:read()
+  if #encoded == 0 then return prefix .. first .. suffix end
+  return function(send)
+    local _ <close> = encoded
+    local chunk = prefix .. first
+    while chunk ~= "" do
+      local _, err = mk.task.with_timeout(STALL_MS, send, #encoded == 0 and chunk .. suffix or chunk)
+      if err then error("cannot send a large response: " .. err.message, 0) end
+      chunk = encoded:read()
+    end
+  end
+end
+
+local Lists = {
+  __close = function(lists)
+    for i = 1, #lists do lists[i]:clear() end
+  end,
+}
+
+--- Runs a unary method and returns its response as transport.encode does.
+function transport.call(method, req, decode, frame)
+  local lists <close> = setmetatable({}, Lists) -- filled by messages.records
+  req.lists = lists
+  local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
+  return transport.encode(req, method.output, method.unary(request, req), frame)
+end
+
+-- ---- streams -------------------------------------------------------------------------------------
+
+--- A streaming call. It ends when all of its tasks have returned or one has raised a gRPC error.
+---@class etcd.Stream
+---@field req table
+---@field receive fun(): table? Waits for the next request. Returns nil after the last one.
+local Stream = {}
+Stream.__index = Stream
+
+local Mutex = { __close = function(mutex) mutex.slot:recv(0) end }
+
+--- Waits for exclusive use of the stream. The result must be assigned to a <close> variable.
+function Stream:lock()
+  self.mutex.slot:send(true)
+  return self.mutex
+end
+
+--- Sends a response. The caller must hold the lock.
+function Stream:write(response)
+  local encoded = transport.encode(self.req, self.output, response, self.frame)
+  if type(encoded) == "string" then self.send_chunk(encoded) else encoded(self.send_chunk) end
+end
+
+function Stream:send(response)
+  local _ <close> = self:lock()
+  self:write(response)
+end
+
+local function require_leader()
+  local polls = 0
+  while polls < LEADERLESS_POLLS_MAX do
+    mk.task.sleep(LEADER_POLL_MS)
+    polls = mk.raft.status().leader_id and 0 or polls + 1
+  end
+  messages.raise { code = "not_leader" }
+end
+
+local function run_handler(method, stream)
+  local monitor = stream.req.requires_leader and mk.task.spawn(require_leader)
+  if method.each then
+    for request in stream.receive do stream:send(method.each(request, stream.req)) end
+  else
+    method.stream(stream)
+  end
+  if monitor then monitor:cancel() end
+end
+
+--- Runs a streaming method. Returns the gRPC error that ended it, if any.
+function transport.run_stream(method, req, receive, send, frame)
+  local stream = setmetatable({
+    req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
+    mutex = setmetatable({ slot = mk.task.channel(1) }, Mutex),
+  }, Stream)
+  return (select(2, messages.try(mk.task.scope, run_handler, method, stream)))
+end
+
+return transport
