@@ -16,7 +16,7 @@ mk.on("leader_lost", function(ev)
   mk.log.info("hook leader_lost", { leader = ev.last_leader_id, reason = ev.reason })
 end)
 
--- A restarted node replays old commits, so only recent ones are logged.
+-- A restarted node receives the commits that it missed, so only recent ones are logged.
 mk.on("commit", function(ev)
   local is_recent = mk.time.wall_ms() - ev.time_ms < 1000
   if is_recent and ev.kind == "command" and ev.cmd == "set" and ev.args.key ~= "demo/heartbeat" then

@@ -87,8 +87,16 @@ local function mark_gap(watch, index)
   watch.ready:set()
 end
 
-local function mark_gap_all(index)
-  for _, watch in ipairs(core.call_atomic(copy_bag, all)) do core.call_atomic(mark_gap, watch, index) end
+-- A watch without a start index ignores the entries that the node replays after a restart.
+local function wants_entry(watch, index)
+  return index >= watch.from and (watch.has_start or index > core.replay_index())
+end
+
+-- Reports the loss of the entries from `first` to `last` to the watches that need any of them.
+local function mark_gap_all(first, last)
+  for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
+    if wants_entry(watch, last) then core.call_atomic(mark_gap, watch, first - 1) end
+  end
 end
 
 -- Frees space in the shared budget. If this watch is within its fair share, the largest queue is
@@ -107,7 +115,7 @@ end
 
 -- change: { index, encoded }, shared between watches.
 local function enqueue(watch, change)
-  if watch.closed or watch.failure or change.index < watch.from then return end
+  if watch.closed or watch.failure or not wants_entry(watch, change.index) then return end
   local queue, bytes = watch.queue, #change.encoded
   if queue.last - queue.first >= watch.capacity then mark_gap(watch, change.index) end
   reserve_bytes(watch, bytes, change.index)
@@ -174,7 +182,7 @@ local function follow(self)
     local batch <close>, next_index, compacted = core.changes("", from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
-      if compacted then mark_gap_all(from - 1) end
+      if compacted then mark_gap_all(from, next_index - 1) end
       dispatch_batch(batch)
       self.queued_until = next_index
     else -- The node is shutting down or overloaded.
@@ -193,6 +201,7 @@ end
 local function add(watch, from)
   follower = follower or start_follower()
   watch.from = math.max(from or core.next_index(), follower.next_index)
+  watch.has_start = from ~= nil
   watch.history_index = from and from < watch.from and from or nil
   watch.gap_index = (watch.history_index or watch.from) - 1
   watch.owner = core.watch_exit()
@@ -331,6 +340,18 @@ function Watch:is_listed(event)
   end
 end
 
+-- Returns true if no further event will be delivered for the log entry at `index`, and none was lost.
+function Watch:is_entry_complete(index)
+  local source = self.history or self.queue
+  local changes, position = source.events or source, source.first
+  while changes[position] and changes[position].index == index do
+    local event = self.pages and decode(self, changes[position])
+    if not event or not self:is_listed(event) then return false end
+    position = position + 1
+  end
+  return not self.lost and not self.closed
+end
+
 -- Returns the next event of the listing if there is one. Otherwise returns the next encoded change
 -- and true, or nil if no change is available.
 local function pop(watch)
@@ -400,7 +421,10 @@ function Watch:next(ms)
         return event
       else
         event = decode(self, event)
-        if event and not self:is_listed(event) then return event end
+        if event and not self:is_listed(event) then
+          event.last = self:is_entry_complete(event.index)
+          return event
+        end
       end
     end
   end

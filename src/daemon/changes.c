@@ -25,6 +25,8 @@ enum {
     BUCKETS = 1024,
 };
 
+#define NO_START UINT64_MAX /* the client did not request a start index */
+
 struct stream {
     LIST_ENTRY(stream) link, bucket_link;
     struct daemon_changes *owner; /* NULL once closed; the pending reply frees the stream */
@@ -93,20 +95,27 @@ static void write_params(const char *prefix, raft_index from, uint32_t wait_ms, 
     write_u64(out, wait_ms);
 }
 
-static void fetch_changes(struct stream *s)
+/* Calls a method with the current permissions of the stream's user. */
+static void call_node(struct stream *s, const char *method, struct bytes params,
+                      node_reply_fn reply)
 {
     struct user user;
-    struct buffer params = {0};
     /* On failure the user is anonymous. */
     (void)daemon_access_http(s->owner->access, s->call, &user, NULL);
-    const struct node_caller caller = {.reply = on_reply,
+    const struct node_caller caller = {.reply = reply,
                                        .ctx = s,
                                        .can_receive = takes_reply,
                                        .is_disconnected = is_disconnected,
                                        .user = &user};
     s->pending = true;
+    node_call_from(s->owner->node, bytes_of_string(method), params, &caller);
+}
+
+static void fetch_changes(struct stream *s)
+{
+    struct buffer params = {0};
     write_params(s->prefix, s->from, 0, &params);
-    node_call_from(s->owner->node, bytes_of_string("changes"), buffer_bytes(&params), &caller);
+    call_node(s, "changes", buffer_bytes(&params), on_reply);
     buffer_close(&params);
 }
 
@@ -146,6 +155,18 @@ static void add_data(struct buffer *out, struct bytes value)
     buffer_add_format(out, "\n\n");
 }
 
+/* Appends a change with the additional field "last". */
+static void add_change(struct buffer *out, struct bytes change, bool is_last)
+{
+    struct reader r = reader_of(change);
+    struct buffer fields = {0};
+    write_map(&fields, read_map(&r) + 1);
+    write_raw(&fields, bytes_of(r.at, reader_left(&r)));
+    write_bool_field(&fields, "last", is_last);
+    add_data(out, buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
 /* Attaches the ID only to an entry's last change, so that a partly received entry is replayed in
  * full. */
 static void add_changes(struct buffer *out, struct bytes changes)
@@ -157,10 +178,11 @@ static void add_changes(struct buffer *out, struct bytes changes)
         struct bytes change = next;
         uint64_t index = view_u64(change, "index");
         next = i + 1 < count ? read_raw(&r) : (struct bytes){0};
-        if (view_u64(next, "index") != index) {
+        bool is_last = view_u64(next, "index") != index;
+        if (is_last) {
             buffer_add_format(out, "id: %" PRIu64 "\n", index);
         }
-        add_data(out, change);
+        add_change(out, change, is_last);
     }
 }
 
@@ -245,6 +267,28 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         }
         send_reply(s, reply->result);
     }
+}
+
+static void on_barrier(void *ctx, const struct node_reply *reply)
+{
+    struct stream *s = ctx;
+    if (s->owner == NULL) {
+        free_stream(s);
+    } else if (reply->err != ERR_OK) {
+        reject_stream(s, reply);
+    } else {
+        s->from = view_as_u64(reply->result) + 1;
+        fetch_changes(s);
+    }
+}
+
+/* Starts a stream after the committed entries, so that it does not report log replay. */
+static void fetch_after_replay(struct stream *s)
+{
+    struct buffer params = {0};
+    write_array(&params, 0);
+    call_node(s, "barrier", buffer_bytes(&params), on_barrier);
+    buffer_close(&params);
 }
 
 /* ---- shared long poll ------------------------------------------------------------------------ */
@@ -343,7 +387,7 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
 {
     char prefix[HTTP_VALUE_BYTES_MAX] = "";
     const char *last = http_header(call, "Last-Event-ID");
-    raft_index now = node_last_applied(d->node) + 1, from = now;
+    raft_index now = node_last_applied(d->node) + 1, from = NO_START;
     if (!daemon_http_number(call, request, "from", &from)) {
         return;
     }
@@ -353,6 +397,8 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         return;
     }
     from = last != NULL ? strtoull(last, NULL, 10) + 1 : from;
+    bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
+    from = from == NO_START ? now : from;
     struct stream *s = NEW(struct stream);
     *s = (struct stream){.owner = d,
                          .call = call,
@@ -364,7 +410,11 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
         d->next = d->pending ? d->next : now;
     }
     link_stream(d, s);
-    fetch_changes(s);
+    if (awaits_replay) {
+        fetch_after_replay(s);
+    } else {
+        fetch_changes(s);
+    }
     start_poll(d);
 }
 

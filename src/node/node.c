@@ -52,6 +52,7 @@ static void persist(struct node *n, const struct raft_event *event, const struct
         log_cache_truncate(&n->log, fx->persist.truncate_from);
         members_truncate(n, fx->persist.truncate_from);
         skip_truncate(n, fx->persist.truncate_from);
+        catch_up_limit_replay(n, fx->persist.truncate_from - 1);
     }
     raft_index lo = fx->persist.lo;
     raft_index hi = fx->persist.hi;

@@ -266,6 +266,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     n->commit_index = recovered.snapshot.index;
     n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
+    n->catch_up.replay_index = raft_last_index(n->raft);
     members_compact(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
@@ -282,6 +283,9 @@ enum err node_open(const struct node_options *options, const struct node_ports *
 void node_set_script_host(struct node *n, struct script_host *host)
 {
     n->scripts = host;
+    if (host != NULL) {
+        script_host_set_replay_index(host, n->catch_up.replay_index);
+    }
     if (n->started) {
         hook_events_publish_view(n);
     }

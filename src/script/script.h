@@ -341,6 +341,9 @@ void script_view_copy(struct script_view *to, const struct script_view *from);
 /* Replaces the view. Wakes the host only if the role, term or readiness changed or the lease was
  * shortened. [any thread] */
 void script_host_set_view(struct script_host *host, const struct script_view *view);
+/* Sets the last log entry that the node replays after a restart. Hooks and watches without a start
+ * index skip the entries up to it. [any thread] */
+void script_host_set_replay_index(struct script_host *host, uint64_t index);
 
 /* ---- leader-only work, shutdown ------------------------------------------------------------ */
 

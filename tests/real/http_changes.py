@@ -70,6 +70,24 @@ class Changes(unittest.TestCase):
     def put(self, key, value="x"):
         return self.request("PUT", "/kv/" + quote(key), value)["index"]
 
+    def test_log_replay_is_not_streamed(self):
+        with Cluster(BINARY, n=2) as cluster:
+            self.node = cluster.wait_leader()
+            self.put("old")
+            for node in cluster.nodes:
+                node.stop()
+            self.node.start()
+            wait_until(self.node.status, 30, "the node to respond")
+            connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=60)
+            self.addCleanup(connection.close)
+            connection.request("GET", "/changes")  # The node cannot replay its log without a quorum.
+            next(node for node in cluster.nodes if node is not self.node).start()
+            while (response := connection.getresponse()).status >= 500:
+                connection.close()
+                connection.request("GET", "/changes")
+            self.put("new")
+            self.assertIn(b'"key":"new"', next(line for line in response if line.startswith(b"data:")))
+
     def test_changes_are_filtered_by_prefix(self):
         first = self.put("ä/1")
         self.put("b")
@@ -99,7 +117,9 @@ class Changes(unittest.TestCase):
         while source.last_id != str(last):
             if keys == ["a/0", "a/1"]:  # The ID advances only after the entry's last change.
                 self.assertEqual(source.last_id, known)
-            keys.append(source.next()[1]["key"])
+            change = source.next()[1]
+            self.assertEqual(change["last"], change["key"] in ("a/2", "a/9"))
+            keys.append(change["key"])
         self.assertEqual(keys, ["a/0", "a/1", "a/2", "a/9"])
 
     def test_resume_from_a_future_index(self):

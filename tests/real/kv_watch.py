@@ -43,11 +43,14 @@ class KvWatch(unittest.TestCase):
         second = self.propose("delete", key="a/x")
         watch = self.watch("a/", "--from", str(first))
         self.assertEqual(json.loads(watch.stdout.readline()), {
-            "index": first, "key": "a/x", "after": {"changes": 1, "created": first, "value": 1, "version": first}})
+            "index": first, "key": "a/x", "last": True,
+            "after": {"changes": 1, "created": first, "value": 1, "version": first}})
         gone = json.loads(watch.stdout.readline())
         self.assertEqual((gone["index"], gone["before"]["value"], "after" in gone), (second, 1, False))
         third = self.propose("set", key="a/y", value="ä")
         self.assertEqual(json.loads(watch.stdout.readline())["index"], third)
+        self.propose("txn", ops=[{"op": "set", "key": key, "value": 1} for key in ("a/1", "a/2", "b")])
+        self.assertEqual([json.loads(watch.stdout.readline())["last"] for _ in range(2)], [False, True])
 
     def test_watch_resumes_after_restart(self):
         read = self.propose("set", key="a", value=1)

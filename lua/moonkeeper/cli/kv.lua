@@ -140,6 +140,16 @@ end
 
 -- ---- watch ---------------------------------------------------------------------------------------
 
+-- Prints the changes of one reply, which never splits a log entry.
+local function print_changes(changes)
+  local all = {}
+  for i, change in ipairs(changes) do all[i] = change end
+  for i, change in ipairs(all) do
+    local is_last = i == #all or all[i + 1].index ~= change.index
+    cli.printf('%s,"last":%s}', cli.to_json(change):sub(1, -2), is_last)
+  end
+end
+
 local function watch(args, flags)
   local from = cli.integer_flag(flags, "from", "a log index") or cli.call("barrier", cli.timeout_ms()) + 1
   if from == 0 then cli.invalid_flag(flags, "from", "a log index") end
@@ -149,7 +159,7 @@ local function watch(args, flags)
       cli.fail("not_found",
         ("changes before revision %d have been compacted; read the keys again"):format(reply.compacted))
     end
-    for _, change in ipairs(reply.changes) do io.write(cli.to_json(change), "\n") end
+    print_changes(reply.changes)
     io.stdout:flush()
     from = reply.next
   end
@@ -198,7 +208,9 @@ return {
     name = "watch", arguments = "[PREFIX]", max = 1, run = watch,
     summary = "stream changes",
     about = "Stream changes to keys that start with PREFIX. Each change is a JSON line with the old record, "
-      .. "the new record and the log index. To resume without gaps, pass the last index plus 1 to --from.",
+      .. "the new record and the log index. The changes of a transaction share an index, and "
+      .. '"last" is true for the final one. To resume, pass the index of the latest line to --from, plus 1 '
+      .. 'if its "last" is true.',
     flags = { { "from", "REVISION", "log index to start from" } },
   },
 }

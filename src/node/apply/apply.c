@@ -59,6 +59,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     cluster_version_reload(n);
     quota_load(n);
     users_machine_changed(n, (struct bytes){0});
+    catch_up_limit_replay(n, last_applied);
     n->apply.last_applied = last_applied;
     kv_history_reset(n);
     n->apply.cluster_time_ms = meta->cluster_time_ms;

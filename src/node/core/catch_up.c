@@ -16,6 +16,16 @@ bool node_has_caught_up(const struct node *n)
     return n->catch_up.done;
 }
 
+void catch_up_limit_replay(struct node *n, raft_index index)
+{
+    if (index < n->catch_up.replay_index) {
+        n->catch_up.replay_index = index;
+        if (n->scripts != NULL) {
+            script_host_set_replay_index(n->scripts, index);
+        }
+    }
+}
+
 void catch_up_round(struct node *n)
 {
     struct catch_up *c = &n->catch_up;
@@ -24,6 +34,7 @@ void catch_up_round(struct node *n)
     }
     if (n->stuck.at != 0) { /* A stuck node cannot advance further. */
         c->done = true;
+        catch_up_limit_replay(n, n->apply.last_applied);
         return;
     }
     raft_index applied = n->apply.last_applied;
@@ -31,4 +42,7 @@ void catch_up_round(struct node *n)
     c->done = raft_leader(n->raft) != 0 && applied >= c->index &&
               raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
               (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
+    if (c->done) {
+        catch_up_limit_replay(n, applied); /* The rest of the log was uncommitted at startup. */
+    }
 }

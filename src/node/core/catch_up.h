@@ -3,7 +3,10 @@
  * After a restart, entries past the snapshot are not known to be committed, so the state may be
  * older than replies sent before the restart. The node has caught up once it has applied the commit
  * index first reported by the leader and an entry from that leader's term (§8), and the built-in
- * state machine is installed. */
+ * state machine is installed.
+ *
+ * Until then, the node replays entries from its recovered log. The previous process may have applied
+ * them, so they are not reported to hooks and watches as new events. */
 #ifndef MK_NODE_CORE_CATCH_UP_H
 #define MK_NODE_CORE_CATCH_UP_H
 
@@ -19,10 +22,13 @@ struct catch_up {
     bool done;
     raft_term term;   /* Term of the most recent leader. */
     raft_index index; /* Highest commit index that any leader reported in its first append. */
+    raft_index replay_index; /* Last entry that counts as replayed. Never increases. */
 };
 
 /* Must be called for each received message, after the core has processed it. */
 void catch_up_on_message(struct node *n, const struct raft_message *m);
+/* Declares that the entries after index are new. Must be called before they are applied. */
+void catch_up_limit_replay(struct node *n, raft_index index);
 /* Checks whether the node has caught up. */
 void catch_up_round(struct node *n);
 

@@ -30,7 +30,9 @@ void members_applied(struct node *n, raft_index index)
     if (at == 0) {
         return; /* Already installed from a snapshot. */
     }
-    emit_member_events(n, &m->stack[at - 1].members, &m->stack[at].members, index);
+    if (index > n->catch_up.replay_index) {
+        emit_member_events(n, &m->stack[at - 1].members, &m->stack[at].members, index);
+    }
     members_compact(n, index);
     if (n->started) {
         peers_sync_members(n);

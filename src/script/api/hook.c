@@ -223,6 +223,13 @@ static int core_next_index(lua_State *L)
     return 1;
 }
 
+/* replay_index() -> index of the last entry that the node replays after a restart */
+static int core_replay_index(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)atomic_load(&thread_app(L)->host->feed.replay_index));
+    return 1;
+}
+
 /* hooks(event?) -> array of the app's hooks, in call order */
 static int core_hooks(lua_State *L)
 {
@@ -343,6 +350,7 @@ void api_hook_add(lua_State *L)
         {"on_in_scope", core_on_in_scope},
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},
+        {"replay_index", core_replay_index},
         {"hooks", core_hooks},
         {"emit", core_emit},
         {"event_name_error", core_event_name_error},

@@ -35,6 +35,11 @@ bool script_host_wants_commits(const struct script_host *host)
     return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
 }
 
+void script_host_set_replay_index(struct script_host *host, uint64_t index)
+{
+    atomic_store(&host->feed.replay_index, index);
+}
+
 /* ---- requesting commits ---------------------------------------------------------------------- */
 
 static void request_commits(struct script_host *host, uint64_t from_index, bool keep_waiting)
@@ -108,11 +113,14 @@ void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_i
 {
     struct feed *feed = &host->feed;
     uint64_t next = feed_next_index(host);
+    bool skips_replay = from_index == 0;
     if (from_index == 0) {
         from_index = next;
     }
-    hook->cursor =
-        (struct feed_cursor){.position = feed->hi, .next_index = from_index, .id = ++host->cursors};
+    hook->cursor = (struct feed_cursor){.position = feed->hi,
+                                        .next_index = from_index,
+                                        .skips_replay = skips_replay,
+                                        .id = ++host->cursors};
     atomic_store_explicit(&feed->wanted, true, memory_order_relaxed);
     if (!feed->running) {
         if (feed->ring == NULL) {
@@ -185,10 +193,14 @@ bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_
     struct feed_cursor *cursor = &hook->cursor;
     for (; cursor->position < feed->hi; cursor->position++) {
         struct commit_item *item = *ring_slot(feed, cursor->position);
-        if (item->index >= cursor->next_index) {
+        if (item->index < cursor->next_index) {
+            continue;
+        }
+        if (!cursor->skips_replay || item->index > atomic_load(&feed->replay_index)) {
             *out = item;
             return true;
         }
+        cursor->next_index = item->index + 1;
     }
     return false;
 }

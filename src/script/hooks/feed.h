@@ -20,6 +20,7 @@ struct script_host;
 struct feed_cursor {
     uint64_t position;   /* window position of the next item */
     uint64_t next_index; /* lowest log index still to deliver */
+    bool skips_replay;   /* the hook did not request a start index */
     bool parked;         /* does not pin the window */
     uint64_t id;         /* subscription ID reported to the observer */
 };
@@ -32,6 +33,7 @@ struct feed {
     uint64_t last_index; /* newest commit received, initially the start index - 1 */
     bool running;
     atomic_bool wanted;
+    _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 
 void feed_init(struct feed *feed, uint32_t commits_max);

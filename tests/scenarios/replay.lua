@@ -1,0 +1,70 @@
+-- What hooks and watches see after a restart, and how watches resume.
+local t = require "moonkeeper.test"
+
+local SIM = { modes = { "sim" }, seeds = 5 }
+local SCRIPTS = { "tests/scenarios/scripts/replay_recorder.lua" }
+
+local function set(c, value) return t.ok(c:propose("kv", "set", { key = "k", value = value })) end
+
+local function seen(c, id)
+  c:run_for(5000)
+  return t.ok(c:node(id):eval "return mk.cluster.call(mk.info().id, 'seen')")
+end
+
+t.describe("after a restart", function()
+  t.it("replayed entries reach only the hooks and watches with a start index", function()
+    local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
+    c:start()
+    local id = c:wait_leader().id % 4 + 1
+    t.ok(c:remove(id % 4 + 1))
+    set(c, "a")
+    t.eq(seen(c, id).members, tostring(c:node(id % 4 + 1)))
+    c:crash(id)
+    set(c, "b")
+    c:restart(id)
+    t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+  end, SIM)
+
+  t.it("entries that replace an uncommitted tail are new", function()
+    local c <close> = t.cluster { scripts = SCRIPTS }
+    c:start()
+    local old = c:wait_leader()
+    set(c, "a")
+    c:isolate(old.id)
+    for _ = 1, 10 do old:submit "uncommitted" end
+    c:run_for(100)
+    c:crash(old.id)
+    c:wait_leader(10000)
+    t.lt(set(c, "b").index, 15)
+    c:heal()
+    c:restart(old.id)
+    t.eq(seen(c, old.id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+  end, SIM)
+
+  t.it("a watch reports the history before the snapshot as a gap", function()
+    local c <close> = t.cluster { scripts = SCRIPTS }
+    c:start()
+    c:wait_leader()
+    set(c, "a")
+    set(c, "b")
+    t.ok(c:node(1):eval "mk.raft.barrier() return mk.raft.snapshot()")
+    c:stop(1)
+    c:start(1)
+    local events = seen(c, 1)
+    t.eq({ events.watch, events.watch_from }, { "", "gapbsynced" })
+  end, SIM)
+end)
+
+t.it("a watch marks its last change of each transaction", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local flags = t.ok(c:wait_leader():eval [[
+    local live, ops = mk.kv.watch "o/", {}
+    for i, key in ipairs { "o/1", "o/2", "other" } do ops[i] = { op = "set", key = key, value = i } end
+    local index = assert(mk.kv.txn(ops))[1].index
+    assert(mk.kv.set("o/3", 3))
+    local function read(watch) return { watch:next().last, watch:next().last, watch:next().last } end
+    return { read(live), read(mk.kv.watch("o/", { from = index })) }
+  ]])
+  t.eq(flags, { { false, true, true }, { false, true, true } })
+end, SIM)
