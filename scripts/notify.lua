@@ -1,23 +1,28 @@
--- notify: delivers election, term, quorum and membership events to a webhook or a program. See
--- scripts/README.md for settings, keys and guarantees.
+-- notify: delivers election, term, quorum and membership events, and changes to keys, to a webhook or
+-- a program. See scripts/README.md for settings, keys and guarantees.
 --
 -- Every node records the events that it observes under a deterministic key, and the first write
 -- wins. The leader delivers each event and records the outcome:
 --
 --   pending -> accepted     the receiver acknowledged the event
 --           -> summarized   the event was merged into a summary event
+--           -> rejected     the receiver rejected the event permanently
 --           -> given_up     delivery failed for give_up_ms
 --
---   notify.events      event IDs and descriptions
---   notify.collector   recording of local events
---   notify.outbox      replicated event queue
---   notify.backoff     replicated retry state
---   notify.receiver    webhook and program delivery
+--   notify.events         event IDs and descriptions
+--   notify.collector      recording of local events
+--   notify.outbox         replicated event queue
+--   notify.backoff        replicated retry state
+--   notify.receiver       webhook and program delivery
+--   notify.forward        forwarding of changes to keys
+--   notify.dead_letters   permanently rejected events
 local mk = require "moonkeeper"
 local outbox = require "notify.outbox"
 local events = require "notify.events"
 local collector = require "notify.collector"
 local backoff = require "notify.backoff"
+local dead_letters = require "notify.dead_letters"
+local forward = require "notify.forward"
 local receiver = require "notify.receiver"
 
 local settings = mk.config.declare {
@@ -25,8 +30,14 @@ local settings = mk.config.declare {
   url = { type = "string", check = receiver.check_url },
   headers = { type = "table", values = { type = "string" }, check = receiver.check_headers },
   argv = { type = "table", min = 1, items = { type = "string" } },
-  events = { type = "table", min = 1, default = events.kinds,
-    items = { type = "string", one_of = events.kinds } },
+  events = { type = "table", min = 1, items = { type = "string", one_of = events.kinds } },
+  forward = { type = "table", default = {}, unique = "name", items = { type = "table", fields = {
+    name = { type = "string", required = true, format = "name", max = 48 },
+    prefix = { type = "string", required = true, max = 1024 },
+    max_bytes = { type = "integer", min = 1 },
+    on_full = { type = "string", one_of = { "reject", "drop" } },
+  } } },
+  dead_letters = { type = "integer", min = 1, max = 1000, default = 100 },
   timeout_ms = { type = "integer", min = 1, default = 10000 },
   retry_ms = { type = "integer", min = 1, default = 1000 },
   retry_max_ms = { type = "integer", min = 1, default = 60000 },
@@ -39,9 +50,12 @@ if (settings.url == nil) == (settings.argv == nil) then
   error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
 end
 if settings.keep < settings.rate_limit then error("config: keep must be at least rate_limit", 0) end
+settings.events = settings.events or settings.forward[1] and {} or events.kinds
 
 local keys = { events = settings.prefix .. "/events/", trimmed = settings.prefix .. "/trimmed",
   attempt = settings.prefix .. "/attempt" }
+local rejected = dead_letters.new(settings)
+forward.start(settings, rejected)
 collector.start(settings, keys)
 
 -- IDs of events that were delivered but are not yet recorded as accepted. They prevent a duplicate
@@ -73,6 +87,12 @@ function Sender:mark_accepted(item)
   mk.log.info("notify: event delivered", { id = item.value.id, text = item.value.text })
 end
 
+function Sender:mark_rejected(item, reason)
+  rejected:add(item.value, reason, self.lead)
+  self.outbox:close(item, "rejected")
+  self.backoff:reset()
+end
+
 function Sender:give_up(item, reason)
   given_up:add()
   mk.log.error("notify: giving up on event", { id = item.value.id, reason = reason })
@@ -87,12 +107,15 @@ function Sender:deliver(item)
     self:give_up(item, "repeated leader failures during delivery")
     return 0
   end
-  local accepted, reason, after_ms = receiver.send(settings, event, self.lead.token)
+  local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, self.lead.token)
   accepted_here[event.id] = accepted or nil
   if accepted and is_saved then mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id }) end
   self.lead:check()
   if accepted then
     self:mark_accepted(item)
+    return 0
+  elseif is_permanent then
+    self:mark_rejected(item, reason)
     return 0
   elseif mk.time.now_ms() - item.since_ms > settings.give_up_ms then
     self:give_up(item, reason)
@@ -128,6 +151,8 @@ end
 
 mk.while_leader("notify", function(lead)
   if settings.prefix ~= "notify" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  lead:spawn(rejected.monitor, rejected)
+  if not settings.events[1] then return end
   local changed = mk.task.event()
   local sender = setmetatable({ lead = lead, outbox = outbox.new(lead, settings, keys),
     throttled = false, -- If the rate limit was reached, pending events are summarized.

@@ -3,8 +3,9 @@ local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
+local subscription = require "moonkeeper.kv.subscription"
 
-local kv = { watch = require "moonkeeper.watch" }
+local kv = { watch = require "moonkeeper.watch", subscribe = subscription.subscribe }
 
 local PAGE_KEYS = 1000
 
@@ -19,7 +20,7 @@ local arguments = { if_version = "number", lease = true, previous = "boolean", k
   limit = "number", compare = "table", otherwise = "table", reserve = "boolean" }
 local write_options = extend(options.propose, { fence = true, if_version = "number", previous = "boolean" })
 local set_options = extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
-local create_options = extend(options.propose, { fence = true, lease = true })
+local create_options = extend(options.propose, { fence = true, lease = true, reserve = "boolean" })
 local delete_range_options = extend(options.propose, { fence = true, previous = "boolean", limit = "number" })
 local txn_options = extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
 local list_options = extend(options.query, { keys_only = "boolean" })
@@ -42,6 +43,13 @@ local function split_options(opts, args)
     end
   end
   return args, proposal
+end
+
+-- Lets the writes of a subscription handler use the reserves by default. Otherwise, a full backlog or quota
+-- would prevent the handler from finishing the batch that frees the space.
+local function add_reserve(args)
+  args.reserve = subscription.is_in_handler()
+  return args
 end
 
 -- Adds a key range to args: either a prefix or the half-open interval {from =, to =}.
@@ -69,7 +77,7 @@ end
 function kv.set(key, value, opts)
   check_key(key)
   names.check_options(opts, set_options, 2)
-  return raft.propose("kv", "set", split_options(opts, { key = key, value = value }))
+  return raft.propose("kv", "set", split_options(opts, add_reserve { key = key, value = value }))
 end
 
 function kv.delete(key, opts)
@@ -82,7 +90,7 @@ end
 function kv.create(prefix, value, opts)
   if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 2) end
   names.check_options(opts, create_options, 2)
-  return raft.propose("kv", "create", split_options(opts, { prefix = prefix, value = value }))
+  return raft.propose("kv", "create", split_options(opts, add_reserve { prefix = prefix, value = value }))
 end
 
 -- Raises the named fence, so that writes with older tokens are rejected.
@@ -136,7 +144,7 @@ end
 function kv.txn(ops, opts)
   if type(ops) ~= "table" then error("txn(ops): ops must be a list of operations", 2) end
   names.check_options(opts, txn_options, 2)
-  local args, proposal = split_options(opts, { ops = normalize_ops(ops) })
+  local args, proposal = split_options(opts, add_reserve { ops = normalize_ops(ops) })
   args.otherwise = args.otherwise and normalize_ops(args.otherwise)
   local result, err = raft.propose("kv", "txn", args, proposal)
   if not result then return nil, err end

@@ -6,7 +6,7 @@ local receiver = require "notify.receiver"
 local collector = {}
 
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it
--- first. Events below the watermark are skipped, since a restarted node replays membership events.
+-- first. Events below the watermark are skipped, since a lagging node reports old membership events.
 local function record(settings, keys, event)
   if not mk.raft.is_leader() then mk.task.sleep(math.random(20, 60)) end
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
@@ -22,12 +22,13 @@ local function record(settings, keys, event)
 end
 
 -- Delivers quorum_lost directly, because it cannot be committed without a quorum. Retries until the
--- receiver accepts it (returns true) or a leader can take over (returns false).
+-- receiver accepts it (returns true), or until it rejects it permanently or a leader can take over
+-- (returns false).
 local function deliver_directly(settings, event)
   local pause_ms = settings.retry_ms
   while true do
-    local accepted, reason, after_ms = receiver.send(settings, event, 0)
-    if accepted then return true end
+    local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, 0)
+    if accepted or is_permanent then return accepted end
     local wait_ms = math.max(pause_ms, after_ms or 0)
     mk.log.warn("notify: delivery failed", { id = event.id, reason = reason, retry_in_ms = wait_ms })
     mk.task.sleep(wait_ms)

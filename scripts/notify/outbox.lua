@@ -118,7 +118,7 @@ local function with_state(item, state, lead)
   return { op = "set", key = item.key, value = value, if_version = item.version }
 end
 
--- Marks an event as accepted or given_up and clears the retry state. Returns false on a conflict.
+-- Marks an event as finished and clears the retry state. Returns false on a conflict.
 function Outbox:close(item, state)
   return self:commit { with_state(item, state, self.lead), { op = "delete", key = self.keys.attempt } }
 end

@@ -16,19 +16,23 @@ function receiver.check_headers(headers)
   end
 end
 
--- Attempts one delivery. Returns whether it was accepted, the failure reason, and any Retry-After
--- delay.
+-- Client errors that invite a retry: Request Timeout, Too Early and Too Many Requests.
+local TEMPORARY = { [408] = true, [425] = true, [429] = true }
+
+-- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
+-- delay, and whether the failure is permanent.
 function receiver.send(settings, event, token)
   local body = mk.json.encode { id = event.id, event = event.event, text = event.text, term = event.term,
     time_ms = event.observed_ms, details = event.details, events = event.events, count = event.count,
-    token = token }
+    changes = event.changes, token = token }
   if settings.url then
     local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
     for name, value in pairs(settings.headers or {}) do headers[name] = value end
     local resp, err = mk.http.post(settings.url,
       { body = body, headers = headers, timeout_ms = settings.timeout_ms })
     if not resp then return false, tostring(err) end
-    return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms
+    local is_permanent = resp.status // 100 == 4 and not TEMPORARY[resp.status] and not resp.retry_after_ms
+    return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
     env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })

@@ -26,6 +26,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock", cmd_lock},
     {"run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
     {"certificates", "certificates", "print node certificates for HTTPS clients", cmd_certificates},
+    {"subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {"quota", "quota show|set ...", "show or change the state quota", cmd_lua},
     {"transfer", "transfer [ID]", "transfer leadership to another node", cmd_lua},
     {"snapshot", "snapshot save|status|resync", "manage snapshots or resync a node", cmd_lua},

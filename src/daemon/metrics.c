@@ -128,6 +128,40 @@ static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
           number(snapshot, "first_index"));
 }
 
+/* ---- subscriptions -------------------------------------------------------------------------- */
+
+/* Writes one sample per subscription: the field `key` of its status, multiplied by scale. */
+static void sample_subscriptions(struct metrics *m, struct bytes list, const char *key,
+                                 double scale)
+{
+    for (uint32_t i = 0; i < view_count(list); i++) {
+        char name[64];
+        struct bytes item = view_at(list, i);
+        const struct metrics_label label = {"subscription",
+                                            view_text(item, "name", name, sizeof name)};
+        metrics_sample(m, &label, 1, number(item, key) * scale);
+    }
+}
+
+static void subscription_metrics(struct metrics *m, struct bytes list)
+{
+    metrics_family(m, "subscription_lag_changes", METRICS_GAUGE,
+                   "Changes that a subscription has not acknowledged.");
+    sample_subscriptions(m, list, "lag", 1);
+    metrics_family(m, "subscription_lag_seconds", METRICS_GAUGE,
+                   "Age of the oldest change in a subscription's backlog.");
+    sample_subscriptions(m, list, "lag_ms", 1e-3);
+    metrics_family(m, "subscription_backlog_bytes", METRICS_GAUGE,
+                   "Size of a subscription's backlog.");
+    sample_subscriptions(m, list, "bytes", 1);
+    metrics_family(m, "subscription_limit_bytes", METRICS_GAUGE,
+                   "Size limit of a subscription's backlog.");
+    sample_subscriptions(m, list, "max_bytes", 1);
+    metrics_family(m, "subscription_dropped_total", METRICS_COUNTER,
+                   "Changes that a subscription has dropped for lack of space.");
+    sample_subscriptions(m, list, "dropped", 1);
+}
+
 /* ---- scripts -------------------------------------------------------------------------------- */
 
 struct hook_labels {
@@ -244,6 +278,7 @@ void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct m
     node_status(sources->node, &status);
     raft_metrics(page, buffer_bytes(&status), sources->node);
     disk_metrics(page, buffer_bytes(&status), sources->fs);
+    subscription_metrics(page, view_get(buffer_bytes(&status), "subscriptions"));
     process_metrics(page, sources);
     if (sources->scripts != NULL) {
         script_metrics(page, sources->scripts);

@@ -250,6 +250,7 @@ struct machines *machine_host_new(const struct machines_options *options, struct
 {
     struct machines *m = NEW(struct machines);
     m->state = options->state;
+    m->subscriptions.state = options->state;
     m->log = options->log;
     m->instructions_max = options->instructions_max != 0 ? options->instructions_max
                                                          : MACHINES_INSTRUCTIONS_MAX_DEFAULT;
@@ -293,6 +294,7 @@ void machines_free(struct machines *m)
     machine_memory_close(&m->memory);
     buffer_close(&m->run.packing);
     machine_kv_close(&m->kv);
+    subscriptions_close(&m->subscriptions);
     for (size_t i = 0; i < m->count; i++) {
         st_free(m->list[i]->st);
         free(m->list[i]);

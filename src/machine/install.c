@@ -279,6 +279,7 @@ enum err machines_reload(struct machines *m, struct errmsg *errmsg)
         list_remove(m, last);
         discard(m, last);
     }
+    subscriptions_load(&m->subscriptions);
     const uint8_t prefix[] = {MACHINES_KEY_SYSTEM, MACHINES_KEY_SOURCES};
     struct state_cursor c;
     enum err e = ERR_OK;

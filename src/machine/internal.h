@@ -10,6 +10,7 @@
 #include "machine/run.h"
 #include "machine/sandbox/memory.h"
 #include "machine/st.h"
+#include "machine/subscriptions/subscriptions.h"
 #include "state/state.h"
 
 /* An installed state machine. The *_ref fields are Lua registry references. */
@@ -43,6 +44,7 @@ struct machines {
     struct machine_memory memory;
     struct machine_alloc_request failed_alloc; /* last failed allocation; new_size is 0 if none */
     struct machine_kv kv;
+    struct subscriptions subscriptions;
     size_t collect_at_bytes;
     uint64_t instructions_max;
     uint64_t spent; /* cost of the last call */

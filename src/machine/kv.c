@@ -41,7 +41,8 @@ enum field {
     FIELD_PREFIX = 2,
     FIELD_VALUE = 4,
     FIELD_IF_VERSION = 8,
-    FIELD_OP = 16
+    FIELD_OP = 16,
+    FIELD_RESERVE = 32, /* has no effect on a write that fits within the quota */
 };
 
 struct arguments {
@@ -56,11 +57,9 @@ static unsigned lookup_field(struct bytes name)
     static const struct {
         const char *name;
         enum field field;
-    } fields[] = {{"key", FIELD_KEY},
-                  {"value", FIELD_VALUE},
-                  {"op", FIELD_OP},
-                  {"if_version", FIELD_IF_VERSION},
-                  {"prefix", FIELD_PREFIX}};
+    } fields[] = {{"key", FIELD_KEY},       {"value", FIELD_VALUE},
+                  {"op", FIELD_OP},         {"if_version", FIELD_IF_VERSION},
+                  {"prefix", FIELD_PREFIX}, {"reserve", FIELD_RESERVE}};
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++) {
         if (bytes_is(name, fields[i].name)) {
             return fields[i].field;
@@ -86,6 +85,9 @@ static bool read_arguments(struct reader *r, struct arguments *a)
             break;
         case FIELD_PREFIX:
             a->prefix = read_str_or_bin(r, KEY_BYTES_MAX - CREATED_BYTES);
+            break;
+        case FIELD_RESERVE:
+            read_bool(r);
             break;
         case FIELD_OP:
             a->op = read_str_or_bin(r, SIZE_MAX);
@@ -198,8 +200,12 @@ static bool write_value(struct bytes value, struct buffer *out)
            value_copy(&r, TABLE_DEPTH_MAX, NULL, out, &depth);
 }
 
+/* Returns false if the key has already been modified or a subscription must record the change. */
 static bool mark_changed(struct kv_context *t, struct bytes key)
 {
+    if (subscriptions_match(t->call->subscriptions, key)) {
+        return false;
+    }
     uint64_t hash = XXH3_64bits(key.data, key.size);
     for (size_t i = 0; i < t->changed_count; i++) {
         if (t->changed[i] == hash) {
@@ -271,7 +277,7 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
 
 static bool set(struct kv_context *t, const struct arguments *a)
 {
-    if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP)) {
+    if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
     struct bytes path = record_path(t, a->key);
@@ -288,7 +294,7 @@ static bool set(struct kv_context *t, const struct arguments *a)
 
 static bool create(struct kv_context *t, const struct arguments *a)
 {
-    if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP)) {
+    if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP | FIELD_RESERVE)) {
         return false;
     }
     char text[KEY_BYTES_MAX + 1];
@@ -371,11 +377,12 @@ static operation_fn lookup_operation(struct bytes name)
     return NULL;
 }
 
-/* Runs a transaction whose only argument is ops. */
+/* Runs a transaction whose arguments are ops and optionally reserve, in this order. */
 static bool run_all(struct kv_context *t, struct reader *r)
 {
-    if (reader_peek(r) != WIRE_MAP || read_map(r) != 1 ||
-        !bytes_is(read_str_or_bin(r, SIZE_MAX), "ops") || reader_peek(r) != WIRE_ARRAY) {
+    uint32_t fields = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
+    if (fields < 1 || fields > 2 || !bytes_is(read_str_or_bin(r, SIZE_MAX), "ops") ||
+        reader_peek(r) != WIRE_ARRAY) {
         return false;
     }
     uint32_t count = read_array(r);
@@ -395,7 +402,9 @@ static bool run_all(struct kv_context *t, struct reader *r)
         }
     }
     write_bool_field(t->result, "succeeded", true);
-    return reader_end(r) == ERR_OK;
+    bool is_supported =
+        fields == 1 || (bytes_is(read_str_or_bin(r, SIZE_MAX), "reserve") && read_bool(r));
+    return is_supported && reader_end(r) == ERR_OK;
 }
 
 /* Runs a transaction atomically. */

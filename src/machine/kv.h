@@ -16,6 +16,7 @@
 #include "base/bytes.h"
 
 struct state;
+struct subscriptions;
 
 /* Scratch buffers. Zero-initialize before use. */
 struct machine_kv {
@@ -42,7 +43,8 @@ void machine_kv_write_key(struct bytes key, struct buffer *out);
  * unchanged, if the call must run in Lua. */
 struct machine_kv_call {
     struct state *state;
-    uint64_t index; /* entry index; last applied index for a query */
+    const struct subscriptions *subscriptions; /* writes under their prefixes are left to Lua */
+    uint64_t index;                            /* entry index; last applied index for a query */
     struct bytes name;
     struct bytes args;
     uint64_t limit_bytes; /* state quota; a write that might exceed it is left to Lua */

@@ -162,6 +162,7 @@ static struct machine_kv_call make_kv_call(const struct invocation *in, uint64_t
 {
     const struct reader *r = &in->arguments;
     return (struct machine_kv_call){.state = in->m->state,
+                                    .subscriptions = &in->m->subscriptions,
                                     .index = index,
                                     .name = in->name,
                                     .args = bytes_of(r->at, reader_left(r))};
@@ -197,6 +198,66 @@ static enum err check_quota(const struct machines *m, const struct machine_quota
                       quota->limit_bytes);
 }
 
+static bool is_kv(const struct machine *machine)
+{
+    return strcmp(machine->info.name, "kv") == 0;
+}
+
+/* Checks the quota and records the changes of a successful command for subscribers. Errors:
+ * QUOTA_EXCEEDED. */
+static enum err finish_command(const struct invocation *in, const struct machine_command *command,
+                               uint64_t before_bytes)
+{
+    enum err e = check_quota(in->m, command->quota, before_bytes, in->errmsg);
+    if (e != ERR_OK || !is_kv(in->machine)) {
+        return e;
+    }
+    const struct subscriptions_write write = {.command = command,
+                                              .uses_reserve =
+                                                  in->m->run.quota_class != QUOTA_NORMAL,
+                                              .before_bytes = before_bytes};
+    return subscriptions_capture(&in->m->subscriptions, &write, in->errmsg);
+}
+
+/* Runs a command in Lua, within a transaction. */
+static enum err run_command(struct invocation *in, const struct machine_command *command)
+{
+    struct machines *m = in->m;
+    if (command->user.size > 0 && in->machine->is_builtin_kv && bytes_is(in->name, "txn")) {
+        /* The allowance for the payload is just enough to store the largest value. */
+        in->instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX + command->payload.size / 3;
+    }
+    m->run.at = command->at;
+    m->run.fence = command->fence;
+    m->run.user = command->user;
+    m->run.admin = command->admin;
+    in->functions_ref = in->machine->apply_ref;
+    size_t start = in->result->size;
+    st_set_writable(in->machine->st, true);
+    m->run.quota_class = QUOTA_NORMAL;
+    uint64_t before_bytes = state_charged_bytes(m->state);
+    state_begin(m->state);
+    enum err e = run(in);
+    if (e == ERR_OK && finish_command(in, command, before_bytes) != ERR_OK) {
+        e = ERR_QUOTA_EXCEEDED;
+        in->result->size = start;
+        write_nil(in->result);
+    }
+    m->run.admin = (struct bytes){0};
+    update_cost_estimate(in->machine, m->spent, in->argument_units);
+    if (e == ERR_OK) {
+        state_commit(m->state);
+    } else {
+        state_rollback(m->state);
+    }
+    st_set_writable(in->machine->st, false);
+    st_end_command(m->L, in->machine->st, e != ERR_OK);
+    if (e == ERR_IO) {
+        in->result->size = start;
+    }
+    return e;
+}
+
 enum err machines_apply(struct machines *m, const struct machine_command *command,
                         struct buffer *result, struct errmsg *errmsg)
 {
@@ -213,45 +274,27 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
     if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
-    if (command->user.size > 0 && in.machine->is_builtin_kv && bytes_is(in.name, "txn")) {
-        /* The allowance for the payload is just enough to store the largest value. */
-        in.instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX + command->payload.size / 3;
+    const struct subscriptions_request request = {
+        .name = in.name,
+        .args = bytes_of(in.arguments.at, reader_left(&in.arguments)),
+        .at = command->at,
+        .fence = command->fence};
+    if (is_kv(in.machine) && subscriptions_can_handle(&request)) {
+        m->spent = 0;
+        return subscriptions_handle(&m->subscriptions, &request, result, errmsg);
     }
-    m->run.at = command->at;
-    m->run.fence = command->fence;
-    m->run.user = command->user;
-    m->run.admin = command->admin;
-    in.functions_ref = in.machine->apply_ref;
-    size_t start = result->size;
-    st_set_writable(in.machine->st, true);
-    m->run.quota_class = QUOTA_NORMAL;
-    uint64_t before_bytes = state_charged_bytes(m->state);
-    state_begin(m->state);
-    e = run(&in);
-    if (e == ERR_OK && check_quota(m, command->quota, before_bytes, errmsg) != ERR_OK) {
-        e = ERR_QUOTA_EXCEEDED;
-        result->size = start;
-        write_nil(result);
-    }
-    m->run.admin = (struct bytes){0};
-    update_cost_estimate(in.machine, m->spent, in.argument_units);
-    if (e == ERR_OK) {
-        state_commit(m->state);
-    } else {
-        state_rollback(m->state);
-    }
-    st_set_writable(in.machine->st, false);
-    st_end_command(m->L, in.machine->st, e != ERR_OK);
-    if (e == ERR_IO) {
-        result->size = start;
-    }
-    return e;
+    return run_command(&in, command);
 }
 
 uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine)
 {
     const struct machine *found = machine_find(m, machine);
     return found != NULL ? found->estimated_cost : 0;
+}
+
+const struct subscriptions *machines_subscriptions(const struct machines *m)
+{
+    return &m->subscriptions;
 }
 
 uint64_t machines_last_cost(const struct machines *m)
@@ -278,6 +321,11 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     const struct machine_kv_call fast_call = make_kv_call(&in, query->at.index);
     if (in.machine->is_builtin_kv && machine_kv_query(&m->kv, &fast_call, result)) {
         return ERR_OK;
+    }
+    const struct subscriptions_request request = {
+        .is_query = true, .name = query->name, .args = query->args, .at = query->at};
+    if (is_kv(in.machine) && subscriptions_can_handle(&request)) {
+        return subscriptions_handle(&m->subscriptions, &request, result, errmsg);
     }
     if (query->is_untrusted && in.machine->is_builtin_kv && bytes_is(query->name, "txn")) {
         in.instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX;

@@ -91,10 +91,9 @@ void state_set_listener(struct state *s, const struct state_listener *listener)
     s->listener = *listener;
 }
 
-static void notify_listener(const struct state *s, const struct record *old,
+static void notify_listener(const struct state_listener *f, const struct record *old,
                             const struct record *current)
 {
-    const struct state_listener *f = &s->listener;
     struct bytes key = record_key(current != NULL ? current : old);
     if (f->changed != NULL && key.size >= f->prefix.size &&
         memcmp(key.data, f->prefix.data, f->prefix.size) == 0) {
@@ -116,7 +115,7 @@ static void finish_write(struct state *s, struct bytes key, struct record *old,
         }
         s->undo[s->undo_count++] = (struct undo){.old = old, .current = current};
     } else {
-        notify_listener(s, old, current);
+        notify_listener(&s->listener, old, current);
         if (old != NULL) {
             lifetime_retire(&s->lifetime, &old->object);
         }
@@ -178,11 +177,19 @@ static void end_transaction(struct state *s)
     }
 }
 
+void state_visit_uncommitted(const struct state *s, const struct state_listener *listener)
+{
+    ASSERT(s->in_transaction);
+    for (size_t i = 0; i < s->undo_count; i++) {
+        notify_listener(listener, s->undo[i].old, s->undo[i].current);
+    }
+}
+
 void state_commit(struct state *s)
 {
     ASSERT(s->in_transaction);
     for (size_t i = 0; i < s->undo_count; i++) {
-        notify_listener(s, s->undo[i].old, s->undo[i].current);
+        notify_listener(&s->listener, s->undo[i].old, s->undo[i].current);
         if (s->undo[i].old != NULL) {
             lifetime_retire(&s->lifetime, &s->undo[i].old->object);
         }

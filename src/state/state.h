@@ -99,6 +99,8 @@ void state_begin(struct state *s);
 void state_commit(struct state *s);
 void state_rollback(struct state *s);
 bool state_in_transaction(const struct state *s);
+/* Reports the writes of the open transaction in order. The listener must not modify the state. */
+void state_visit_uncommitted(const struct state *s, const struct state_listener *listener);
 
 /* ---- Hash and size --------------------------------------------------------------------------- */
 

@@ -14,3 +14,12 @@ PROBLEM(APP_REPORT, "app_report", ERROR,
         "a script reported a problem, such as a failing job, with `mk.health.report`. The subject "
         "is APP/KEY, and the script can lower the severity to warning",
         "See the node's log")
+
+/* ---- subscriptions ---- */
+
+PROBLEM(SUBSCRIPTION_LAG, "subscription_lag", WARNING,
+        "a subscription has a change that has been unacknowledged for over a minute",
+        "Check that its application runs on the leader, or run moonkeeper subscriptions delete")
+PROBLEM(SUBSCRIPTION_FULL, "subscription_full", WARNING,
+        "the backlog of a subscription is at least 80% full or has dropped changes",
+        "Check its application, raise max_bytes, or run moonkeeper subscriptions delete")

@@ -3,6 +3,7 @@
 local cli = require "moonkeeper.cli"
 local problems = require "moonkeeper.cli.problems"
 local mk = require "moonkeeper"
+local subscriptions = require "moonkeeper.cli.subscriptions"
 
 local MEMBER_TIMEOUT_MS, CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 1000, 10000, 1000
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
@@ -159,6 +160,11 @@ function printers.table(cluster)
   local contacted, rows = cluster.contacted, {}
   for i, node in ipairs(cluster.nodes) do rows[i] = to_row(node, cluster.leader) end
   cli.table("NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS", rows)
+  local backlogs = (cluster.leader or contacted).subscriptions
+  if #backlogs > 0 then
+    io.write "\n"
+    subscriptions.print_list(backlogs)
+  end
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
   print_problems(cluster)

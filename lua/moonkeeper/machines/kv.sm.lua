@@ -616,7 +616,8 @@ end
 -- { prefix =, value =, lease =, fence = }: creates a sequential key, for example for a queue. The
 -- key is the prefix followed by the log index as 16 hexadecimal digits.
 local function create(st, args, meta, changed)
-  only(args, "prefix value lease fence")
+  only(args, "prefix value lease fence reserve")
+  select_quota(args, meta)
   if type(args.prefix) ~= "string" then
     reject("prefix must be a string, not a " .. type(args.prefix))
   end

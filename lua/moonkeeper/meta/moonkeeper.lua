@@ -381,6 +381,7 @@ function mk.raft.snapshot(ms) end
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
+---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
 ---@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
 
@@ -421,7 +422,8 @@ function mk.raft.snapshot(ms) end
 ---@field changes integer? Number of writes to the key ("set").
 ---@field lease integer? ID of the attached lease ("set").
 ---@field previous mk.KvRecord? Record before the change.
----@field index integer Log index of the change. For "synced", the last index covered; for "gap", the first missed.
+---@field index integer Log index of the change. For "synced", the last index covered. A watch cannot resume from the index of a "gap" or of a listed key.
+---@field last boolean? Whether this is the watch's last change with this index. Absent for listed keys.
 
 -- An event iterator that can be used as a to-be-closed variable (local w <close> = ...).
 ---@class mk.Watch
@@ -444,7 +446,26 @@ function Watch:close() end
 
 ---@class mk.WatchOptions
 ---@field initial boolean? Start with a "set" event for each existing key, followed by "synced".
----@field from integer? First log index to deliver, usually the last index seen plus 1. If that index has been compacted, the watch reports a "gap".
+---@field from integer? First log index to deliver. If that index has been compacted, the watch reports a "gap".
+
+-- An element of the batch that a subscription handler receives. A "set" also has the fields of
+-- `mk.KvRecord`.
+---@class mk.KvChange
+---@field type "set"|"delete"|"gap" Change type.
+---@field id string Unique identifier, which is the same on every delivery of the change.
+---@field index integer Log index of the change. For "gap", the index of the last dropped change.
+---@field last boolean Whether this is the last change of its transaction.
+---@field key string? Affected key ("set" and "delete").
+---@field value any New value ("set").
+---@field err mk.Error? Replaces a value that would need more than a quarter of the script's memory.
+---@field count integer? Number of dropped changes ("gap").
+
+---@class mk.SubscribeOptions
+---@field batch integer? Maximum number of changes per call, up to 1000. A larger transaction forms its own batch. Default: 100.
+---@field max_bytes integer? Size limit of the backlog. Default: 16 MiB.
+---@field on_full "reject"|"drop"|nil Whether a write that does not fit fails or is reported as a gap. Default: "reject".
+---@field retry_ms integer? Delay before the first retry, which doubles after each failure. Default: 100.
+---@field retry_max_ms integer? Maximum retry delay. Default: 30000.
 
 mk.kv = {}
 -- Returns the value, version and full record of a key, or nil if the key does not exist.
@@ -517,6 +538,15 @@ function mk.kv.protect(prefix, opts) end
 ---@param opts mk.WatchOptions?
 ---@return mk.Watch watch, mk.Error? err
 function mk.kv.watch(prefix, opts) end
+-- Creates or resumes a [durable subscription](#durable-subscriptions) and calls fn(changes, lead)
+-- on the leader for each batch. Removing the hook stops delivery but keeps the subscription. In an
+-- `as_user` route, the call fails with `denied`.
+---@param name string up to 48 letters, digits, `_`, `-` and `.`
+---@param prefix string
+---@param fn async fun(changes: mk.KvChange[], lead: mk.Lead)
+---@param opts mk.SubscribeOptions?
+---@return mk.Hook? hook, mk.Error? err
+function mk.kv.subscribe(name, prefix, fn, opts) end
 -- Runs a list of operations atomically. Each has an `op` field ("set", "create", "delete",
 -- "delete_range", "get", "list" or "txn") and the arguments of that operation. A transaction can
 -- modify each key only once. Returns the results in order and whether the comparisons succeeded.

@@ -2,6 +2,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "node/health/backlogs.h"
 #include "node/node_internal.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
@@ -265,7 +266,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 31);
+    write_map(out, 32);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -300,5 +301,7 @@ void node_status(struct node *n, struct buffer *out)
     put_divergence(n, out);
     put_disk(n, out);
     put_snapshot(n, out);
+    write_text(out, "subscriptions");
+    backlogs_write_status(n, out);
     put_apps(n, out);
 }

@@ -1,3 +1,4 @@
+#include "node/health/backlogs.h"
 #include "node/node_internal.h"
 #include "wire/problem.h"
 
@@ -20,6 +21,7 @@ static void check_driver(struct node *n, struct problems *out)
 static void (*const checks[])(struct node *n, struct problems *out) = {
     check_driver,
     check_apps,
+    backlogs_check_health,
 };
 
 void node_check_health(struct node *n, struct problems *out)

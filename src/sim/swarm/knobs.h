@@ -54,6 +54,8 @@
     X(RETRIES, "client retries")                                                        \
     X(COMMITS_DELIVERED, "commits delivered to hooks")                                                       \
     X(GAPS_DELIVERED, "gaps reported to hooks")                                                             \
+    X(CHANGES_DELIVERED, "changes delivered to a subscription")                                    \
+    X(SUBSCRIPTION_GAPS, "gaps reported to a subscription")                                        \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -8,6 +8,7 @@ static const char source[] =
     "local mk = require 'moonkeeper'\n"
     "local unit = mk.config.get('unit_ms')\n"
     "local spins = mk.config.get('spins')\n"
+    "local drops = mk.config.get('drops')\n"
     "local function unique() return string.format('s%x-%x', math.random(0), math.random(0)) end\n"
     "local left = 40 -- bounded so that the cluster converges\n"
     "local function set(key)\n"
@@ -40,6 +41,16 @@ static const char source[] =
     "  while true do pcall(mk.task.sleep, 1 + unit // 10) end\n"
     "end, { grace_ms = unit // 2 })\n"
     "\n"
+    "-- See subscription.h. The pause builds a backlog and limits the number of commands.\n"
+    "mk.kv.subscribe('swarm', 'r', function(changes, lead)\n"
+    "  mk.task.sleep(math.random(unit))\n"
+    "  local receipt = {}\n"
+    "  for i, c in ipairs(changes) do receipt[i] = { c.index, c.count or c.value } end\n"
+    "  assert(mk.kv.set('delivered', receipt, { fence = lead.token }))\n"
+    "  if math.random(8) == 1 then error('injected failure') end\n"
+    "end, { batch = 20, retry_ms = unit, retry_max_ms = unit,\n"
+    "  on_full = drops and 'drop' or 'reject', max_bytes = drops and 1500 or nil })\n"
+    "\n"
     "mk.task.spawn(function()\n"
     "  for _ = 1, 5 do\n"
     "    mk.task.sleep(math.random(4 * unit))\n"
@@ -64,7 +75,8 @@ void swarm_script_configure(struct swarm_script *s, struct rng *rng,
     if (!scripts) {
         return;
     }
-    write_map(&s->config, 2);
+    write_map(&s->config, 3);
+    write_bool_field(&s->config, "drops", rng_chance(rng, 0.5));
     write_text(&s->config, "unit_ms");
     write_u64(&s->config, unit_us / MS);
     write_text(&s->config, "spins");

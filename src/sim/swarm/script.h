@@ -1,6 +1,6 @@
 /* Test script that some swarm runs load on every node to exercise the script host under faults. It
- * uses fast and slow commit hooks, cooperative and uncooperative leader tasks, timers, proposals
- * and infinite loops. */
+ * uses fast and slow commit hooks, cooperative and uncooperative leader tasks, timers, proposals,
+ * a subscription and infinite loops. */
 #ifndef MK_SIM_SWARM_SCRIPT_H
 #define MK_SIM_SWARM_SCRIPT_H
 

@@ -3,6 +3,7 @@
 #include "sim/fs/disk.h"
 #include "sim/swarm/config.h"
 #include "sim/swarm/script.h"
+#include "sim/swarm/subscription.h"
 
 enum { MS = 1000 };
 
@@ -215,8 +216,10 @@ static void collect_coverage(struct cluster *c, const struct swarm_config *d,
 /* ---- entry point ----------------------------------------------------------------------------- */
 
 static void prepare(struct swarm_config *d, const struct swarm_options *options,
-                    struct faults *faults)
+                    struct faults *faults, struct swarm_subscription *subscription)
 {
+    d->cluster.applied = swarm_subscription_on_applied;
+    d->cluster.observer_ctx = subscription;
     d->cluster.promised = faults_on_promise;
     d->cluster.promised_ctx = faults;
     d->cluster.in_transfer = faults_on_snapshot_step;
@@ -235,9 +238,11 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     rng_seed(&script_rng, options->seed ^ UINT64_C(0x4c7561));
     swarm_script_configure(&script, &script_rng, &d.cluster);
     struct faults faults = {0};
-    prepare(&d, options, &faults);
+    struct swarm_subscription subscription = {0};
+    prepare(&d, options, &faults, &subscription);
 
     struct cluster *c = cluster_new(&d.cluster);
+    subscription.cluster = c;
     if (options->running_cluster != NULL) {
         *options->running_cluster = c;
     }
@@ -250,6 +255,7 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     *result = (struct swarm_result){.ok = true};
     if (healthy) {
         run_liveness(c, &d, result);
+        swarm_subscription_finish(&subscription, result->knobs);
     }
     bool no_violation = safety_violation(cluster_safety(c)) == NULL;
     result->history_verified = no_violation && cluster_check_history(c);
@@ -265,4 +271,5 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     }
     cluster_free(c);
     swarm_script_close(&script);
+    swarm_subscription_close(&subscription);
 }

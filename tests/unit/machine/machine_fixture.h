@@ -30,6 +30,7 @@ struct host {
     uint64_t term;     /* Term of the next entry. */
     int64_t passed_ms; /* Time added to the default of 1 ms per entry. */
     int64_t wall_ms;
+    uint64_t fence;                    /* leadership token of commands, or 0 */
     struct bytes user;                 /* sender of commands and queries; empty: an administrator */
     const struct machine_quota *quota; /* NULL: unlimited */
     lua_State *L;                      /* Separate Lua state for evaluating arguments. */
@@ -219,6 +220,7 @@ static inline enum err apply(struct host *h, const char *machine, const char *co
         .at = next_entry(h),
         .user = h->user,
         .quota = h->quota,
+        .fence = h->fence,
     };
     buffer_clear(&h->result);
     h->errmsg.text[0] = 0;

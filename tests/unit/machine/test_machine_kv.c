@@ -152,9 +152,9 @@ static void generate_field(struct rng *rng, uint64_t index, const char *name, st
 static void generate_arguments(struct rng *rng, uint64_t index, const char *name, const char *op,
                                struct buffer *out)
 {
-    static const struct field_spec all[] = {{"key", 98},       {"value", 98},     {"prefix", 98},
-                                            {"if_version", 8}, {"lease", 4},      {"previous", 4},
-                                            {"keep_value", 2}, {"keep_lease", 2}, {"other", 1}};
+    static const struct field_spec all[] = {
+        {"key", 98},     {"value", 98},     {"prefix", 98},    {"if_version", 8}, {"lease", 4},
+        {"previous", 4}, {"keep_value", 2}, {"keep_lease", 2}, {"reserve", 4},    {"other", 1}};
     const char *fields[16];
     uint32_t count = 0;
     bool is_create = strcmp(name, "create") == 0;
@@ -188,7 +188,8 @@ static void generate_transaction(struct rng *rng, uint64_t index, struct buffer 
     static const char *const ops[] = {"set", "set", "get", "delete", "create", "list"};
     uint32_t count = (uint32_t)rng_range(rng, 0, 6);
     bool has_compare = chance(rng, 10);
-    write_map(out, has_compare ? 3 : 1);
+    bool has_reserve = chance(rng, 10);
+    write_map(out, (has_compare ? 3u : 1u) + has_reserve);
     if (has_compare) {
         write_text(out, "compare");
         write_array(out, 1);
@@ -204,6 +205,9 @@ static void generate_transaction(struct rng *rng, uint64_t index, struct buffer 
     for (uint32_t i = 0; i < count; i++) {
         const char *op = ops[rng_range(rng, 0, chance(rng, 10) ? 6 : 5)];
         generate_arguments(rng, index, op, op, out);
+    }
+    if (has_reserve) {
+        write_bool_field(out, "reserve", chance(rng, 80));
     }
 }
 

@@ -27,6 +27,10 @@ static char *read_file(const char *path)
 /* Replies to every request with a plausible successful result. */
 static void reply_ok(struct fixture *f, struct script_request *request)
 {
+    struct bytes params = slice_bytes(request->params);
+    if (memmem(params.data, params.size, "changed_from", strlen("changed_from")) != NULL) {
+        return; /* A blocking query keeps waiting, because nothing changes. */
+    }
     struct buffer result = {0};
     if (strcmp(request->method, "query") == 0) {
         write_map(&result, 3);
@@ -37,7 +41,8 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_text(&result, "items");
         write_array(&result, 0);
     } else {
-        write_map(&result, 2);
+        write_map(&result, 3);
+        write_u64_field(&result, "acknowledged", 0);
         write_text(&result, "id");
         write_u64(&result, 4);
         write_text(&result, "version");

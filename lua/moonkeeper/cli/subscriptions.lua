@@ -1,0 +1,47 @@
+-- moonkeeper subscriptions: lists and deletes durable subscriptions (mk.kv.subscribe).
+local cli = require "moonkeeper.cli"
+
+local function to_row(s)
+  return {
+    s.name, cli.to_json(s.prefix), s.app, s.lag, ("%.1f s"):format(s.lag_ms / 1000), s.bytes, s.max_bytes,
+    s.on_full, { s.dropped, s.has_gap and "warn" or "plain" },
+  }
+end
+
+local function print_list(subscriptions)
+  cli.print_list(subscriptions, "SUBSCRIPTION|PREFIX|APP|>LAG|>AGE|>BYTES|>LIMIT|ON FULL|>DROPPED", to_row)
+end
+
+local function list()
+  cli.call("barrier", cli.timeout_ms())
+  print_list(cli.call("status").subscriptions)
+end
+
+local function delete(args)
+  repeat
+    local more = cli.propose("kv", "unsubscribe", { name = args[1] }).more
+  until not more
+  if cli.output == "json" then
+    cli.print { deleted = args[1] }
+  elseif cli.output == "table" then
+    cli.printf("deleted subscription %s", args[1])
+  end
+end
+
+return {
+  synopsis = "subscriptions list|delete ...",
+  about = "Manage the durable subscriptions that scripts create with mk.kv.subscribe.",
+  print_list = print_list, -- also used by `status`
+  {
+    name = "list", run = list,
+    summary = "list subscriptions and their backlogs",
+    about = "List subscriptions. LAG is the number of unacknowledged changes, and AGE is the age of the "
+      .. "oldest one.",
+  },
+  {
+    name = "delete", arguments = "NAME", min = 1, run = delete,
+    summary = "delete a subscription and its backlog",
+    about = "Delete a subscription and discard its undelivered changes. Also remove it from its "
+      .. "application, which otherwise creates it again after a restart or a change of leader.",
+  },
+}

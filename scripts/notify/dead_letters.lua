@@ -1,0 +1,61 @@
+-- The bounded list of events that the receiver has rejected permanently. Each is stored under
+-- PREFIX/dead/ID, so recording an event again after a failover does not duplicate it.
+local mk = require "moonkeeper"
+
+local CHANGES_BYTES_MAX = 16 << 10 -- per record
+local DELETE_MAX = 100 -- records removed per command
+local CHECK_MS = 60000
+
+local rejected = mk.metrics.counter("notify_dead_letters_total", nil,
+  { help = "Number of events that the receiver rejected permanently." })
+
+local DeadLetters = {}
+DeadLetters.__index = DeadLetters
+
+local dead_letters = {}
+
+function dead_letters.new(settings)
+  return setmetatable({ prefix = settings.prefix .. "/dead/", limit = settings.dead_letters }, DeadLetters)
+end
+
+local function to_record(event, reason)
+  local record = { id = event.id, event = event.event, text = event.text, details = event.details,
+    count = event.count, reason = reason, rejected_ms = mk.time.wall_ms() }
+  if event.changes then -- Storing JSON text avoids the limit on the nesting depth of values.
+    local changes = mk.json.encode(event.changes)
+    if #changes <= CHANGES_BYTES_MAX then record.changes = changes else record.changes_omitted = true end
+  end
+  return record
+end
+
+-- Stores an event and removes the oldest records beyond the limit. Raises an error on failure.
+function DeadLetters:add(event, reason, lead)
+  local key = self.prefix .. event.id
+  local options = { fence = lead.token, reserve = true }
+  assert(mk.kv.set(key, to_record(event, reason), options))
+  rejected:add()
+  mk.log.error("notify: event rejected permanently", { id = event.id, reason = reason, key = key })
+  local items, ops = assert(mk.kv.list(self.prefix, { keys_only = true })), {}
+  table.sort(items, function(a, b) return a.version < b.version end)
+  for i = 1, math.min(#items - self.limit, DELETE_MAX) do ops[i] = { op = "delete", key = items[i].key } end
+  if ops[1] then assert(mk.kv.txn(ops, options)) end
+end
+
+-- Reports a health problem while the list is not empty. Runs until the calling task is canceled.
+function DeadLetters:monitor()
+  mk.task.defer(function() mk.health.clear "dead_letters" end)
+  local watch <close> = mk.kv.watch(self.prefix)
+  while true do
+    local count = mk.kv.count(self.prefix, { read = "local" })
+    if count == 0 then
+      mk.health.clear "dead_letters"
+    elseif count then
+      mk.health.report("dead_letters", { severity = "warning",
+        cause = "the receiver has rejected events permanently",
+        remedy = ("Inspect and then delete the keys under %s."):format(self.prefix) })
+    end
+    watch(CHECK_MS)
+  end
+end
+
+return dead_letters

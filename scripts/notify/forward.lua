@@ -1,0 +1,83 @@
+-- Forwards the changes under key prefixes to the receiver through durable subscriptions. Each request
+-- contains the changes of one log entry, so its ID does not depend on how the backlog is batched.
+local mk = require "moonkeeper"
+local receiver = require "notify.receiver"
+
+local forward = {}
+
+-- JSON cannot represent every key and value. Such a field is sent in an encoded form under another name.
+local function describe_change(change)
+  local fields = { id = change.id, type = change.type, key = change.key, value = change.value,
+    version = change.version, error = change.err and tostring(change.err) }
+  if not utf8.len(change.key) then fields.key, fields.key_base64 = nil, mk.base64.encode(change.key) end
+  if not pcall(mk.json.encode, { { fields } }) then -- nested as in the request body
+    fields.value, fields.value_msgpack = nil, mk.base64.encode(mk.msgpack.encode(change.value))
+  end
+  return fields
+end
+
+-- Returns the event for a gap or for the changes of one log entry.
+local function describe_entry(rule, changes)
+  local last = changes[#changes]
+  local event = { id = last.id, details = { name = rule.name, prefix = rule.prefix, index = last.index } }
+  if last.type == "gap" then
+    event.event, event.count = "gap", last.count
+    event.text = ("changes dropped under %s: %d"):format(rule.prefix, last.count)
+  else
+    event.event, event.count, event.changes = "change", #changes, {}
+    event.text = ("keys changed under %s: %d"):format(rule.prefix, #changes)
+    for i, change in ipairs(changes) do event.changes[i] = describe_change(change) end
+  end
+  return event
+end
+
+local Forwarder = {}
+Forwarder.__index = Forwarder
+
+-- Raises an error after a temporary failure, which causes the subscription to retry the batch.
+function Forwarder:send(event, lead)
+  local wait_ms = self.resume_ms - mk.time.now_ms()
+  if wait_ms > 0 then mk.task.sleep(wait_ms) end
+  local accepted, reason, after_ms, is_permanent = receiver.send(self.settings, event, lead.token)
+  if is_permanent then
+    self.dead_letters:add(event, reason, lead)
+  elseif not accepted then
+    self.resume_ms = mk.time.now_ms() + math.min(after_ms or 0, self.settings.give_up_ms)
+    error(("the receiver did not accept %s: %s"):format(event.id, reason), 0)
+  end
+end
+
+function Forwarder:deliver(changes, lead)
+  local first = 1
+  for i, change in ipairs(changes) do
+    if change.last and change.index > self.sent_index then
+      self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
+      self.sent_index = change.index
+    end
+    if change.last then first = i + 1 end
+  end
+end
+
+local function starts_with(text, prefix) return text:sub(1, #prefix) == prefix end
+
+-- Subscribes to the prefixes in settings.forward.
+function forward.start(settings, dead_letters)
+  local own = settings.prefix .. "/"
+  for i, rule in ipairs(settings.forward) do
+    if starts_with(own, rule.prefix) or starts_with(rule.prefix, own) then
+      error(("config: forward[%d].prefix must not overlap %s, which notify uses"):format(i, own), 0)
+    end
+  end
+  for _, rule in ipairs(settings.forward) do
+    local forwarder = setmetatable({ settings = settings, rule = rule, dead_letters = dead_letters,
+      sent_index = 0, -- A retried batch skips the entries up to this index.
+      resume_ms = 0, -- end of the delay that the receiver requested with Retry-After
+    }, Forwarder)
+    mk.kv.subscribe(rule.name, rule.prefix, function(...) forwarder:deliver(...) end, {
+      max_bytes = rule.max_bytes, on_full = rule.on_full,
+      retry_ms = settings.retry_ms, retry_max_ms = settings.retry_max_ms,
+    })
+  end
+end
+
+return forward

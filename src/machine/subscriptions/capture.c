@@ -1,0 +1,145 @@
+/* Copies the changes of a command to the backlogs and enforces their size limits. */
+#include <inttypes.h>
+
+#include "machine/kv.h"
+#include "machine/subscriptions/backlog.h"
+#include "state/state.h"
+#include "wire/writer.h"
+
+/* Deletions can exceed max_bytes by a quarter. The subscriber's own writes can exceed it by half,
+ * so that deletions cannot use up the space that the subscriber needs to make progress. */
+enum { DELETE_RESERVE_BYTES_MIN = 16 << 10, WRITE_RESERVE_BYTES_MIN = 1 << 20 };
+
+struct matched_changes {
+    struct backlog_changes changes;
+    bool has_set; /* at least one change is not a deletion */
+};
+
+struct capture {
+    const struct subscriptions *all;
+    struct buffer table; /* state key prefix of kv records */
+    struct buffer scratch;
+    struct matched_changes matched[SUBSCRIPTIONS_MAX]; /* indexed like all->at */
+};
+
+static bool covers(const struct subscribed_prefix *entry, struct bytes key)
+{
+    struct bytes prefix = buffer_bytes(&entry->prefix);
+    return key.size >= prefix.size && bytes_equal(bytes_of(key.data, prefix.size), prefix);
+}
+
+bool subscriptions_match(const struct subscriptions *all, struct bytes key)
+{
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (covers(&all->at[i], key)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void on_change(void *ctx, struct bytes state_key, struct bytes before, struct bytes after)
+{
+    (void)before;
+    struct capture *c = ctx;
+    struct bytes key = machine_kv_key(state_key, c->table.size, &c->scratch);
+    for (uint32_t i = 0; i < c->all->count; i++) {
+        struct matched_changes *m = &c->matched[i];
+        if (covers(&c->all->at[i], key)) {
+            m->has_set |= after.size > 0;
+            m->changes.count++;
+            write_bin(&m->changes.pairs, key);
+            write_bin(&m->changes.pairs, after);
+        }
+    }
+}
+
+static uint64_t larger(uint64_t a, uint64_t b)
+{
+    return a > b ? a : b;
+}
+
+/* Returns the number of bytes that the changes may add to the backlog. */
+static uint64_t backlog_room(const struct subscription *s, const struct matched_changes *m,
+                             const struct subscriptions_write *write)
+{
+    uint64_t limit = s->max_bytes;
+    if (write->uses_reserve && m->has_set) {
+        limit += larger(s->max_bytes / 2, WRITE_RESERVE_BYTES_MIN);
+    } else if (!m->has_set) {
+        limit += larger(s->max_bytes / 4, DELETE_RESERVE_BYTES_MIN);
+    }
+    return larger(limit, s->bytes) - s->bytes;
+}
+
+/* Returns the number of bytes that the changes may add to the state. A command can always reuse
+ * the space that it has freed. */
+static uint64_t quota_room(const struct state *state, const struct matched_changes *m,
+                           const struct subscriptions_write *write)
+{
+    const struct machine_quota *quota = write->command->quota;
+    if (quota == NULL) {
+        return UINT64_MAX;
+    }
+    bool uses_reserve = write->uses_reserve || !m->has_set;
+    uint64_t limit = uses_reserve ? quota->reserve_limit_bytes : quota->limit_bytes;
+    uint64_t used = state_charged_bytes(state);
+    return larger(larger(limit, write->before_bytes), used) - used;
+}
+
+static enum err reject_write(const struct subscription *s, bool exceeds_quota,
+                             struct errmsg *errmsg)
+{
+    if (exceeds_quota) {
+        return err_format(errmsg, ERR_QUOTA_EXCEEDED,
+                          "cannot grow the backlog of subscription %s: the state quota is "
+                          "exhausted. Delete data or run \"moonkeeper quota set SIZE\"",
+                          s->name);
+    }
+    return err_format(errmsg, ERR_QUOTA_EXCEEDED,
+                      "cannot record the change: the backlog of subscription %s is full (%" PRIu64
+                      " of %" PRIu64 " bytes used). Check its subscriber or raise max_bytes",
+                      s->name, s->bytes, s->max_bytes);
+}
+
+static enum err record_changes(struct state *state, struct subscription *s,
+                               const struct matched_changes *m,
+                               const struct subscriptions_write *write, struct errmsg *errmsg)
+{
+    uint64_t in_backlog = backlog_room(s, m, write), in_quota = quota_room(state, m, write);
+    if (!backlog_append(state, s, &m->changes, in_quota < in_backlog ? in_quota : in_backlog)) {
+        if (m->has_set && !s->drops) {
+            return reject_write(s, in_quota < in_backlog, errmsg);
+        }
+        backlog_drop(s, &m->changes);
+    }
+    subscription_save(state, s);
+    return ERR_OK;
+}
+
+enum err subscriptions_capture(struct subscriptions *all, const struct subscriptions_write *write,
+                               struct errmsg *errmsg)
+{
+    if (all->count == 0) {
+        return ERR_OK;
+    }
+    struct capture c = {.all = all};
+    machine_kv_prefix(&c.table);
+    const struct state_listener listener = {
+        .prefix = buffer_bytes(&c.table), .changed = on_change, .ctx = &c};
+    state_visit_uncommitted(all->state, &listener);
+    enum err e = ERR_OK;
+    for (uint32_t i = 0; i < all->count; i++) {
+        struct matched_changes *m = &c.matched[i];
+        struct subscription s;
+        if (e == ERR_OK && m->changes.count > 0 &&
+            subscription_find(all->state, all->at[i].name, &s)) {
+            m->changes.at = write->command->at;
+            e = record_changes(all->state, &s, m, write, errmsg);
+        }
+        buffer_close(&m->changes.pairs);
+    }
+    buffer_close(&c.table);
+    buffer_close(&c.scratch);
+    return e;
+}
