@@ -1,7 +1,7 @@
 -- Example configuration for bundled:etcd. Start the cluster, then use a second terminal:
 --
 --   moonkeeper dev -c conf/etcd.lua
---   curl 127.0.0.1:7119/v3/kv/put -d '{"key":"Zm9v","value":"YmFy"}'
+--   etcdctl --endpoints 127.0.0.1:7119 put foo bar
 --   moonkeeper kv get foo
 --
 -- See scripts/README.md for the differences from etcd. `dev` overrides the IDs, addresses and

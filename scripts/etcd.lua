@@ -17,6 +17,7 @@ local config = mk.config.declare {
 }
 
 local cluster = require "etcd.cluster"
+local grpc = require "etcd.grpc"
 local json = require "etcd.json"
 local lease = require "etcd.lease"
 local protobuf = require "moonkeeper.protobuf"
@@ -55,15 +56,21 @@ local methods = {
   ["Auth/Authenticate"] = { "auth/authenticate", unary = cluster.authenticate, is_public = true },
 }
 
-local by_json_path = {}
+local by_grpc_path, by_json_path = {}, {}
 for name, method in pairs(methods) do
   local schema = protobuf.methods["etcdserverpb." .. name]
   method.input, method.output = schema.input, schema.output
+  by_grpc_path["/etcdserverpb." .. name] = method
   for _, path in ipairs(method) do by_json_path[path] = method end
 end
 
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
 local AS_USER = { permission = "public", as_user = true }
+
+mk.http.route("GRPC", "/:service/:method", function(req)
+  local method = by_grpc_path[req.path]
+  return method and grpc.serve(method, req) or grpc.reject(req)
+end, AS_USER)
 
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
   mk.http.route("POST", prefix .. "/*call", function(req)

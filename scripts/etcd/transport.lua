@@ -11,7 +11,7 @@ local transport = {}
 
 local STALL_MS = 30000 -- time for which a client that does not read may hold a large response
 local LEADER_POLL_MS = 500
-local LEADERLESS_POLLS_MAX = 4 -- long enough for an ordinary election
+local LEADERLESS_POLLS_MAX = 6 -- long enough for an ordinary election
 
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)

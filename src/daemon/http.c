@@ -501,16 +501,18 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
 {
     struct daemon_http *h = ctx;
-    const struct daemon_http_path *route = find_route(request->path);
+    /* Only scripts serve gRPC. Browsers cannot use it, so DNS rebinding is not a concern. */
+    bool is_grpc = request->method == HTTP_GRPC;
+    const struct daemon_http_path *route = is_grpc ? NULL : find_route(request->path);
     struct errmsg errmsg = {""};
     h->user = user_unauthenticated;
     bool is_open = route != NULL && (route->permission == NULL ||
                                      (route->handle == get_metrics && h->access->has_open_metrics));
-    if ((route == NULL || !route->any_host) && !check_host(h, call)) {
+    if (!is_grpc && (route == NULL || !route->any_host) && !check_host(h, call)) {
         return;
     }
     enum err e = is_open ? ERR_OK : daemon_access_http(h->access, call, &h->user, &errmsg);
-    if (route == NULL && h->routes != NULL && !daemon_http_is_kv(request)) {
+    if (route == NULL && h->routes != NULL && (is_grpc || !daemon_http_is_kv(request))) {
         e = ERR_OK; /* A script may recognize the token. */
     }
     if (e == ERR_DENIED) {
@@ -525,7 +527,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
         if (is_open || daemon_http_authorize(h, call, route->permission)) {
             dispatch_route(h, call, request, route);
         }
-    } else if (daemon_http_kv(h, call, request)) {
+    } else if (!is_grpc && daemon_http_kv(h, call, request)) {
         return; /* The kv handler owns the call. */
     } else if (node_quarantine(h->node) != NULL) {
         /* Scripts are unloaded. Clients fail over after 503, but not after 404. */

@@ -28,6 +28,7 @@ struct route_request {
     bool posted;          /* queued in the mailbox */
     bool canceled;        /* canceled by the loop */
     bool done;            /* completed by the script thread */
+    bool wants_message;   /* the script is waiting for a gRPC message */
     struct slice reply;   /* valid once done */
     struct buffer chunks; /* streamed chunks, each a MessagePack bin */
 
@@ -80,6 +81,18 @@ static void on_chunk(void *ctx, struct bytes chunk)
         return;
     }
     write_bin(&a->chunks, chunk);
+    post(a);
+}
+
+static void on_receive(void *ctx)
+{
+    struct route_request *a = ctx;
+    pthread_mutex_lock(&a->lock);
+    if (a->canceled) {
+        pthread_mutex_unlock(&a->lock);
+        return;
+    }
+    a->wants_message = true;
     post(a);
 }
 
@@ -148,6 +161,12 @@ static void on_sent(void *ctx)
         script_host_http_ack(a->routes->host, a->number, a->sent_bytes);
         a->sent_bytes = 0;
     }
+}
+
+static void on_message(void *ctx, const struct bytes *message)
+{
+    const struct route_request *a = ctx;
+    script_host_http_message(a->routes->host, a->number, message);
 }
 
 static void on_disconnect(void *ctx, struct http_call *call)
@@ -240,9 +259,22 @@ static void revalidate_streams(void *ctx)
     }
 }
 
+/* Returns false if the final reply of a stream reports a failure instead of trailers. */
+static bool set_trailers(struct route_request *a)
+{
+    struct http_reply reply;
+    struct buffer type = {0};
+    if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK || reply.status != 200) {
+        return false;
+    }
+    set_headers(a->call, &reply, &type);
+    buffer_close(&type);
+    return true;
+}
+
 static void end_stream(struct route_request *a)
 {
-    if (a->reply.size == 0) {
+    if (a->reply.size == 0 || set_trailers(a)) {
         unlink_stream(a);
         http_stream_end(a->call);
     } else {
@@ -258,7 +290,8 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     struct route_request *a = (struct route_request *)item_take;
     share_release(&a->slot);
     pthread_mutex_lock(&a->lock);
-    bool done = a->done;
+    bool done = a->done, wants_message = a->wants_message;
+    a->wants_message = false;
     struct buffer chunks = a->chunks;
     a->chunks = (struct buffer){0};
     if (!done) {
@@ -268,6 +301,9 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     pthread_mutex_unlock(&a->lock);
     send_chunks(a, buffer_bytes(&chunks));
     buffer_close(&chunks);
+    if (wants_message && a->streaming) {
+        http_stream_receive(a->call, on_message);
+    }
     if (!done) {
         return;
     }
@@ -335,19 +371,21 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     a->auth = daemon_access_stream_auth(d->access, user);
     pthread_mutex_init(&a->lock, NULL);
     mailbox_register(d->replies, &a->item);
-    a->number = script_host_http(d->host, &(struct script_http_request){
-                                              .method = http_method_name(request->method),
-                                              .path = request->path,
-                                              .query = request->query,
-                                              .remote = http_remote(call, remote),
-                                              .fields = buffer_bytes(&fields),
-                                              .body = request->body,
-                                              .user = user,
-                                              .has_tls = has_tls,
-                                              .chunk = on_chunk,
-                                              .done = on_done,
-                                              .ctx = a,
-                                          });
+    a->number =
+        script_host_http(d->host, &(struct script_http_request){
+                                      .method = http_method_name(request->method),
+                                      .path = request->path,
+                                      .query = request->query,
+                                      .remote = http_remote(call, remote),
+                                      .fields = buffer_bytes(&fields),
+                                      .body = request->body,
+                                      .user = user,
+                                      .has_tls = has_tls,
+                                      .chunk = on_chunk,
+                                      .done = on_done,
+                                      .receive = request->method == HTTP_GRPC ? on_receive : NULL,
+                                      .ctx = a,
+                                  });
     buffer_close(&fields);
     if (a->number == 0) {
         mailbox_unregister(&a->item);

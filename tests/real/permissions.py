@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests authorization: every RPC method and HTTP path with each permission, access to keys,
+"""Tests authorization: every RPC method, gRPC method and HTTP path with each permission, access to keys,
 locks and leases, revocation, and local users."""
 import base64
 import hashlib
@@ -13,6 +13,8 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient  # noqa: E402
+from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 NOBODY = 65534
@@ -125,7 +127,7 @@ class Tokens(unittest.TestCase):
         script = os.path.join(cls.cluster.directory, "routes.lua")
         with open(script, "w") as f:
             f.write(ROUTES)
-        cls.cluster.set_apps(f'{{ script = "{script}" }}')
+        cls.cluster.set_apps(f'{{ script = "{script}" }}, {{ script = "bundled:etcd" }}')
         cls.cluster.__enter__()
         cls.node = cls.cluster.wait_leader()
         cls.owner = Client(cls.node.address())
@@ -182,6 +184,46 @@ class Tokens(unittest.TestCase):
                         allowed = permission == "admin" or needed in ("any", "none", permission)
                         status = self.get(path, permission).status
                         self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
+
+    def is_grpc_denied(self, token, method, request):
+        client = EtcdClient(self.node.http, token and f"Bearer {token}")
+        try:
+            return "permission denied" in client.call(method, **request).get("cancel_reason", "")
+        except GrpcError as e:
+            self.assertNotIn(e.code, (12, 13, 14), e)
+            return e.code in (7, 16) or "user name is empty" in e.message
+        finally:
+            client.close()
+
+    def test_each_grpc_method_requires_its_permission(self):
+        lease = {"ID": self.owner.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]}
+        key, readers, writers = {"key": b"a/grpc"}, ["read a/", "write a/"], ["write a/"]
+        everyone = [None, "invalid", *PERMISSIONS]
+        cases = {  # the request, and who may send it besides administrators
+            "Range": (key, readers), "Put": (key, writers), "DeleteRange": (key, writers),
+            "Txn": ({"success": [{"request_put": key}]}, writers), "Compact": ({"revision": 1}, PERMISSIONS),
+            "Watch": ({"create_request": key}, readers),
+            "LeaseGrant": ({"TTL": 600}, ["programs", "write a/", "lock a"]), "LeaseKeepAlive": (lease, []),
+            "LeaseTimeToLive": ({**lease, "keys": True}, []), "LeaseLeases": ({}, []), "LeaseRevoke": (lease, []),
+            "Alarm": ({}, PERMISSIONS), "Status": ({}, PERMISSIONS), "Defragment": ({}, PERMISSIONS),
+            "MemberList": ({}, everyone), "Authenticate": ({}, everyone),
+        }
+        self.assertEqual(set(cases), set(METHODS))
+        for method, (request, expected) in cases.items():
+            with self.subTest(method=method):
+                allowed = {who for who in reversed(everyone)  # The administrator revokes the lease last.
+                           if not self.is_grpc_denied(self.tokens.get(who, who), method, request)}
+                self.assertEqual(allowed, {"admin", *expected})
+
+    def test_user_removal_closes_grpc_streams(self):
+        client = EtcdClient(self.node.http, "Bearer " + add_user(self.owner, "watcher", "read a/"))
+        self.addCleanup(client.close)
+        call = client.open("Watch").send(create_request={"key": b"a/secret"})
+        call.receive()
+        self.owner.call("propose", "mk.users", "remove", {"name": "watcher"})
+        self.owner.call("propose", "kv", "set", {"key": "a/secret", "value": 1})
+        with self.assertRaisesRegex(GrpcError, "status 14"):
+            call.receive()
 
     def test_readiness_details_require_observe(self):
         cluster = Cluster(BINARY, n=1, extra="tokens = true,")

@@ -16,6 +16,7 @@
 #include "net/socket.h"
 #include "net/stream.h"
 #include "raft/raft.h"
+#include "wire/http2_preface.h"
 #include "wire/http_framing.h"
 #include "wire/run_header.h"
 #include "wire/view.h"
@@ -25,9 +26,10 @@ enum {
     BUFFERED_MAX = 256 * 1024, /* buffered bytes per direction before reading pauses */
     READ_BYTES = 32 * 1024,
     CONNECT_US = 1000000,
-    PROBE_INTERVAL_US = 400000, /* health check interval */
-    PROBE_TIMEOUT_US = 1000000, /* health check timeout */
-    TCP_TIMEOUT_S = 8,          /* TCP timeout for an unreachable host */
+    PROBE_INTERVAL_US = 400000,   /* health check interval */
+    PROBE_TIMEOUT_US = 1000000,   /* health check timeout */
+    UNREADY_TIMEOUT_US = 1500000, /* time after which an unready node is avoided */
+    TCP_TIMEOUT_S = 8,            /* TCP timeout for an unreachable host */
     TICK_MS = 200,
     RETRY_BYTES_MAX = 64 * 1024, /* maximum size of a retryable request */
 };
@@ -53,6 +55,8 @@ struct pair {
     int client;
     struct upstream node;
     unsigned attempts;
+    enum http_protocol protocol;
+    struct buffer first; /* input received while the protocol is unknown */
     struct http_framing framing;
     struct buffer up, down;
     struct buffer request; /* part of the latest request received so far */
@@ -66,9 +70,10 @@ struct pair {
  * accepts TCP connections. */
 struct node {
     struct upstream upstream;
-    uint64_t next_us;   /* next probe time */
-    uint64_t probed_us; /* time of the oldest unanswered probe, or 0 */
-    bool probe_sent;    /* a probe is pending on this connection */
+    uint64_t next_us;    /* next probe time */
+    uint64_t probed_us;  /* time of the oldest unanswered probe, or 0 */
+    uint64_t unready_us; /* time since which the node has reported that it is not ready, or 0 */
+    bool probe_sent;     /* a probe is pending on this connection */
 };
 
 struct run_proxy {
@@ -209,9 +214,29 @@ static void update_nodes(struct run_proxy *r)
     }
 }
 
+static bool starts_with(struct bytes data, const char *text)
+{
+    return data.size >= strlen(text) && memcmp(data.data, text, strlen(text)) == 0;
+}
+
+/* Detects the 503 response of a partitioned or starting node. */
+static bool is_unavailable_response(struct bytes data)
+{
+    return starts_with(data, "HTTP/1.1 503");
+}
+
+static void record_readiness(const struct run_proxy *r, struct node *n, struct bytes reply)
+{
+    if (starts_with(reply, "HTTP/1.1 200")) {
+        n->unready_us = 0;
+    } else if (is_unavailable_response(reply) && n->unready_us == 0) {
+        n->unready_us = r->now_us;
+    }
+}
+
 static void probe_node(const struct run_proxy *r, struct node *n, bool ready)
 {
-    static const char request[] = "GET /livez HTTP/1.1\r\nHost: node\r\n\r\n";
+    static const char request[] = "GET /readyz HTTP/1.1\r\nHost: node\r\n\r\n";
     struct upstream *l = &n->upstream;
     bool is_due = r->now_us >= n->next_us;
     if (is_due) {
@@ -233,6 +258,7 @@ static void probe_node(const struct run_proxy *r, struct node *n, bool ready)
         uint8_t reply[READ_BYTES];
         ssize_t got = stream_read_some(&l->stream, reply, sizeof reply);
         if (got > 0) {
+            record_readiness(r, n, bytes_of(reply, (size_t)got));
             n->probed_us = 0;
             n->probe_sent = false;
         } else if (is_eof_or_error(got)) {
@@ -249,14 +275,22 @@ static bool is_hung(const struct run_proxy *r, const struct node *n)
     return n->probed_us != 0 && r->now_us > n->probed_us + PROBE_TIMEOUT_US;
 }
 
+enum node_health { NODE_READY, NODE_UNREADY, NODE_HUNG };
+
+static enum node_health health_of(const struct run_proxy *r, const struct node *n)
+{
+    bool is_unready = n->unready_us != 0 && r->now_us > n->unready_us + UNREADY_TIMEOUT_US;
+    return is_hung(r, n) ? NODE_HUNG : is_unready ? NODE_UNREADY : NODE_READY;
+}
+
 /* Returns the node for the given attempt, or NULL if all nodes have been tried. Healthy nodes are
  * tried first. */
 static const struct node *choose_node(const struct run_proxy *r, unsigned attempt)
 {
-    for (int hanging = 0; hanging < 2; hanging++) {
+    for (enum node_health health = NODE_READY; health <= NODE_HUNG; health++) {
         for (unsigned i = 0; i < r->nodes_count; i++) {
             const struct node *n = &r->nodes[(r->preferred + i) % r->nodes_count];
-            if (is_hung(r, n) == hanging && attempt-- == 0) {
+            if (health_of(r, n) == health && attempt-- == 0) {
                 return n;
             }
         }
@@ -270,6 +304,7 @@ static void close_pair(struct run_proxy *r, struct pair *p)
 {
     close(p->client);
     close_upstream(&p->node);
+    buffer_close(&p->first);
     buffer_close(&p->up);
     buffer_close(&p->down);
     buffer_close(&p->request);
@@ -321,8 +356,8 @@ static bool is_idempotent(struct bytes request)
 static bool fail_over(struct run_proxy *r, struct pair *p)
 {
     bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
-    if (p->replied || !may_repeat || p->request.size > RETRY_BYTES_MAX ||
-        p->repeats++ == r->nodes_count) {
+    if (p->protocol == HTTP_PROTOCOL_2 || p->replied || !may_repeat ||
+        p->request.size > RETRY_BYTES_MAX || p->repeats++ == r->nodes_count) {
         return false;
     }
     buffer_clear(&p->up);
@@ -335,7 +370,14 @@ static bool fail_over(struct run_proxy *r, struct pair *p)
 static bool should_fail_over(const struct run_proxy *r, const struct pair *p)
 {
     unsigned i = find_node(r, &p->node.to);
-    return i < r->nodes_count && is_hung(r, &r->nodes[i]) && !is_hung(r, choose_node(r, 0));
+    const struct node *best = choose_node(r, 0);
+    if (i == r->nodes_count || is_hung(r, best)) {
+        return false;
+    }
+    /* Errors inside HTTP/2 are not visible here, so such a connection leaves an unready node. */
+    enum node_health health = health_of(r, &r->nodes[i]);
+    return health == NODE_HUNG ||
+           (health == NODE_UNREADY && p->protocol == HTTP_PROTOCOL_2 && best->unready_us == 0);
 }
 
 /* ---- forwarding ------------------------------------------------------------------------------ */
@@ -358,7 +400,8 @@ static bool add_requests(struct run_proxy *r, struct pair *p, struct bytes in)
         bool begins = in_first_line && p->framing.request_bytes == 0;
         if (begins && p->rejected) { /* No request is in flight, so it is safe to switch nodes. */
             p->rejected = false;
-            p->attempts = 1;
+            p->attempts =
+                r->nodes_count > 0 && targets_equal(&choose_node(r, 0)->upstream.to, &p->node.to);
             if (!dial_next(r, p)) {
                 return false;
             }
@@ -380,18 +423,28 @@ static bool add_requests(struct run_proxy *r, struct pair *p, struct bytes in)
     return true;
 }
 
+/* Queues client data. HTTP/2 is forwarded unchanged, after one line that identifies the run. */
+static bool add_input(struct run_proxy *r, struct pair *p, struct bytes in)
+{
+    if (p->protocol == HTTP_PROTOCOL_UNKNOWN) {
+        buffer_add_bytes(&p->first, in);
+        in = buffer_bytes(&p->first);
+        p->protocol = http2_preface_detect(in).protocol;
+        if (p->protocol == HTTP_PROTOCOL_2) {
+            buffer_add_bytes(&p->up, buffer_bytes(&r->header));
+        }
+    }
+    if (p->protocol == HTTP_PROTOCOL_2) {
+        buffer_add_bytes(&p->up, in);
+    }
+    return p->protocol != HTTP_PROTOCOL_1 || add_requests(r, p, in);
+}
+
 static bool read_client(struct run_proxy *r, struct pair *p)
 {
     uint8_t data[READ_BYTES];
     ssize_t got = read(p->client, data, sizeof data);
-    return !is_eof_or_error(got) && (got < 0 || add_requests(r, p, bytes_of(data, (size_t)got)));
-}
-
-/* Detects the 503 response of a partitioned or starting node. */
-static bool is_unavailable_response(const uint8_t *data, size_t size)
-{
-    static const char status_line[] = "HTTP/1.1 503";
-    return size >= sizeof status_line - 1 && memcmp(data, status_line, sizeof status_line - 1) == 0;
+    return !is_eof_or_error(got) && (got < 0 || add_input(r, p, bytes_of(data, (size_t)got)));
 }
 
 static void read_node(struct pair *p)
@@ -401,7 +454,7 @@ static void read_node(struct pair *p)
         ssize_t got = stream_read_some(&p->node.stream, data, sizeof data);
         if (got > 0) {
             p->replied = true;
-            p->rejected |= is_unavailable_response(data, (size_t)got);
+            p->rejected |= is_unavailable_response(bytes_of(data, (size_t)got));
             buffer_add(&p->down, data, (size_t)got);
         }
         p->ended = is_eof_or_error(got);

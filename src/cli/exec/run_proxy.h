@@ -1,5 +1,6 @@
 /* Loopback HTTP proxy for `moonkeeper run`. A dedicated thread forwards requests to a healthy node
- * and adds a header with the run ID.
+ * and adds a header with the run ID. A gRPC connection is closed when its node fails, and the client's
+ * next connection goes to another node.
  *
  * The proxy adds no credentials, because any local user can connect to it. */
 #ifndef MK_CLI_EXEC_RUN_PROXY_H

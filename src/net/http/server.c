@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <strings.h>
 #include <unistd.h>
 
 #include <event2/buffer.h>
@@ -20,11 +21,27 @@
 #include "net/socket.h"
 #include "wire/writer.h"
 
+enum { GRPC_CALLS_MAX = 4096 };
+
+/* Several gRPC calls share a connection, so each call has its own user and claims. */
+struct grpc_call {
+    struct grpc_stream *stream; /* NULL after disconnect */
+    struct bufferevent *connection;
+    share_id user;
+    struct share_claim slot, body;
+    size_t body_bytes;
+    unsigned status;
+    char *message; /* may be NULL */
+    void (*on_message)(void *ctx, const struct bytes *message);
+};
+
 /* A call outlives its connection and stays allocated until its owner completes it. */
 struct http_call {
     LIST_ENTRY(http_call) entry;
     struct http_server *server;     /* NULL: closed */
-    struct evhttp_request *request; /* NULL after disconnect */
+    struct evhttp_request *request; /* NULL after disconnect, and for gRPC */
+    bool is_grpc;
+    struct grpc_call grpc;
     bool streaming;
     bool aborted; /* aborted; freed with the connection */
     void (*on_disconnect)(void *ctx, struct http_call *call);
@@ -42,6 +59,8 @@ struct http_server {
     struct tls_plaintext_handler plaintext_handler;
     struct address address;
     LIST_HEAD(, http_call) calls;
+    uint32_t streaming_count[2]; /* indexed by is_grpc */
+    struct share_pool grpc_calls;
     bool closing;
     struct loop_timer *pause; /* resumes accepting */
     LIST_ENTRY(http_server) entry;
@@ -79,7 +98,7 @@ const char *http_method_name(enum http_method method)
     static const char *const names[] = {
         [HTTP_GET] = "GET",     [HTTP_HEAD] = "HEAD",     [HTTP_POST] = "POST",
         [HTTP_PUT] = "PUT",     [HTTP_DELETE] = "DELETE", [HTTP_OPTIONS] = "OPTIONS",
-        [HTTP_PATCH] = "PATCH",
+        [HTTP_PATCH] = "PATCH", [HTTP_GRPC] = "GRPC",
     };
     return names[method];
 }
@@ -89,11 +108,34 @@ static struct bufferevent *request_stream(struct evhttp_request *request)
     return evhttp_connection_get_bufferevent(evhttp_request_get_connection(request));
 }
 
+/* Returns NULL after disconnect. */
+static struct bufferevent *connection_of(const struct http_call *call)
+{
+    if (call->request != NULL) {
+        return request_stream(call->request);
+    }
+    return call->grpc.stream != NULL ? call->grpc.connection : NULL;
+}
+
+static void unlink_call(struct http_call *call)
+{
+    LIST_REMOVE(call, entry);
+    call->server->streaming_count[call->is_grpc] -= call->streaming;
+    share_release(&call->grpc.slot);
+    share_release(&call->grpc.body);
+    call->server = NULL;
+}
+
 static void end_call(struct http_call *call)
 {
-    if (call->server != NULL) {
-        LIST_REMOVE(call, entry);
+    struct grpc_call *grpc = &call->grpc;
+    if (grpc->stream != NULL) {
+        grpc_stream_finish(grpc->stream, grpc->status, grpc->message != NULL ? grpc->message : "");
     }
+    if (call->server != NULL) {
+        unlink_call(call);
+    }
+    free(grpc->message);
     free(call);
 }
 
@@ -159,6 +201,47 @@ static void on_request(struct evhttp_request *request, void *ctx)
     free(path);
 }
 
+static void on_drain(void *ctx)
+{
+    const struct http_call *call = ctx;
+    if (call->on_sent != NULL) {
+        call->on_sent(call->ctx);
+    }
+}
+
+static void on_grpc_message(void *ctx, const struct bytes *message)
+{
+    const struct http_call *call = ctx;
+    call->grpc.on_message(call->ctx, message);
+}
+
+static void on_grpc_cancel(void *ctx)
+{
+    struct http_call *call = ctx;
+    call->grpc.stream = NULL;
+    if (call->on_disconnect != NULL) {
+        call->on_disconnect(call->ctx, call);
+    }
+}
+
+static void on_grpc_call(void *ctx, struct bufferevent *connection, struct grpc_stream *stream,
+                         struct bytes message)
+{
+    static const struct grpc_call_callbacks callbacks = {
+        .on_message = on_grpc_message, .on_drain = on_drain, .on_cancel = on_grpc_cancel};
+    struct http_server *s = ctx;
+    struct http_call *call = NEW(struct http_call);
+    call->server = s;
+    call->is_grpc = true;
+    call->grpc =
+        (struct grpc_call){.stream = stream, .connection = connection, .body_bytes = message.size};
+    LIST_INSERT_HEAD(&s->calls, call, entry);
+    grpc_stream_accept(stream, &callbacks, call);
+    const struct http_request r = {
+        .method = HTTP_GRPC, .path = grpc_stream_path(stream), .query = "", .body = message};
+    s->callbacks.on_request(s->callbacks.ctx, call, &r);
+}
+
 const char *http_target(const struct http_call *call)
 {
     const char *target = call->request == NULL ? NULL : evhttp_request_get_uri(call->request);
@@ -168,7 +251,7 @@ const char *http_target(const struct http_call *call)
 const char *http_header(const struct http_call *call, const char *name)
 {
     if (call->request == NULL) {
-        return NULL;
+        return call->grpc.stream != NULL ? grpc_stream_header(call->grpc.stream, name) : NULL;
     }
     return evhttp_find_header(evhttp_request_get_input_headers(call->request), name);
 }
@@ -228,6 +311,10 @@ void http_write_headers(const struct http_call *call, struct buffer *out)
 {
     const struct evkeyval *header;
     uint32_t count = 0;
+    if (call->grpc.stream != NULL) {
+        grpc_stream_write_headers(call->grpc.stream, out);
+        return;
+    }
     if (call->request == NULL) {
         write_array(out, 0);
         return;
@@ -245,32 +332,32 @@ void http_write_headers(const struct http_call *call, struct buffer *out)
 
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX])
 {
-    struct socket_address a = {.size = sizeof a.storage};
-    out[0] = 0;
-    if (call->request != NULL && getpeername(bufferevent_getfd(request_stream(call->request)),
-                                             (struct sockaddr *)&a.storage, &a.size) == 0) {
-        socket_address_text(&a, out);
-    }
+    struct bufferevent *connection = connection_of(call);
+    snprintf(out, ADDRESS_TEXT_MAX, "%s",
+             connection != NULL ? http_streams_remote(call->server->streams, connection) : "");
     return out;
 }
 
 bool http_is_from_owner(const struct http_call *call)
 {
-    return call->request != NULL &&
-           http_streams_is_from_owner(call->server->streams, request_stream(call->request));
+    struct bufferevent *connection = connection_of(call);
+    return connection != NULL && http_streams_is_from_owner(call->server->streams, connection);
 }
 
 bool http_is_open(const struct http_call *call)
 {
     char next;
-    return call->request != NULL && recv(bufferevent_getfd(request_stream(call->request)), &next, 1,
-                                         MSG_PEEK | MSG_DONTWAIT) != 0;
+    if (call->request == NULL) {
+        return call->grpc.stream != NULL;
+    }
+    return recv(bufferevent_getfd(request_stream(call->request)), &next, 1,
+                MSG_PEEK | MSG_DONTWAIT) != 0;
 }
 
 bool http_is_closing(const struct http_call *call)
 {
-    return call->request == NULL ||
-           http_streams_is_closing(call->server->streams, request_stream(call->request));
+    struct bufferevent *connection = connection_of(call);
+    return connection == NULL || http_streams_is_closing(call->server->streams, connection);
 }
 
 void *http_context(const struct http_call *call)
@@ -280,11 +367,22 @@ void *http_context(const struct http_call *call)
 
 bool http_admit(struct http_call *call, share_id user)
 {
-    return http_streams_admit(call->server->streams, request_stream(call->request), user);
+    struct http_server *s = call->server;
+    struct grpc_call *grpc = &call->grpc;
+    if (!call->is_grpc) {
+        return http_streams_admit(s->streams, request_stream(call->request), user);
+    }
+    grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
+    return share_acquire(&s->grpc_calls, grpc->user, 1, &grpc->slot) &&
+           http_streams_admit_grpc(s->streams, grpc->connection, grpc->user, grpc->body_bytes,
+                                   &grpc->body);
 }
 
 share_id http_user(const struct http_call *call)
 {
+    if (call->is_grpc) {
+        return call->grpc.user;
+    }
     return call->request == NULL
                ? SHARE_UNAUTHENTICATED
                : http_streams_user(call->server->streams, request_stream(call->request));
@@ -308,14 +406,19 @@ void http_set_header(struct http_call *call, const char *name, const char *value
     if (call->request != NULL) {
         struct evkeyvalq *headers = evhttp_request_get_output_headers(call->request);
         evhttp_remove_header(headers, name);
-        evhttp_add_header(headers, name, value);
     }
+    http_add_header(call, name, value);
 }
 
 void http_add_header(struct http_call *call, const char *name, const char *value)
 {
     if (call->request != NULL) {
         evhttp_add_header(evhttp_request_get_output_headers(call->request), name, value);
+    } else if (strcasecmp(name, "grpc-status") == 0) {
+        call->grpc.status = (unsigned)strtoul(value, NULL, 10);
+    } else if (strcasecmp(name, "grpc-message") == 0) {
+        free(call->grpc.message);
+        call->grpc.message = alloc_string(value);
     }
 }
 
@@ -329,7 +432,12 @@ static void set_length(struct http_call *call, size_t size)
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body)
 {
     ASSERT(!call->streaming);
-    if (status != HTTP_NOTMODIFIED) { /* On a 304, these headers would describe the cached body. */
+    if (call->grpc.stream != NULL && status != HTTP_OK) {
+        call->grpc.status = grpc_status_from_http(status);
+    } else if (call->grpc.stream != NULL && body.size > 0) {
+        grpc_stream_write(call->grpc.stream, body);
+    } else if (status !=
+               HTTP_NOTMODIFIED) { /* On a 304, these headers would describe the cached body. */
         http_set_header(call, "Content-Type", content_type);
         set_length(call, body.size); /* HEAD reports the length that GET would return. */
     }
@@ -347,8 +455,12 @@ void http_reply(struct http_call *call, int status, const char *content_type, st
 void http_fail(struct http_call *call, int status, enum err e, const char *message)
 {
     struct buffer body = {0};
+    message = message == NULL ? err_message(e) : message;
+    if (call->is_grpc) {
+        http_set_header(call, "grpc-message", message);
+    }
     buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", err_name(e));
-    json_add_text(&body, bytes_of_string(message == NULL ? err_message(e) : message));
+    json_add_text(&body, bytes_of_string(message));
     buffer_add_format(&body, "}}\n");
     http_reply(call, status, "application/json", buffer_bytes(&body));
     buffer_close(&body);
@@ -358,6 +470,10 @@ void http_abort(struct http_call *call)
 {
     call->on_disconnect = NULL;
     call->on_sent = NULL;
+    if (call->is_grpc) {
+        call->grpc.status = GRPC_UNAVAILABLE;
+        http_set_header(call, "grpc-message", "the node has closed the stream; retry the call");
+    }
     if (call->request == NULL) {
         end_call(call);
         return;
@@ -372,18 +488,14 @@ void http_abort(struct http_call *call)
 bool http_can_stream(const struct http_call *call)
 {
     const struct http_server *s = call->server;
-    const struct http_call *other;
-    uint32_t count = 0;
     if (s == NULL) {
         return false;
     }
     if (s->options.authenticator != NULL && http_user(call) == SHARE_EXEMPT) {
         return true;
     }
-    LIST_FOREACH (other, &s->calls, entry) {
-        count += other->streaming;
-    }
-    return count < s->options.connections_max / 4 * 3;
+    uint32_t capacity = call->is_grpc ? GRPC_CALLS_MAX : s->options.connections_max;
+    return s->streaming_count[call->is_grpc] < capacity / 4 * 3;
 }
 
 void http_stream(struct http_call *call, int status, const char *content_type,
@@ -393,6 +505,13 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     call->streaming = true;
     call->on_disconnect = on_disconnect;
     call->ctx = ctx;
+    if (call->server != NULL) {
+        call->server->streaming_count[call->is_grpc]++;
+    }
+    if (call->grpc.stream != NULL) {
+        share_release(&call->grpc.body);
+        grpc_stream_write(call->grpc.stream, (struct bytes){0});
+    }
     http_set_header(call, "Content-Type", content_type);
     if (call->request != NULL) {
         struct bufferevent *stream = request_stream(call->request);
@@ -414,15 +533,25 @@ void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx))
 static void on_chunk_sent(struct evhttp_connection *connection, void *ctx)
 {
     (void)connection;
-    struct http_call *call = ctx;
-    if (call->on_sent != NULL) {
-        call->on_sent(call->ctx);
+    on_drain(ctx);
+}
+
+void http_stream_receive(struct http_call *call,
+                         void (*on_message)(void *ctx, const struct bytes *message))
+{
+    call->grpc.on_message = on_message;
+    if (call->grpc.stream != NULL) {
+        grpc_stream_receive(call->grpc.stream);
     }
 }
 
 bool http_stream_write(struct http_call *call, struct bytes chunk)
 {
     ASSERT(call->streaming);
+    if (call->grpc.stream != NULL) {
+        grpc_stream_write(call->grpc.stream, chunk);
+        return true;
+    }
     if (call->request == NULL || evhttp_request_get_command(call->request) == EVHTTP_REQ_HEAD) {
         return false;
     }
@@ -518,11 +647,13 @@ static struct http_streams *new_streams(struct loop *loop, struct http_server *s
         .request_ms = s->options.request_ms,
         .encrypted = s->options.tls != NULL,
         .authenticator = s->options.authenticator,
+        .header_bytes_max = s->options.header_bytes_max,
         .body_bytes_max = s->options.body_bytes_max,
         .public_bytes_max = s->options.public_bytes_max,
         .closing = on_closing,
         .accept = set_accepting,
         .on_disconnect = on_connection_lost,
+        .on_grpc_call = on_grpc_call,
         .ctx = s,
     };
     return http_streams_new(loop, &options, s->log);
@@ -569,6 +700,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     s->callbacks = *callbacks;
     s->log = log;
     s->address = bound;
+    s->grpc_calls.capacity = GRPC_CALLS_MAX;
     LIST_INIT(&s->calls);
     s->plaintext_handler = (struct tls_plaintext_handler){.ctx = s, .callback = on_plaintext};
     s->streams = new_streams(loop, s);
@@ -603,8 +735,7 @@ void http_server_close(struct http_server *s)
     evhttp_free(s->http); /* This notifies open calls. */
     struct http_call *call;
     while ((call = LIST_FIRST(&s->calls)) != NULL) {
-        LIST_REMOVE(call, entry);
-        call->server = NULL; /* The owner still completes the call. */
+        unlink_call(call); /* The owner still completes the call. */
     }
     http_streams_free(s->streams);
     free(s);

@@ -1,4 +1,8 @@
-/* HTTP/1.1 server based on libevent's evhttp.
+/* HTTP/1.1 server based on libevent's evhttp, which also accepts gRPC calls (grpc.h).
+ *
+ * A gRPC call has the method HTTP_GRPC, and its body is its first message. Its status is determined
+ * by the HTTP status or by the response headers grpc-status and grpc-message, which may be set until
+ * the call is completed. No other response headers are sent.
  *
  * A call may be completed asynchronously and stays valid even if its connection closes. Complete
  * each call exactly once, with http_reply(), http_abort(), or http_stream() followed by
@@ -44,7 +48,8 @@ enum http_method {
     HTTP_PUT,
     HTTP_DELETE,
     HTTP_OPTIONS,
-    HTTP_PATCH
+    HTTP_PATCH,
+    HTTP_GRPC
 };
 
 /* "GET" */
@@ -110,13 +115,13 @@ void http_set_header(struct http_call *call, const char *name, const char *value
 void http_add_header(struct http_call *call, const char *name, const char *value);
 /* Sends a response and completes the call. Omits the body for HEAD. */
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body);
-/* Closes the connection, even in mid-response, and completes the call. */
+/* Closes the connection or fails the gRPC stream, even in mid-response, and completes the call. */
 void http_abort(struct http_call *call);
 /* Sends {"error":{"code":...,"message":...}} and completes the call. message defaults to
  * err_message(e). */
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
 
-/* Returns false if streams use 3/4 of all connections and the client is not an administrator. */
+/* Returns false if streams use 3/4 of all connections or gRPC calls, and the client is not an administrator. */
 bool http_can_stream(const struct http_call *call);
 /* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
  * disconnect. */
@@ -127,6 +132,10 @@ void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx));
 /* Queues a chunk. Returns false if the client has disconnected, the method is HEAD, or more than
  * body_bytes_max bytes are waiting to be sent. */
 bool http_stream_write(struct http_call *call, struct bytes chunk);
+/* Requests the next message of a gRPC call. Unless the client disconnects, on_message is called
+ * once with the stream's ctx. message is NULL at the end of the input. */
+void http_stream_receive(struct http_call *call,
+                         void (*on_message)(void *ctx, const struct bytes *message));
 /* Finishes the response and completes the call. */
 void http_stream_end(struct http_call *call);
 

@@ -13,11 +13,14 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/log_limit.h"
+#include "net/address.h"
+#include "net/http/grpc_socket.h"
 #include "net/linger.h"
 #include "net/peer_user.h"
 #include "net/socket.h"
 #include "net/tls/server.h"
 #include "net/wrong_port.h"
+#include "wire/http2_preface.h"
 #include "wire/http_framing.h"
 
 enum {
@@ -48,6 +51,12 @@ struct connection {
     uint64_t progress_us;         /* time of the last write progress */
     size_t received_bytes;        /* current request */
     size_t unsent_bytes;
+    char remote[ADDRESS_TEXT_MAX]; /* set on first use */
+    enum http_protocol protocol;
+    /* HTTP/2 only. */
+    struct grpc_socket *grpc;
+    struct grpc_usage usage; /* latest report */
+    uint64_t buffering_us;   /* time at which received_bytes last exceeded SMALL_REQUEST_BYTES */
 };
 
 struct http_streams {
@@ -84,6 +93,11 @@ static struct connection *find(struct http_streams *set, struct bufferevent *bev
     struct connection *s;
     HASH_FIND_PTR(set->streams, &bev, s);
     return s;
+}
+
+static bool has_calls(const struct connection *s)
+{
+    return s->call != NULL || s->usage.calls > 0;
 }
 
 /* ---- users ---------------------------------------------------------------------------------- */
@@ -141,7 +155,7 @@ static void revalidate_users(struct http_streams *set)
     for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
         if (s->attached && s->user != SHARE_UNAUTHENTICATED && identify(s) != s->user) {
             set_user(s, SHARE_UNAUTHENTICATED);
-            s->revoked = s->call != NULL;
+            s->revoked = has_calls(s);
             s->since_us = now_us(set);
         }
     }
@@ -152,7 +166,7 @@ static void revalidate_users(struct http_streams *set)
 static bool missed_authentication_deadline(struct connection *s, uint64_t now)
 {
     char byte;
-    if (s->user != SHARE_UNAUTHENTICATED || (s->call != NULL && !s->revoked)) {
+    if (s->user != SHARE_UNAUTHENTICATED || (has_calls(s) && !s->revoked)) {
         return false;
     }
     if (s->call == NULL && s->unsent_bytes == 0 &&
@@ -172,6 +186,15 @@ bool http_streams_admit(struct http_streams *set, struct bufferevent *bev, share
     }
     size_t bytes = s->received_bytes > SMALL_REQUEST_BYTES ? s->received_bytes : 0;
     return charge_connection(s, user) && share_acquire(&set->bodies, user, bytes, &s->body);
+}
+
+bool http_streams_admit_grpc(struct http_streams *set, struct bufferevent *bev, share_id user,
+                             size_t bytes, struct share_claim *out)
+{
+    bool has_slot =
+        user == SHARE_UNAUTHENTICATED || http_streams_user(set, bev) != SHARE_UNAUTHENTICATED;
+    return has_slot &&
+           share_acquire(&set->bodies, user, bytes > SMALL_REQUEST_BYTES ? bytes : 0, out);
 }
 
 share_id http_streams_user(struct http_streams *set, struct bufferevent *bev)
@@ -231,17 +254,18 @@ static struct connection *find_oldest(struct http_streams *set,
 
 static uint64_t unauthenticated_since(const struct connection *s)
 {
-    return s->call != NULL || s->user != SHARE_UNAUTHENTICATED ? 0 : s->since_us;
+    return has_calls(s) || s->user != SHARE_UNAUTHENTICATED ? 0 : s->since_us;
 }
 
 static uint64_t unserved_since(const struct connection *s)
 {
-    return s->call != NULL ? 0 : s->since_us;
+    return has_calls(s) ? 0 : s->since_us;
 }
 
+/* A gRPC stream may wait indefinitely for its first message. */
 static uint64_t incomplete_since(const struct connection *s)
 {
-    return s->call != NULL || s->received_bytes == 0 ? 0 : s->since_us;
+    return s->call != NULL || s->grpc != NULL || s->received_bytes == 0 ? 0 : s->since_us;
 }
 
 /* Selects connections that have buffered a large incomplete request, or that have sent more input
@@ -250,7 +274,8 @@ static uint64_t buffering_since(const struct connection *s)
 {
     size_t bytes =
         s->call == NULL ? s->received_bytes : evbuffer_get_length(bufferevent_get_input(s->bev));
-    return bytes > SMALL_REQUEST_BYTES ? s->since_us : 0;
+    uint64_t since_us = s->grpc != NULL ? s->buffering_us : s->since_us;
+    return bytes > SMALL_REQUEST_BYTES ? since_us : 0;
 }
 
 static uint64_t unread_since(const struct connection *s)
@@ -269,6 +294,112 @@ static void enforce_memory_limits(struct http_streams *set)
            (s = find_oldest(set, unread_since)) != NULL) {
         evict(s, "unsent responses exceed the memory limit");
     }
+}
+
+static void enforce_input_limits(struct connection *s)
+{
+    if (s->user == SHARE_UNAUTHENTICATED &&
+        s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
+        evict(s, "too much data before authentication");
+    }
+    enforce_memory_limits(s->set);
+}
+
+/* ---- HTTP/2 ---------------------------------------------------------------------------------- */
+
+/* Authenticates the connection, and returns the message size limit for the new stream. */
+static size_t on_grpc_headers(void *ctx, const struct grpc_stream *stream)
+{
+    struct connection *s = ctx;
+    const struct http_streams_options *o = &s->set->options;
+    const char *token = grpc_stream_header(stream, "authorization");
+    if (s->user == SHARE_UNAUTHENTICATED && token != NULL) {
+        buffer_clear(&s->authorization);
+        buffer_add_bytes(&s->authorization, bytes_of_string(token));
+        share_id user = identify(s);
+        if (user != SHARE_UNAUTHENTICATED && charge_connection(s, user)) {
+            s->revoked = false;
+        }
+    }
+    bool is_public =
+        o->authenticator != NULL && (token == NULL || s->user == SHARE_UNAUTHENTICATED);
+    return is_public ? o->public_bytes_max : o->body_bytes_max;
+}
+
+static void on_grpc_call(void *ctx, struct grpc_stream *stream, struct bytes message)
+{
+    const struct connection *s = ctx;
+    s->set->options.on_grpc_call(s->set->options.ctx, s->bev, stream, message);
+}
+
+static void on_grpc_output(void *ctx)
+{
+    const struct connection *s = ctx;
+    grpc_socket_schedule(s->grpc);
+}
+
+/* Only calls and response data count as activity, so pings cannot postpone an eviction. */
+static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
+{
+    struct connection *s = ctx;
+    uint64_t now = now_us(s->set);
+    if (s->evicted) {
+        return false;
+    }
+    if (usage->ended_calls != s->usage.ended_calls) {
+        s->since_us = now;
+    }
+    if (usage->sent_bytes != s->usage.sent_bytes ||
+        (s->unsent_bytes == 0 && s->user != SHARE_UNAUTHENTICATED)) {
+        s->progress_us = now;
+    }
+    if (s->received_bytes <= SMALL_REQUEST_BYTES) {
+        s->buffering_us = now;
+    }
+    release_bytes(s);
+    s->usage = *usage;
+    s->received_bytes = usage->received_bytes;
+    s->unsent_bytes = usage->unsent_bytes;
+    s->set->received_bytes += s->received_bytes;
+    s->set->unsent_bytes += s->unsent_bytes;
+    enforce_input_limits(s);
+    return !s->evicted;
+}
+
+static void on_grpc_end(void *ctx, const char *reason)
+{
+    struct connection *s = ctx;
+    if (reason != NULL) {
+        evict(s, reason);
+    }
+    evhttp_connection_free(s->http); /* This calls on_closed(). */
+}
+
+/* Takes over the I/O of an HTTP/2 connection before evhttp has consumed any input. */
+static void detect_protocol(struct connection *s, struct evbuffer *in)
+{
+    uint8_t first[HTTP2_PREFACE_BYTES_MAX];
+    size_t size = (size_t)evbuffer_copyout(in, first, sizeof first);
+    const struct http2_preface preface = http2_preface_detect(bytes_of(first, size));
+    s->protocol = preface.protocol;
+    if (s->protocol != HTTP_PROTOCOL_2) {
+        return;
+    }
+    evbuffer_drain(in, preface.offset);
+    s->progress_us = s->since_us;
+    s->grpc = grpc_socket_new(&(struct grpc_socket_options){
+        .loop = s->set->loop,
+        .bev = s->bev,
+        .encrypted = s->set->options.encrypted,
+        .session = {.header_bytes_max = s->set->options.header_bytes_max,
+                    .run = preface.run,
+                    .ctx = s,
+                    .on_headers = on_grpc_headers,
+                    .on_call = on_grpc_call,
+                    .on_output = on_grpc_output},
+        .on_usage = on_grpc_usage,
+        .on_end = on_grpc_end,
+    });
 }
 
 /* ---- forwarding ------------------------------------------------------------------------------ */
@@ -367,18 +498,24 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     if (s->evicted || s->rejected || info->n_added == 0) {
         return;
     }
-    check_framing(s, in, info->n_added);
+    size_t unchecked_bytes = info->n_added;
+    if (s->protocol == HTTP_PROTOCOL_UNKNOWN) {
+        unchecked_bytes = evbuffer_get_length(in);
+        detect_protocol(s, in);
+    }
+    if (s->protocol == HTTP_PROTOCOL_2) {
+        return;
+    }
+    if (s->protocol == HTTP_PROTOCOL_1) {
+        check_framing(s, in, unchecked_bytes);
+    }
     if (s->received_bytes == 0) {
         s->since_us = now_us(s->set);
     }
     s->received_bytes += info->n_added;
     s->set->received_bytes += info->n_added;
     authenticate_early(s);
-    if (s->user == SHARE_UNAUTHENTICATED &&
-        s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
-        evict(s, "too much data before authentication");
-    }
-    enforce_memory_limits(s->set);
+    enforce_input_limits(s);
 }
 
 static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info, void *ctx)
@@ -386,7 +523,7 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
     struct connection *s = ctx;
     struct http_streams *set = s->set;
     loop_limit_client_events(set->loop);
-    if (s->evicted) {
+    if (s->evicted || s->grpc != NULL) {
         return;
     }
     if (s->unsent_bytes == 0 || info->n_deleted > 0) {
@@ -423,6 +560,7 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     }
     evbuffer_remove_cb(bufferevent_get_input(s->bev), on_input, s);
     evbuffer_remove_cb(bufferevent_get_output(s->bev), on_output, s);
+    grpc_socket_free(s->grpc);
     remove_connection(s);
     loop_timer_set(set->timer, 0);
     if (call != NULL) {
@@ -540,6 +678,17 @@ bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *be
         s->owner_checked = true;
     }
     return s != NULL && s->is_owner;
+}
+
+const char *http_streams_remote(struct http_streams *set, struct bufferevent *bev)
+{
+    struct connection *s = find(set, bev);
+    struct socket_address a = {.size = sizeof a.storage};
+    if (s != NULL && s->remote[0] == 0 &&
+        getpeername(bufferevent_getfd(bev), (struct sockaddr *)&a.storage, &a.size) == 0) {
+        socket_address_text(&a, s->remote);
+    }
+    return s != NULL ? s->remote : "";
 }
 
 void http_streams_release(struct http_streams *set, struct bufferevent *bev)

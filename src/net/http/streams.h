@@ -10,6 +10,9 @@
  * token, each request is limited by public_bytes_max and AUTHENTICATION_TIMEOUT_US. Request
  * framing is validated (wire/http_framing.h) before evhttp parses it.
  *
+ * A connection that starts with the HTTP/2 preface is served by grpc_socket.h under the same limits.
+ * It is charged to the user of its first valid token.
+ *
  * evhttp owns the connections. This module closes a connection by shutting down its socket, which
  * causes evhttp to free it. */
 #ifndef MK_NET_HTTP_STREAMS_H
@@ -24,6 +27,7 @@
 #include "base/bytes.h"
 #include "base/log.h"
 #include "net/authenticator.h"
+#include "net/http/grpc.h"
 #include "os/loop.h"
 
 struct http_streams;
@@ -35,6 +39,7 @@ struct http_streams_options {
     uint32_t request_ms;       /* time limit for receiving a request */
     bool encrypted;            /* with TLS: nothing may be written to the socket directly */
     const struct authenticator *authenticator; /* may be NULL */
+    size_t header_bytes_max;
     size_t body_bytes_max;
     size_t public_bytes_max; /* body size limit for unauthenticated clients */
     /* Reports that a client with a pending request has closed its connection. */
@@ -43,6 +48,9 @@ struct http_streams_options {
     void (*accept)(void *ctx, bool wanted);
     /* Called when a connection closes before its response is complete. */
     void (*on_disconnect)(void *ctx, void *call);
+    /* Starts a gRPC call; see grpc_session_options.on_call. */
+    void (*on_grpc_call)(void *ctx, struct bufferevent *connection, struct grpc_stream *stream,
+                         struct bytes message);
     void *ctx;
 };
 
@@ -63,6 +71,12 @@ void http_streams_begin_call(struct http_streams *set, struct bufferevent *strea
 bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
 share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
 bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
+/* Charges the first message of a gRPC call to a user. Returns false if the user has too many
+ * connections or request bytes. */
+bool http_streams_admit_grpc(struct http_streams *set, struct bufferevent *stream, share_id user,
+                             size_t bytes, struct share_claim *out);
+/* Returns the client's address, or "" if it is unknown. */
+const char *http_streams_remote(struct http_streams *set, struct bufferevent *stream);
 /* Returns true if the client is a local process running as root or as the node's user. */
 bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *stream);
 /* Stops counting a request body that was freed when streaming began. */

@@ -59,11 +59,27 @@ static enum err load_certificate_files(const struct tls_server_options *o, SSL_C
                             : err_format(errmsg, ERR_INVALID, "%s: %s", bad_file, tls_pop_error());
 }
 
+/* Prefers HTTP/1.1, so that only gRPC clients, which offer nothing else, get HTTP/2. */
+static int select_protocol(SSL *ssl, const unsigned char **out, unsigned char *out_size,
+                           const unsigned char *offered, unsigned offered_size, void *ctx)
+{
+    (void)ssl, (void)ctx;
+    static const unsigned char supported[] = "\x08http/1.1\x02h2";
+    unsigned char *selected;
+    if (SSL_select_next_proto(&selected, out_size, supported, sizeof supported - 1, offered,
+                              offered_size) != OPENSSL_NPN_NEGOTIATED) {
+        return SSL_TLSEXT_ERR_NOACK;
+    }
+    *out = selected;
+    return SSL_TLSEXT_ERR_OK;
+}
+
 static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c,
                                   struct errmsg *errmsg)
 {
     SSL_CTX_set_options(c, SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_TICKET);
     tls_limit_key_updates(c);
+    SSL_CTX_set_alpn_select_cb(c, select_protocol, NULL);
     SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
     if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||

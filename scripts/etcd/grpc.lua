@@ -1,0 +1,76 @@
+-- The gRPC protocol. The node's HTTP server handles HTTP/2 and splits the input into messages.
+local messages = require "etcd.messages"
+local protobuf = require "moonkeeper.protobuf"
+local transport = require "etcd.transport"
+
+local grpc = {}
+
+-- Clients that receive this error authenticate again.
+local INVALID_TOKEN = { grpc_code = 16, message = "etcdserver: invalid auth token" }
+
+-- The command that replaces an unimplemented method, or all such methods of a service.
+local EQUIVALENTS = {
+  ["etcdserverpb.Auth"] = "users",
+  ["etcdserverpb.Cluster"] = "members",
+  ["etcdserverpb.Maintenance"] = "status",
+  ["v3electionpb.Election"] = "lock",
+  ["v3lockpb.Lock"] = "lock",
+  MemberAdd = "invite",
+  MoveLeader = "transfer",
+  Snapshot = "backup",
+}
+
+local function frame(size) return (">BI4"):pack(0, size), "" end
+
+local function decode(type_name, bytes)
+  local request, err = protobuf.decode(type_name, bytes)
+  if request then return request end
+  if err.code == "too_large" then messages.raise(err) end
+  messages.fail(3, "cannot decode the request: it is not a valid " .. type_name)
+end
+
+local function status_of(err, req)
+  if err.grpc_code == 7 and not req.user then
+    err = req.headers.authorization and INVALID_TOKEN or messages.NO_USER
+  end
+  return { ["grpc-status"] = err.grpc_code, ["grpc-message"] = err.message:gsub("%c", " ") }
+end
+
+local function open_stream(method, req)
+  local response = {}
+  function response.body(send, receive)
+    local function receive_request()
+      local bytes = req.body or receive()
+      req.body = nil
+      return bytes and decode(method.input, bytes)
+    end
+    local err = transport.run_stream(method, req, receive_request, send, frame)
+    response.trailers = err and status_of(err, req)
+  end
+  return response
+end
+
+local function respond(method, req)
+  transport.admit(method, req)
+  if not method.unary then return open_stream(method, req) end
+  return { body = transport.call(method, req, decode, frame) }
+end
+
+--- Serves one call.
+---@param method etcd.Method
+function grpc.serve(method, req)
+  req.format, req.requires_leader = "protobuf", req.headers.hasleader == "true"
+  local response, err = messages.try(respond, method, req)
+  return response or { headers = status_of(err, req) }
+end
+
+--- Rejects a call of an unimplemented method.
+function grpc.reject(req)
+  local service, name = req.params.service, req.params.method
+  local message = "moonkeeper does not implement this method"
+  local command = EQUIVALENTS[name] or EQUIVALENTS[service]
+  if command then message = ("%s; use `moonkeeper %s`"):format(message, command) end
+  return { headers = status_of({ grpc_code = 12, message = message }, req) }
+end
+
+return grpc

@@ -1,0 +1,647 @@
+#include "net/http/grpc.h"
+
+#include <nghttp2/nghttp2.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+#include <sys/queue.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "wire/run_header.h"
+#include "wire/writer.h"
+
+enum {
+    PREFIX_BYTES = 5, /* compression flag and message length */
+    STREAM_WINDOW_BYTES = NGHTTP2_INITIAL_WINDOW_SIZE,
+    CONNECTION_WINDOW_BYTES = 4 << 20,
+    LARGE_BYTES_MAX = 4 << 20,   /* budget for messages that exceed a stream's window */
+    STREAM_OVERHEAD_BYTES = 512, /* estimated size of a stream, here and in nghttp2 */
+    HEADER_OVERHEAD_BYTES = 32,  /* RFC 9113 §6.5.2 */
+    CONTINUATIONS_MAX = 8,       /* per header block */
+    QUEUED_FRAMES_MAX = 4 * GRPC_STREAMS_MAX,
+    STATUS_MESSAGE_BYTES_MAX = 2048,
+};
+
+/* A byte queue that holds no memory while it is empty. */
+struct fifo {
+    struct buffer buffer;
+    size_t start;
+};
+
+struct grpc_stream {
+    TAILQ_ENTRY(grpc_stream) link;
+    struct grpc_session *session;
+    int32_t id;
+    enum { STREAM_OPENING, STREAM_CALL, STREAM_FINISHED } state;
+    const struct grpc_call_callbacks *callbacks;
+    void *call;
+    size_t counted_bytes; /* contribution to usage.received_bytes */
+
+    char *path;
+    bool is_post;
+    struct buffer headers; /* NUL-terminated names and values */
+    uint32_t headers_count;
+    size_t header_bytes;
+
+    struct fifo in;
+    size_t message_bytes_max;
+    size_t unconsumed_bytes;   /* input for which the window has not been reopened */
+    size_t large_bytes;        /* share of the large message budget */
+    size_t wanted_large_bytes; /* share that the stream is waiting for */
+    bool wants_message, input_ended;
+
+    struct fifo out;
+    bool responded;               /* the response headers have been submitted */
+    char status[12];              /* decimal */
+    struct buffer status_message; /* percent-encoded */
+};
+
+struct grpc_session {
+    struct grpc_session_options options;
+    struct slice run;
+    nghttp2_session *http2;
+    TAILQ_HEAD(, grpc_stream) streams;
+    struct grpc_usage usage;
+    size_t large_bytes;
+    unsigned continuations; /* in the current header block */
+    const char *failure;
+};
+
+static struct bytes fifo_bytes(const struct fifo *f)
+{
+    size_t size = f->buffer.size - f->start;
+    return bytes_of(size > 0 ? f->buffer.data + f->start : NULL, size);
+}
+
+static void fifo_remove(struct fifo *f, size_t size)
+{
+    f->start += size;
+    if (f->start == f->buffer.size) {
+        buffer_close(&f->buffer);
+        *f = (struct fifo){0};
+    } else if (f->start > f->buffer.size / 2) {
+        struct fifo rest = {0};
+        buffer_add_bytes(&rest.buffer, fifo_bytes(f));
+        buffer_close(&f->buffer);
+        *f = rest;
+    }
+}
+
+static void request_output(const struct grpc_session *s)
+{
+    s->options.on_output(s->options.ctx);
+}
+
+static void count_received(struct grpc_stream *st)
+{
+    size_t bytes = fifo_bytes(&st->in).size +
+                   (st->state == STREAM_CALL ? 0 : STREAM_OVERHEAD_BYTES + st->header_bytes);
+    st->session->usage.received_bytes += bytes - st->counted_bytes;
+    st->counted_bytes = bytes;
+}
+
+/* ---- flow control ---------------------------------------------------------------------------- */
+
+static void reopen_window(struct grpc_stream *st)
+{
+    nghttp2_session_consume_stream(st->session->http2, st->id, st->unconsumed_bytes);
+    st->unconsumed_bytes = 0;
+}
+
+static void try_grant_large(struct grpc_stream *st)
+{
+    struct grpc_session *s = st->session;
+    if (st->wanted_large_bytes > 0 &&
+        (s->large_bytes == 0 || s->large_bytes + st->wanted_large_bytes <= LARGE_BYTES_MAX)) {
+        st->large_bytes = st->wanted_large_bytes;
+        st->wanted_large_bytes = 0;
+        s->large_bytes += st->large_bytes;
+        reopen_window(st);
+    }
+}
+
+static void release_large(struct grpc_stream *st)
+{
+    struct grpc_stream *other;
+    st->wanted_large_bytes = 0;
+    if (st->large_bytes > 0) {
+        st->session->large_bytes -= st->large_bytes;
+        st->large_bytes = 0;
+        TAILQ_FOREACH (other, &st->session->streams, link) {
+            try_grant_large(other);
+        }
+    }
+}
+
+/* Lets the client send the rest of a message of this size. */
+static void admit_message(struct grpc_stream *st, size_t size)
+{
+    if (size <= STREAM_WINDOW_BYTES || st->large_bytes > 0) {
+        reopen_window(st);
+    } else {
+        st->wanted_large_bytes = size;
+        try_grant_large(st);
+    }
+}
+
+/* ---- responses ------------------------------------------------------------------------------- */
+
+static nghttp2_nv make_header(const char *name, const char *value)
+{
+    return (nghttp2_nv){.name = (uint8_t *)(uintptr_t)name,
+                        .namelen = strlen(name),
+                        .value = (uint8_t *)(uintptr_t)value,
+                        .valuelen = strlen(value)};
+}
+
+/* Returns the number of fields written. */
+static size_t make_trailers(struct grpc_stream *st, nghttp2_nv out[2])
+{
+    out[0] = make_header("grpc-status", st->status);
+    if (st->status_message.size == 0) {
+        return 1;
+    }
+    out[1] = make_header("grpc-message", buffer_text(&st->status_message));
+    return 2;
+}
+
+static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, size_t size_max,
+                           uint32_t *flags, nghttp2_data_source *source, void *ctx)
+{
+    struct grpc_session *s = ctx;
+    struct grpc_stream *st = source->ptr;
+    struct bytes queued = fifo_bytes(&st->out);
+    size_t size = queued.size < size_max ? queued.size : size_max;
+    if (size > 0) {
+        memcpy(out, queued.data, size);
+        fifo_remove(&st->out, size);
+        s->usage.unsent_bytes -= size;
+        s->usage.sent_bytes += size;
+    }
+    if (size < queued.size) {
+        return (ssize_t)size;
+    }
+    if (st->state == STREAM_FINISHED) {
+        nghttp2_nv trailers[2];
+        *flags |= NGHTTP2_DATA_FLAG_EOF | NGHTTP2_DATA_FLAG_NO_END_STREAM;
+        nghttp2_submit_trailer(http2, id, trailers, make_trailers(st, trailers));
+    } else if (size == 0) {
+        return NGHTTP2_ERR_DEFERRED;
+    } else {
+        st->callbacks->on_drain(st->call);
+    }
+    return (ssize_t)size;
+}
+
+/* Starts or resumes the response. A response without data has a single header block. */
+static void submit_response(struct grpc_stream *st, const char *http_status)
+{
+    nghttp2_session *http2 = st->session->http2;
+    nghttp2_nv headers[4] = {make_header(":status", http_status),
+                             make_header("content-type", "application/grpc")};
+    const nghttp2_data_provider data = {.source.ptr = st, .read_callback = read_output};
+    if (st->responded) {
+        nghttp2_session_resume_data(http2, st->id);
+    } else if (st->state == STREAM_FINISHED) {
+        nghttp2_submit_response(http2, st->id, headers, 2 + make_trailers(st, headers + 2), NULL);
+    } else {
+        nghttp2_submit_response(http2, st->id, headers, 2, &data);
+    }
+    st->responded = true;
+    request_output(st->session);
+}
+
+void grpc_stream_write(struct grpc_stream *st, struct bytes data)
+{
+    ASSERT(st->state == STREAM_CALL);
+    buffer_add_bytes(&st->out.buffer, data);
+    st->session->usage.unsent_bytes += data.size;
+    submit_response(st, "200");
+}
+
+static void end_call(struct grpc_stream *st)
+{
+    if (st->state == STREAM_CALL) {
+        st->session->usage.calls--;
+        st->session->usage.ended_calls++;
+    }
+    st->state = STREAM_FINISHED;
+    st->wants_message = false;
+    release_large(st);
+    count_received(st);
+}
+
+static void set_status(struct grpc_stream *st, unsigned status, const char *message)
+{
+    snprintf(st->status, sizeof st->status, "%u", status);
+    for (; *message != 0 && st->status_message.size < STATUS_MESSAGE_BYTES_MAX; message++) {
+        uint8_t c = (uint8_t)*message;
+        if (c >= ' ' && c <= '~' && c != '%') {
+            buffer_add_u8(&st->status_message, c);
+        } else {
+            buffer_add_format(&st->status_message, "%%%02X", c);
+        }
+    }
+    if (*message != 0) {
+        buffer_add_format(&st->status_message, "...");
+    }
+}
+
+void grpc_stream_finish(struct grpc_stream *st, unsigned status, const char *message)
+{
+    ASSERT(st->state != STREAM_FINISHED);
+    end_call(st);
+    set_status(st, status, message);
+    submit_response(st, "200");
+}
+
+static void fail_stream(struct grpc_stream *st, enum grpc_status status, const char *message)
+{
+    bool is_call = st->state == STREAM_CALL;
+    grpc_stream_finish(st, status, message);
+    if (is_call) {
+        st->callbacks->on_cancel(st->call);
+    }
+}
+
+enum grpc_status grpc_status_from_http(int status)
+{
+    switch (status) {
+    case 200:
+        return GRPC_OK;
+    case 401:
+        return GRPC_UNAUTHENTICATED;
+    case 403:
+        return GRPC_PERMISSION_DENIED;
+    case 404:
+        return GRPC_UNIMPLEMENTED;
+    case 503:
+        return GRPC_UNAVAILABLE;
+    case 504:
+        return GRPC_DEADLINE_EXCEEDED;
+    default:
+        return GRPC_INTERNAL;
+    }
+}
+
+/* ---- messages -------------------------------------------------------------------------------- */
+
+static void deliver_message(struct grpc_stream *st, struct bytes message)
+{
+    const struct grpc_session_options *o = &st->session->options;
+    st->wants_message = false;
+    if (st->state == STREAM_OPENING) {
+        o->on_call(o->ctx, st, message);
+    } else {
+        st->callbacks->on_message(st->call, &message);
+    }
+    fifo_remove(&st->in, PREFIX_BYTES + message.size);
+}
+
+static void end_input(struct grpc_stream *st)
+{
+    st->wants_message = false;
+    if (fifo_bytes(&st->in).size > 0) {
+        fail_stream(st, GRPC_INTERNAL, "cannot read the request: the message is incomplete");
+    } else if (st->state == STREAM_OPENING) {
+        grpc_stream_finish(st, GRPC_OK, ""); /* A stream of no requests has no responses. */
+    } else {
+        st->callbacks->on_message(st->call, NULL);
+    }
+}
+
+/* Delivers the next message if it is wanted and complete. */
+static void process_input(struct grpc_stream *st)
+{
+    if (!st->wants_message) {
+        return;
+    }
+    struct bytes in = fifo_bytes(&st->in);
+    size_t size = 0;
+    for (size_t i = 1; i < PREFIX_BYTES && in.size >= PREFIX_BYTES; i++) {
+        size = size << 8 | in.data[i];
+    }
+    if (in.size > 0 && in.data[0] != 0) {
+        fail_stream(st, GRPC_UNIMPLEMENTED,
+                    "cannot read the request: compression is not supported");
+    } else if (size > st->message_bytes_max) {
+        char message[128];
+        snprintf(message, sizeof message,
+                 "request is too large: the message has %zu bytes, and this client's limit is %zu",
+                 size, st->message_bytes_max);
+        fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
+    } else if (in.size >= PREFIX_BYTES + size) {
+        deliver_message(st, bytes_of(in.data + PREFIX_BYTES, size));
+    } else if (st->input_ended) {
+        end_input(st);
+    } else {
+        admit_message(st, size);
+    }
+    count_received(st);
+}
+
+void grpc_stream_accept(struct grpc_stream *st, const struct grpc_call_callbacks *callbacks,
+                        void *call)
+{
+    ASSERT(st->state == STREAM_OPENING);
+    st->state = STREAM_CALL;
+    st->callbacks = callbacks;
+    st->call = call;
+    st->session->usage.calls++;
+}
+
+void grpc_stream_receive(struct grpc_stream *st)
+{
+    ASSERT(st->state == STREAM_CALL);
+    release_large(st);
+    st->wants_message = true;
+    process_input(st);
+    request_output(st->session);
+}
+
+/* ---- headers --------------------------------------------------------------------------------- */
+
+static void add_header(struct grpc_stream *st, const char *name, struct bytes value)
+{
+    buffer_add(&st->headers, name, strlen(name) + 1);
+    buffer_add_bytes(&st->headers, value);
+    buffer_add_u8(&st->headers, 0);
+    st->headers_count++;
+}
+
+static const char *next_text(const char *text)
+{
+    return text + strlen(text) + 1;
+}
+
+const char *grpc_stream_header(const struct grpc_stream *st, const char *name)
+{
+    const char *at = (const char *)st->headers.data;
+    for (uint32_t i = 0; i < st->headers_count; i++, at = next_text(next_text(at))) {
+        if (strcasecmp(at, name) == 0) {
+            return next_text(at);
+        }
+    }
+    return NULL;
+}
+
+void grpc_stream_write_headers(const struct grpc_stream *st, struct buffer *out)
+{
+    const char *at = (const char *)st->headers.data;
+    write_array(out, 2 * st->headers_count);
+    for (uint32_t i = 0; i < 2 * st->headers_count; i++, at = next_text(at)) {
+        write_text(out, at);
+    }
+}
+
+const char *grpc_stream_path(const struct grpc_stream *st)
+{
+    return st->path;
+}
+
+static void end_headers(struct grpc_stream *st)
+{
+    static const char grpc_type[] = "application/grpc";
+    const struct grpc_session *s = st->session;
+    const char *type = grpc_stream_header(st, "content-type");
+    if (!st->is_post || st->path == NULL || st->path[0] != '/' || type == NULL ||
+        strncmp(type, grpc_type, sizeof grpc_type - 1) != 0) {
+        end_call(st);
+        set_status(st, GRPC_INTERNAL, "this node serves only gRPC over HTTP/2; use HTTP/1.1");
+        submit_response(st, "415");
+        return;
+    }
+    if (s->run.size > 0) {
+        add_header(st, RUN_HEADER, slice_bytes(s->run));
+    }
+    st->message_bytes_max = s->options.on_headers(s->options.ctx, st);
+    st->wants_message = true;
+}
+
+/* ---- nghttp2 callbacks ----------------------------------------------------------------------- */
+
+static int fail_session(struct grpc_session *s, const char *reason)
+{
+    s->failure = reason;
+    return NGHTTP2_ERR_CALLBACK_FAILURE;
+}
+
+static int on_begin_frame(nghttp2_session *http2, const nghttp2_frame_hd *frame, void *ctx)
+{
+    struct grpc_session *s = ctx;
+    s->continuations = frame->type == NGHTTP2_CONTINUATION ? s->continuations + 1 : 0;
+    if (s->continuations > CONTINUATIONS_MAX) {
+        return fail_session(s, "too many CONTINUATION frames");
+    }
+    if (nghttp2_session_get_outbound_queue_size(http2) > QUEUED_FRAMES_MAX) {
+        return fail_session(s, "the client does not read its responses");
+    }
+    return 0;
+}
+
+static int on_begin_headers(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
+{
+    struct grpc_session *s = ctx;
+    if (frame->headers.cat != NGHTTP2_HCAT_REQUEST) {
+        return NGHTTP2_ERR_TEMPORAL_CALLBACK_FAILURE; /* gRPC requests have no trailers. */
+    }
+    struct grpc_stream *st = NEW(struct grpc_stream);
+    st->session = s;
+    st->id = frame->hd.stream_id;
+    TAILQ_INSERT_TAIL(&s->streams, st, link);
+    nghttp2_session_set_stream_user_data(http2, st->id, st);
+    return 0;
+}
+
+/* The name and the value are NUL-terminated. */
+static int on_header(nghttp2_session *http2, const nghttp2_frame *frame, const uint8_t *name_data,
+                     size_t name_size, const uint8_t *value_data, size_t value_size, uint8_t flags,
+                     void *ctx)
+{
+    (void)flags;
+    struct grpc_session *s = ctx;
+    struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, frame->hd.stream_id);
+    const char *name = (const char *)name_data;
+    const struct bytes value = bytes_of(value_data, value_size);
+    if (st == NULL) {
+        return 0;
+    }
+    st->header_bytes += name_size + value_size + HEADER_OVERHEAD_BYTES;
+    if (st->header_bytes > s->options.header_bytes_max) {
+        return fail_session(s, "request headers are too large");
+    }
+    if (!nghttp2_check_header_name(name_data, name_size) ||
+        !nghttp2_check_header_value(value_data, value_size)) {
+        return fail_session(s, "a request header contains an invalid character");
+    }
+    if (name[0] != ':') {
+        add_header(st, strcmp(name, "token") == 0 ? "authorization" : name, value);
+    } else if (strcmp(name, ":authority") == 0) {
+        add_header(st, "host", value);
+    } else if (strcmp(name, ":method") == 0) {
+        st->is_post = bytes_is(value, "POST");
+    } else if (strcmp(name, ":path") == 0) {
+        if (st->path != NULL) {
+            return fail_session(s, "a request has more than one path");
+        }
+        st->path = alloc_string((const char *)value_data);
+    }
+    count_received(st);
+    return 0;
+}
+
+static int on_data(nghttp2_session *http2, uint8_t flags, int32_t id, const uint8_t *data,
+                   size_t size, void *ctx)
+{
+    (void)flags, (void)ctx;
+    struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, id);
+    nghttp2_session_consume_connection(http2, size); /* One stream must not block the others. */
+    if (st != NULL && st->state != STREAM_FINISHED) {
+        buffer_add(&st->in.buffer, data, size);
+        st->unconsumed_bytes += size;
+        count_received(st);
+    }
+    return 0;
+}
+
+static int on_frame(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
+{
+    (void)ctx;
+    struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, frame->hd.stream_id);
+    if (st == NULL || (frame->hd.type != NGHTTP2_HEADERS && frame->hd.type != NGHTTP2_DATA)) {
+        return 0;
+    }
+    st->input_ended = (frame->hd.flags & NGHTTP2_FLAG_END_STREAM) != 0;
+    if (frame->hd.type == NGHTTP2_HEADERS && frame->headers.cat == NGHTTP2_HCAT_REQUEST) {
+        end_headers(st);
+    }
+    process_input(st);
+    return 0;
+}
+
+/* Closes a stream whose response ends before its request (RFC 9113 §8.1). */
+static int on_frame_sent(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
+{
+    (void)ctx;
+    if (frame->hd.type == NGHTTP2_HEADERS && (frame->hd.flags & NGHTTP2_FLAG_END_STREAM) != 0 &&
+        nghttp2_session_get_stream_remote_close(http2, frame->hd.stream_id) == 0) {
+        nghttp2_submit_rst_stream(http2, NGHTTP2_FLAG_NONE, frame->hd.stream_id, NGHTTP2_NO_ERROR);
+    }
+    return 0;
+}
+
+static void free_stream(struct grpc_stream *st)
+{
+    struct grpc_session *s = st->session;
+    bool is_call = st->state == STREAM_CALL;
+    TAILQ_REMOVE(&s->streams, st, link);
+    end_call(st);
+    if (is_call) {
+        st->callbacks->on_cancel(st->call);
+    }
+    s->usage.received_bytes -= st->counted_bytes;
+    s->usage.unsent_bytes -= fifo_bytes(&st->out).size;
+    free(st->path);
+    buffer_close(&st->headers);
+    buffer_close(&st->in.buffer);
+    buffer_close(&st->out.buffer);
+    buffer_close(&st->status_message);
+    free(st);
+}
+
+static int on_stream_closed(nghttp2_session *http2, int32_t id, uint32_t error, void *ctx)
+{
+    (void)error, (void)ctx;
+    struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, id);
+    if (st != NULL) {
+        nghttp2_session_set_stream_user_data(http2, id, NULL);
+        free_stream(st);
+    }
+    return 0;
+}
+
+/* ---- sessions -------------------------------------------------------------------------------- */
+
+static nghttp2_session *new_http2(struct grpc_session *s)
+{
+    nghttp2_session *http2;
+    nghttp2_session_callbacks *callbacks;
+    nghttp2_option *option;
+    ASSERT(nghttp2_session_callbacks_new(&callbacks) == 0); /* Allocation failure is fatal. */
+    ASSERT(nghttp2_option_new(&option) == 0);
+    nghttp2_session_callbacks_set_on_begin_frame_callback(callbacks, on_begin_frame);
+    nghttp2_session_callbacks_set_on_begin_headers_callback(callbacks, on_begin_headers);
+    nghttp2_session_callbacks_set_on_header_callback(callbacks, on_header);
+    nghttp2_session_callbacks_set_on_data_chunk_recv_callback(callbacks, on_data);
+    nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks, on_frame);
+    nghttp2_session_callbacks_set_on_frame_send_callback(callbacks, on_frame_sent);
+    nghttp2_session_callbacks_set_on_stream_close_callback(callbacks, on_stream_closed);
+    nghttp2_option_set_no_auto_window_update(option, 1);
+    nghttp2_option_set_no_closed_streams(option, 1);
+    /* Some gRPC clients send an :authority that nghttp2 would reject, such as a list of endpoints.
+     * on_header() and end_headers() validate requests instead. */
+    nghttp2_option_set_no_http_messaging(option, 1);
+    ASSERT(nghttp2_session_server_new2(&http2, callbacks, s, option) == 0);
+    nghttp2_option_del(option);
+    nghttp2_session_callbacks_del(callbacks);
+    return http2;
+}
+
+struct grpc_session *grpc_session_new(const struct grpc_session_options *options)
+{
+    const nghttp2_settings_entry settings[] = {
+        {NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS, GRPC_STREAMS_MAX},
+        {NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE, (uint32_t)options->header_bytes_max},
+        {NGHTTP2_SETTINGS_NO_RFC7540_PRIORITIES, 1}, /* Priority trees cost time and memory. */
+    };
+    struct grpc_session *s = NEW(struct grpc_session);
+    s->options = *options;
+    s->run = slice_copy(options->run);
+    TAILQ_INIT(&s->streams);
+    s->http2 = new_http2(s);
+    nghttp2_submit_settings(s->http2, NGHTTP2_FLAG_NONE, settings,
+                            sizeof settings / sizeof settings[0]);
+    nghttp2_session_set_local_window_size(s->http2, NGHTTP2_FLAG_NONE, 0, CONNECTION_WINDOW_BYTES);
+    return s;
+}
+
+void grpc_session_free(struct grpc_session *s)
+{
+    for (struct grpc_stream *st = TAILQ_FIRST(&s->streams), *next; st != NULL; st = next) {
+        next = TAILQ_NEXT(st, link);
+        free_stream(st);
+    }
+    nghttp2_session_del(s->http2);
+    slice_close(&s->run);
+    free(s);
+}
+
+const char *grpc_session_receive(struct grpc_session *s, struct bytes in)
+{
+    ssize_t result = nghttp2_session_mem_recv(s->http2, in.data, in.size);
+    if (result < 0 && s->failure == NULL) {
+        s->failure = nghttp2_strerror((int)result);
+    }
+    return s->failure;
+}
+
+bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out)
+{
+    const uint8_t *data;
+    ssize_t size = 0;
+    if (s->failure != NULL) {
+        return false;
+    }
+    while (out->size < size_max && (size = nghttp2_session_mem_send(s->http2, &data)) > 0) {
+        buffer_add(out, data, (size_t)size);
+    }
+    return size >= 0 &&
+           (nghttp2_session_want_read(s->http2) || nghttp2_session_want_write(s->http2));
+}
+
+struct grpc_usage grpc_session_usage(const struct grpc_session *s)
+{
+    return s->usage;
+}

@@ -1,0 +1,91 @@
+/* The server side of a gRPC connection: HTTP/2 (nghttp2), message framing and status trailers. This
+ * module performs no I/O and does not interpret messages.
+ *
+ * A stream becomes a call when its first message is complete. The owner must end every call with
+ * grpc_stream_finish() unless on_cancel is invoked for it. The stream is invalid after either.
+ *
+ * Input is bounded by flow control: a stream buffers at most one message and one window. Messages
+ * that exceed a window also wait for a budget that all streams of the connection share. */
+#ifndef MK_NET_HTTP_GRPC_H
+#define MK_NET_HTTP_GRPC_H
+
+#include "base/bytes.h"
+
+struct grpc_session;
+struct grpc_stream;
+
+enum { GRPC_STREAMS_MAX = 1024 }; /* concurrent streams per connection */
+
+enum grpc_status {
+    GRPC_OK = 0,
+    GRPC_DEADLINE_EXCEEDED = 4,
+    GRPC_PERMISSION_DENIED = 7,
+    GRPC_RESOURCE_EXHAUSTED = 8,
+    GRPC_UNIMPLEMENTED = 12,
+    GRPC_INTERNAL = 13,
+    GRPC_UNAVAILABLE = 14,
+    GRPC_UNAUTHENTICATED = 16,
+};
+
+/* Events of one call. The argument is the pointer that was passed to grpc_stream_accept(). */
+struct grpc_call_callbacks {
+    /* Answers grpc_stream_receive(). message is NULL at the end of the input. */
+    void (*on_message)(void *call, const struct bytes *message);
+    /* Reports that all queued output has been serialized. */
+    void (*on_drain)(void *call);
+    /* Reports that the stream was reset, received invalid input or lost its connection. */
+    void (*on_cancel)(void *call);
+};
+
+struct grpc_session_options {
+    size_t header_bytes_max; /* per stream */
+    struct bytes run;        /* value of RUN_HEADER for all calls; copied; may be empty */
+    void *ctx;
+    /* Called when a stream's headers are complete. Returns its maximum message size. */
+    size_t (*on_headers)(void *ctx, const struct grpc_stream *stream);
+    /* Starts a call, which the callee must accept or finish. message is valid until it returns. */
+    void (*on_call)(void *ctx, struct grpc_stream *stream, struct bytes message);
+    /* Reports that grpc_session_send() may have new output. Must not call it directly. */
+    void (*on_output)(void *ctx);
+};
+
+struct grpc_usage {
+    uint32_t calls;        /* accepted and not yet ended */
+    uint64_t ended_calls;  /* cumulative */
+    size_t received_bytes; /* buffered messages, and the streams that are not calls */
+    size_t unsent_bytes;   /* queued response data */
+    uint64_t sent_bytes;   /* response data; cumulative */
+};
+
+struct grpc_session *grpc_session_new(const struct grpc_session_options *options);
+/* Cancels all calls. */
+void grpc_session_free(struct grpc_session *s);
+/* Processes input. Returns NULL, or the reason why the connection must be closed. */
+const char *grpc_session_receive(struct grpc_session *s, struct bytes in);
+/* Appends frames until out has at least size_max bytes or nothing more can be sent. Returns false
+ * if the session has ended. */
+bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out);
+struct grpc_usage grpc_session_usage(const struct grpc_session *s);
+
+const char *grpc_stream_path(const struct grpc_stream *stream);
+/* Returns a header by case-insensitive name, or NULL. To match HTTP/1.1, ":authority" is named
+ * "host", and the metadata field "token" is named "authorization". */
+const char *grpc_stream_header(const struct grpc_stream *stream, const char *name);
+/* Writes the headers as a MessagePack array [name, value, ...]. */
+void grpc_stream_write_headers(const struct grpc_stream *stream, struct buffer *out);
+
+/* callbacks must outlive the call. */
+void grpc_stream_accept(struct grpc_stream *stream, const struct grpc_call_callbacks *callbacks,
+                        void *call);
+/* Requests the next message. on_message or on_cancel may run before this function returns. Do not
+ * call it from a callback. */
+void grpc_stream_receive(struct grpc_stream *stream);
+/* Starts the response if necessary, and queues part of a sequence of length-prefixed messages. */
+void grpc_stream_write(struct grpc_stream *stream, struct bytes data);
+/* Ends the call. The status, which is any gRPC status code, follows the queued output. */
+void grpc_stream_finish(struct grpc_stream *stream, unsigned status, const char *message);
+
+/* Returns the status that corresponds to an HTTP status code. */
+enum grpc_status grpc_status_from_http(int status);
+
+#endif

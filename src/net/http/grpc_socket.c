@@ -1,0 +1,139 @@
+#include "net/http/grpc_socket.h"
+
+#include <stdlib.h>
+#include <sys/socket.h>
+
+#include <event2/buffer.h>
+#include <event2/event.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/socket.h"
+
+enum {
+    /* Input per step. With header compression, this can be a few hundred requests. */
+    STEP_BYTES = 4 << 10,
+    INPUT_BYTES_MAX = 16 << 10,
+    OUTPUT_BYTES_MAX = 96 << 10,
+    KEEPALIVE_S = 120,
+    WRITE_TIMEOUT_S = 60,
+};
+
+struct grpc_socket {
+    struct grpc_socket_options options;
+    struct grpc_session *session;
+    struct event *step;
+};
+
+void grpc_socket_schedule(struct grpc_socket *s)
+{
+    event_active(s->step, EV_TIMEOUT, 0);
+}
+
+/* Returns NULL, or the reason why the connection must be closed. */
+static const char *process_input(struct grpc_socket *s)
+{
+    uint8_t data[STEP_BYTES];
+    struct evbuffer *in = bufferevent_get_input(s->options.bev);
+    int size = evbuffer_remove(in, data, sizeof data);
+    if (evbuffer_get_length(in) > 0) {
+        grpc_socket_schedule(s);
+    }
+    return size > 0 ? grpc_session_receive(s->session, bytes_of(data, (size_t)size)) : NULL;
+}
+
+static size_t queued_bytes(const struct grpc_socket *s)
+{
+    return evbuffer_get_length(bufferevent_get_output(s->options.bev));
+}
+
+/* Writes directly if possible, which saves a round and two epoll updates. */
+static void write_frames(struct grpc_socket *s, struct bytes frames)
+{
+    size_t sent = 0;
+    if (!s->options.encrypted) {
+        ssize_t result =
+            send(bufferevent_getfd(s->options.bev), frames.data, frames.size, MSG_NOSIGNAL);
+        sent = result > 0 ? (size_t)result : 0; /* The bufferevent reports errors. */
+    }
+    if (sent < frames.size) {
+        bufferevent_write(s->options.bev, frames.data + sent, frames.size - sent);
+    } else if (sent >= OUTPUT_BYTES_MAX) {
+        grpc_socket_schedule(s);
+    }
+}
+
+/* Returns false if the session has ended and all of its output is written. */
+static bool process_output(struct grpc_socket *s)
+{
+    struct buffer frames = {0};
+    if (queued_bytes(s) > 0) {
+        return true;
+    }
+    bool is_open = grpc_session_send(s->session, OUTPUT_BYTES_MAX, &frames);
+    if (frames.size > 0) {
+        write_frames(s, buffer_bytes(&frames));
+    }
+    buffer_close(&frames);
+    return is_open || queued_bytes(s) > 0;
+}
+
+static void on_step(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct grpc_socket *s = ctx;
+    const struct grpc_socket_options *o = &s->options;
+    loop_limit_client_events(o->loop);
+    const char *failure = process_input(s);
+    bool is_open = failure == NULL && process_output(s);
+    struct grpc_usage usage = grpc_session_usage(s->session);
+    usage.unsent_bytes += queued_bytes(s);
+    if (!is_open || !o->on_usage(o->session.ctx, &usage)) {
+        o->on_end(o->session.ctx, failure);
+    }
+}
+
+static void on_ready(struct bufferevent *bev, void *ctx)
+{
+    (void)bev;
+    struct grpc_socket *s = ctx;
+    loop_limit_client_events(s->options.loop);
+    grpc_socket_schedule(s);
+}
+
+static void on_event(struct bufferevent *bev, short what, void *ctx)
+{
+    (void)bev;
+    const struct grpc_socket *s = ctx;
+    if ((what & (BEV_EVENT_EOF | BEV_EVENT_ERROR | BEV_EVENT_TIMEOUT)) != 0) {
+        s->options.on_end(s->options.session.ctx, NULL);
+    }
+}
+
+struct grpc_socket *grpc_socket_new(const struct grpc_socket_options *options)
+{
+    struct bufferevent *bev = options->bev;
+    struct grpc_socket *s = NEW(struct grpc_socket);
+    s->options = *options;
+    s->step = event_new(loop_base(options->loop), -1, 0, on_step, s);
+    ASSERT(s->step != NULL);
+    s->session = grpc_session_new(&options->session);
+    socket_set_keepalive(bufferevent_getfd(bev), KEEPALIVE_S);
+    bufferevent_setcb(bev, on_ready, on_ready, on_event, s);
+    bufferevent_set_timeouts(bev, NULL, &(struct timeval){.tv_sec = WRITE_TIMEOUT_S});
+    bufferevent_setwatermark(bev, EV_READ, 0, INPUT_BYTES_MAX);
+    bufferevent_set_max_single_write(bev, OUTPUT_BYTES_MAX);
+    bufferevent_enable(bev, EV_WRITE);
+    grpc_socket_schedule(s);
+    return s;
+}
+
+void grpc_socket_free(struct grpc_socket *s)
+{
+    if (s != NULL) {
+        bufferevent_setcb(s->options.bev, NULL, NULL, NULL, NULL);
+        grpc_session_free(s->session);
+        event_free(s->step);
+        free(s);
+    }
+}

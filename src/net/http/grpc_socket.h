@@ -1,0 +1,32 @@
+/* Runs a gRPC session (grpc.h) on a bufferevent. Work is done in short steps, between which the
+ * event loop can serve peers and other clients. */
+#ifndef MK_NET_HTTP_GRPC_SOCKET_H
+#define MK_NET_HTTP_GRPC_SOCKET_H
+
+#include <event2/bufferevent.h>
+
+#include "net/http/grpc.h"
+#include "os/loop.h"
+
+struct grpc_socket;
+
+struct grpc_socket_options {
+    struct loop *loop;
+    struct bufferevent *bev; /* borrowed; its callbacks and timeouts are replaced */
+    bool encrypted;
+    /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */
+    struct grpc_session_options session;
+    /* Reports the usage, including unsent frames, after each step. Returns false to close. */
+    bool (*on_usage)(void *ctx, const struct grpc_usage *usage);
+    /* Must free the socket. reason is NULL unless the client violated the protocol or a limit. */
+    void (*on_end)(void *ctx, const char *reason);
+};
+
+/* Input that the bufferevent has already received is processed later, from the loop. */
+struct grpc_socket *grpc_socket_new(const struct grpc_socket_options *options);
+/* Cancels all calls. Accepts NULL. */
+void grpc_socket_free(struct grpc_socket *s);
+/* Schedules a step. */
+void grpc_socket_schedule(struct grpc_socket *s);
+
+#endif

@@ -1,0 +1,40 @@
+#include "wire/http2_preface.h"
+
+#include <string.h>
+
+#include "wire/run_header.h"
+
+/* Returns true if one of the arguments is a prefix of the other. */
+static bool may_start_with(struct bytes in, struct bytes start)
+{
+    return in.size == 0 ||
+           memcmp(in.data, start.data, in.size < start.size ? in.size : start.size) == 0;
+}
+
+struct http2_preface http2_preface_detect(struct bytes first)
+{
+    const struct bytes method = bytes_of_string("PRI "), name = bytes_of_string(RUN_HEADER ": ");
+    const struct http2_preface unknown = {0}, http1 = {.protocol = HTTP_PROTOCOL_1};
+    if (may_start_with(first, method)) {
+        return first.size < method.size ? unknown
+                                        : (struct http2_preface){.protocol = HTTP_PROTOCOL_2};
+    }
+    if (!may_start_with(first, name)) {
+        return http1;
+    }
+    size_t end = name.size;
+    while (end < first.size && first.data[end] >= ' ') {
+        end++;
+    }
+    if (end + 2 > HTTP2_PREFACE_BYTES_MAX ||
+        (end < first.size &&
+         !may_start_with(bytes_of(first.data + end, first.size - end), bytes_of_string("\r\n")))) {
+        return http1;
+    }
+    if (end + 2 > first.size) {
+        return unknown;
+    }
+    return (struct http2_preface){.protocol = HTTP_PROTOCOL_2,
+                                  .run = bytes_of(first.data + name.size, end - name.size),
+                                  .offset = end + 2};
+}

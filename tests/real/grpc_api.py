@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""Tests the gRPC API of bundled:etcd. tests/interop/etcdctl.py tests it with etcd's own client."""
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, environment, main  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient, delimited  # noqa: E402
+from grpc_client import WINDOW_MAX, GrpcError, prefixed  # noqa: E402
+
+APP = '{ script = "bundled:etcd", config = { progress_interval_ms = 100 } }'
+
+
+def wait_ready(cluster):
+    wait_until(lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes),
+               60, "all nodes to be ready")
+
+
+def revision_of(response):
+    return response["header"]["revision"]
+
+
+class GrpcTest(unittest.TestCase):
+    def connect(self, port, **options):
+        return self.enterContext(contextlib.closing(EtcdClient(port, **options)))
+
+    def assert_status(self, code, text=""):
+        return self.assertRaisesRegex(GrpcError, f"status {code}: .*{text}")
+
+
+class SingleNode(GrpcTest):
+    @classmethod
+    def setUpClass(cls):
+        cluster = cls.enterClassContext(Cluster(BINARY, n=1, apps=APP))
+        wait_ready(cluster)
+        cls.node = cluster.nodes[0]
+
+    def setUp(self):
+        self.client = self.connect(self.node.http)
+
+    def put(self, key, value=b"x"):
+        return revision_of(self.client.call("Put", key=key, value=value))
+
+    def send_raw(self, path, data, **metadata):
+        stream = self.client.channel.open(path, metadata)
+        stream.write(data, end=True)
+        return stream.receive()
+
+    def test_concurrent_calls_share_a_connection(self):
+        calls = [self.client.open("Put").send(end=True, key=b"many/%d" % i, value=b"\0\xff") for i in range(200)]
+        self.assertEqual(len({revision_of(call.receive()) for call in calls}), 200)
+        self.assertIsNone(calls[0].receive())
+        found = self.client.call("Range", key=b"many/", range_end=b"many0")
+        self.assertEqual([kv["value"] for kv in found["kvs"]], [b"\0\xff"] * 200)
+
+    def test_messages_span_flow_control_windows(self):
+        values = [os.urandom(900000) for _ in range(7)]
+        for call in [self.client.open("Put").send(end=True, key=b"big/%d" % i, value=v) for i, v in enumerate(values)]:
+            call.receive()
+        found = self.client.call("Range", key=b"big/", range_end=b"big0")
+        self.assertTrue([kv["value"] for kv in found["kvs"]] == values)
+
+    def test_invalid_requests_fail_only_their_stream(self):
+        put = METHODS["Put"][0]
+        for data, code, text in ((prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
+                                 (prefixed(b""), 3, "key is not provided"),
+                                 (prefixed(b"\x18\0" * 70000), 3, "too large"),
+                                 (prefixed(b"abc")[:-1], 13, "incomplete"),
+                                 (b"\1\0\0\0\0", 12, "compression"),
+                                 (b"\0\xff\xff\xff\xff", 8, "too large")):
+            with self.assert_status(code, text):
+                self.send_raw(put, data)
+        with self.assert_status(13, "only gRPC"):
+            self.send_raw("/status", b"", **{"content-type": "text/plain"})
+        self.send_raw(put, prefixed(delimited(1, b"key") + delimited(99, b"an unknown field")))
+
+    def test_transaction_nesting_is_bounded(self):
+        request, accepted = delimited(2, delimited(2, delimited(1, b"nested"))), []
+        for depth in range(1, 20001):
+            if depth < 16 or depth == 20000:
+                try:
+                    self.send_raw(METHODS["Txn"][0], prefixed(request))
+                    accepted.append(depth)
+                except GrpcError as error:
+                    self.assertEqual(error.code, 3, (depth, error))
+            request = delimited(2, delimited(4, request))
+        self.assertEqual(accepted[:4], [1, 2, 3, 4])
+        self.assertLess(accepted[-1], 15)
+
+    def test_unimplemented_methods_name_a_command(self):
+        for method, command in ("Auth/UserAdd", "users"), ("Maintenance/Snapshot", "backup"), ("Cluster/MemberRemove", "members"):
+            with self.assert_status(12, f"moonkeeper {command}"):
+                self.send_raw("/etcdserverpb." + method, prefixed(b""))
+        for path in "/status", "/kv/a", "/v3/kv/range":
+            with self.assert_status(12):
+                self.send_raw(path, prefixed(b""))
+
+    def test_maintenance(self):
+        status = self.client.call("Status")
+        self.assertGreater(status["dbSize"], 0)
+        self.assertEqual([member["ID"] for member in self.client.call("MemberList")["members"]], [status["leader"]])
+        for method in "Alarm", "Defragment":
+            self.assertEqual(list(self.client.call(method)), ["header"])
+
+    def test_keepalive_stream_ends_with_its_requests(self):
+        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open("LeaseKeepAlive")
+        self.assertEqual(call.send(ID=lease).receive()["TTL"], 600)
+        self.client.call("LeaseRevoke", ID=lease)
+        self.assertNotIn("TTL", call.send(end=True, ID=lease).receive())
+        self.assertIsNone(call.receive())
+
+    def test_watches_share_a_stream(self):
+        call = self.client.open("Watch")
+        for request in ({"key": b"w/a", "watch_id": 1}, {"key": b"w/b", "filters": ["NOPUT"]}, {"key": b"w/c"},
+                        {"key": b"w/d", "watch_id": 1}, {"key": b"b", "range_end": b"a"}):
+            call.send(create_request=request)
+        self.assertEqual([call.receive().get("watch_id", 0) for _ in range(5)], [1, 0, 2, -1, -1])
+        self.assertTrue(call.send(end=True, cancel_request={"watch_id": 1}).receive()["canceled"])
+        for key in b"w/a", b"w/b", b"w/c":
+            self.put(key)
+        self.assertEqual(call.receive()["watch_id"], 2)
+        self.client.call("DeleteRange", key=b"w/b")
+        self.assertEqual(call.receive()["events"][0]["type"], "DELETE")
+
+    def test_progress_is_ordered_with_events(self):
+        call, writes = self.client.open("Watch"), []
+        for key in b"p/0", b"p/1", b"p/idle":
+            call.send(create_request={"key": key}).receive()
+        for i in range(60):
+            writes.append(self.client.open("Put").send(end=True, key=b"p/%d" % (i % 2)))
+            call.send(progress_request={})
+        written, seen, reports = sorted(revision_of(write.receive()) for write in writes), [], []
+        latest = revision_of(self.client.call("LeaseGrant", TTL=600))  # This changes no key.
+        call.send(progress_request={})
+        while len(reports) < 61:
+            response = call.receive()
+            seen += [event["kv"]["mod_revision"] for event in response.get("events", [])]
+            if response.get("watch_id") == -1:
+                reports.append(revision_of(response))
+                self.assertEqual(sorted(seen), [revision for revision in written if revision <= reports[-1]])
+        self.assertGreaterEqual(reports[-1], latest)
+
+    def test_idle_watch_reports_progress(self):
+        call = self.client.open("Watch").send(create_request={"key": b"idle", "progress_notify": True})
+        call.receive()
+        latest = self.put(b"other")
+        wait_until(lambda: revision_of(call.receive()) >= latest, 60, "a progress notification")
+
+    def test_slow_watcher_loses_no_event(self):
+        slow = self.connect(self.node.http, window=100)
+        call = slow.open("Watch").send(create_request={"key": b"slow/", "range_end": b"slow0"})
+        call.receive()
+        puts = [{"request_put": {"key": b"slow/%d" % i, "value": b"x" * 50}} for i in range(128)]
+        written = [revision_of(self.client.call("Txn", success=puts)) for _ in range(45)]  # overflows its queue
+        slow.channel.extend_window(call.stream.number, WINDOW_MAX - 100)
+        for revision in written:
+            self.assertEqual([event["kv"]["mod_revision"] for event in call.receive()["events"]], [revision] * 128)
+
+    def test_large_revision_is_fragmented_on_request(self):
+        keys = {"key": b"f/", "range_end": b"f0"}
+        for i in range(3):
+            self.put(b"f/%d" % i, b"x" * 600000)
+        call = self.client.open("Watch").send(create_request={**keys, "prev_kv": True, "fragment": True})
+        call.receive()
+        self.client.call("DeleteRange", **keys)
+        self.assertEqual([(len(r["events"]), "fragment" in r) for r in (call.receive(), call.receive())],
+                         [(2, True), (1, False)])
+
+    def test_run_revokes_leases(self):
+        wait_until(lambda: self.node.status()["members"][0]["http"], 60, "the HTTP address to be known")
+        command = [BINARY, "-e", f"127.0.0.1:{self.node.client}", "run", "--",
+                   "sh", "-c", 'echo $$ "${MOONKEEPER_HTTP##*:}"; exec sleep 600']
+        run = self.enterContext(subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE))
+        self.addCleanup(run.kill)
+        pid, port = map(int, run.stdout.readline().split())
+        proxied = self.connect(port)
+        proxied.call("Put", key=b"run", lease=proxied.call("LeaseGrant", TTL=3600)["ID"])
+        call = self.client.open("Watch").send(create_request={"key": b"run"})
+        call.receive()
+        os.kill(pid, signal.SIGKILL)
+        self.assertEqual(call.receive()["events"][0]["type"], "DELETE")
+
+
+class LeaderLoss(GrpcTest):
+    def test_only_streams_that_require_a_leader_end(self):
+        with Cluster(BINARY, n=2, apps=APP) as cluster:
+            wait_ready(cluster)
+            strict, patient = (self.connect(cluster.nodes[0].http) for _ in range(2))
+            strict.metadata["hasleader"] = "true"
+            calls = [client.open("Watch").send(create_request={"key": b"a"}) for client in (strict, patient)]
+            for call in calls:
+                call.receive()
+            cluster.nodes[1].kill(guardian=True)
+            for operation in calls[0].receive, lambda: strict.call("Range", key=b"a"):
+                with self.assert_status(14, "etcdserver: no leader"):
+                    operation()
+            self.assertTrue(calls[1].send(create_request={"key": b"b"}).receive()["created"])
+
+
+if __name__ == "__main__":
+    main()

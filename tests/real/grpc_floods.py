@@ -1,0 +1,102 @@
+#!/usr/bin/env python3
+"""Hostile HTTP/2 clients attack the leader. They must not cause an election, disturb another client or
+make the node buffer without limit."""
+import contextlib
+import itertools
+import os
+import struct
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import grpc_client as h2  # noqa: E402
+from cluster import wait_until  # noqa: E402
+from command import main  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient, encode  # noqa: E402
+from secured import secured_cluster, users  # noqa: E402
+
+# A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
+TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 3200 },"
+PING = h2.frame(h2.PING, 0, 0, bytes(8))
+
+
+class Floods(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.node = cls.enterClassContext(secured_cluster(TIMING)).wait_leader()
+        cls.token = users(cls.node, "add", "reader", "--read", "a")
+        cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
+        cls.addClassCleanup(cls.admin.close)
+        cls.term = cls.admin.call("Put", key=b"a", value=b"x" * 60000)["header"]["raft_term"]
+
+    def tearDown(self):
+        self.assertEqual(self.admin.call("Put", key=b"b")["header"]["raft_term"], self.term)
+
+    def connect(self, token, **options):
+        client = self.enterContext(contextlib.closing(EtcdClient(self.node.http, token, tls=True, **options)))
+        client.call("MemberList")
+        return client
+
+    def headers(self, number, flags=h2.END_HEADERS):
+        return h2.frame(h2.HEADERS, flags, number, h2.header_block(METHODS["Range"][0], {"token": self.token}))
+
+    def flood(self, client, chunks):
+        """Sends without reading. Returns whether the node closed the connection."""
+        try:
+            for chunk in chunks:
+                client.channel.socket.sendall(chunk)
+        except OSError as error:
+            self.assertNotIsInstance(error, TimeoutError)
+            return True
+        return False
+
+    def assert_disconnected(self, client, chunks):
+        self.flood(client, chunks)
+        wait_until(lambda: self.flood(client, [h2.frame(h2.PING, h2.ACK, 0, bytes(8))]), 25, "a disconnect")
+
+    def test_resets(self):
+        request = h2.prefixed(encode("RangeRequest", {"key": b"absent"}))
+        self.flood(self.connect(self.token),
+                   (self.headers(n) + h2.frame(h2.DATA, 0, n, request) + h2.frame(h2.RST_STREAM, 0, n, struct.pack(">I", 8))
+                    for n in range(3, 6000, 2)))
+
+    def test_continuation_frames(self):
+        client = self.connect(self.token)
+        self.flood(client, [self.headers(3, flags=0)])
+        self.assertTrue(self.flood(client, itertools.repeat(h2.frame(h2.CONTINUATION, 0, 3) * 1000, 10000)))
+
+    def test_compressed_headers(self):
+        indexed = b"\x40\x01x\x7f" + h2.varint(3000 - 127) + b"y" * 3000
+        self.assert_disconnected(self.connect(self.token), [h2.frame(h2.HEADERS, h2.END_HEADERS, 3, indexed + b"\xbe" * 9000)])
+
+    def test_unread_ping_replies(self):
+        self.assertTrue(self.flood(self.connect(self.token), itertools.repeat(PING * 1000, 10000)))
+
+    def test_closed_flow_control_window(self):
+        client = self.connect(self.token, window=1000)
+        with self.assertRaises(OSError) as closed:
+            for _ in range(1000):  # 60 MB
+                stream = client.open("Range").send(end=True, key=b"a", serializable=True).stream
+                while not stream.headers:
+                    client.channel.read_frame()
+        self.assertNotIsInstance(closed.exception, TimeoutError)
+
+    def test_incomplete_messages(self):
+        client = self.connect(self.token)
+        with self.assertRaises(OSError) as closed:
+            for _ in range(1000):
+                client.open("Put").stream.write(h2.prefixed(bytes(60000))[:-1])
+        self.assertNotIsInstance(closed.exception, TimeoutError)
+
+    def test_unauthenticated_messages_are_small(self):
+        for token in None, "wrong":
+            with self.assertRaisesRegex(h2.GrpcError, "limit is 8192"):
+                self.connect(token).call("Authenticate", name="x" * 9000)
+
+    def test_pings_do_not_replace_authentication(self):
+        client = self.connect(None)
+        wait_until(lambda: self.flood(client, [PING]), 60, "a disconnect")
+
+
+if __name__ == "__main__":
+    main()
