@@ -1,7 +1,9 @@
 -- mk.exec: child processes. A process is owned by the task that started it. When that task
 -- finishes, the process is stopped, gracefully if time permits.
+local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
-local lock_leases = require "moonkeeper.lock_leases"
+local holder = require "moonkeeper.lease.holder"
+local leases_by_task = require "moonkeeper.lease.by_task"
 local names = require "moonkeeper.names"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
 local task = require "moonkeeper.task"
@@ -9,6 +11,7 @@ local task = require "moonkeeper.task"
 local exec = {}
 
 local STOP_MS = 5000
+local CLEANUP_TIMEOUT_MS = 200
 local OUTPUT_MAX = 1 << 20
 local LINE_MAX = 8192
 
@@ -163,7 +166,13 @@ local function stop_all(owner)
   end
 end
 
-core.on_end(function() stop_all(APP) end) -- Runs on reload and shutdown.
+-- At shutdown, the application's own processes keep running for the shutdown hooks until the node exits.
+core.on_end(function(is_shutdown)
+  if is_shutdown then return holder.stop_all(core.error("shutdown", "the node is shutting down")) end
+  local stopping = core.spawn(stop_all, APP)
+  holder.stop_all(core.error("canceled", "the script is being reloaded"))
+  core.wait_task(stopping)
+end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
 
@@ -181,7 +190,7 @@ local function register(p, is_owned)
 end
 
 local function start(argv, opts, output)
-  local lease = core.lookup_inherited(lock_leases)
+  local lease = core.lookup_inherited(leases_by_task)
   local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
   local handle, pid, is_owned = core.process_start(argv, {
     env = opts.env,
@@ -190,6 +199,7 @@ local function start(argv, opts, output)
     stdout = output.stdout ~= "drop",
     stderr = output.stderr ~= "drop",
     until_ms = lease and lease:deadline_ms(),
+    scopes = lease and lease:scopes(),
     stop_signal = stop_signal, stop_ms = stop_ms,
   })
   if not handle then return nil, pid end
@@ -270,6 +280,22 @@ function exec.run(argv, opts)
   for _, done in ipairs(collected) do done:wait() end
   result.code, result.signal = status and status.code, status and status.signal
   return result
+end
+
+-- Registers a cleanup command for the enclosing lease. Every failure raises an error, so that the caller
+-- cannot go on to create an effect that would never be undone.
+function exec.defer(argv, opts)
+  opts = opts or {}
+  names.check_options(opts, { env = "table", cwd = "string", timeout_ms = "number" }, 2)
+  names.check_integers(opts, { timeout_ms = 1 }, 2)
+  check_args(argv, opts, 2)
+  local lease = core.lookup_inherited(leases_by_task)
+  if not lease then
+    error("cannot defer the command: no lease is held. Call it inside mk.singleton or mk.lock.with", 2)
+  end
+  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}), env = opts.env, cwd = opts.cwd,
+    timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
+  return true
 end
 
 return exec

@@ -1,10 +1,12 @@
 -- mk.lease: leases, whose attached keys are deleted on expiration.
 --
 -- The kv state machine expires a lease one TTL after its last renewal. It measures cluster time,
--- which pauses during elections. The owner measures from the moment it sent the renewal and uses
--- only 90% of the TTL. The lease therefore expires locally first, provided that clock rates differ
--- by less than 10%.
+-- which pauses during elections. The owner measures from the moment it sent the renewal and allows for
+-- clock drift (lease/budget.lua), so the lease expires locally first. If the node exits, its peers
+-- release the lease early (src/node/requests/script_leases.h).
+local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
+local holder = require "moonkeeper.lease.holder"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
@@ -12,11 +14,11 @@ local task = require "moonkeeper.task"
 
 local lease = {}
 
-local Lease = {}
+local Lease = { run = holder.run }
 Lease.__index = Lease
 Lease.__name = "lease"
 
-local function safe_ttl_ms(ttl_ms) return ttl_ms - ttl_ms // 10 end
+-- ---- validity ------------------------------------------------------------------------------------
 
 function Lease:remaining_ms()
   return self.expired and 0 or math.max(0, self.until_ms - core.now_ms())
@@ -31,67 +33,111 @@ end
 function Lease:finish()
   self.expired = true
   self.ended:set()
+  self.changed:set()
+  self.renewal:set()
+  self.renewal_wanted:set()
 end
 
 -- Waits until the lease becomes invalid. Returns false on timeout.
 function Lease:wait_end(ms) return self.ended:wait(ms) end
 
--- Returns the earliest local deadline of this lease and its enclosing leases.
-function Lease:deadline_ms()
+-- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
+function Lease:wait_renewal(ms) return self:valid() and self.renewal:wait(ms) and self:valid() end
+
+-- ---- processes -----------------------------------------------------------------------------------
+
+-- Returns the time by which all work and cleanup must be finished, considering enclosing leases.
+function Lease:expiry_ms()
   return self.outer and math.min(self.until_ms, self.outer:deadline_ms()) or self.until_ms
 end
 
-local function update_deadline(process)
-  core.process_set_deadline(process.handle, process.lease:deadline_ms())
-end
+-- Returns the time at which the lease's processes are killed.
+function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms) end
 
--- Attempts one renewal with a timeout of a third of the TTL. Returns the delay before the next
--- attempt.
-local function renew(self)
-  local requested_ms = core.now_ms()
-  local reply = raft.propose("kv", "lease_keep", { id = self.id, ttl_ms = self.ttl_ms },
-    { timeout_ms = math.min(self.ttl_ms // 3, self:remaining_ms()), batchable = self.relaxed })
-  if reply and reply.ended then
-    self:finish()
-  elseif reply then
-    self.until_ms = requested_ms + safe_ttl_ms(self.ttl_ms)
-    for _, process in ipairs(self.processes) do update_deadline(process) end
+-- Returns the process scopes of this lease and its enclosing leases, innermost first.
+function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
+
+local function update_deadlines(self)
+  local deadline_ms = self:deadline_ms()
+  for _, process in ipairs(self.processes) do core.process_set_deadline(process.handle, deadline_ms) end
+  for _, command in ipairs(self.cleanups) do
+    if command.handle then core.process_set_deadline(command.handle, self:expiry_ms() - command.lead_ms) end
   end
-  if not reply then return math.max(10, self.ttl_ms // 30) end
-  local jitter_ms = self.relaxed and self.id * 7919 % (self.ttl_ms // 3) or 0 -- jitter
-  return self.ttl_ms // 3 + jitter_ms
-end
-
--- Runs as a daemon task so that renewal continues while the owner unwinds and stops its work. After
--- the owner finishes, the loop waits for the lease to expire and wakes any waiters.
-local function renew_loop(self)
-  local pause_ms = self.ttl_ms // 3
-  while self:valid() do
-    self.changed:clear()
-    self.changed:wait(math.max(1, math.min(pause_ms, self:remaining_ms())))
-    if not self:valid() then return end
-    pause_ms = self.owner:done() and self.ttl_ms or renew(self)
+  if self.work and self.grace_ms and not self.expired then
+    core.set_expiry(self.work, deadline_ms, self.grace_ms)
   end
+  for _, inner in pairs(self.inner) do update_deadlines(inner) end
+  self.changed:set()
 end
 
-local function track_process(self, process)
+-- Passes the current deadlines to the supervisors, which enforce them even if the node hangs or crashes.
+function Lease:update_deadlines() core.call_atomic(update_deadlines, self) end
+
+local function bind_process(self, process)
   local running = { process }
   for _, other in ipairs(self.processes) do
     if not other.exited.is_set then running[#running + 1] = other end
   end
   self.processes = running
+  core.process_set_deadline(process.handle, self:deadline_ms())
 end
 
--- Arranges for a process to be killed when this lease or an enclosing lease expires. The guardian
--- enforces the deadline, even if the node hangs or crashes.
-function Lease:bind_process(process)
-  process.lease = self
-  local current = self
-  while current do
-    track_process(current, process)
-    current = current.outer
+-- Arranges for a process to be killed before this lease or an enclosing lease expires.
+function Lease:bind_process(process) core.call_atomic(bind_process, self, process) end
+
+-- ---- renewal -------------------------------------------------------------------------------------
+
+local function extend(self, until_ms)
+  -- Once the deadline has passed, supervisors may have acted on it.
+  if not self:valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
+  self.until_ms = math.max(self.until_ms, until_ms)
+  update_deadlines(self)
+  self.renewal:set()
+  self.renewal = task.event()
+end
+
+local function request_renewal(self, method)
+  local requested_ms, ttl_ms, proof = core.now_ms(), self.ttl_ms, self.proof
+  local reply = core.request(method, "kv", "lease_keep",
+    { id = self.id, ttl_ms = ttl_ms, proof = self.is_bound and proof and proof.hash or nil },
+    { timeout_ms = math.min(ttl_ms // 3, self:remaining_ms()), batchable = self.relaxed })
+  if not reply then return end
+  if reply.ended then return self:finish() end
+  self.has_cleanup_proof = self.has_cleanup_proof or proof ~= nil
+  self.method = method
+  core.call_atomic(extend, self, requested_ms + budget.local_ttl_ms(math.min(ttl_ms, self.ttl_ms)))
+end
+
+-- Renews the lease and returns true, or returns false once that is impossible. An ordinary proposal
+-- completes when this node applies it, which a full or stalled disk can prevent, so retries also ask the
+-- leader. A standby does not do that, because such a node would not notice that its turn has come.
+function Lease:renew()
+  local renewal, pending = self.renewal, nil
+  while self:valid() and not self.owner:done() do
+    if pending and self.is_bound and not self.is_standby then
+      core.spawn(request_renewal, self, "propose_remotely")
+    end
+    if not pending or pending:done() then pending = core.spawn(request_renewal, self, "propose") end
+    if renewal:wait(math.min(math.max(10, self.ttl_ms // 30), self:remaining_ms())) then
+      return self:valid()
+    end
   end
-  update_deadline(process)
+  return false
+end
+
+-- Runs as a daemon task so that renewal continues while the owner unwinds and stops its work. After
+-- the owner finishes, the loop waits for the lease to expire and wakes any waiters.
+local function renew_loop(self)
+  local last_ms = self.granted_ms
+  while self:valid() do
+    local interval_ms = budget.interval_ms(self, self.cleanup_ms)
+    local jitter_ms = self.relaxed and self.id * 7919 % interval_ms or 0
+    local due_ms = math.min(last_ms + interval_ms + jitter_ms, self.until_ms)
+    self.renewal_wanted:wait(math.max(1, due_ms - core.now_ms()))
+    self.renewal_wanted:clear()
+    last_ms = core.now_ms()
+    self:renew()
+  end
 end
 
 -- Changes the TTL. If `relaxed` is set, renewals are less frequent. A shorter TTL takes effect
@@ -99,47 +145,73 @@ end
 function Lease:set_ttl(ttl_ms, relaxed)
   if ttl_ms == self.ttl_ms then return end
   self.ttl_ms, self.relaxed = ttl_ms, relaxed
-  self.until_ms = math.min(self.until_ms, core.now_ms() + safe_ttl_ms(ttl_ms))
-  self.changed:set()
+  self.until_ms = math.min(self.until_ms, core.now_ms() + budget.local_ttl_ms(ttl_ms))
+  self.renewal_wanted:set()
 end
 
--- Transfers ownership to the current task and nests the lease inside `outer`.
-function Lease:adopt(outer) self.owner, self.outer = core.current(), outer end
+-- ---- granting and revoking -----------------------------------------------------------------------
 
--- Revokes the lease and deletes its keys.
-function Lease:revoke()
+-- Proposes the revocation through `send`, which is core.request or core.notify.
+function Lease:send_revocation(send)
   self:finish()
-  self.renewer:cancel("lease revoked")
-  local revoked, err = raft.propose("kv", "lease_revoke", { id = self.id })
+  if self.method == "propose_remotely" then
+    core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
+  end
+  return send("propose", "kv", "lease_revoke", { id = self.id }, {})
+end
+
+-- Revokes the lease and deletes its keys. If the lease protects work with a grace period or cleanup
+-- commands, stops that work instead, which revokes the lease afterward.
+function Lease:revoke()
+  if self.work and (self.grace_ms or self.proof) then
+    holder.stop(self, core.error("canceled", self.description .. " was released"))
+    return true
+  end
+  local revoked, err = self:send_revocation(core.request)
   if not revoked then return nil, err end
   return true
 end
 
--- Revokes the lease asynchronously, because a canceled task cannot wait.
+-- Revokes the lease asynchronously, because a canceled task cannot wait. After run(), the lease is
+-- revoked only when the work has finished.
 function Lease:__close()
-  if self.expired then return end
-  self:finish()
-  self.renewer:cancel("lease closed")
-  core.notify("propose", "kv", "lease_revoke", { id = self.id }, {})
+  if not self.expired and not self.work then self:send_revocation(core.notify) end
+end
+
+local grant_options = { grace_ms = "number", renew_ms = "number" }
+for name, kind in pairs(options.propose) do grant_options[name] = kind end
+
+local exit_hash -- identifies this incarnation
+
+local function new_lease(ttl_ms, opts)
+  return setmetatable({
+    ttl_ms = ttl_ms, grace_ms = opts.grace_ms, renew_ms = opts.renew_ms,
+    description = "the lease", owner = core.current(), granted_ms = core.now_ms(),
+    is_bound = not core.runs_as_user(), -- A lease that is granted for a client only expires.
+    processes = {}, cleanups = {}, cleanup_ms = 0,
+    inner = {}, -- leases whose work is nested in this lease's work, by ID
+    ended = task.event(), changed = task.event(), released = task.event(),
+    renewal = task.event(), -- replaced after each renewal
+    renewal_wanted = task.event(),
+  }, Lease)
 end
 
 -- Creates a lease that is renewed for as long as the calling task runs.
 function lease.grant(ttl_ms, opts)
   if math.type(ttl_ms) ~= "integer" then error("grant(ttl_ms): ttl_ms must be an integer", 2) end
-  names.check_options(opts, options.propose, 2)
-  local requested_ms = core.now_ms()
-  local granted, err = raft.propose("kv", "lease_grant", { ttl_ms = ttl_ms }, opts)
+  names.check_options(opts, grant_options, 2)
+  opts = opts or {}
+  names.check_integers(opts, { grace_ms = 0, renew_ms = 1 }, 2)
+  local self, proposal = new_lease(ttl_ms, opts), {}
+  local budget_error = (opts.grace_ms or opts.renew_ms) and budget.find_error(self, 0)
+  if budget_error then error("cannot grant the lease: " .. budget_error, 2) end
+  for name in pairs(options.propose) do proposal[name] = opts[name] end
+  exit_hash = exit_hash or core.request "exit_hash"
+  local granted, err = raft.propose("kv", "lease_grant",
+    { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil }, proposal)
   if not granted then return nil, err end
-  local self = setmetatable({
-    id = granted.id,
-    ttl_ms = ttl_ms,
-    until_ms = requested_ms + safe_ttl_ms(ttl_ms),
-    ended = task.event(),
-    changed = task.event(),
-    processes = {},
-    owner = core.current(),
-  }, Lease)
-  self.renewer = core.spawn_daemon(renew_loop, self)
+  self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
+  core.spawn_daemon(renew_loop, self)
   return self
 end
 

@@ -3,7 +3,6 @@
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
 -- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
 local core = require "moonkeeper.core"
-local lock_leases = require "moonkeeper.lock_leases"
 local lease = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -83,6 +82,7 @@ local function wait_turn(held, prefix, ttl_ms, until_ms)
   while held:valid() do
     local before, is_far = find_predecessor(held, prefix, old)
     if before == false then
+      held.lease.is_standby = false
       held.lease:set_ttl(ttl_ms)
       return true
     end
@@ -123,6 +123,7 @@ function lock.acquire(name, opts)
   local function limits() return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) } end
   local ticket_lease, err = lease.grant(opts.ttl_ms or TTL_MS, limits())
   if not ticket_lease then return nil, err end
+  ticket_lease.description, ticket_lease.is_standby = "the lock " .. name, true
   local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = held }, Attempt)
   local ticket
@@ -143,41 +144,14 @@ end
 
 -- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
 -- be acquired or is lost; losing it cancels fn. The lock is released only after all tasks and
--- processes started by fn have finished.
+-- processes started by fn have finished and its cleanup commands have succeeded.
 function lock.with(name, opts, fn)
   if fn == nil then opts, fn = {}, opts end
   check_args(name, opts or {}, 2)
   if type(fn) ~= "function" then error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2) end
   local held, err = lock.acquire(name, opts)
   if not held then return nil, err end
-  local attempt <close> = setmetatable({ lock = held }, Attempt)
-  local lost, finished = false, false
-  local work = core.spawn(function()
-    attempt.transferred = true
-    held.lease:adopt(core.lookup_inherited(lock_leases))
-    lock_leases[core.current()] = held.lease
-    task.defer(function()
-      core.cancel_children("lock released")
-      core.join_children() -- This also stops their processes.
-      held:__close()
-    end)
-    local results = table.pack(pcall(fn, held))
-    finished = true
-    if not results[1] then error(results[2], 0) end
-    return table.unpack(results, 2, results.n)
-  end)
-  local guard = core.spawn(function()
-    held.lease:wait_end()
-    lost = not finished
-    work:cancel("lock lost")
-  end)
-  local results = table.pack(work:join())
-  guard:cancel("work finished")
-  if core.failed(work) then
-    if lost then return nil, core.error("fenced", "the lock " .. name .. " was lost") end
-    error(results[2], 0)
-  end
-  return table.unpack(results, 1, results.n)
+  return held.lease:run(fn, held)
 end
 
 return lock

@@ -71,6 +71,16 @@ function names.check_options(opts, known, level)
   if err then error(err, level + 1) end
 end
 
+-- Raises an error unless each option in `minimums` is absent or an integer of at least that value.
+function names.check_integers(opts, minimums, level)
+  for name, minimum in pairs(minimums) do
+    local value = opts[name]
+    if value ~= nil and (math.type(value) ~= "integer" or value < minimum) then
+      error(("%s must be an integer of at least %d"):format(name, minimum), level + 1)
+    end
+  end
+end
+
 -- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
 function names.raise_unknown(t, where, name, level)
   local all = {}

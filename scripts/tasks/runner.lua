@@ -81,6 +81,7 @@ function Runner:run(id, number, exclusive)
   local _, err = mk.lock.with(lock, { ttl_ms = self.settings.lock_ms }, function()
     self:run_once(id, number)
   end)
+  if err and err.code == "shutdown" then mk.task.event():wait() end -- Canceled by requeue_all().
   if err then self:record_loss(id, number, tostring(err)) end
 end
 

@@ -566,6 +566,7 @@ static void allocate_descriptors(struct daemon *d)
 static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_scripts_options options = {.config = d->config,
+                                                   .page = d->host->page,
                                                    .suspended = node_quarantine(d->node) != NULL,
                                                    .clock = &d->clock,
                                                    .loop = d->loop,

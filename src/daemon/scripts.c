@@ -134,11 +134,12 @@ static void on_reply(void *ctx, uint64_t call, enum err err, const char *message
     script_host_reply(s->host, call, err, message, result_take);
 }
 
-static enum err open_processes(struct daemon_scripts *s, const struct log *log,
+static enum err open_processes(struct daemon_scripts *s, const struct daemon_scripts_options *o,
                                struct errmsg *errmsg)
 {
     const struct processes_options options = {
-        .log = log,
+        .log = o->log,
+        .page = o->page,
         .reply = on_reply,
         .ctx = s,
     };
@@ -180,7 +181,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->data_dir = config->data_dir;
     queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
     enum err e = script_timer_new(&s->timer, errmsg);
-    e = e != ERR_OK ? e : open_processes(s, o->log, errmsg);
+    e = e != ERR_OK ? e : open_processes(s, o, errmsg);
     if (e != ERR_OK) {
         daemon_scripts_close(s);
         return e;

@@ -16,6 +16,7 @@
 
 #include "base/min.h"
 #include "guardian/backoff.h"
+#include "guardian/cleanups.h"
 #include "guardian/crashes.h"
 #include "guardian/memory_holder.h"
 #include "guardian/notify.h"
@@ -54,6 +55,8 @@ struct guardian {
     uint8_t incarnation[16];
 
     struct exit_notices *notices;
+    struct cleanups cleanups;
+    bool has_orphans; /* A descendant of the last exited node could not be killed. */
     uint32_t peers_seen;
     bool ready_notified; /* READY=1 was sent for this node process. */
     bool ever_ready;
@@ -176,14 +179,41 @@ static void kill_if_hung(struct guardian *g)
 
 /* ---- Node exit ------------------------------------------------------------------------------- */
 
-/* Kills and reaps the node's orphaned descendants, without waiting for the memory holder. Returns
+static void kill_unless_cleanup(void *ctx, pid_t pid)
+{
+    struct guardian *g = ctx;
+    if (cleanups_has_supervisor(&g->cleanups, pid)) {
+        return;
+    }
+    process_kill_descendants(pid);
+    /* Cleanup starts when the monitors have exited, so they must reap their process trees first. */
+    bool must_reap = g->cleanups.count > 0 && supervisor_is_running_as(pid);
+    kill(pid, must_reap ? SIGCONT : SIGKILL);
+}
+
+/* Sends SIGKILL to the descendants of an exited node, except for its cleanup commands. */
+static void kill_descendants(struct guardian *g)
+{
+    cleanups_adopt(&g->cleanups, g->page);
+    process_each_child(getpid(), kill_unless_cleanup, g);
+}
+
+static bool can_outlive_node(void *ctx, pid_t pid)
+{
+    struct guardian *g = ctx;
+    return pid == g->page->memory_holder || cleanups_has_supervisor(&g->cleanups, pid);
+}
+
+/* Kills and reaps the node's orphaned descendants, without waiting for the memory holder or cleanup commands. Returns
  * false on timeout, in which case the exit proof must not be sent. */
 static bool kill_orphans(struct guardian *g)
 {
     uint64_t deadline_us = now_us() + REAP_TIMEOUT_US;
-    process_kill_descendants(getpid());
+    kill_descendants(g);
     for (;;) {
-        pid_t reaped = waitpid(-1, NULL, WNOHANG);
+        int status = 0;
+        pid_t reaped = waitpid(-1, &status, WNOHANG);
+        cleanups_on_exit(&g->cleanups, reaped, status);
         if (reaped < 0 && errno == ECHILD) {
             g->page->memory_holder = 0;
             return true;
@@ -192,11 +222,11 @@ static bool kill_orphans(struct guardian *g)
             g->page->memory_holder = 0;
         }
         if (reaped == 0) {
-            if (process_is_only_child(g->page->memory_holder)) {
+            if (process_all_children_match(can_outlive_node, g)) {
                 return true;
             }
             /* Repeat, because each killed process can orphan more children. */
-            process_kill_descendants(getpid());
+            kill_descendants(g);
             if (now_us() > deadline_us) {
                 return false;
             }
@@ -218,9 +248,16 @@ static bool wait_for_delegated_leases(const struct guardian *g)
     return true;
 }
 
+static void reveal(struct guardian *g, const struct exit_proof *proof)
+{
+    exit_notices_send(g->notices, proof, now_us(), EXIT_PROOF_RETRY_US);
+    guardian_page_reveal(g->page, proof->secret);
+}
+
 static void send_exit_proof(struct guardian *g)
 {
-    if (!kill_orphans(g)) {
+    g->has_orphans = !kill_orphans(g);
+    if (g->has_orphans) {
         log_error(g->options->log, "not sending exit proof: a child process has not exited; peers "
                                    "will wait for the election timeout");
         return;
@@ -232,7 +269,23 @@ static void send_exit_proof(struct guardian *g)
     }
     struct exit_proof proof = {.id = g->page->node_id};
     memcpy(proof.secret, g->incarnation, sizeof proof.secret);
-    exit_notices_send(g->notices, &proof, now_us(), EXIT_PROOF_RETRY_US);
+    reveal(g, &proof);
+}
+
+/* Releases the leases whose cleanup has succeeded. The others are left to expire. */
+static void send_cleanup_proofs(struct guardian *g)
+{
+    struct exit_proof proof = {.id = g->page->node_id};
+    bool succeeded;
+    while (cleanups_pop_finished(&g->cleanups, proof.secret, &succeeded)) {
+        if (!succeeded) {
+            log_error(g->options->log,
+                      "cleanup command of the exited node failed; undo its effect manually");
+            g->page->cleanup_failed_us = now_us();
+        } else if (!g->has_orphans) {
+            reveal(g, &proof);
+        }
+    }
 }
 
 static void request_exit(struct guardian *g, int exit_status)
@@ -280,12 +333,12 @@ static void on_node_exit(struct guardian *g, int status)
 
 /* Reaping can take seconds on a busy host, so kill the descendants first, while the node is still a
  * zombie. */
-static void kill_before_reaping(const struct guardian *g)
+static void kill_before_reaping(struct guardian *g)
 {
     siginfo_t info = {0};
     if (g->node != 0 && waitid(P_PID, (id_t)g->node, &info, WEXITED | WNOHANG | WNOWAIT) == 0 &&
         info.si_pid == g->node) {
-        process_kill_descendants(getpid());
+        kill_descendants(g);
         if (crashes_caused_by_work(g->page, &info, g->killed_for_hang)) {
             crashes_record(g->page, g->options->data_dir, g->options->log);
         }
@@ -318,6 +371,8 @@ static void reap(struct guardian *g)
         }
         if (pid == g->page->memory_holder && !alive) {
             on_memory_holder_exit(g);
+        } else if (!alive) {
+            cleanups_on_exit(&g->cleanups, pid, status);
         }
     }
 }
@@ -333,16 +388,22 @@ static void on_stop_signal(struct guardian *g)
         log_warn(g->options->log, "second stop signal received; stopping immediately");
     }
     if (g->node == 0) {
-        request_exit(g, EXIT_SUCCESS); /* Waiting to restart. */
+        request_exit(g, g->exit_status); /* Waiting for a restart or for cleanup commands. */
     } else {
         kill(g->node, g->stop_requests == 1 ? SIGTERM : SIGKILL);
     }
 }
 
+/* The guardian waits for cleanup commands, which a service manager would otherwise kill. */
+static bool should_exit(const struct guardian *g)
+{
+    return g->done && (g->cleanups.count == 0 || g->stop_requests > 1);
+}
+
 static void handle_signals(struct guardian *g)
 {
     struct signalfd_siginfo info;
-    while (!g->done && read(g->signal_fd, &info, sizeof info) == (ssize_t)sizeof info) {
+    while (!should_exit(g) && read(g->signal_fd, &info, sizeof info) == (ssize_t)sizeof info) {
         switch (info.ssi_signo) {
         case SIGCHLD:
             reap(g);
@@ -365,7 +426,7 @@ static void handle_signals(struct guardian *g)
 /* A restart waits until the previous memory holder has released its memory. */
 static bool can_start(const struct guardian *g)
 {
-    return g->node == 0 && g->page->memory_holder == 0;
+    return !g->done && g->node == 0 && g->page->memory_holder == 0;
 }
 
 static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
@@ -404,7 +465,8 @@ static void run_once(struct guardian *g)
     poll_page(g);
     kill_if_hung(g);
     exit_notices_step(g->notices, fds + FDS_FIXED, notices_count, now);
-    if (!g->done && can_start(g) && now >= g->start_due_us) {
+    send_cleanup_proofs(g);
+    if (can_start(g) && now >= g->start_due_us) {
         start_node(g);
     }
 }
@@ -464,6 +526,7 @@ static void guardian_close(struct guardian *g)
 {
     flush_exit_notices(g);
     exit_notices_free(g->notices);
+    cleanups_close(&g->cleanups);
     if (g->signal_fd >= 0) {
         close(g->signal_fd);
     }
@@ -490,7 +553,7 @@ int guardian_run(const struct guardian_options *options)
         g.notices =
             exit_notices_new(&(struct exit_notices_options){.dial = options->dial}, options->log);
         start_node(&g);
-        while (!g.done) {
+        while (!should_exit(&g)) {
             run_once(&g);
         }
     }

@@ -624,6 +624,24 @@ struct bytes machines_protected_prefixes(struct machines *m)
     return state_get(m->state, buffer_bytes(path), &prefixes) ? prefixes : (struct bytes){0};
 }
 
+bool machine_kv_has_bound_lease(struct state *state, const char *hash)
+{
+    enum { TERMINATOR_BYTES = 2 }; /* of a string component; see st_path.h */
+    struct buffer path = {0};
+    machine_data_prefix(&path, "kv");
+    st_path_add(&path,
+                &(struct value_key){.kind = VALUE_KEY_STRING, .string = bytes_of_string("groups")});
+    st_path_add(&path,
+                &(struct value_key){.kind = VALUE_KEY_STRING, .string = bytes_of_string("p")});
+    path.size -= TERMINATOR_BYTES;
+    buffer_add(&path, hash, strlen(hash));
+    struct state_cursor c;
+    bool found = state_seek(&c, state, buffer_bytes(&path)) && c.key.size > path.size &&
+                 memcmp(c.key.data, path.data, path.size) == 0;
+    buffer_close(&path);
+    return found;
+}
+
 void machine_kv_close(struct machine_kv *kv)
 {
     buffer_close(&kv->protected_path);

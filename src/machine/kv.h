@@ -39,6 +39,9 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
 void machine_kv_write_record(struct bytes record, struct buffer *out);
 void machine_kv_write_key(struct bytes key, struct buffer *out);
 
+/* Returns true if a lease is bound to this hexadecimal proof hash. */
+bool machine_kv_has_bound_lease(struct state *state, const char *hash);
+
 /* A command or query with MessagePack arguments. The functions below return false, leaving result
  * unchanged, if the call must run in Lua. */
 struct machine_kv_call {

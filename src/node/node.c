@@ -156,6 +156,7 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
     memcpy(event.exit_proof.secret, secret, 16);
     hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
+    script_leases_on_proof(n, event.exit_proof.secret);
 }
 
 /* Handles a Raft frame. Returns false if its values are implausible. */
@@ -463,6 +464,7 @@ void node_round_end(struct node *n)
     more |= reads_serve(n);
     node_flush_replies(n);
     flush(n); /* Send replies before doing background work. */
+    script_leases_round(n);
     more |= state_defragment(n->state);
     more |= state_reclaim(n->state, RECLAIM_CHUNKS);
     commit_feed_pump(n);

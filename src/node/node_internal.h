@@ -44,6 +44,7 @@
 #include "node/requests/proposals.h"
 #include "node/requests/quota.h"
 #include "node/requests/reads.h"
+#include "node/requests/script_leases.h"
 #include "node/requests/sessions.h"
 #include "node/requests/shutdown.h"
 #include "node/requests/users.h"
@@ -86,6 +87,7 @@ struct node {
     struct hook_events hook_events;
     struct transfer transfer;
     struct delegated_leases delegated_leases;
+    struct script_leases script_leases;
     struct change change;
     struct reconcile reconcile;
     struct machine_timers machine_timers;

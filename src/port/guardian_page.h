@@ -10,6 +10,7 @@
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdint.h>
+#include <string.h>
 
 enum { GUARDIAN_PEERS_MAX = 32, GUARDIAN_NAME_MAX = 64, GUARDIAN_ADDRESS_MAX = 128 };
 
@@ -65,7 +66,29 @@ static inline void guardian_record_crash(struct guardian_crashes *d, uint64_t wo
     }
 }
 
+enum { GUARDIAN_CLEANUPS_MAX = 256, GUARDIAN_SECRETS_MAX = 64 };
+
+enum guardian_cleanup_state {
+    GUARDIAN_CLEANUP_UNUSED = 0,
+    GUARDIAN_CLEANUP_PENDING,
+    GUARDIAN_CLEANUP_SUCCEEDED,
+    GUARDIAN_CLEANUP_FAILED,
+};
+
+/* A cleanup command (mk.exec.defer), whose supervisor must outlive the node. */
+struct guardian_cleanup {
+    _Atomic uint32_t state; /* enum guardian_cleanup_state; written after the other fields */
+    int32_t pid;            /* Supervisor, which exits with status 0 if the command succeeded. */
+    uint8_t secret[16];     /* Revealed once all commands that share it have succeeded. */
+};
+
 struct guardian_page {
+    /* Written by the guardian at any time. The ring holds the secrets most recently sent to peers,
+     * so that the next node process can release leases even if it has no peers. */
+    uint8_t revealed[GUARDIAN_SECRETS_MAX][16];
+    _Atomic uint32_t revealed_count;
+    _Atomic uint64_t cleanup_failed_us; /* Last failure of an exited node's cleanup, or 0. */
+
     /* Written by the guardian before each start of the node. */
     uint8_t incarnation[16]; /* Random secret; handshakes carry its SHA-256. */
     bool guardian_is_new;    /* First start under this guardian; earlier promises may be lost. */
@@ -84,6 +107,7 @@ struct guardian_page {
     _Atomic uint32_t peers_seq;
     uint32_t peers_count;
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
+    struct guardian_cleanup cleanups[GUARDIAN_CLEANUPS_MAX];
     uint64_t node_id;
     int32_t memory_holder; /* PID of the memory holder (guardian/memory_holder.h), or 0. */
     _Atomic uint32_t next; /* enum guardian_next */
@@ -94,5 +118,12 @@ struct guardian_page {
     _Atomic bool ready;  /* The identity fields are set and the listeners are open. */
     _Atomic bool loaded; /* Script loading has finished, successfully or not. */
 };
+
+/* Passes a revealed secret to the current or next node process. */
+static inline void guardian_page_reveal(struct guardian_page *page, const uint8_t secret[16])
+{
+    memcpy(page->revealed[page->revealed_count % GUARDIAN_SECRETS_MAX], secret, 16);
+    page->revealed_count++;
+}
 
 #endif

@@ -26,6 +26,32 @@ enum process_stream { PROCESS_STDOUT, PROCESS_STDERR, PROCESS_STREAMS };
 /* Maximum unread bytes buffered per stream before the child blocks. */
 enum { PROCESS_UNREAD_MAX = 65536 };
 
+enum { PROCESS_SCOPES_MAX = 16, PROCESS_CLEANUPS_MAX = 63 };
+
+/* The leases that a process runs under, innermost first, as numbers unique to this node process. */
+struct process_scopes {
+    uint32_t count;
+    uint64_t ids[PROCESS_SCOPES_MAX];
+};
+
+/* Turns a process into a cleanup command, which is started instead of killed when it is signaled or
+ * released, when the node exits, or at hold_until_us. It first waits for the other processes in its
+ * innermost scope, except for cleanup commands with a lower position.
+ *
+ * The command runs at least once and is retried until timeout_us after hold_until_us. stdout has
+ * one line for each failed attempt. The exit status is 0 if an attempt succeeded. */
+struct process_cleanup {
+    uint64_t timeout_us; /* Limit for one attempt; 0 for an ordinary process. */
+    uint32_t position;   /* Less than PROCESS_CLEANUPS_MAX. */
+    uint8_t secret[16];  /* See struct guardian_cleanup. */
+};
+
+/* Returns the delay before a cleanup command's next attempt. */
+static inline uint64_t process_cleanup_retry_us(uint32_t failures)
+{
+    return UINT64_C(25000) << (failures < 5 ? failures : 5);
+}
+
 struct process_spec {
     const char *const *argv;    /* NULL-terminated; argv[0] is looked up in PATH. */
     const char *const *env;     /* Additional "NAME=value" variables, NULL-terminated. */
@@ -37,6 +63,8 @@ struct process_spec {
     uint64_t hold_until_us;     /* Kill deadline, extended by hold(); 0 for none. */
     int stop_signal;            /* Signal sent to remaining descendants. */
     uint64_t stop_us;           /* Grace period after stop_signal. */
+    struct process_scopes scopes;
+    struct process_cleanup cleanup;
 };
 
 struct process_read {

@@ -218,6 +218,7 @@ void app_free(struct app *app)
     slice_close(&app->config);
     sources_close(&app->sources);
     free(app->failure);
+    slice_close(&app->singletons);
     free(app->traceback);
     free(app->reload_error);
     problems_close(&app->reports);

@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "script/api/api.h"
 #include "script/app.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
@@ -184,6 +185,25 @@ void script_host_load_failed(struct script_host *host, const struct script_app *
 
 /* ---- run loop -------------------------------------------------------------------------------- */
 
+static void on_app_ended(struct task *task)
+{
+    task->app->host->ending_apps--;
+}
+
+/* Lets an app stop its leased work and release the leases. Runs under app_protect(). */
+static int spawn_end_task(lua_State *L)
+{
+    struct script_host *host = lua_touserdata(L, 1);
+    if (api_push_on_end(L)) {
+        const struct task_spec spec = {
+            .kind = TASK_SPAWNED, .where = "on_end", .on_finish = on_app_ended, .is_daemon = true};
+        lua_pushboolean(L, true);
+        task_spawn(L, &spec, 1);
+        host->ending_apps++;
+    }
+    return 0;
+}
+
 static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
 {
     if (host->shutting_down) {
@@ -200,6 +220,10 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     write_u64(&fields, deadline_us > now_us ? (deadline_us - now_us) / 1000 : 0);
     hooks_emit(host, "shutdown", buffer_bytes(&fields));
     buffer_close(&fields);
+    struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        app_protect(app, spawn_end_task, host);
+    }
 }
 
 static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
@@ -351,7 +375,7 @@ static bool shutdown_hooks_done(const struct script_host *host)
             return false;
         }
     }
-    return host->leadership.tasks == 0;
+    return host->leadership.tasks == 0 && host->ending_apps == 0;
 }
 
 static void write_hook(struct buffer *out, const struct hook *hook)
@@ -416,7 +440,7 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 
 static void write_app(struct buffer *out, const struct app *app)
 {
-    write_map(out, 10);
+    write_map(out, 11);
     write_text(out, "app");
     write_text(out, app->name);
     write_text(out, "path");
@@ -437,6 +461,12 @@ static void write_app(struct buffer *out, const struct app *app)
     write_u64(out, app->errors);
     write_text(out, "memory_bytes");
     write_u64(out, app->memory.used_bytes);
+    write_text(out, "singletons");
+    if (app->singletons.size > 0) {
+        write_raw(out, slice_bytes(app->singletons));
+    } else {
+        write_array(out, 0);
+    }
 }
 
 static struct slice describe_apps(const struct script_host *host)

@@ -94,6 +94,7 @@ struct app {
     bool config_valid;             /* configuration matches the declared schema */
     bool missing_settings;         /* a required setting is missing */
     struct problems reports;       /* from mk.health.report() */
+    struct slice singletons;       /* MessagePack array for the node status, or empty */
     char last_error[256];          /* last reported error, including its location */
     uint64_t last_error_us;
     char *reload_error; /* error from the last reload, or NULL */
@@ -165,6 +166,7 @@ struct script_host {
     struct leadership leadership;
     atomic_bool leader_work;
     bool shutting_down;
+    uint32_t ending_apps; /* on_end callbacks that the shutdown is waiting for */
     struct deadline shutdown_deadline;
     atomic_bool shutdown_finished;
     _Atomic uint64_t users_generation; /* incremented by script_host_users_changed() */

@@ -54,6 +54,7 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   shutdown []
  *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
  *   cluster_send [id, topic, payload]
+ *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
  *
  * The host also sends three internal requests.
  *

@@ -35,10 +35,12 @@ struct child {
     uint64_t deadline_us;
     uint64_t lease_until_us; /* leader lease expiry */
     uint64_t hold_until_us;  /* lock expiry, or 0 */
-    enum child_state { CHILD_STARTING, CHILD_RUNNING, CHILD_EXITED } state;
-    uint64_t run;    /* in sim_programs */
-    uint64_t end_us; /* scheduled exit in true time, or NEVER */
-    int status;      /* scheduled or actual exit status */
+    enum child_state { CHILD_STARTING, CHILD_RUNNING, CHILD_DEFERRED, CHILD_EXITED } state;
+    struct process_scopes scopes;
+    struct sim_cleanup *cleanup; /* NULL for an ordinary process */
+    uint64_t run;                /* in sim_programs */
+    uint64_t end_us;             /* scheduled exit in true time, or NEVER */
+    int status;                  /* scheduled or actual exit status */
     struct slice texts[PROCESS_STREAMS];
     uint64_t read_call[PROCESS_STREAMS], wanted[PROCESS_STREAMS];
     STAILQ_HEAD(, waiter) waiters;
@@ -141,10 +143,10 @@ static uint64_t pop_waiter(struct child *c)
 
 static void child_free(struct child *c)
 {
-    for (size_t i = 0; c->argv[i] != NULL; i++) {
-        free(c->argv[i]);
+    sim_argv_free(c->argv);
+    if (c->cleanup != NULL) {
+        sim_cleanup_free(c->cleanup);
     }
-    free(c->argv);
     while (pop_waiter(c) != 0) {
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
@@ -165,12 +167,11 @@ static void finish_release(struct child *c)
 
 static void record_exit(struct child *c, int status)
 {
-    struct sim_exec *exec = c->exec;
+    if (c->state == CHILD_RUNNING) {
+        sim_process_end_run(c->exec->process, c->run, status);
+    }
     c->state = CHILD_EXITED;
     c->status = status;
-    sim_programs_end(exec->process->options.programs, c->run, status,
-                     world_now_us(get_world(exec)));
-    world_mix(get_world(exec), UINT64_C(0x600) | exec->process->options.host, (uint64_t)status);
 }
 
 /* Terminates the child and notifies its waiters. May free c. */
@@ -235,14 +236,6 @@ static void on_deadline(void *ctx, uint64_t key)
     }
 }
 
-static void log_run(const struct sim_process *p, const struct sim_run *run)
-{
-    char line[128];
-    snprintf(line, sizeof line, "exec %s %s", run->name, run->arguments);
-    line[strcspn(line, "\n")] = 0; /* keep only the first line of a shell script */
-    p->watch->script_log(p->watch->ctx, p->options.host, line);
-}
-
 static void on_spawn(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
@@ -260,11 +253,8 @@ static void on_spawn(void *ctx, uint64_t key)
     }
     uint64_t now_us = world_now_us(p->world);
     c->state = CHILD_RUNNING;
-    c->run = sim_programs_begin(p->options.programs, p->options.host, (const char *const *)c->argv,
-                                c->token, now_us);
+    c->run = sim_process_begin_run(p, (const char *const *)c->argv, c->token);
     const struct sim_run *run = sim_programs_run(p->options.programs, c->run);
-    log_run(p, run);
-    world_mix(p->world, UINT64_C(0x500) | p->options.host, c->run);
     c->end_us = NEVER;
     if (!c->program.forever) {
         schedule_exit(c, now_us + sim_span_sample(c->program.run, &exec->rng), c->program.code);
@@ -280,17 +270,47 @@ static void on_spawn(void *ctx, uint64_t key)
 
 /* port operations */
 
-static char **copy_argv(const char *const *argv)
+static bool has_processes(void *ctx, uint64_t scope)
 {
-    size_t count = 0;
-    while (argv[count] != NULL) {
-        count++;
+    const struct child *self = ctx, *c;
+    LIST_FOREACH (c, &self->exec->children, link) {
+        for (uint32_t i = 0; c->state <= CHILD_RUNNING && i < c->scopes.count; i++) {
+            if (c->scopes.ids[i] == scope) {
+                return true;
+            }
+        }
     }
-    char **copy = alloc_zeroed(count + 1, sizeof *copy);
-    for (size_t i = 0; i < count; i++) {
-        copy[i] = alloc_string(argv[i]);
-    }
-    return copy;
+    return false;
+}
+
+static void on_cleanup_failure(void *ctx, const char *line)
+{
+    struct child *c = ctx;
+    struct buffer text = {0};
+    buffer_add_bytes(&text, slice_bytes(c->texts[PROCESS_STDOUT]));
+    buffer_add(&text, line, strlen(line));
+    slice_close(&c->texts[PROCESS_STDOUT]);
+    c->texts[PROCESS_STDOUT] = slice_copy(buffer_bytes(&text));
+    buffer_close(&text);
+    serve_reader(c, PROCESS_STDOUT);
+}
+
+static void on_cleanup_exit(void *ctx, int status)
+{
+    exit_and_notify(ctx, status);
+}
+
+static void defer_child(struct child *c, const struct process_spec *spec)
+{
+    const struct sim_cleanup_owner owner = {.ctx = c,
+                                            .has_processes = has_processes,
+                                            .on_failure = on_cleanup_failure,
+                                            .on_exit = on_cleanup_exit};
+    c->state = CHILD_DEFERRED;
+    c->cleanup = sim_cleanup_new(c->exec->process, spec, &owner);
+    struct buffer pid = {0};
+    write_u64(&pid, 0);
+    send_reply(c->exec, c->start_call, ERR_OK, NULL, &pid);
 }
 
 static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
@@ -310,7 +330,8 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
     struct child *c = NEW(struct child);
     *c = (struct child){.exec = exec,
                         .id = id,
-                        .argv = copy_argv(spec->argv),
+                        .argv = sim_argv_copy(spec->argv),
+                        .scopes = spec->scopes,
                         .start_call = call,
                         .program = *program,
                         .token = spec->token,
@@ -319,10 +340,14 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
                         .lease_until_us = spec->lease_until_us,
                         .hold_until_us = spec->hold_until_us};
     memcpy(c->read, spec->read, sizeof c->read);
-    c->texts[PROCESS_STDOUT] = slice_copy(program->output);
-    c->texts[PROCESS_STDERR] = slice_copy(program->errors);
     STAILQ_INIT(&c->waiters);
     LIST_INSERT_HEAD(&exec->children, c, link);
+    if (spec->cleanup.timeout_us != 0) {
+        defer_child(c, spec);
+        return;
+    }
+    c->texts[PROCESS_STDOUT] = slice_copy(program->output);
+    c->texts[PROCESS_STDERR] = slice_copy(program->errors);
     world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
                 timer_key(c));
 }
@@ -387,6 +412,9 @@ static void port_close_output(void *ctx, uint64_t id)
 static void port_signal(void *ctx, uint64_t id, int number)
 {
     struct child *c = find_child(ctx, id);
+    if (c != NULL && c->state == CHILD_DEFERRED) {
+        sim_cleanup_trigger(c->cleanup);
+    }
     if (c == NULL || c->state != CHILD_RUNNING) {
         return;
     }
@@ -420,6 +448,10 @@ static void port_release(void *ctx, uint64_t call, uint64_t id)
     }
     c->released = true;
     c->release_call = call;
+    if (c->state == CHILD_DEFERRED) {
+        sim_cleanup_trigger(c->cleanup);
+        return;
+    }
     if (c->state != CHILD_RUNNING) {
         finish_release(c);
         return;
@@ -456,7 +488,9 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
 static void port_hold(void *ctx, uint64_t id, uint64_t until_us)
 {
     struct child *c = find_child(ctx, id);
-    if (c != NULL && c->hold_until_us != 0) {
+    if (c != NULL && c->state == CHILD_DEFERRED) {
+        sim_cleanup_set_deadline(c->cleanup, until_us);
+    } else if (c != NULL && c->hold_until_us != 0) {
         c->hold_until_us = until_us;
         update_deadline(c);
     }
@@ -501,6 +535,9 @@ void sim_exec_kill_all(struct sim_exec *exec)
     LIST_FOREACH (c, &exec->children, link) {
         if (c->state == CHILD_RUNNING) {
             record_exit(c, -SIGKILL);
+        } else if (c->cleanup != NULL) {
+            sim_cleanup_orphan(c->cleanup);
+            c->cleanup = NULL;
         }
         c->state = CHILD_EXITED;
     }

@@ -137,3 +137,24 @@ const struct sim_run *sim_programs_run(const struct sim_programs *all, uint64_t 
     ASSERT(run < all->count);
     return &all->runs[run];
 }
+
+char **sim_argv_copy(const char *const *argv)
+{
+    size_t count = 0;
+    while (argv[count] != NULL) {
+        count++;
+    }
+    char **copy = alloc_zeroed(count + 1, sizeof *copy);
+    for (size_t i = 0; i < count; i++) {
+        copy[i] = alloc_string(argv[i]);
+    }
+    return copy;
+}
+
+void sim_argv_free(char **argv)
+{
+    for (size_t i = 0; argv[i] != NULL; i++) {
+        free(argv[i]);
+    }
+    free(argv);
+}

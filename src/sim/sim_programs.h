@@ -56,4 +56,8 @@ void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64
 uint64_t sim_programs_runs(const struct sim_programs *all);
 const struct sim_run *sim_programs_run(const struct sim_programs *all, uint64_t run);
 
+/* Copy and free a NULL-terminated argument list. */
+char **sim_argv_copy(const char *const *argv);
+void sim_argv_free(char **argv);
+
 #endif

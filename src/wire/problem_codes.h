@@ -10,6 +10,9 @@ PROBLEM(RELOAD_FAILED, "reload_failed", WARNING,
         "Fix the script or its configuration, and run moonkeeper reload")
 PROBLEM(SCRIPT_ERROR, "script_error", WARNING, "a hook or task recently raised an uncaught error",
         "See the traceback in the node's log")
+PROBLEM(CLEANUP_FAILED, "cleanup_failed", ERROR,
+        "an `mk.exec.defer` command failed after a node crash within the last 10 minutes",
+        "Undo the effect manually, because another node may now hold the lease")
 PROBLEM(APP_REPORT, "app_report", ERROR,
         "a script reported a problem, such as a failing job, with `mk.health.report`. The subject "
         "is APP/KEY, and the script can lower the severity to warning",

@@ -154,6 +154,33 @@ local function to_row(node, leader)
   }
 end
 
+-- Lists each singleton with its latest known holder and the states of the other candidates.
+local function print_singletons(statuses)
+  local by_name, rows = {}, {}
+  for _, status in ipairs(statuses) do
+    for _, app in ipairs(status.apps) do
+      for _, singleton in ipairs(app.singletons) do
+        local entry = by_name[singleton.name] or { others = {} }
+        by_name[singleton.name] = entry
+        if (singleton.token or 0) > (entry.token or 0) then
+          entry.holder, entry.token = singleton.holder, singleton.token
+        end
+        if singleton.state ~= "running" then
+          table.insert(entry.others, ("%s (%s)"):format(status.id, singleton.state))
+        end
+      end
+    end
+  end
+  for name, entry in pairs(by_name) do
+    local others = table.concat(entry.others, ", ")
+    rows[#rows + 1] = { name, entry.holder or { "none", "bad" }, entry.token or NONE, others }
+  end
+  if #rows == 0 then return end
+  table.sort(rows, function(a, b) return a[1] < b[1] end)
+  cli.printf ""
+  cli.table("SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", rows)
+end
+
 local printers = {}
 
 function printers.table(cluster)
@@ -165,6 +192,7 @@ function printers.table(cluster)
     io.write "\n"
     subscriptions.print_list(backlogs)
   end
+  print_singletons(cluster.statuses)
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
   print_problems(cluster)

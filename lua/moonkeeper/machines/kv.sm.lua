@@ -2,7 +2,7 @@
 --
 --   st.keys[key]          record { version, created, changes, lease or false, value }
 --   st.leases[id]         { ttl_ms, deadline, keys = count, owner = user name, account, member }
---   st.groups[member]     lease IDs ordered by group, then by account
+--   st.groups[member]     lease IDs ordered by group or proof hash, then by account
 --   st.deadlines[text]    lease IDs ordered by deadline
 --   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
 --   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
@@ -124,6 +124,17 @@ local function group_prefix(group)
     reject(format("group name must be a string of 1 to %d bytes", NAME_BYTES_MAX))
   end
   return format("%04x", #group) .. group
+end
+
+-- Returns the row prefix for the argument `proof` or `group`, or nil. `proof` is the hash of the secret
+-- that releases a script's lease (src/node/requests/script_leases.h). Its prefix cannot match a group's.
+local function member_prefix(args)
+  if args.proof == nil then
+    return args.group ~= nil and group_prefix(args.group) or nil
+  elseif type(args.proof) ~= "string" or #args.proof ~= 64 or args.group ~= nil then
+    reject("proof must be a hexadecimal SHA-256 hash and cannot be combined with group")
+  end
+  return "p" .. args.proof
 end
 
 local function check_lease_id(id)
@@ -295,8 +306,8 @@ end
 -- ID is the index of this entry or, if that is taken, an ID from a reserved range. The leases of a group can
 -- be revoked together. Users other than administrators revoke only their own.
 local function lease_grant(st, args, meta)
-  only(args, "ttl_ms id group")
-  local ttl_ms, id, member = args.ttl_ms, args.id, args.group ~= nil and group_prefix(args.group) or nil
+  only(args, "ttl_ms id group proof")
+  local ttl_ms, id, member = args.ttl_ms, args.id, member_prefix(args)
   check_ttl(ttl_ms)
   if id ~= nil then
     check_lease_id(id)
@@ -324,10 +335,10 @@ local function lease_grant(st, args, meta)
   return { id = id, ttl_ms = ttl_ms, index = meta.index, deleted = deleted }
 end
 
--- { id =, ttl_ms = }: renews a lease, optionally with a new TTL. The reply has ended = true if the
--- lease no longer exists.
+-- { id =, ttl_ms =, proof = }: renews a lease, optionally with a new TTL or proof hash. The reply has
+-- ended = true if the lease no longer exists.
 local function lease_keep(st, args, meta)
-  only(args, "id ttl_ms")
+  only(args, "id ttl_ms proof")
   meta.quota("exempt") -- The new deadline can take a few more bytes to encode.
   local id, ttl_ms = args.id, args.ttl_ms
   check_lease_id(id)
@@ -344,11 +355,16 @@ local function lease_keep(st, args, meta)
     lease.deadline = meta.cluster_time_ms + lease.ttl_ms
     st.deadlines[deadline_key(lease.deadline, id)] = id
   end
+  if lease and lease.member and args.proof ~= nil then
+    st.groups[lease.member] = nil
+    lease.member = member_prefix(args) .. owned_key(lease.account, id)
+    st.groups[lease.member] = id
+  end
   return { ended = lease == nil, ttl_ms = lease and lease.ttl_ms, index = meta.index, deleted = deleted }
 end
 
-local function revoke_group(st, group, meta)
-  local prefix, deleted = group_prefix(group), mk.array({})
+local function revoke_group(st, prefix, meta)
+  local deleted = mk.array({})
   if meta.user then
     local account = st.accounts[meta.user]
     prefix = prefix .. format("%016x", account and account.id or 0) -- No account has the ID 0.
@@ -359,12 +375,13 @@ local function revoke_group(st, group, meta)
   return { ended = not more, revoked = count > 0, index = meta.index, deleted = deleted }
 end
 
--- { id = } or { group = }: revokes a lease or a group of leases. The reply has revoked = false if
+-- { id = }, { group = } or { proof = }: revokes the matching leases. The reply has revoked = false if
 -- no lease matched, and ended = false if the command must be repeated to finish a large group.
 local function lease_revoke(st, args, meta)
-  only(args, "id group")
-  if args.group ~= nil and args.id == nil then
-    return revoke_group(st, args.group, meta)
+  only(args, "id group proof")
+  local prefix = member_prefix(args)
+  if prefix and args.id == nil then
+    return revoke_group(st, prefix, meta)
   end
   local id = args.id
   check_lease_id(id)

@@ -575,16 +575,32 @@ function Lease:remaining_ms() end
 ---@param ms number?
 ---@return boolean
 function Lease:wait_end(ms) end
--- Revokes the lease and deletes its keys.
+-- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
+---@async
+---@param ms number?
+---@return boolean
+function Lease:wait_renewal(ms) end
+-- Runs fn under the lease like `mk.lock.with`, and then revokes the lease. Returns the results of fn, or
+-- nil and an error if fn was canceled: `fenced`, `shutdown` or `canceled`.
+---@async
+---@param fn async fun(...): ...
+---@return any ...
+function Lease:run(fn, ...) end
+-- Revokes the lease and deletes its keys. Work with a grace period or cleanup commands is stopped first,
+-- and the call does not wait for that.
 ---@async
 ---@return boolean? done, mk.Error? err
 function Lease:revoke() end
+
+---@class mk.LeaseOptions: mk.ProposeOptions
+---@field grace_ms integer? Time between canceling and killing the function of `lease:run`.
+---@field renew_ms integer? Renewal interval. Default: a third of the TTL, or a tenth with grace or cleanup.
 
 mk.lease = {}
 -- Creates a lease that is renewed for as long as the current task runs.
 ---@async
 ---@param ttl_ms integer at least 100
----@param opts mk.ProposeOptions?
+---@param opts mk.LeaseOptions?
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
 -- Returns the replicated state of a lease, or nil if it does not exist.
@@ -621,13 +637,53 @@ mk.lock = {}
 ---@return mk.Lock? lock, mk.Error? err
 function mk.lock.acquire(name, opts) end
 -- Runs fn while holding a lock and returns its results. If the lock is lost, cancels fn and returns
--- nil and a `fenced` error.
+-- nil and a `fenced` error. A graceful shutdown does the same with the error `shutdown`.
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
 ---@param fn async fun(lock: mk.Lock): ...
 ---@return any ...
 function mk.lock.with(name, opts, fn) end
+
+-- Singletons --------------------------------------------------------------------------------------
+
+---@class mk.SingletonOptions
+---@field check (async fun(): any)? Health check. False, nil, an error or a timeout counts as a failure.
+---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
+---@field rise integer? Consecutive successes that make a node healthy, also at startup. Default: 2.
+---@field fall integer? Consecutive failures that make a node unhealthy. Default: 2.
+---@field prefer string[]? Node IDs, best first. Unlisted nodes rank last. By default, the holder stays.
+---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
+---@field grace_ms integer? Time between canceling and killing. Default: 2000, at most a fifth of the TTL.
+---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
+
+---@class mk.Held
+---@field token integer Fencing token, greater than that of every previous holder.
+---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
+---@field key string Key that names the holder. Its creation index is the token.
+local Held = {}
+-- Returns true if the singleton is guaranteed to be held, which includes the grace period.
+---@return boolean
+function Held:valid() end
+-- Returns how long the lease will remain valid if it is not renewed, including grace and cleanup.
+---@return integer
+function Held:remaining_ms() end
+
+---@class mk.Singleton
+local Singleton = {}
+-- Returns the argument of the singleton's function if this node is the holder, or nil.
+---@return mk.Held?
+function Singleton:held() end
+-- Withdraws this node and waits for its work and cleanup to finish. The name can then be reused.
+---@async
+function Singleton:stop() end
+
+-- Makes this node a candidate for running fn. The name is shared by all applications in the cluster.
+---@param name string
+---@param fn async fun(held: mk.Held)
+---@param opts mk.SingletonOptions?
+---@return mk.Singleton
+function mk.singleton(name, fn, opts) end
 
 -- Programs ----------------------------------------------------------------------------------------
 
@@ -690,6 +746,13 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult? result, mk.Error? err
 function mk.exec.run(argv, opts) end
+-- Registers a [cleanup command](#cleanup-commands) for the enclosing singleton, `mk.lock.with` or
+-- `lease:run`. Raises an error on failure. `timeout_ms` limits each attempt and defaults to 200.
+---@async
+---@param argv string[]
+---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?}?
+---@return true
+function mk.exec.defer(argv, opts) end
 -- Starts a program. The process is stopped when the calling task finishes.
 ---@async
 ---@param argv string[]

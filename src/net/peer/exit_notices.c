@@ -18,6 +18,7 @@ enum {
     NOTICE_BYTES = FRAME_HEAD_BYTES + EXIT_PROOF_BYTES,
     CONNECT_TIMEOUT_US = 1000000,
     RETRY_US = 20000,
+    NOTICES_MAX = 512, /* exceeds the number of proofs that one exit can produce */
     LOOKUP_TIMEOUT_US = LOOKUP_TIMEOUT_S * 1000000,
     LOOKUP_INTERVAL_US = 60 * 1000000, /* DNS records may change */
 };
@@ -30,9 +31,9 @@ struct recipient {
     struct address_list to; /* Empty until the host name has been resolved. */
     int lookup_fd;          /* -1 if no lookup is in progress */
     uint64_t lookup_us;
-    bool notified;   /* the latest notice needs no further delivery */
+    uint32_t unsent; /* number of most recent notices that await delivery */
     int fd;          /* connection in progress, or -1 */
-    uint64_t due_us; /* next retry or connect timeout */
+    uint64_t due_us; /* next retry or connect timeout; 0 after a delivery */
 };
 
 struct exit_notices {
@@ -40,7 +41,8 @@ struct exit_notices {
     const struct log *log;
     struct recipient recipients[RAFT_MEMBERS_MAX];
     uint32_t count;
-    uint8_t notice[NOTICE_BYTES];
+    uint8_t notices[NOTICES_MAX][NOTICE_BYTES]; /* ring buffer */
+    uint32_t notices_count;
     uint64_t until_us; /* retry deadline; 0 before the first notice */
 };
 
@@ -86,7 +88,7 @@ void exit_notices_free(struct exit_notices *d)
 static void init_recipient(const struct exit_notices *d, struct recipient *l,
                            const struct transport_peer *peer)
 {
-    *l = (struct recipient){.id = peer->id, .fd = -1, .lookup_fd = -1, .notified = true};
+    *l = (struct recipient){.id = peer->id, .fd = -1, .lookup_fd = -1};
     snprintf(l->name, sizeof l->name, "%s", peer->name);
     snprintf(l->address, sizeof l->address, "%s",
              dial_map_address(d->options.dial, peer->name, peer->address));
@@ -169,16 +171,21 @@ static void finish_lookup(struct recipient *l, uint64_t now_us)
 
 /* ---- sending --------------------------------------------------------------------------------- */
 
-/* Writes the notice and closes the socket. The kernel completes delivery; there is no reply. */
+/* Writes one notice and closes the socket. The kernel completes delivery; there is no reply. */
 static void send_notice(struct exit_notices *d, struct recipient *l, uint64_t now_us)
 {
-    ssize_t written = send(l->fd, d->notice, sizeof d->notice, MSG_NOSIGNAL);
+    const uint8_t *notice = d->notices[(d->notices_count - l->unsent) % NOTICES_MAX];
+    ssize_t written = send(l->fd, notice, NOTICE_BYTES, MSG_NOSIGNAL);
     if (written < 0 && (errno == EAGAIN || errno == ENOTCONN || errno == EINTR)) {
         return; /* still connecting */
     }
-    l->notified = written == (ssize_t)sizeof d->notice;
     close_fd(&l->fd);
     l->due_us = now_us + RETRY_US;
+    if (written == NOTICE_BYTES) {
+        l->unsent--;
+        l->to.tried = 0;
+        l->due_us = 0;
+    }
 }
 
 static void dial(struct exit_notices *d, struct recipient *l, uint64_t now_us)
@@ -197,20 +204,24 @@ static void dial(struct exit_notices *d, struct recipient *l, uint64_t now_us)
 
 static bool needs_notice(const struct exit_notices *d, const struct recipient *l, uint64_t now_us)
 {
-    return !l->notified && now_us < d->until_us;
+    return l->unsent > 0 && now_us < d->until_us;
 }
 
 void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us)
 {
     uint32_t size = htobe32(EXIT_PROOF_BYTES);
-    memcpy(d->notice, &size, sizeof size);
-    exit_proof_encode(proof, d->notice + FRAME_HEAD_BYTES);
+    uint8_t *notice = d->notices[d->notices_count++ % NOTICES_MAX];
+    memcpy(notice, &size, sizeof size);
+    exit_proof_encode(proof, notice + FRAME_HEAD_BYTES);
     d->until_us = now_us + keep_us;
     for (uint32_t i = 0; i < d->count; i++) {
-        d->recipients[i].notified = false;
-        d->recipients[i].to.tried = 0;
-        dial(d, &d->recipients[i], now_us);
+        struct recipient *l = &d->recipients[i];
+        l->unsent += l->unsent < NOTICES_MAX;
+        if (l->fd < 0) {
+            l->to.tried = 0;
+            dial(d, l, now_us);
+        }
     }
 }
 
@@ -218,7 +229,7 @@ uint32_t exit_notices_pending(const struct exit_notices *d)
 {
     uint32_t left = 0;
     for (uint32_t i = 0; i < d->count; i++) {
-        left += !d->recipients[i].notified;
+        left += d->recipients[i].unsent > 0;
     }
     return left;
 }
@@ -227,7 +238,8 @@ uint32_t exit_notices_connecting(const struct exit_notices *d)
 {
     uint32_t count = 0;
     for (uint32_t i = 0; i < d->count; i++) {
-        count += d->recipients[i].fd >= 0;
+        const struct recipient *l = &d->recipients[i];
+        count += l->fd >= 0 || (l->unsent > 0 && l->due_us == 0);
     }
     return count;
 }
@@ -259,7 +271,7 @@ uint64_t exit_notices_deadline_us(const struct exit_notices *d)
     for (uint32_t i = 0; i < d->count; i++) {
         const struct recipient *l = &d->recipients[i];
         due_us = l->lookup_us < due_us ? l->lookup_us : due_us;
-        due_us = !l->notified && l->due_us < due_us ? l->due_us : due_us;
+        due_us = l->unsent > 0 && l->due_us < due_us ? l->due_us : due_us;
     }
     return due_us;
 }
@@ -286,8 +298,8 @@ static void step_recipient(struct exit_notices *d, struct recipient *l, bool rea
     }
     if (needs_notice(d, l, now_us) && now_us >= l->due_us) {
         dial(d, l, now_us);
-    } else if (!l->notified && now_us >= d->until_us) {
-        l->notified = true; /* The peer's election timeout has expired by now. */
+    } else if (l->unsent > 0 && now_us >= d->until_us) {
+        l->unsent = 0; /* The peer's election timeout has expired by now. */
         close_fd(&l->fd);
     }
 }

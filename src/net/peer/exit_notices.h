@@ -41,7 +41,7 @@ uint64_t exit_notices_deadline_us(const struct exit_notices *d);
 void exit_notices_step(struct exit_notices *d, const struct pollfd *fds, uint32_t fds_count,
                        uint64_t now_us);
 
-/* Sends the proof to all peers. Unreachable peers are retried for keep_us in case they are
+/* Sends the proof to all peers, after any earlier proofs. Unreachable peers are retried for keep_us in case they are
  * restarting. */
 void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
                        uint64_t keep_us);

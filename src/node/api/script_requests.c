@@ -33,6 +33,15 @@ static void resume_feed(struct node *n, const struct script_request *request)
     script_host_reply(n->scripts, request->id, err, NULL, (struct slice){0});
 }
 
+static void reply_with(struct node *n, const struct script_request *request,
+                       void (*write)(struct node *n, struct buffer *out))
+{
+    struct buffer result = {0};
+    write(n, &result);
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
+    buffer_close(&result);
+}
+
 /* Resolves a token to a user name: [token] -> name. */
 static void find_user(struct node *n, const struct script_request *request)
 {
@@ -92,6 +101,9 @@ static void dispatch_method(struct node *n, const struct script_request *request
         script_messages_call(n, params, reply_to_script, c);
     } else if (strcmp(request->method, "cluster_send") == 0) {
         script_messages_send(n, params, reply_to_script, c);
+    } else if (strcmp(request->method, "propose_remotely") == 0 && user == NULL &&
+               node_quarantine(n) == NULL) {
+        script_leases_propose_remotely(n, params, reply_to_script, c);
     } else {
         node_call_from(n, bytes_of_string(request->method), params,
                        &(struct node_caller){.reply = reply_to_script, .ctx = c, .user = user});
@@ -123,6 +135,10 @@ void node_script_request(struct node *n, struct script_request *request_take)
         find_user(n, request);
     } else if (strcmp(request->method, "quota") == 0) {
         report_quota(n, request);
+    } else if (strcmp(request->method, "exit_hash") == 0) {
+        reply_with(n, request, script_leases_write_exit_hash);
+    } else if (strcmp(request->method, "cleanup_proof") == 0) {
+        reply_with(n, request, script_leases_write_cleanup_proof);
     } else {
         dispatch_method(n, request, as_user ? &user : NULL);
     }

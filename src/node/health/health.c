@@ -22,6 +22,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     check_driver,
     check_apps,
     backlogs_check_health,
+    script_leases_check_health,
 };
 
 void node_check_health(struct node *n, struct problems *out)

@@ -117,15 +117,18 @@ static void add_children(struct children *c, pid_t parent)
 
 /* This check is race-free: the kernel appends new children to the list and rechecks before
  * reporting its end. */
-bool process_is_only_child(pid_t pid)
+bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx)
 {
-    char path[64], alone[16];
-    snprintf(path, sizeof path, "/proc/self/task/%d/children", (int)gettid());
-    snprintf(alone, sizeof alone, "%d ", (int)pid);
-    struct buffer list = {0};
-    bool is_alone = strcmp(read_file(path, &list), alone) == 0;
-    buffer_close(&list);
-    return is_alone;
+    struct children c = {.parent = getpid()};
+    add_thread_children(&c, gettid());
+    bool all_match = c.pids.size > 0;
+    for (size_t at = 0; all_match && at < c.pids.size; at += sizeof(pid_t)) {
+        pid_t pid;
+        memcpy(&pid, c.pids.data + at, sizeof pid);
+        all_match = matches(ctx, pid);
+    }
+    buffer_close(&c.pids);
+    return all_match;
 }
 
 /* ---- walks ---------------------------------------------------------------------------------- */

@@ -14,8 +14,8 @@ void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx);
 /* Calls visit for each descendant of root, breadth first, with the same caveats. */
 void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
 
-/* Returns true only if pid is known to be the calling thread's only child. */
-bool process_is_only_child(pid_t pid);
+/* Returns true only if the calling thread has children and all of them are known to match. */
+bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx);
 
 /* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for
  * zombies. */

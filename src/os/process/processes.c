@@ -303,7 +303,7 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .release = port_release,
                                       .lease = port_lease};
     all->loop = loop_new();
-    all->lock_fd = -1;
+    all->lock_fd = all->scopes_fd = -1;
     LIST_INIT(&all->subprocesses);
     LIST_INIT(&all->supervisors);
     STAILQ_INIT(&all->commands);
@@ -352,7 +352,7 @@ enum err processes_lock_dir(struct processes *all, const char *data_dir, struct 
     return ERR_OK;
 }
 
-/* Kills all children in parallel. Any survivors are left to the guardian. */
+/* Kills all children in parallel. Cleanup commands and any survivors are left to the guardian. */
 static void kill_all(struct processes *all)
 {
     enum { TIMEOUT_MS = 2000 };
@@ -363,7 +363,7 @@ static void kill_all(struct processes *all)
     for (int ms = 0; ms < TIMEOUT_MS && !LIST_EMPTY(&all->subprocesses); ms++) {
         for (r = LIST_FIRST(&all->subprocesses); r != NULL; r = next) {
             next = LIST_NEXT(r, link);
-            if (subprocess_has_exited(r)) {
+            if (r->cleanup != NULL || subprocess_has_exited(r)) {
                 subprocess_free(r);
             }
         }
@@ -398,6 +398,9 @@ void processes_close(struct processes *all)
     }
     if (all->lock_fd >= 0) {
         close(all->lock_fd);
+    }
+    if (all->scopes_fd >= 0) {
+        close(all->scopes_fd);
     }
     loop_free(all->loop);
     pthread_mutex_destroy(&all->lock);

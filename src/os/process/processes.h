@@ -10,10 +10,12 @@
 #include "base/err.h"
 #include "port/process.h"
 
+struct guardian_page;
 struct log;
 
 struct processes_options {
-    const struct log *log; /* borrowed */
+    const struct log *log;      /* borrowed */
+    struct guardian_page *page; /* lists cleanup commands; NULL disables them */
     /* Completes a port call on the process thread. Takes ownership of the result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);

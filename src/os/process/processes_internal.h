@@ -9,6 +9,7 @@
 #include "os/loop.h"
 #include "os/process/processes.h"
 #include "os/process/spawn.h"
+#include "port/guardian_page.h"
 
 enum { RUNNING_MAX = 256 };
 
@@ -54,6 +55,8 @@ struct subprocess {
     bool released;         /* free after exit */
     uint64_t release_call; /* pending release call, or 0 */
     int status;
+    struct guardian_cleanup
+        *cleanup; /* slot in the guardian's page; NULL for an ordinary process */
     LIST_ENTRY(subprocess) link;
 };
 LIST_HEAD(subprocess_list, subprocess);
@@ -69,6 +72,7 @@ struct processes {
     bool stopped;
     struct supervisors supervisors; /* accessed only by the process thread */
     int lock_fd;                    /* data directory lock, or -1 */
+    int scopes_fd;                  /* see scopes_join() */
 
     pthread_mutex_t lock;
     struct commands commands;

@@ -5,6 +5,8 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "os/process/scopes.h"
+
 /* ---- pipes ---------------------------------------------------------------------------------- */
 
 enum { INPUT = 0, OUTPUT = 1, ENDS_PIPES = 3 };
@@ -67,11 +69,17 @@ static bool open_pipes(const struct process_spec *spec, struct ends *ends)
 /* ---- the program ---------------------------------------------------------------------------- */
 
 enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
-               struct spawned *out, struct errmsg *errmsg)
+               int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg)
 {
+    int scopes_fd = spec->scopes.count > 0 ? scopes_join(scopes_file_fd, spec) : -1;
+    if (spec->scopes.count > 0 && !move_above_stdio(&scopes_fd)) {
+        return err_format(errmsg, ERR_IO, "cannot run %s: cannot bind it to its lease: %s",
+                          spec->argv[0], strerror(errno));
+    }
     struct ends ends;
     if (!open_pipes(spec, &ends)) {
         int saved_errno = errno;
+        close_one(&scopes_fd);
         close_ends(ends.child);
         close_ends(ends.parent);
         return err_format(errmsg, ERR_IO, "cannot run %s: cannot create a pipe: %s", spec->argv[0],
@@ -86,9 +94,15 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, int loc
         .stop_us = spec->stop_us,
         .stop_signal = spec->stop_signal,
         .detached = true,
-        .lock_fd = lock_fd,
+        .lock_fd =
+            spec->cleanup.timeout_us == 0 ? lock_fd : -1, /* Cleanup must not delay a restart. */
+        .scopes_fd = &scopes_fd,
+        .deferral = {.timeout_us = spec->cleanup.timeout_us,
+                     .scope = spec->scopes.ids[0],
+                     .position = spec->cleanup.position},
     };
     enum err e = supervisor_start(all, &supervised, &out->supervisor, errmsg);
+    close_one(&scopes_fd);
     close_ends(ends.child);
     if (e != ERR_OK) {
         close_ends(ends.parent);

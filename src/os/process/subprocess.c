@@ -262,6 +262,9 @@ void subprocess_free(struct subprocess *r)
 /* Completes the release call and frees the process. */
 static void complete_release(struct subprocess *r)
 {
+    if (r->cleanup != NULL) {
+        r->cleanup->state = GUARDIAN_CLEANUP_UNUSED;
+    }
     if (r->release_call != 0) {
         reply_error(r, r->release_call, ERR_OK, NULL);
     }
@@ -273,6 +276,9 @@ static void handle_exit(struct subprocess *r, int status)
 {
     r->status = status;
     r->exited = true;
+    if (r->cleanup != NULL) {
+        r->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
+    }
     processes_unbind(r->all, r);
     if (r->released) {
         complete_release(r);
@@ -404,6 +410,27 @@ bool subprocess_has_exited(struct subprocess *r)
     return r->exited;
 }
 
+/* Returns an unused slot in the guardian's page, or NULL. */
+static struct guardian_cleanup *find_cleanup_slot(const struct processes *all)
+{
+    struct guardian_page *page = all->options.page;
+    for (size_t i = 0; page != NULL && i < GUARDIAN_CLEANUPS_MAX; i++) {
+        if (page->cleanups[i].state == GUARDIAN_CLEANUP_UNUSED) {
+            return &page->cleanups[i];
+        }
+    }
+    return NULL;
+}
+
+static void register_cleanup(struct subprocess *r, const struct process_cleanup *cleanup)
+{
+    r->cleanup = find_cleanup_slot(r->all);
+    ASSERT(r->cleanup != NULL);
+    r->cleanup->pid = supervisor_pid(r->supervisor);
+    memcpy(r->cleanup->secret, cleanup->secret, sizeof cleanup->secret);
+    r->cleanup->state = GUARDIAN_CLEANUP_PENDING;
+}
+
 static void new_subprocess(struct processes *all, uint64_t call, uint64_t id,
                            const struct process_spec *spec, const struct spawned *spawned)
 {
@@ -418,6 +445,9 @@ static void new_subprocess(struct processes *all, uint64_t call, uint64_t id,
                              .token = spec->token,
                              .lease_until_us = spec->lease_until_us,
                              .hold_until_us = spec->hold_until_us};
+    if (spec->cleanup.timeout_us != 0) {
+        register_cleanup(r, &spec->cleanup);
+    }
     STAILQ_INIT(&r->writes);
     STAILQ_INIT(&r->waits);
     if (r->input >= 0) {
@@ -444,9 +474,10 @@ void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
     spec.lease_until_us = processes_lease_deadline_us(all, requested);
     struct spawned spawned = {.supervisor = NULL};
     struct errmsg errmsg = {""};
+    bool has_slot = spec.cleanup.timeout_us == 0 || find_cleanup_slot(all) != NULL;
     enum err e =
-        all->running_count < RUNNING_MAX
-            ? spawn(&all->supervisors, &spec, all->lock_fd, &spawned, &errmsg)
+        all->running_count < RUNNING_MAX && has_slot
+            ? spawn(&all->supervisors, &spec, all->lock_fd, &all->scopes_fd, &spawned, &errmsg)
             : err_format(&errmsg, ERR_BUSY, "cannot run %s: %d processes are already running",
                          spec.argv[0], RUNNING_MAX);
     if (e != ERR_OK) {

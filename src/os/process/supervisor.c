@@ -88,6 +88,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .detached = spec->detached,
                                      .restart = spec->restart,
                                      .has_cwd = spec->cwd != NULL,
+                                     .deferral = spec->deferral,
                                      .owner = getpid()};
     struct buffer strings = {0};
     size_t unused = 0;
@@ -174,12 +175,14 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
                               struct supervisor_shared *shared)
 {
     char numbers[SUPERVISOR_ARGUMENTS][16];
-    struct spawn_args b = {.spec = spec,
-                           .fds = {[SUPERVISOR_OWNER] = socket_fd,
-                                   [SUPERVISOR_SHARED] = shared_fd,
-                                   [SUPERVISOR_LOCK] = spec->lock_fd},
-                           .argv = {(char *)(uintptr_t)supervisor_name},
-                           .shared = shared};
+    struct spawn_args b = {
+        .spec = spec,
+        .fds = {[SUPERVISOR_OWNER] = socket_fd,
+                [SUPERVISOR_SHARED] = shared_fd,
+                [SUPERVISOR_LOCK] = spec->lock_fd,
+                [SUPERVISOR_SCOPES] = spec->scopes_fd != NULL ? *spec->scopes_fd : -1},
+        .argv = {(char *)(uintptr_t)supervisor_name},
+        .shared = shared};
     for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
         snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
         b.argv[i] = numbers[i];
@@ -251,6 +254,11 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
 
 /* ---- monitoring ------------------------------------------------------------------------------ */
 
+pid_t supervisor_pid(const struct supervisor *s)
+{
+    return s->pid;
+}
+
 int supervisor_fd(const struct supervisor *s)
 {
     return s->fd;
@@ -312,6 +320,13 @@ static size_t read_prefix(const char *path, char *out, size_t capacity)
         close(fd);
     }
     return got > 0 ? (size_t)got : 0;
+}
+
+bool supervisor_is_running_as(pid_t pid)
+{
+    char name[PROCESS_NAME_MAX];
+    process_name(pid, name);
+    return strcmp(name, supervisor_name) == 0;
 }
 
 /* Identifies a supervisor by its command line, which matches ours until it calls exec. */

@@ -32,6 +32,13 @@ struct supervisor;
 /* All supervisors of one owner, which must have no other children. Not thread-safe. */
 LIST_HEAD(supervisors, supervisor);
 
+/* Defers the program as a cleanup command; see struct process_cleanup. */
+struct supervisor_deferral {
+    uint64_t timeout_us; /* 0: not deferred */
+    uint64_t scope;
+    uint32_t position;
+};
+
 struct supervisor_spec {
     const char *const *argv; /* NULL-terminated; argv[0] is looked up in PATH */
     /* NULL-terminated "NAME=value" list, added to the inherited environment minus its MOONKEEPER_*
@@ -53,6 +60,8 @@ struct supervisor_spec {
     /* If the owner dies before supervisor_free(), this binary is run with these arguments
      * (including argv[0]) and the owner's environment once the tree has exited. May be NULL. */
     const char *const *cleanup_argv;
+    const int *scopes_fd; /* from scopes_join(), above 2; NULL: none */
+    struct supervisor_deferral deferral;
 };
 
 struct supervisor_event {
@@ -75,6 +84,8 @@ struct supervisor_event {
  * handlers can forward them. Errors: IO. */
 enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
                           struct supervisor **out, struct errmsg *errmsg);
+/* Returns the process ID of the owner's child, or 0 if it has been reaped. */
+pid_t supervisor_pid(const struct supervisor *s);
 /* Returns a descriptor that is readable when an event is pending. */
 int supervisor_fd(const struct supervisor *s);
 /* Reads the next event, if any. The final event is returned repeatedly. */
@@ -91,6 +102,8 @@ void supervisor_kill(struct supervisor *s);
 /* Kills any remaining processes without waiting and frees s. Accepts NULL. */
 void supervisor_free(struct supervisor *s);
 
+/* Returns true if the process is a supervisor or a monitor. */
+bool supervisor_is_running_as(pid_t pid);
 /* Kills orphans reparented to a stopped node. Used by the guardian. */
 void supervisor_kill_node_orphans(pid_t node);
 

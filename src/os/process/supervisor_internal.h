@@ -13,7 +13,13 @@
 extern const char supervisor_name[];
 
 /* Positions of the descriptor numbers in argv. */
-enum { SUPERVISOR_OWNER = 1, SUPERVISOR_SHARED, SUPERVISOR_LOCK, SUPERVISOR_ARGUMENTS };
+enum {
+    SUPERVISOR_OWNER = 1,
+    SUPERVISOR_SHARED,
+    SUPERVISOR_LOCK,
+    SUPERVISOR_SCOPES,
+    SUPERVISOR_ARGUMENTS
+};
 
 /* Parameters and state in shared memory.
  *
@@ -26,6 +32,7 @@ struct supervisor_shared {
     bool detached;
     bool restart;
     bool has_cwd;
+    struct supervisor_deferral deferral;
     pid_t owner;
     sigset_t mask; /* the program's signal mask */
     /* errno from executing the supervisor and the program, respectively; 0 on success. */
@@ -38,5 +45,9 @@ struct supervisor_shared {
     size_t arguments_count, environment_count, cleanup_argc;
     char strings[]; /* NUL-terminated argv, environment, cleanup_argv and cwd */
 };
+
+/* Runs a deferred command until it succeeds or its time is up, and describes each failure on
+ * standard output. Returns true on success. Implemented in supervisor_deferred.c. */
+bool supervisor_run_deferred(const struct supervisor_spec *command);
 
 #endif

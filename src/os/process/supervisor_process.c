@@ -19,6 +19,7 @@
 #include "os/loop.h"
 #include "os/process/exec_program.h"
 #include "os/process/proc.h"
+#include "os/process/scopes.h"
 #include "os/process/supervisor_internal.h"
 
 const char supervisor_name[] = "mk-supervisor";
@@ -428,6 +429,31 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
     execve("/proc/self/exe", s->cleanup_argv, environ);
 }
 
+/* Waits until a cleanup command is due and runs it. Returns the exit status of this process, which
+ * reports the outcome to the guardian if the owner has exited. */
+static int run_deferred(struct supervisor_state *s, int scopes_fd)
+{
+    if (!open_events(s)) {
+        return EXIT_FAILURE;
+    }
+    setsid();
+    send_event(s, &(struct supervisor_event){.kind = SUPERVISOR_STARTED, .pid = getpid()});
+    while (!s->canceled && now_us() < s->shared->deadline_us) {
+        wait_until(s, s->shared->deadline_us);
+        read_owner_signals(s);
+    }
+    const struct supervisor_spec command = {.argv = (const char *const *)s->argv,
+                                            .environment = (const char *const *)s->environment,
+                                            .cwd = s->cwd,
+                                            .deadline_us = s->shared->deadline_us,
+                                            .scopes_fd = &scopes_fd,
+                                            .deferral = s->shared->deferral};
+    int status = supervisor_run_deferred(&command) ? EXIT_SUCCESS : EXIT_FAILURE;
+    s->last.status = W_EXITCODE(status, 0);
+    send_event(s, &s->last);
+    return status;
+}
+
 static int parse_fd(const char *number)
 {
     return (int)strtol(number, NULL, 10);
@@ -449,6 +475,13 @@ static int run(char **argv)
         prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
         return EXIT_FAILURE;
     }
+    int scopes_fd = parse_fd(argv[SUPERVISOR_SCOPES]);
+    if (s.shared->deferral.timeout_us != 0) {
+        return run_deferred(&s, scopes_fd);
+    }
+    if (scopes_fd >= 0 && !scopes_hold(scopes_fd)) {
+        return EXIT_FAILURE;
+    }
     save_tty_signal(&s);
     pid_t supervisor = fork();
     if (supervisor > 0) {
@@ -467,6 +500,7 @@ static int run(char **argv)
         /* Without a monitor, the owner detects the exit and reaps this process. */
         if (getppid() == s.monitor) {
             send_event(&s, &s.last);
+            kill(s.monitor, SIGCONT); /* A stopped monitor would delay cleanup commands. */
         } else {
             wait_for_owner_cleanup(&s);
         }

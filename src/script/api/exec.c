@@ -264,7 +264,48 @@ static void read_stop_options(lua_State *L, struct process_spec *spec)
     lua_pop(L, 2);
 }
 
-/* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms})
+/* Reads the optional list `scopes`. Stack: [-0, +0]. */
+static void read_scopes(lua_State *L, struct process_scopes *out)
+{
+    size_t count = lua_getfield(L, 2, "scopes") == LUA_TTABLE ? lua_rawlen(L, -1) : 0;
+    check_usage(L, count <= PROCESS_SCOPES_MAX, "cannot start a process under more than 16 locks");
+    for (; out->count < count; out->count++) {
+        lua_rawgeti(L, -1, out->count + 1);
+        out->ids[out->count] = (uint64_t)luaL_checkinteger(L, -1);
+        lua_pop(L, 1);
+    }
+    lua_pop(L, 1);
+}
+
+/* Reads the optional table `cleanup`: {timeout_ms, position, secret}. Stack: [-0, +0]. */
+static void read_cleanup(lua_State *L, struct process_cleanup *out)
+{
+    if (lua_getfield(L, 2, "cleanup") == LUA_TTABLE) {
+        lua_getfield(L, -1, "timeout_ms");
+        lua_getfield(L, -2, "position");
+        lua_getfield(L, -3, "secret");
+        size_t size;
+        const char *secret = luaL_checklstring(L, -1, &size);
+        check_usage(L, size == sizeof out->secret, "secret must have 16 bytes");
+        memcpy(out->secret, secret, size);
+        out->timeout_us = (uint64_t)luaL_checkinteger(L, -3) * 1000;
+        out->position = (uint32_t)luaL_checkinteger(L, -2);
+        check_usage(L, out->position < PROCESS_CLEANUPS_MAX,
+                    "cannot defer more than 63 commands under one lease");
+        lua_pop(L, 3);
+    }
+    lua_pop(L, 1);
+}
+
+/* process_scope() -> a new ID for the `scopes` option of process_start() */
+static int core_process_scope(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)++thread_app(L)->host->process_ids);
+    return 1;
+}
+
+/* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
+ *                      cleanup})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -300,6 +341,8 @@ static int core_process_start(lua_State *L)
     set_lease(host, task, &spec);
     spec.hold_until_us = get_deadline_option(L);
     read_stop_options(L, &spec);
+    read_scopes(L, &spec.scopes);
+    read_cleanup(L, &spec.cleanup);
     uint64_t call = request_begin(L);
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
@@ -451,6 +494,7 @@ void api_exec_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"process_start", core_process_start},
+        {"process_scope", core_process_scope},
         {"process_read", core_process_read},
         {"process_write", core_process_write},
         {"process_wait", core_process_wait},

@@ -230,6 +230,22 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
+/* publish_singletons(list): sets the app's `singletons` in the node status */
+static int core_publish_singletons(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    struct buffer encoded = {0};
+    struct errmsg errmsg = {0};
+    luaL_checktype(L, 1, LUA_TTABLE);
+    enum err err = value_encode(L, 1, VALUE_BYTES_MAX, &encoded, &errmsg);
+    if (err == ERR_OK) {
+        slice_close(&app->singletons);
+        app->singletons = slice_copy(buffer_bytes(&encoded));
+    }
+    buffer_close(&encoded);
+    return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
+}
+
 /* ---- generations ----------------------------------------------------------------------------- */
 
 /* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
@@ -262,7 +278,7 @@ bool api_push_on_reconfigure(lua_State *L)
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key) == LUA_TFUNCTION;
 }
 
-/* on_end(fn): registers fn to run as a task when this generation ends */
+/* on_end(fn): registers fn(is_shutdown) to run as a task when this generation ends */
 static int core_on_end(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
@@ -468,6 +484,7 @@ void api_node_add(lua_State *L)
         {"mark_setting_missing", core_mark_setting_missing},
         {"on_reload", core_on_reload},
         {"on_reconfigure", core_on_reconfigure},
+        {"publish_singletons", core_publish_singletons},
         {"on_end", core_on_end},
         {"saved", core_saved},
         {"log", core_log},

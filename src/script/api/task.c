@@ -447,6 +447,22 @@ static int task_cancel_method(lua_State *L)
     return 0;
 }
 
+/* set_expiry(task, at_ms, grace_ms?): prevents the task and its descendants from running after at_ms,
+ * even if the process was paused. A time in the past kills them. grace_ms extends the time that they
+ * get to unwind after a cancellation. */
+static int core_set_expiry(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    lua_Integer at_ms = luaL_checkinteger(L, 2);
+    uint64_t grace_us = (uint64_t)luaL_optinteger(L, 3, 0) * 1000;
+    if (task->state != TASK_ENDED) {
+        task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
+        task->unwind_us = grace_us > task->unwind_us ? grace_us : task->unwind_us;
+        task_kill_if_expired(task);
+    }
+    return 0;
+}
+
 /* Task:done() -> boolean */
 static int task_done(lua_State *L)
 {
@@ -572,6 +588,7 @@ void api_task_add(lua_State *L)
         {"next_exit", core_next_exit},
         {"wait_task", core_wait_task},
         {"failed", core_failed},
+        {"set_expiry", core_set_expiry},
         {"was_killed", core_was_killed},
         {"error", core_error},
         {"join_children", core_join_children},

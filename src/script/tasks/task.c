@@ -252,6 +252,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
     task->parent = spec->parent;
+    task->unwind_us = spec->parent != NULL ? spec->parent->unwind_us : TASK_UNWIND_US;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
@@ -412,7 +413,7 @@ void task_wake(struct task *task, enum task_wake wake)
 
 uint64_t task_unwind_deadline(const struct task *task)
 {
-    return host_now_us(task->app->host) + TASK_UNWIND_US;
+    return host_now_us(task->app->host) + task->unwind_us;
 }
 
 void task_notify_exit(struct task *task)
@@ -467,6 +468,19 @@ void task_kill(struct task *task, const char *reason)
     if (task->state != TASK_RUNNING) {
         task_clear_wait(task);
         task_make_ready(task);
+    }
+}
+
+void task_kill_if_expired(struct task *task)
+{
+    for (struct task *holder = task; holder != NULL; holder = holder->parent) {
+        if (holder->expires_us != 0 && host_now_us(task->app->host) >= holder->expires_us) {
+            task->lease_lost = true;
+            task->shielded = false;
+            if (!task->kill_requested) {
+                task_kill(holder, "killed: the grace period of its lease has ended");
+            }
+        }
     }
 }
 

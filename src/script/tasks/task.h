@@ -106,7 +106,9 @@ struct task {
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
     const char *end_reason;
-    bool overdue; /* deadline was extended while the children are killed */
+    bool overdue;        /* deadline was extended while the children are killed */
+    uint64_t expires_us; /* lease deadline of the task and its descendants, or 0 */
+    uint64_t unwind_us;  /* grace period after cancellation; inherited */
 
     /* CPU accounting; see preempt.h. */
     uint64_t burst_us; /* CPU time of completed slices since the last wait */
@@ -185,6 +187,8 @@ uint64_t task_unwind_deadline(const struct task *task);
 void task_kill(struct task *task, const char *reason);
 /* Schedules task_kill() no later than at_us. reason must be a static string. */
 void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
+/* Kills the task if its expires_us or that of an ancestor has passed. This is not an error. */
+void task_kill_if_expired(struct task *task);
 /* Handles an expired kill deadline. A task that is only waiting for its children gets an extension
  * while they are killed. */
 void task_kill_overdue(struct task *task);

@@ -372,6 +372,7 @@ static void kill_if_overdue(struct task *task)
     if (task->lead != NULL) {
         lead_check_lease(host);
     }
+    task_kill_if_expired(task);
     if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
         task_kill_overdue(task);
     }

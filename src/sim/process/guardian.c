@@ -67,9 +67,20 @@ void sim_process_restart(struct sim_process *p)
 
 /* ---- process exit ---------------------------------------------------------------------------- */
 
-static void send_exit_proof(struct sim_process *p, uint32_t to)
+static void send_exit_proof(struct sim_process *p, uint32_t to, const uint8_t secret[16])
 {
-    sim_net_send_exit_proof(p->net, p->options.host, to, p->last_exit_proof, EXIT_PROOF_RETRY_US);
+    sim_net_send_exit_proof(p->net, p->options.host, to, secret, EXIT_PROOF_RETRY_US);
+}
+
+static void reveal(struct sim_process *p, const uint8_t secret[16])
+{
+    guardian_page_reveal(&p->page, secret);
+    for (uint32_t i = 0; i < p->page.peers_count; i++) {
+        uint32_t to = sim_process_find_host(p, p->page.peers[i].id);
+        if (to != SIM_NET_HOSTS_MAX && to != p->options.host) {
+            send_exit_proof(p, to, secret);
+        }
+    }
 }
 
 /* Notifies peers after the process has been reaped and its children killed. */
@@ -82,18 +93,37 @@ static void on_reaped(void *ctx, uint64_t generation)
     if (atomic_load(&p->page.delegated_until_us) > sim_clock_now_us(sim_process_clock(p))) {
         return; /* a delegated lease is still active */
     }
-    for (uint32_t i = 0; i < p->page.peers_count; i++) {
-        uint32_t to = sim_process_find_host(p, p->page.peers[i].id);
-        if (to != SIM_NET_HOSTS_MAX && to != p->options.host) {
-            send_exit_proof(p, to);
-        }
+    reveal(p, p->last_exit_proof);
+}
+
+static void prepare_exit_proof(struct sim_process *p)
+{
+    memcpy(p->last_exit_proof, p->page.incarnation, sizeof p->last_exit_proof);
+    p->has_exit_proof = true;
+}
+
+void sim_process_guardian_on_shutdown(struct sim_process *p)
+{
+    prepare_exit_proof(p);
+    on_reaped(p, p->guardian_generation);
+}
+
+void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation,
+                                     const uint8_t secret[16], bool succeeded)
+{
+    if (incarnation <= p->unguarded_incarnation) {
+        return;
+    }
+    if (succeeded) {
+        reveal(p, secret);
+    } else {
+        p->page.cleanup_failed_us = sim_clock_now_us(&p->clock);
     }
 }
 
 void sim_process_guardian_reap(struct sim_process *p, bool restart)
 {
-    memcpy(p->last_exit_proof, p->page.incarnation, sizeof p->last_exit_proof);
-    p->has_exit_proof = true;
+    prepare_exit_proof(p);
     uint64_t reaped_us = sim_span_sample(p->options.reap_time, &p->rng);
     world_after(p->world, reaped_us, on_reaped, p, p->guardian_generation);
     if (!restart) {
@@ -110,7 +140,7 @@ void sim_process_guardian_reap(struct sim_process *p, bool restart)
 bool sim_process_replay_exit_proof(struct sim_process *p, uint32_t to)
 {
     if (p->has_exit_proof) {
-        send_exit_proof(p, to);
+        send_exit_proof(p, to, p->last_exit_proof);
     }
     return p->has_exit_proof;
 }

@@ -11,6 +11,7 @@
 #include <sys/queue.h>
 
 #include "base/rng.h"
+#include "sim/process/cleanups.h"
 #include "sim/process/process.h"
 #include "sim/sim_files.h"
 #include "sim/sim_scripts.h"
@@ -57,6 +58,7 @@ struct sim_process {
     struct sim_files *files; /* script file storage */
     struct sim_clock clock;
     struct sim_executor executor;
+    uint64_t host_crashes;
 
     struct guardian_page page;
     bool guardian;                /* alive */
@@ -66,7 +68,9 @@ struct sim_process {
     uint64_t started_us;
     uint8_t last_exit_proof[SIM_INCARNATION_BYTES]; /* most recent exit proof */
     bool has_exit_proof;
-    bool skip_promise_wait; /* no promises predate this guardian */
+    uint64_t unguarded_incarnation;    /* last incarnation whose guardian was killed */
+    LIST_HEAD(, sim_cleanup) cleanups; /* cleanup commands of all incarnations */
+    bool skip_promise_wait;            /* no promises predate this guardian */
 
     struct node *node;
     struct sim_scripts *scripts;          /* NULL: none */
@@ -95,11 +99,19 @@ void sim_process_hash(const struct sim_process *p, uint8_t hash[SIM_HASH_BYTES])
 bool sim_process_is_current(const struct sim_process *p, uint64_t incarnation);
 /* Opens the node for a new incarnation. The guardian exits if this fails. */
 void sim_process_start(struct sim_process *p);
+/* Record the start and end of a mock program and notify the observer. */
+uint64_t sim_process_begin_run(struct sim_process *p, const char *const *argv, uint64_t token);
+void sim_process_end_run(struct sim_process *p, uint64_t run, int status);
 
 /* ---- guardian (guardian.c) ------------------------------------------------------- */
 
 /* Reaps the exited process, notifies peers and optionally schedules a restart. */
 void sim_process_guardian_reap(struct sim_process *p, bool restart);
+/* Sends the exit proof after a graceful shutdown. */
+void sim_process_guardian_on_shutdown(struct sim_process *p);
+/* Handles the end of the last cleanup command of a lease that an exited process held. */
+void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation,
+                                     const uint8_t secret[16], bool succeeded);
 /* Stops the guardian and cancels its timers. */
 void sim_process_guardian_stop(struct sim_process *p);
 

@@ -232,6 +232,7 @@ void sim_process_clock_changed(struct sim_process *p)
 {
     if (p->node != NULL && !p->paused) {
         schedule_wake(p);
-        sim_scripts_clock_changed(p->scripts);
     }
+    sim_scripts_clock_changed(p->scripts); /* Supervisors run even while the node is paused. */
+    sim_cleanups_clock_changed(p);
 }

@@ -1,5 +1,6 @@
 /* Simulated host: process startup, termination, calls and accessors. */
 #include <sha2.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -7,6 +8,7 @@
 #include "base/assert.h"
 #include "sim/process/internal.h"
 #include "sim/sim_http.h"
+#include "sim/sim_programs.h"
 
 bool sim_process_is_current(const struct sim_process *p, uint64_t incarnation)
 {
@@ -113,6 +115,33 @@ void sim_process_start(struct sim_process *p)
     }
 }
 
+/* ---- programs -------------------------------------------------------------------------------- */
+
+uint64_t sim_process_begin_run(struct sim_process *p, const char *const *argv, uint64_t token)
+{
+    uint64_t index = sim_programs_begin(p->options.programs, p->options.host, argv, token,
+                                        world_now_us(p->world));
+    const struct sim_run *run = sim_programs_run(p->options.programs, index);
+    char line[128];
+    snprintf(line, sizeof line, "exec %s %s", run->name, run->arguments);
+    line[strcspn(line, "\n")] = 0; /* keep only the first line of a shell script */
+    p->watch->script_log(p->watch->ctx, p->options.host, line);
+    world_mix(p->world, UINT64_C(0x500) | p->options.host, index);
+    if (p->watch->program != NULL) {
+        p->watch->program(p->watch->ctx, run);
+    }
+    return index;
+}
+
+void sim_process_end_run(struct sim_process *p, uint64_t run, int status)
+{
+    sim_programs_end(p->options.programs, run, status, world_now_us(p->world));
+    world_mix(p->world, UINT64_C(0x600) | p->options.host, (uint64_t)status);
+    if (p->watch->program != NULL) {
+        p->watch->program(p->watch->ctx, sim_programs_run(p->options.programs, run));
+    }
+}
+
 /* ---- termination ----------------------------------------------------------------------------- */
 
 static void destroy_process(struct sim_process *p, enum sim_end how)
@@ -153,8 +182,15 @@ void sim_process_terminate(struct sim_process *p, enum sim_end how)
         }
         return;
     }
+    if (how != SIM_END_STOPPED) {
+        p->unguarded_incarnation = p->incarnations;
+    } else if (had_process) {
+        sim_process_guardian_on_shutdown(p);
+    }
     sim_process_guardian_stop(p);
     if (how == SIM_END_HOST) {
+        sim_cleanups_kill(p);
+        p->host_crashes++;
         sim_clock_reboot(&p->clock, rng_range(&p->rng, 1000000, 30000000));
     }
 }
@@ -199,6 +235,7 @@ void sim_process_free(struct sim_process *p)
     sim_files_crash(p->files, false);
     node_free(p->node);
     close_scripts(p, false);
+    sim_cleanups_kill(p);
     sim_http_drop_in_flight(p);
     sim_process_drop_backlog(p);
     sim_fs_free(p->fs);
@@ -348,6 +385,11 @@ bool sim_process_down(const struct sim_process *p)
 uint64_t sim_process_incarnations(const struct sim_process *p)
 {
     return p->incarnations;
+}
+
+uint64_t sim_process_host_crashes(const struct sim_process *p)
+{
+    return p->host_crashes;
 }
 
 struct sim_clock *sim_process_clock(struct sim_process *p)

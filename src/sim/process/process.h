@@ -24,6 +24,7 @@
 #include "sim/world.h"
 
 struct sim_process;
+struct sim_run;
 
 enum sim_end {
     SIM_END_CRASH,    /* process crash; the guardian sends exit proofs and restarts it */
@@ -74,6 +75,8 @@ struct sim_watch {
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
     void (*commit_delivered)(void *ctx, uint32_t host, uint64_t cursor, uint64_t index);
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);
+    /* Called when a mock program starts and when it ends. */
+    void (*program)(void *ctx, const struct sim_run *run);
 };
 
 struct sim_process_options {
@@ -176,6 +179,7 @@ bool sim_process_removed(const struct sim_process *p);
 /* Returns true if no process is running or starting, so sim_process_boot() may be called. */
 bool sim_process_down(const struct sim_process *p);
 uint64_t sim_process_incarnations(const struct sim_process *p);
+uint64_t sim_process_host_crashes(const struct sim_process *p);
 struct sim_clock *sim_process_clock(struct sim_process *p);
 struct sim_fs *sim_process_disk(struct sim_process *p);
 struct sim_executor *sim_process_executor(struct sim_process *p);

@@ -77,6 +77,15 @@ struct committed {
     uint64_t state_hash;   /* hash of the resulting state; 0 until applied */
 };
 
+/* The latest holder of the observed singleton. */
+struct singleton_model {
+    uint64_t token;
+    uint32_t host;
+    uint64_t host_crashes; /* at the time of acquisition */
+    uint32_t processes;
+    bool needs_cleanup;
+};
+
 struct safety {
     struct world *world;
     struct timeline *timeline;
@@ -98,6 +107,7 @@ struct safety {
     uint64_t work_token;         /* highest fencing token used by a leader-only task */
     struct raft_decoded decoded; /* scratch */
     struct raft_status status;   /* scratch */
+    struct singleton_model singleton;
     struct safety_stats stats;
 };
 
@@ -128,6 +138,10 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
 /* scripts.c */
 void safety_scripts_watch(struct sim_watch *watch);
 void safety_scripts_started(struct safety *s, uint32_t host);
+
+/* singleton.c */
+void safety_singleton_on_event(struct safety *s, uint32_t host, struct bytes fields);
+void safety_singleton_on_program(void *ctx, const struct sim_run *run);
 
 /* load.c */
 void safety_load_check(struct safety *s, uint32_t host);

@@ -254,7 +254,8 @@ void safety_log_check(struct safety *s, uint32_t host)
 
 /* ---- applied -------------------------------------------------------------------------------- */
 
-/* Returns the value of a ["set", {key =, value =}] command, or empty bytes for other payloads. */
+/* Returns the value of a ["set", {key =, value =}] command, or empty bytes for other payloads.
+ * Leased keys are excluded, because their values are not unique. */
 static struct bytes command_value(struct bytes payload)
 {
     struct bytes value = {0};
@@ -266,6 +267,8 @@ static struct bytes command_value(struct bytes payload)
         struct bytes field = read_str(&r, payload.size);
         if (bytes_is(field, "value")) {
             value = read_str_or_bin(&r, payload.size);
+        } else if (bytes_is(field, "lease")) {
+            return (struct bytes){0};
         } else {
             read_skip(&r);
         }

@@ -20,6 +20,7 @@
  *   Deduplication: each command takes effect at most once.
  *   Commit hooks: see each entry once per run, in order, except for reported gaps.
  *   Leader-only tasks: never run after tasks of a newer leader have started.
+ *   Singletons: a holder's code, processes and cleanup finish before the next holder starts.
  *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_SAFETY_H
 #define MK_SIM_SAFETY_SAFETY_H
@@ -32,6 +33,12 @@
 #include "sim/world.h"
 
 struct safety;
+
+/* The singleton that the checker observes runs these mock programs with its token as the argument,
+ * and emits this event with the token as the payload whenever its code runs. */
+#define SAFETY_SINGLETON_WORK  "singleton-work"
+#define SAFETY_SINGLETON_UNDO  "singleton-undo"
+#define SAFETY_SINGLETON_EVENT "swarm.held"
 
 /* Node memory limits, with defaults applied. */
 struct safety_limits {
@@ -105,6 +112,7 @@ struct safety_stats {
     uint64_t commits_delivered; /* delivered to hooks */
     uint64_t gaps_reported;
     uint64_t leader_slices;
+    uint64_t singleton_holders;
     uint64_t ends[SIM_ENDS];      /* process exits, by enum sim_end */
     uint64_t rejected[ERR_COUNT]; /* failed starts, by error */
     uint64_t received[RAFT_MESSAGE_COUNT];

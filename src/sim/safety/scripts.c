@@ -106,6 +106,8 @@ static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
     (void)term;
     if (strcmp(name, "gap") == 0) {
         record_gap(s, host, fields);
+    } else if (strcmp(name, SAFETY_SINGLETON_EVENT) == 0) {
+        safety_singleton_on_event(s, host, fields);
     }
 }
 
@@ -141,6 +143,7 @@ static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_que
 
 void safety_scripts_watch(struct sim_watch *watch)
 {
+    watch->program = safety_singleton_on_program;
     watch->event = on_event;
     watch->script_log = on_script_log;
     watch->script_load_failed = on_script_load_failed;

@@ -56,6 +56,7 @@
     X(GAPS_DELIVERED, "gaps reported to hooks")                                                             \
     X(CHANGES_DELIVERED, "changes delivered to a subscription")                                    \
     X(SUBSCRIPTION_GAPS, "gaps reported to a subscription")                                        \
+    X(SINGLETON_HOLDERS, "singleton holders")                                                      \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -1,5 +1,6 @@
 #include "sim/swarm/script.h"
 
+#include "sim/sim_programs.h"
 #include "wire/writer.h"
 
 enum { MS = 1000 };
@@ -61,7 +62,26 @@ static const char source[] =
     "  if spins and math.random(5) == 1 then while true do end end\n"
     "end)\n"
     "mk.on('leader_elected', function(ev) mk.log.info('leader', { id = ev.leader_id }) end)\n"
-    "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n";
+    "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n"
+    "\n"
+    "if not mk.config.get('singleton') then return end\n"
+    "mk.singleton('swarm', function(held)\n"
+    "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "  mk.exec.defer({ '" SAFETY_SINGLETON_UNDO "', held.token }, { timeout_ms = unit })\n"
+    "  mk.exec.spawn({ '" SAFETY_SINGLETON_WORK "', held.token },\n"
+    "    { stdout = 'drop', stderr = 'drop' })\n"
+    "  while math.random(60) > 1 do\n"
+    "    mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "    if not pcall(mk.task.sleep, unit) then break end\n"
+    "  end\n"
+    "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "  error('as planned')\n"
+    "end, {\n"
+    "  ttl_ms = math.random(6, 12) * unit, grace_ms = math.random(0, 1) * unit,\n"
+    "  check = function() return math.random(12) > 1 end,\n"
+    "  interval_ms = 2 * unit, rise = 1, fall = 1,\n"
+    "  prefer = mk.config.get('prefers') and { 'n2', 'n1' } or nil,\n"
+    "})\n";
 
 void swarm_script_configure(struct swarm_script *s, struct rng *rng,
                             struct cluster_options *options)
@@ -75,8 +95,12 @@ void swarm_script_configure(struct swarm_script *s, struct rng *rng,
     if (!scripts) {
         return;
     }
-    write_map(&s->config, 3);
+    write_map(&s->config, 5);
     write_bool_field(&s->config, "drops", rng_chance(rng, 0.5));
+    /* The singleton's blocking queries would exhaust a very low limit. */
+    write_bool_field(&s->config, "singleton",
+                     options->pending_max == 0 || options->pending_max >= 10);
+    write_bool_field(&s->config, "prefers", rng_chance(rng, 0.4));
     write_text(&s->config, "unit_ms");
     write_u64(&s->config, unit_us / MS);
     write_text(&s->config, "spins");
@@ -91,6 +115,22 @@ void swarm_script_configure(struct swarm_script *s, struct rng *rng,
         .lease_margin_us = margin_us,
         .commits_max = commits_max,
     };
+}
+
+void swarm_script_define_programs(struct cluster *c, struct rng *rng, uint64_t unit_us)
+{
+    for (uint32_t host = 0; host < cluster_nodes(c); host++) {
+        struct sim_program work = {.name = SAFETY_SINGLETON_WORK,
+                                   .host = host,
+                                   .forever = true,
+                                   .stopping = SIM_STOP_EXITS};
+        work.stop_us = rng_range(rng, 0, 2 * unit_us);
+        struct sim_program undo = {
+            .name = SAFETY_SINGLETON_UNDO, .host = host, .run = {.min_us = 100, .max_us = unit_us}};
+        undo.code = rng_chance(rng, 0.15);
+        sim_programs_define(cluster_programs(c), &work);
+        sim_programs_define(cluster_programs(c), &undo);
+    }
 }
 
 void swarm_script_close(struct swarm_script *s)

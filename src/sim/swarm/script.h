@@ -1,6 +1,6 @@
 /* Test script that some swarm runs load on every node to exercise the script host under faults. It
  * uses fast and slow commit hooks, cooperative and uncooperative leader tasks, timers, proposals,
- * a subscription and infinite loops. */
+ * a subscription, infinite loops and a singleton with a cleanup command. */
 #ifndef MK_SIM_SWARM_SCRIPT_H
 #define MK_SIM_SWARM_SCRIPT_H
 
@@ -16,6 +16,8 @@ struct swarm_script {
 /* Randomly enables the script in options. The Raft options must already be set. */
 void swarm_script_configure(struct swarm_script *s, struct rng *rng,
                             struct cluster_options *options);
+/* Defines the singleton's programs. On some hosts, they exceed the grace period or fail. */
+void swarm_script_define_programs(struct cluster *c, struct rng *rng, uint64_t unit_us);
 void swarm_script_close(struct swarm_script *s);
 
 #endif

@@ -197,6 +197,7 @@ static void count_clients(struct cluster *c, uint64_t *knobs)
     knobs[SWARM_RETRIES] = clients->attempts > operations ? clients->attempts - operations : 0;
     knobs[SWARM_COMMITS_DELIVERED] = s->commits_delivered;
     knobs[SWARM_GAPS_DELIVERED] = s->gaps_reported;
+    knobs[SWARM_SINGLETON_HOLDERS] = s->singleton_holders;
     knobs[SWARM_LEADER_SLICES] = s->leader_slices;
 }
 
@@ -246,6 +247,7 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     if (options->running_cluster != NULL) {
         *options->running_cluster = c;
     }
+    swarm_script_define_programs(c, &script_rng, d.plan.unit_us);
     faults_init(&faults, c, &d.plan, rng_next(&rng));
     cluster_boot_all(c);
     sim_clients_start(cluster_clients(c));

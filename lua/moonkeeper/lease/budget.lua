@@ -1,0 +1,38 @@
+-- Divides a lease's TTL into consecutive periods, measured from the last renewal request:
+--
+--   renewal window | grace period | cleanup reserve | drift allowance
+--
+-- If no renewal succeeds within the window, the holder is canceled. Its processes are killed after the
+-- grace period, and its cleanup commands run in the reserve.
+local budget = {}
+
+-- Returns the local duration of a lease. The holder's clock may be 10% slow and the leader's 10% fast.
+function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
+
+-- Returns the reserve for commands with this total timeout, including time for killed processes to exit.
+function budget.reserve_ms(ttl_ms, cleanup_ms) return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0 end
+
+local function window_ms(settings, cleanup_ms)
+  local ttl_ms = settings.ttl_ms
+  return budget.local_ttl_ms(ttl_ms) - (settings.grace_ms or 0) - budget.reserve_ms(ttl_ms, cleanup_ms)
+end
+
+-- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
+-- window is renewed more often, so that most of the window remains when an outage begins.
+function budget.interval_ms(settings, cleanup_ms)
+  if settings.renew_ms then return settings.renew_ms end
+  if not settings.grace_ms and cleanup_ms == 0 then return settings.ttl_ms // 3 end
+  return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
+end
+
+-- Returns an error message if the settings leave too little time for renewal, or nil.
+function budget.find_error(settings, cleanup_ms)
+  local needed_ms = math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
+  local missing_ms = needed_ms - window_ms(settings, cleanup_ms)
+  if missing_ms <= 0 then return nil end
+  return ("%d ms of grace, %d ms of cleanup and %d ms for renewal do not fit in ttl_ms = %d. Raise ttl_ms "
+    .. "or shorten them by %d ms")
+    :format(settings.grace_ms or 0, cleanup_ms, needed_ms, settings.ttl_ms, missing_ms)
+end
+
+return budget

@@ -1,0 +1,106 @@
+-- The cleanup commands of a lease (mk.exec.defer). Their supervisors decide when to run and retry them
+-- (struct process_cleanup in src/port/process.h), so this module only starts and observes the supervisors.
+local budget = require "moonkeeper.lease.budget"
+local core = require "moonkeeper.core"
+local retry_while_busy = require "moonkeeper.retry_while_busy"
+local task = require "moonkeeper.task"
+
+local cleanup = {}
+
+local function problem_key(command) return ("cleanup/" .. table.concat(command.argv, " ")):sub(1, 255) end
+
+local function report_failure(command, cause)
+  core.health.report(problem_key(command), {
+    cause = ("cleanup command `%s` failed: %s"):format(table.concat(command.argv, " "), cause),
+    remedy = "Fix the command and undo its effect manually, because the lease expires regardless",
+  })
+end
+
+local function start_supervisor(lease, command)
+  local handle, err = core.process_start(command.argv, {
+    env = command.env, cwd = command.cwd, stdout = true, stop_signal = "KILL", stop_ms = 0,
+    until_ms = lease:expiry_ms() - command.lead_ms, scopes = lease:scopes(),
+    cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret },
+  })
+  command.handle = handle or error(err, 0)
+  lease:update_deadlines()
+  if command.is_due then core.process_signal(handle, "KILL") end
+end
+
+-- Reports failed attempts until the supervisor exits, and returns its exit status.
+local function wait_for_supervisor(command)
+  local offset = 0
+  while true do
+    local lines = retry_while_busy(core.process_read, command.handle, "stdout", offset)
+    if not lines then return retry_while_busy(core.process_wait, command.handle) or 1 end
+    offset = offset + #lines
+    report_failure(command, lines:match "[^\n]*")
+  end
+end
+
+-- Runs as a daemon task that owns the supervisor and replaces it if it is killed. The task lasts until the
+-- lease is released, because the guardian needs the command's result if the node crashes before that.
+local function supervise(lease, command)
+  local started, err = pcall(start_supervisor, lease, command)
+  command.start_error = err
+  command.registered:set()
+  if not started then return command.finished:set() end
+  local status = wait_for_supervisor(command)
+  while status < 0 and core.now_ms() < lease:expiry_ms() and pcall(start_supervisor, lease, command) do
+    status = wait_for_supervisor(command)
+  end
+  if status < 0 then report_failure(command, "its supervisor was killed") end
+  if status == 0 then core.health.clear(problem_key(command)) end
+  command.failed = status ~= 0
+  lease:finish() -- If the supervisor reached its deadline, the holder may not have noticed yet.
+  command.finished:set()
+  lease.released:wait()
+end
+
+-- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases
+-- them. The renewal that does so also makes room for the new command.
+local function bind_to_cleanup_proof(lease)
+  if lease.outer then bind_to_cleanup_proof(lease.outer) end
+  local proof = lease.proof or lease.outer and lease.outer.proof
+    or assert(retry_while_busy(core.request, "cleanup_proof"))
+  lease.proof = lease.proof or proof -- Another task may have been faster.
+  repeat
+    if not lease:renew() then error(core.error("fenced", "cannot defer the command: the lease was lost")) end
+  until lease.has_cleanup_proof
+end
+
+local function reserve_time(lease, command)
+  local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
+  if err then return err end
+  lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
+  command.lead_ms, command.position = lease.cleanup_ms, #lease.cleanups
+  command.registered, command.finished = task.event(), task.event()
+  command.task = core.spawn_daemon(supervise, lease, command)
+  table.insert(lease.cleanups, command)
+end
+
+-- Registers a command {argv, env, cwd, timeout_ms}. Raises an error at `level` on failure.
+function cleanup.register(lease, command, level)
+  bind_to_cleanup_proof(lease)
+  local err = core.call_atomic(reserve_time, lease, command)
+  if err then error("cannot defer the command: " .. err, level + 1) end
+  command.task:join(0) -- During a reload, a task of the main chunk starts only when it is joined.
+  command.registered:wait()
+  if command.start_error then error(command.start_error, 0) end
+  lease.renewal_wanted:set() -- The renewal interval may have become shorter.
+end
+
+-- Runs all commands of a lease and returns true if they succeeded.
+function cleanup.run_all(lease)
+  local succeeded = true
+  for i = #lease.cleanups, 1, -1 do
+    local command = lease.cleanups[i]
+    command.is_due = true
+    if command.handle then core.process_signal(command.handle, "KILL") end
+    command.finished:wait()
+    succeeded = succeeded and not command.failed
+  end
+  return succeeded
+end
+
+return cleanup

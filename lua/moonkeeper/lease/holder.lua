@@ -1,0 +1,123 @@
+-- Runs a function under a lease. This is the basis of mk.lock.with and mk.singleton.
+--
+-- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
+-- caller's cancellation, complete the lifecycle: the guard stops the work in time, and `lease.releaser`
+-- runs the cleanup commands and revokes the lease.
+local by_task = require "moonkeeper.lease.by_task"
+local cleanup = require "moonkeeper.lease.cleanup"
+local core = require "moonkeeper.core"
+
+local holder = {}
+
+local running = {} -- leases with unfinished work or cleanup, by ID
+local ended -- {at_ms, err} once the application is stopping
+
+local function lost_error(lease) return core.error("fenced", lease.description .. " was lost") end
+
+-- Cancels the work gracefully, so that run() returns err.
+function holder.stop(lease, err)
+  lease.stop_error = lease.stop_error or err
+  lease.changed:set()
+end
+
+-- Waits until remaining_ms(), which is reevaluated whenever the lease changes, reaches zero.
+local function wait_while_valid(lease, remaining_ms)
+  while true do
+    lease.changed:clear()
+    local wait_ms = lease:valid() and remaining_ms() or 0
+    if wait_ms <= 0 then return end
+    lease.changed:wait(wait_ms)
+  end
+end
+
+local function guard(lease)
+  wait_while_valid(lease, function()
+    return lease.stop_error and 0 or lease:deadline_ms() - (lease.grace_ms or 0) - core.now_ms()
+  end)
+  holder.stop(lease, lost_error(lease))
+  lease.work:cancel(lease.stop_error.message)
+  if not lease.grace_ms then return end
+  local kill_ms = core.now_ms() + lease.grace_ms
+  wait_while_valid(lease, function() return math.min(kill_ms, lease:deadline_ms()) - core.now_ms() end)
+  lease:finish()
+  core.set_expiry(lease.work, 0)
+end
+
+local function release(lease)
+  local guard_task = core.spawn(guard, lease)
+  core.wait_task(lease.work)
+  guard_task:cancel("work finished")
+  if core.now_ms() >= lease:deadline_ms() then holder.stop(lease, lost_error(lease)) end
+  local _, inner = next(lease.inner)
+  while inner do
+    core.wait_task(inner.releaser)
+    lease.inner[inner.id] = nil
+    _, inner = next(lease.inner)
+  end
+  lease:finish()
+  local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
+  if cleanup.run_all(lease) then
+    local waits = not is_lost and (lease.stop_error or lease.proof)
+    lease:send_revocation(waits and core.request or core.notify)
+  else
+    core.sleep_until(lease:expiry_ms())
+  end
+  running[lease.id] = nil
+  if lease.outer then lease.outer.inner[lease.id] = nil end
+  lease.released:set()
+end
+
+local function work(lease, fn, ...)
+  core.defer(function()
+    core.cancel_children("lease released")
+    core.join_children() -- This also stops their processes.
+  end)
+  local results = table.pack(pcall(fn, ...))
+  lease.results = (results[1] or not lease.stop_error) and results or nil
+  if not results[1] then error(results[2], 0) end
+end
+
+local function start(lease, fn, ...)
+  lease.work = core.spawn(work, lease, fn, ...)
+  by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
+  lease.releaser = core.spawn_daemon(release, lease)
+  running[lease.id], lease.outer = lease, core.lookup_inherited(by_task)
+  if lease.outer then lease.outer.inner[lease.id] = lease end
+  lease:update_deadlines()
+end
+
+-- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
+-- Propagates errors of fn.
+function holder.run(lease, fn, ...)
+  if lease.work then error("cannot run a second function under the same lease", 2) end
+  -- A lease that is requested later, for example by a shutdown hook, can still be used.
+  local err = ended and lease.granted_ms < ended.at_ms and ended.err
+    or lease:remaining_ms() <= (lease.grace_ms or 0) and lost_error(lease)
+  if err then
+    lease:__close()
+    return nil, err
+  end
+  core.call_atomic(start, lease, fn, ...)
+  local _, work_error = lease.work:join()
+  core.wait_task(lease.releaser)
+  local results = lease.results
+  if not core.failed(lease.work) then return table.unpack(results, 2, results.n) end
+  if results and not results[1] then error(results[2], 0) end
+  if lease.stop_error then return nil, lease.stop_error end
+  error(work_error, 0)
+end
+
+function holder.is_app_stopping() return ended ~= nil end
+
+-- Stops all work of the application and waits until its leases are released.
+function holder.stop_all(err)
+  ended = { at_ms = core.now_ms(), err = err }
+  local leases = {}
+  core.call_atomic(function()
+    for _, lease in pairs(running) do leases[#leases + 1] = lease end
+  end)
+  for _, lease in ipairs(leases) do holder.stop(lease, err) end
+  for _, lease in ipairs(leases) do core.wait_task(lease.releaser) end
+end
+
+return holder

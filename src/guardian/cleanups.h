@@ -1,0 +1,28 @@
+/* Tracks the cleanup commands (mk.exec.defer) of exited node processes. Their supervisors are the only
+ * descendants that the guardian lets outlive a node. Commands that belong to the same lease share a
+ * secret, the cleanup proof, which may be revealed once all of them have succeeded. */
+#ifndef MK_GUARDIAN_CLEANUPS_H
+#define MK_GUARDIAN_CLEANUPS_H
+
+#include <sys/types.h>
+
+#include "port/guardian_page.h"
+
+/* A zeroed structure is empty. */
+struct cleanups {
+    struct guardian_cleanup *items;
+    size_t count;
+};
+
+void cleanups_close(struct cleanups *all);
+/* Moves the commands of an exited node out of its page. */
+void cleanups_adopt(struct cleanups *all, struct guardian_page *page);
+/* Returns true if pid is the supervisor of an unfinished command. */
+bool cleanups_has_supervisor(const struct cleanups *all, pid_t pid);
+/* Records the wait(2) status of a reaped child. Ignores other children than supervisors. */
+void cleanups_on_exit(struct cleanups *all, pid_t pid, int status);
+/* Removes the commands of one lease if all of them have finished. Returns false if there is no such
+ * lease. */
+bool cleanups_pop_finished(struct cleanups *all, uint8_t secret[16], bool *succeeded);
+
+#endif

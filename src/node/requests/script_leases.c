@@ -1,0 +1,135 @@
+#include <sha2.h>
+#include <string.h>
+
+#include "machine/kv.h"
+#include "node/node_internal.h"
+#include "wire/problem.h"
+#include "wire/writer.h"
+
+enum {
+    SECRET_BYTES = 16,
+    RETENTION_US = 30000000,
+    TIMEOUT_US = 2000000,
+    RETRY_US = 100000,
+    FAILURE_SHOWN_US = 600000000,
+};
+
+static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_STRING_LENGTH])
+{
+    return SHA256Data(secret, SECRET_BYTES, out);
+}
+
+/* ---- release -------------------------------------------------------------------------------- */
+
+void script_leases_on_proof(struct node *n, const uint8_t secret[16])
+{
+    struct script_leases *s = &n->script_leases;
+    struct release_proof fresh = {.n = n, .until_us = node_now(n) + RETENTION_US}, *oldest = NULL;
+    hash_secret(secret, fresh.hash);
+    for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
+        if (strcmp(p->hash, fresh.hash) == 0) {
+            return;
+        }
+        if (p->retry_us != UINT64_MAX && (oldest == NULL || p->until_us < oldest->until_us)) {
+            oldest = p;
+        }
+    }
+    if (oldest != NULL) { /* Otherwise the leases expire normally. */
+        *oldest = fresh;
+        s->until_us = fresh.until_us;
+        node_request_round(n);
+    }
+}
+
+static void on_revoked(void *ctx, const struct node_reply *reply)
+{
+    struct release_proof *p = ctx;
+    p->retry_us = reply->err == ERR_OK ? 0 : node_now(p->n) + RETRY_US;
+}
+
+static void propose_revocation(struct node *n, struct release_proof *p)
+{
+    struct buffer payload = {0};
+    write_array(&payload, 2);
+    write_text(&payload, "lease_revoke");
+    write_map(&payload, 1);
+    write_text_field(&payload, "proof", p->hash);
+    p->retry_us = UINT64_MAX;
+    proposals_add(n, &(struct proposal){.kind = ENTRY_COMMAND,
+                                        .machine = bytes_of_string("kv"),
+                                        .payload = buffer_bytes(&payload),
+                                        .timeout_us = TIMEOUT_US,
+                                        .forward = true,
+                                        .reply = on_revoked,
+                                        .ctx = p});
+    buffer_close(&payload);
+}
+
+static void read_guardian_proofs(struct node *n)
+{
+    uint32_t *seen = &n->script_leases.revealed_seen, count = n->ports.page->revealed_count;
+    if (count - *seen > GUARDIAN_SECRETS_MAX) {
+        *seen = count - GUARDIAN_SECRETS_MAX;
+    }
+    for (; *seen != count; ++*seen) {
+        script_leases_on_proof(n, n->ports.page->revealed[*seen % GUARDIAN_SECRETS_MAX]);
+    }
+}
+
+void script_leases_round(struct node *n)
+{
+    struct script_leases *s = &n->script_leases;
+    read_guardian_proofs(n);
+    if (s->until_us == 0 || n->leader == 0) {
+        return;
+    }
+    uint64_t now_us = node_now(n);
+    s->until_us = now_us < s->until_us ? s->until_us : 0;
+    for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
+        if (now_us < p->until_us && now_us >= p->retry_us &&
+            machine_kv_has_bound_lease(n->state, p->hash)) {
+            propose_revocation(n, p);
+        }
+    }
+}
+
+void script_leases_check_health(struct node *n, struct problems *out)
+{
+    uint64_t failed_us = n->ports.page->cleanup_failed_us;
+    if (failed_us != 0 && node_now(n) < failed_us + FAILURE_SHOWN_US) {
+        problems_add(out, PROBLEM_CLEANUP_FAILED, "",
+                     "a cleanup command failed after the previous node process exited");
+    }
+}
+
+/* ---- requests from scripts ------------------------------------------------------------------ */
+
+void script_leases_write_exit_hash(struct node *n, struct buffer *out)
+{
+    char hash[SHA256_DIGEST_STRING_LENGTH];
+    write_text(out, hash_secret(n->ports.page->incarnation, hash));
+}
+
+void script_leases_write_cleanup_proof(struct node *n, struct buffer *out)
+{
+    uint8_t secret[SECRET_BYTES];
+    char hash[SHA256_DIGEST_STRING_LENGTH];
+    entropy_fill(n->ports.entropy, secret, sizeof secret);
+    write_map(out, 2);
+    write_text_field(out, "hash", hash_secret(secret, hash));
+    write_text(out, "secret");
+    write_bin(out, bytes_of(secret, sizeof secret));
+}
+
+void script_leases_propose_remotely(struct node *n, struct bytes params, node_reply_fn reply,
+                                    void *ctx)
+{
+    const struct peer_link *leader = peers_find(n, raft_leader(n->raft));
+    if (leader == NULL || !leader->up) {
+        node_reply_later(n, reply, ctx, &(struct node_reply){.err = ERR_NOT_LEADER});
+    } else if (peer_rpc_is_half_full(n)) {
+        node_reply_later(n, reply, ctx, &(struct node_reply){.err = ERR_BUSY});
+    } else {
+        peer_rpc_request_mutating(n, leader->id, "propose", params, TIMEOUT_US, reply, ctx);
+    }
+}

@@ -1,0 +1,48 @@
+#include "os/process/scopes.h"
+
+#include <fcntl.h>
+#include <stdio.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+enum { LAST_POSITION = PROCESS_CLEANUPS_MAX };
+
+static off_t byte_offset(uint64_t scope, uint32_t position)
+{
+    return (off_t)(scope * (LAST_POSITION + 1) + position);
+}
+
+int scopes_join(int *file_fd, const struct process_spec *spec)
+{
+    if (*file_fd < 0 && (*file_fd = memfd_create("scopes", MFD_CLOEXEC)) < 0) {
+        return -1;
+    }
+    char path[64]; /* Unlike dup(), reopening creates a file description with its own locks. */
+    snprintf(path, sizeof path, "/proc/self/fd/%d", *file_fd);
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    for (uint32_t i = 0; fd >= 0 && i < spec->scopes.count; i++) {
+        uint32_t position =
+            i == 0 && spec->cleanup.timeout_us != 0 ? spec->cleanup.position : LAST_POSITION;
+        struct flock lock = {
+            .l_type = F_RDLCK, .l_start = byte_offset(spec->scopes.ids[i], position), .l_len = 1};
+        if (fcntl(fd, F_OFD_SETLK, &lock) != 0) {
+            close(fd);
+            fd = -1;
+        }
+    }
+    return fd;
+}
+
+bool scopes_hold(int fd)
+{
+    /* The mapping keeps the file description open. */
+    return mmap(NULL, 1, PROT_NONE, MAP_SHARED, fd, 0) != MAP_FAILED && close(fd) == 0;
+}
+
+bool scopes_is_blocked(int fd, uint64_t scope, uint32_t position)
+{
+    struct flock lock = {.l_type = F_WRLCK,
+                         .l_start = byte_offset(scope, position + 1),
+                         .l_len = LAST_POSITION - position};
+    return fcntl(fd, F_OFD_GETLK, &lock) != 0 || lock.l_type != F_UNLCK;
+}

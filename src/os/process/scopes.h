@@ -1,0 +1,20 @@
+/* Lets a cleanup supervisor find out, without the node, whether a lease still has processes.
+ *
+ * Each scope (port/process.h) is a byte range of an empty in-memory file. A supervisor holds open
+ * file description locks in the ranges of its scopes, which the kernel releases when it exits. A
+ * cleanup command locks the byte at its position, and any other process locks the last byte. */
+#ifndef MK_OS_PROCESS_SCOPES_H
+#define MK_OS_PROCESS_SCOPES_H
+
+#include "port/process.h"
+
+/* Returns a new descriptor that holds the locks for a process, or -1 with errno set. *file_fd is the
+ * shared file, which is created if it is -1. */
+int scopes_join(int *file_fd, const struct process_spec *spec);
+/* Closes a descriptor from scopes_join() but keeps its locks until this process and its forks have
+ * exited or called exec. Returns false on failure. */
+bool scopes_hold(int fd);
+/* Returns true while a process that must precede the cleanup command is running. */
+bool scopes_is_blocked(int fd, uint64_t scope, uint32_t position);
+
+#endif

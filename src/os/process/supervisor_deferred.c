@@ -1,0 +1,116 @@
+/* Runs a cleanup command once it is due. Each attempt has an ordinary supervisor of its own, which
+ * enforces the timeout. */
+#include <fcntl.h>
+#include <poll.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "base/min.h"
+#include "os/loop.h"
+#include "os/process/scopes.h"
+#include "os/process/supervisor_internal.h"
+
+enum { OUTPUT_TAIL_BYTES = 200 };
+
+static uint64_t now_us(void)
+{
+    struct clock_port clock = loop_clock();
+    return clock_now_us(&clock);
+}
+
+static enum err run_to_completion(const struct supervisor_spec *spec, struct errmsg *errmsg)
+{
+    struct supervisors all = LIST_HEAD_INITIALIZER(all);
+    struct supervisor *s;
+    enum err e = supervisor_start(&all, spec, &s, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
+    while (event.kind != SUPERVISOR_EXITED && event.kind != SUPERVISOR_FAILED) {
+        poll(&(struct pollfd){.fd = supervisor_fd(s), .events = POLLIN}, 1, -1);
+        supervisor_read(s, &event);
+    }
+    supervisor_free(s);
+    if (event.kind == SUPERVISOR_FAILED) {
+        return supervisor_failure(&event, spec->argv[0], spec->cwd, errmsg);
+    }
+    if (event.status == 0) {
+        return ERR_OK;
+    }
+    if (event.expired) {
+        return err_format(errmsg, ERR_TIMEOUT, "timed out");
+    }
+    return WIFEXITED(event.status)
+               ? err_format(errmsg, ERR_IO, "exit status %d", WEXITSTATUS(event.status))
+               : err_format(errmsg, ERR_IO, "killed by signal %d", WTERMSIG(event.status));
+}
+
+/* Prints the cause and the end of the command's output as one line. */
+static void report_failure(const char *cause, int output_fd)
+{
+    char tail[OUTPUT_TAIL_BYTES + 1] = "";
+    off_t from = lseek(output_fd, 0, SEEK_END) - OUTPUT_TAIL_BYTES;
+    ssize_t size = pread(output_fd, tail, OUTPUT_TAIL_BYTES, from > 0 ? from : 0);
+    for (ssize_t i = 0; i < size; i++) {
+        if (tail[i] < ' ' || tail[i] > '~') {
+            tail[i] = i == size - 1 ? '\0' : ' ';
+        }
+    }
+    dprintf(STDOUT_FILENO, "%s%s%s\n", cause, size > 0 ? ": " : "", tail);
+}
+
+/* The output goes to a file, because a pipe to an exited node would raise SIGPIPE. */
+static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us)
+{
+    int output_fd = memfd_create("output", MFD_CLOEXEC);
+    const int stdio[] = {STDIN_FILENO, output_fd, output_fd};
+    const struct supervisor_spec spec = {.argv = command->argv,
+                                         .environment = command->environment,
+                                         .cwd = command->cwd,
+                                         .stdio = stdio,
+                                         .deadline_us = deadline_us,
+                                         .stop_signal = SIGKILL,
+                                         .detached = true,
+                                         .lock_fd = -1,
+                                         .scopes_fd = command->scopes_fd};
+    struct errmsg errmsg = {""};
+    enum err e = run_to_completion(&spec, &errmsg);
+    if (e != ERR_OK) {
+        report_failure(errmsg.text, output_fd);
+    }
+    close(output_fd);
+    return e == ERR_OK;
+}
+
+/* The wait is limited, because an unkillable process must not prevent the cleanup. It can extend past
+ * end_us if all supervisors were suspended and have just resumed. */
+static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_us)
+{
+    const struct supervisor_deferral *d = &command->deferral;
+    uint64_t earliest_us = now_us() + d->timeout_us;
+    while (scopes_is_blocked(*command->scopes_fd, d->scope, d->position) &&
+           (now_us() < end_us || now_us() < earliest_us)) {
+        poll(NULL, 0, 1);
+    }
+}
+
+bool supervisor_run_deferred(const struct supervisor_spec *command)
+{
+    uint64_t timeout_us = command->deferral.timeout_us, end_us = command->deadline_us + timeout_us;
+    fcntl(STDOUT_FILENO, F_SETFL, O_NONBLOCK); /* A stopped node does not read its pipe. */
+    wait_for_scope(command, command->deadline_us);
+    uint64_t deadline_us = now_us() + timeout_us;
+    for (uint32_t failures = 1; !attempt(command, deadline_us); failures++) {
+        uint64_t delay_us = process_cleanup_retry_us(failures);
+        if (now_us() + delay_us >= end_us) {
+            return false;
+        }
+        poll(NULL, 0, (int)(delay_us / 1000));
+        deadline_us = min_u64(now_us() + timeout_us, end_us);
+    }
+    return true;
+}

@@ -1,0 +1,222 @@
+#include "sim/process/cleanups.h"
+
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "sim/process/internal.h"
+#include "sim/sim_programs.h"
+
+enum { POLL_US = 1000 };
+
+/* Times are on the host's clock. */
+struct sim_cleanup {
+    struct sim_process *process;
+    uint64_t incarnation;
+    struct sim_cleanup_owner owner; /* zeroed once the node has exited */
+    char **argv;
+    struct process_scopes scopes;
+    struct process_cleanup spec;
+    enum { ARMED, DUE, RUNNING, FINISHED } state;
+    uint64_t deadline_us;
+    uint64_t step_us; /* time of the next step, or UINT64_MAX */
+    uint32_t failures;
+    uint64_t run;      /* current attempt, in sim_programs */
+    int status;        /* outcome of the current or last attempt */
+    bool lease_failed; /* a command with the same secret has failed */
+    LIST_ENTRY(sim_cleanup) link;
+};
+
+static void on_timer(void *ctx, uint64_t unused);
+
+static uint64_t now_us(const struct sim_cleanup *c)
+{
+    return sim_clock_now_us(&c->process->clock);
+}
+
+static void schedule(struct sim_cleanup *c, uint64_t step_us)
+{
+    struct sim_process *p = c->process;
+    c->step_us = step_us;
+    uint64_t at_us = sim_clock_true_us(&p->clock, step_us), true_us = world_now_us(p->world);
+    if (at_us != UINT64_MAX) {
+        world_at(p->world, (at_us > true_us ? at_us : true_us) + 1, on_timer, p, 0);
+    }
+}
+
+static bool must_precede(const struct sim_cleanup *other, const struct sim_cleanup *c)
+{
+    for (uint32_t i = 0; other->incarnation == c->incarnation && i < other->scopes.count; i++) {
+        if (other->scopes.ids[i] == c->scopes.ids[0]) {
+            return i > 0 || other->spec.position > c->spec.position;
+        }
+    }
+    return false;
+}
+
+static bool is_blocked(const struct sim_cleanup *c)
+{
+    const struct sim_cleanup *other;
+    LIST_FOREACH (other, &c->process->cleanups, link) {
+        if (other->state != FINISHED && must_precede(other, c)) {
+            return true;
+        }
+    }
+    return c->owner.ctx != NULL && c->owner.has_processes(c->owner.ctx, c->scopes.ids[0]);
+}
+
+static void begin_attempt(struct sim_cleanup *c)
+{
+    struct sim_process *p = c->process;
+    const struct sim_program *program =
+        sim_programs_find(p->options.programs, p->options.host, c->argv[0]);
+    uint64_t from_us = c->failures == 0 ? now_us(c) : min_u64(now_us(c), c->deadline_us);
+    uint64_t kill_us = from_us + c->spec.timeout_us;
+    uint64_t exit_us =
+        program->forever ? UINT64_MAX : now_us(c) + sim_span_sample(program->run, &p->rng);
+    c->state = RUNNING;
+    c->status = exit_us <= kill_us ? program->code : -SIGKILL;
+    c->run = sim_process_begin_run(p, (const char *const *)c->argv, 0);
+    schedule(c, min_u64(exit_us, kill_us));
+}
+
+static void end_attempt(struct sim_cleanup *c)
+{
+    sim_process_end_run(c->process, c->run, c->status);
+    if (c->status != 0 && c->owner.ctx != NULL) {
+        char line[32];
+        snprintf(line, sizeof line, "exit status %d\n", c->status);
+        c->owner.on_failure(c->owner.ctx, c->status < 0 ? "timed out\n" : line);
+    }
+    uint64_t retry_us = now_us(c) + process_cleanup_retry_us(++c->failures);
+    bool retries = c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us;
+    c->state = retries ? DUE : FINISHED;
+    schedule(c, retries ? retry_us : 0);
+}
+
+/* Reports an orphaned command to the guardian if it is the last one of its lease. */
+static void reap_orphan(struct sim_cleanup *c)
+{
+    bool is_last = true;
+    struct sim_cleanup *other;
+    LIST_FOREACH (other, &c->process->cleanups, link) {
+        if (other != c && memcmp(other->spec.secret, c->spec.secret, sizeof c->spec.secret) == 0) {
+            other->lease_failed |= c->lease_failed;
+            is_last = false;
+        }
+    }
+    if (is_last) {
+        sim_process_guardian_on_cleanup(c->process, c->incarnation, c->spec.secret,
+                                        !c->lease_failed);
+    }
+    sim_cleanup_free(c);
+}
+
+/* May free c. */
+static void step(struct sim_cleanup *c)
+{
+    c->step_us = UINT64_MAX;
+    switch (c->state) {
+    case ARMED:
+        sim_cleanup_trigger(c);
+        break;
+    case DUE:
+        if (is_blocked(c)) {
+            schedule(c, now_us(c) + POLL_US);
+        } else {
+            begin_attempt(c);
+        }
+        break;
+    case RUNNING:
+        end_attempt(c);
+        break;
+    case FINISHED:
+        c->lease_failed |= c->status != 0;
+        if (c->owner.ctx != NULL) {
+            c->owner.on_exit(c->owner.ctx, c->status != 0);
+        } else {
+            reap_orphan(c);
+        }
+        break;
+    }
+}
+
+static void on_timer(void *ctx, uint64_t unused)
+{
+    struct sim_process *p = ctx;
+    (void)unused;
+    for (struct sim_cleanup *c = LIST_FIRST(&p->cleanups), *next; c != NULL; c = next) {
+        next = LIST_NEXT(c, link);
+        if (now_us(c) >= c->step_us) {
+            step(c);
+        }
+    }
+}
+
+struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_spec *spec,
+                                    const struct sim_cleanup_owner *owner)
+{
+    struct sim_cleanup *c = NEW(struct sim_cleanup);
+    *c = (struct sim_cleanup){.process = p,
+                              .incarnation = p->incarnations,
+                              .owner = *owner,
+                              .argv = sim_argv_copy(spec->argv),
+                              .scopes = spec->scopes,
+                              .spec = spec->cleanup};
+    LIST_INSERT_HEAD(&p->cleanups, c, link);
+    sim_cleanup_set_deadline(c, spec->hold_until_us);
+    return c;
+}
+
+void sim_cleanup_free(struct sim_cleanup *c)
+{
+    LIST_REMOVE(c, link);
+    sim_argv_free(c->argv);
+    free(c);
+}
+
+void sim_cleanup_set_deadline(struct sim_cleanup *c, uint64_t deadline_us)
+{
+    if (c->state == ARMED) {
+        c->deadline_us = deadline_us;
+        schedule(c, deadline_us);
+    }
+}
+
+void sim_cleanup_trigger(struct sim_cleanup *c)
+{
+    if (c->state == ARMED) {
+        c->state = DUE;
+        schedule(c, 0);
+    }
+}
+
+void sim_cleanup_orphan(struct sim_cleanup *c)
+{
+    c->owner = (struct sim_cleanup_owner){0};
+    sim_cleanup_trigger(c);
+    if (c->state == FINISHED) {
+        schedule(c, 0);
+    }
+}
+
+void sim_cleanups_clock_changed(struct sim_process *p)
+{
+    struct sim_cleanup *c;
+    LIST_FOREACH (c, &p->cleanups, link) {
+        schedule(c, c->step_us);
+    }
+}
+
+void sim_cleanups_kill(struct sim_process *p)
+{
+    for (struct sim_cleanup *c = LIST_FIRST(&p->cleanups), *next; c != NULL; c = next) {
+        next = LIST_NEXT(c, link);
+        if (c->state == RUNNING) {
+            sim_process_end_run(p, c->run, -SIGKILL);
+        }
+        sim_cleanup_free(c);
+    }
+}

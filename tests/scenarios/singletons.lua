@@ -1,0 +1,245 @@
+-- Singletons, cleanup commands and the early release of script leases.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local SEEDS = { seeds = 5, timeout_ms = 200000 }
+
+local function wait_for_run(c, number, timeout_ms)
+  return c:run_until(function() return c:programs("work")[number] end, timeout_ms, "run " .. number)
+end
+
+local function new_cluster(options)
+  local c = t.cluster(options)
+  c:program("work", { stop_ms = 20 })
+  c:program("undo", { run_ms = 30 })
+  c:start()
+  c:wait_leader()
+  return c
+end
+
+-- Returns a cluster that runs scripts/service.lua, and the ID of the first holder.
+local function start_service(config, n)
+  local c = new_cluster { n = n, scripts = { "tests/scenarios/scripts/service.lua" }, config = config }
+  local holder = wait_for_run(c, 1, 10000).node
+  c:run_for(500)
+  return c, holder
+end
+
+local function make_leader(c, id)
+  t.ok(c:transfer(id))
+  c:run_for(100)
+end
+
+-- Waits for a run and checks that its predecessor had stopped and was cleaned up.
+local function expect_takeover(c, number, timeout_ms)
+  local new, old, undo = wait_for_run(c, number, timeout_ms), c:programs("work")[number - 1], nil
+  for _, run in ipairs(c:programs "undo") do undo = run.arguments == old.arguments and run or undo end
+  t.le(t.ok(old.ended_ms), t.ok(undo, "the cleanup ran").started_ms, "cleanup follows the work")
+  t.le(t.ok(undo.ended_ms), new.started_ms, "the next holder follows the cleanup")
+  t.gt(tonumber(new.arguments), tonumber(old.arguments), "tokens increase")
+  return new.node
+end
+
+local function has_problem(c, id, text)
+  for _, problem in ipairs(c:node(id):status().problems) do
+    if problem.cause:find(text, 1, true) then return true end
+  end
+  return false
+end
+
+local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
+
+t.describe("singleton", function()
+  for _, fault in ipairs { "crash", "stop" } do
+    for offset, role in ipairs { "leader", "follower" } do
+      t.it(("moves at once after a %s of a %s"):format(fault, role), function()
+        local c <close>, holder = start_service()
+        make_leader(c, (holder + offset - 2) % 3 + 1)
+        local since_ms = c:now_ms()
+        c[fault](c, holder)
+        expect_takeover(c, 2, 200)
+        t.le(c:now_ms() - since_ms, 200)
+      end, SEEDS)
+    end
+  end
+
+  for _, fault in ipairs { "pause", "isolate" } do
+    t.it("is cleaned up before its lease expires: " .. fault, function()
+      local c <close>, holder = start_service()
+      for id = 1, 3 do c:skew(id, 0, id == holder and -100000 or 100000) end
+      make_leader(c, holder % 3 + 1)
+      c[fault](c, holder)
+      expect_takeover(c, 2, 12000)
+      local since_ms = c:now_ms()
+      c:resume(holder)
+      c:heal()
+      c:run_for(1000)
+      for _, ev in ipairs(c:events { name = "web.tick" }) do
+        t.ok(ev.node ~= holder or ev.time_ms < since_ms, "the former holder's code does not resume")
+      end
+      t.eq(c:programs("work")[1].code, fault == "isolate" and 0 or nil, "a running node stops gracefully")
+    end, SEEDS)
+  end
+
+  t.it("continues through elections, pauses and faults of its own disk", function()
+    local c <close>, holder = start_service()
+    for _, leader in ipairs { holder, holder % 3 + 1 } do
+      for _, disk in ipairs { "stall", "full" } do
+        make_leader(c, leader)
+        c:disk(holder, disk, disk == "stall" and { ms = 15000 } or nil)
+        c:run_for(15000)
+        c:disk(holder, "ok")
+        c:run_for(3000)
+      end
+      make_leader(c, leader)
+      c:pause(leader)
+      c:run_for(3000)
+      c:resume(leader)
+      c:run_for(1000)
+    end
+    t.eq(#c:programs(), 1)
+  end, SEEDS)
+
+  t.it("restarts at once in a cluster of one node", function()
+    local c <close> = start_service(nil, 1)
+    c:crash(1, { auto_restart = true })
+    expect_takeover(c, 2, 2000)
+  end, SEEDS)
+
+  t.it("waits for the TTL after a restart without an exit proof", function()
+    local c <close>, holder = start_service()
+    c:crash(holder, { host = true })
+    c:restart(holder)
+    c:run_for(8000)
+    t.eq(#c:programs(), 1)
+    wait_for_run(c, 2, 5000)
+  end, SEEDS)
+
+  t.it("follows health and preference, and reports when it runs nowhere", function()
+    local c <close>, holder = start_service { checks = true, options = { prefer = { "n3", "n1" } } }
+    t.eq(holder, 3)
+    set(c, "sick/n3", "fail")
+    c:run_for(900)
+    t.eq(#c:programs(), 1, "one failed check is tolerated")
+    t.eq(expect_takeover(c, 2, 1500), 1)
+    set(c, "sick/n1", "hang")
+    t.eq(expect_takeover(c, 3, 3500), 2)
+    set(c, "sick/n2", "raise")
+    c:run_for(9000)
+    t.ok(has_problem(c, 1, "web is not running on any node; on this node, the health check timed out"))
+    set(c, "sick/n2", "no")
+    t.eq(expect_takeover(c, 4, 2500), 2)
+    set(c, "sick/n3", "no")
+    t.eq(expect_takeover(c, 5, 2500), 3)
+    c:run_for(1000)
+    t.eq(has_problem(c, 1, "singleton"), false)
+    local token = tonumber(c:programs("work")[5].arguments)
+    t.eq(c:node(1):status().apps[1].singletons,
+      { { name = "web", state = "unhealthy", holder = "n3", token = token } })
+  end, SEEDS)
+
+  t.it("moves after a reload and backs off after errors", function()
+    local c <close> = start_service { options = { prefer = { "n1" } } }
+    set(c, "broken/n1", true)
+    t.ok(c:reload(1, { force = true }))
+    c:run_for(20000)
+    local failures = 0
+    for number = 2, #c:programs "work" do
+      failures = failures + (expect_takeover(c, number, 1) == 1 and 1 or 0)
+    end
+    t.eq(failures, 5, "attempts after 0, 1, 3, 7 and 15 seconds")
+    t.ok(has_problem(c, 1, "service error"))
+  end, SEEDS)
+
+  t.it("stop waits for the grace period and for cleanup in reverse order", function()
+    local c <close> = new_cluster()
+    c:program("work", { ignores_stop = true })
+    t.ok(c:node(1):eval [[
+      local singleton = mk.singleton("a", function()
+        mk.exec.defer { "undo", "first" }
+        mk.exec.defer { "undo", "second" }
+        mk.lock.with("inner", function()
+          mk.exec.defer { "undo", "inner" }
+          mk.exec.run { "work" }
+        end)
+      end, { grace_ms = 700 })
+      mk.task.sleep(1000)
+      local held = singleton:held()
+      singleton:stop()
+      return not held:valid() and not mk.kv.get(held.key) and mk.singleton("a", function() end) and true
+    ]])
+    local runs = c:programs()
+    t.ge(runs[1].ended_ms - runs[1].started_ms, 1400)
+    t.le(runs[1].ended_ms - runs[1].started_ms, 1750)
+    for i, name in ipairs { "inner", "second", "first" } do
+      t.eq(runs[i + 1].arguments, name)
+      t.le(runs[i].ended_ms, runs[i + 1].started_ms)
+    end
+  end, SEEDS)
+
+  t.it("rejects settings that do not fit in the TTL", function()
+    local c <close> = new_cluster { n = 1 }
+    local function failure(source) return tostring(select(2, c:node(1):eval(source))) end
+    t.match(failure "mk.singleton('a', print, { ttl_ms = 2000, grace_ms = 2000 })", "do not fit")
+    t.match(failure "mk.singleton('a', print, { rise = 0 })", "rise must be")
+    t.match(failure "mk.exec.defer { 'undo' }", "no lease is held")
+    t.match(failure "mk.lock.with('a', function() mk.exec.defer({ 'undo' }, { timeout_ms = 8000 }) end)",
+      "do not fit")
+  end)
+end)
+
+t.describe("early release", function()
+  local function hold_lock(c, id)
+    t.ok(c:node(id):eval [[
+      return mk.task.spawn(mk.lock.with, "a", function()
+        mk.task.defer(function() mk.exec.run { "undo" } end)
+        mk.task.sleep(100000)
+      end) and true
+    ]])
+    c:run_for(100)
+  end
+
+  local function is_lock_free(c, id)
+    return c:node(id):eval "mk.lock.acquire('a', { timeout_ms = 200 }) ~= nil"
+  end
+
+  t.it("a shutdown runs the deferred functions under a lock", function()
+    local c <close> = new_cluster()
+    hold_lock(c, 1)
+    c:stop(1)
+    t.eq(c:programs("undo")[1].code, 0)
+    t.ok(is_lock_free(c, 2))
+  end, SEEDS)
+
+  t.it("failed cleanup after a crash delays only its own lease", function()
+    local c <close>, holder = start_service()
+    make_leader(c, holder)
+    hold_lock(c, holder)
+    local client_lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 60000 }))
+    c:program("undo", { node = holder })
+    c:crash(holder, { auto_restart = true })
+    t.ok(is_lock_free(c, holder % 3 + 1))
+    c:run_for(8000)
+    t.eq(#c:programs "work", 1)
+    t.gt(#c:programs "undo", 3, "the command is retried")
+    expect_takeover(c, 2, 3000)
+    t.ok(has_problem(c, holder, "cleanup command failed"))
+    t.ok(c:query("kv", "lease", { id = client_lease.id }).id, "a client's lease is not released")
+  end, SEEDS)
+
+  for _, recovers in ipairs { true, false } do
+    t.it("failed cleanup keeps the lease until " .. (recovers and "a retry works" or "it expires"), function()
+      local c <close>, holder = start_service { checks = true }
+      c:program("undo", { run_ms = 5, code = 3 })
+      set(c, "sick/n" .. holder, "fail")
+      c:run_for(4000)
+      t.ok(has_problem(c, holder, "failed: exit status 3"))
+      if recovers then c:program("undo", { run_ms = 5 }) end
+      expect_takeover(c, 2, recovers and 1000 or 9000)
+      t.ok(recovers or c:now_ms() - c:programs("undo")[1].started_ms > 8900, "the lease expired")
+      c:run_for(500)
+      t.eq(has_problem(c, holder, "cleanup command"), not recovers)
+    end, SEEDS)
+  end
+end)
