@@ -1,9 +1,13 @@
 /* Cluster time: the replicated clock used for expiration.
  *
  * Only a leader advances cluster time, using its monotonic clock, and at most one election timeout
- * past the last round acknowledged by a quorum. Every message carries the sender's value, and
- * receivers keep the maximum. A new leader therefore resumes from the highest value known to its
- * voters, and overlapping leaders cannot advance cluster time faster than a single clock. */
+ * past the last round acknowledged by a quorum.
+ *
+ * A lease must not expire early, so between any two entries of a log, cluster time must not advance
+ * faster than real time. A value is therefore meaningful only together with a log. For example, a
+ * restarted majority resumes from its last entry, while a partitioned node may remember a much later
+ * value. Adopting that value would expire the leases granted since the restart. Each node keeps in
+ * resume_us the latest value that is valid for its own log, and a leader never adopts a value. */
 #include "base/min.h"
 #include "raft/raft_internal.h"
 
@@ -27,15 +31,37 @@ bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us)
             cluster_time_us - r->cluster_time.known_us <= AHEAD_MAX_US);
 }
 
-void cluster_time_observe(struct raft *r, uint64_t cluster_time_us)
+void cluster_time_follow(struct raft *r, uint64_t leader_time_us)
 {
-    if (cluster_time_us > r->cluster_time.known_us) {
-        r->cluster_time.known_us = cluster_time_us;
+    struct cluster_time *e = &r->cluster_time;
+    e->known_us = e->term == r->term ? max_u64(e->known_us, leader_time_us) : leader_time_us;
+    e->term = r->term;
+    if (trail_last(&r->trail).term == r->term) { /* The log is a prefix of the leader's log. */
+        e->resume_us = max_u64(e->resume_us, e->known_us);
     }
+}
+
+void cluster_time_on_replicated(struct raft *r)
+{
+    r->cluster_time.resume_us = r->cluster_time.known_us;
+}
+
+uint64_t cluster_time_for_candidate(const struct raft *r, struct raft_pos candidate_last)
+{
+    struct raft_pos last = trail_last(&r->trail);
+    bool same_log = last.index == candidate_last.index && last.term == candidate_last.term;
+    return same_log ? r->cluster_time.resume_us : 0;
+}
+
+void cluster_time_on_vote(struct raft *r, uint64_t voter_time_us)
+{
+    r->cluster_time.resume_us = max_u64(r->cluster_time.resume_us, voter_time_us);
 }
 
 void cluster_time_start(struct raft *r)
 {
+    r->cluster_time.term = r->term;
+    r->cluster_time.known_us = r->cluster_time.resume_us;
     r->cluster_time.counted_us = r->now_us;
     r->cluster_time.until_us = r->now_us + r->options.election_min_us;
 }
@@ -47,6 +73,7 @@ void cluster_time_advance(struct raft *r)
         return;
     }
     e->known_us = raft_cluster_time_us(r, r->now_us);
+    e->resume_us = e->known_us;
     uint64_t to_us = min_u64(r->now_us, e->until_us);
     e->counted_us = to_us > e->counted_us ? to_us : e->counted_us;
     if (r->now_us + r->options.election_min_us / 2 < e->until_us) {

@@ -226,6 +226,9 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
         return;
     }
     raft_peer(r, m->from)->granted = true;
+    if (!prevote) {
+        cluster_time_on_vote(r, m->cluster_time_us);
+    }
     bool own_vote = prevote || (r->durable_term == r->term && r->durable_vote == r->options.self);
     if (own_vote && majority_granted(r)) {
         on_election_won(r);
@@ -353,6 +356,7 @@ static void receive_request(struct raft *r, const struct raft_message *m)
     election_reset_timer(r);
     struct raft_message *reply = outbox_send_grant(r, m->from);
     reply->vote_reply = (struct raft_vote_reply){.granted = true};
+    reply->cluster_time_us = cluster_time_for_candidate(r, m->vote.last);
 }
 
 void election_receive_vote(struct raft *r, const struct raft_message *m)

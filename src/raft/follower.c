@@ -63,6 +63,7 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
     raft_set_leader(r, m->from);
+    cluster_time_follow(r, m->cluster_time_us);
     r->follower.last_contact_us = r->now_us;
     lease_promise(r, m->from, lease_us, &event->receive.sender);
     election_reset_timer(r);
@@ -167,6 +168,7 @@ static bool append_entries(struct raft *r, const struct raft_event *event)
             config++;
         }
     }
+    cluster_time_on_replicated(r);
     return true;
 }
 

@@ -39,6 +39,7 @@ struct raft *raft_new(const struct raft_options *options, const struct raft_boot
     r->commit_index = boot->snapshot.index;
 
     r->cluster_time.known_us = boot->cluster_time_us;
+    r->cluster_time.resume_us = boot->cluster_time_us;
     r->promise = boot->promise;
     r->quiet_until_us = boot->quiet_until_us;
 
@@ -290,7 +291,6 @@ static void receive_message(struct raft *r, const struct raft_event *event)
         !raft_message_plausible(r, m)) {
         return;
     }
-    cluster_time_observe(r, m->cluster_time_us);
     switch (m->type) {
     case RAFT_MESSAGE_APPEND:
         follower_receive_append(r, event);
@@ -489,12 +489,14 @@ void raft_step(struct raft *r, const struct raft_event *event, struct raft_effec
     ASSERT(event->now_us >= r->now_us);
     r->now_us = event->now_us;
     raft_index commit_before = r->commit_index;
-    uint64_t time_before_us = r->cluster_time.known_us;
+    struct cluster_time time_before = r->cluster_time;
     outbox_clear(&r->out);
     cluster_time_advance(r);
     dispatch_event(r, event);
     ASSERT(r->commit_index >= commit_before);
-    ASSERT(r->cluster_time.known_us >= time_before_us);
+    if (r->cluster_time.term == time_before.term) {
+        ASSERT(r->cluster_time.known_us >= time_before.known_us);
+    }
     fill_effects(r, effects);
 }
 

@@ -240,7 +240,7 @@ struct raft_message {
     raft_id from;
     raft_id to;
     raft_term term;
-    uint64_t cluster_time_us; /* Highest cluster time known to the sender. */
+    uint64_t cluster_time_us; /* Sender's cluster time; see cluster_time.c. */
     union {
         struct raft_append append;
         struct raft_append_reply append_reply;

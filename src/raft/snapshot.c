@@ -192,6 +192,7 @@ void snapshot_installed(struct raft *r, const struct raft_event *event)
     ASSERT(membership_valid(members));
     ASSERT(last.index > r->commit_index);
     trail_reset(&r->trail, last);
+    cluster_time_on_replicated(r);
     writes_truncate(&r->writes, last.index + 1);
     r->durable_index = last.index;
     r->commit_index = last.index;

@@ -90,6 +90,7 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
     if (election_below_floor(r)) {
         return;
     }
+    cluster_time_follow(r, m->cluster_time_us);
     struct raft_pos last = trail_last(&r->trail);
     bool current = r->role == RAFT_FOLLOWER && m->term == r->term && m->from == r->leader;
     /* Ignore a delayed message from an aborted transfer if the log has grown since. */

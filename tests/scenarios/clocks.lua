@@ -99,6 +99,23 @@ t.describe("a lease", function()
     t.ge(remaining(c, lease), 7000)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
 
+  t.it("does not expire early when a node returns with a later cluster time", function(mode)
+    local c <close> = t.cluster { n = 3, mode = mode }
+    c:start()
+    c:wait_leader()
+    c:run_for(50000) -- An idle cluster does not write this time to the log.
+    c:isolate(3)
+    for id = 1, 2 do c:crash(id) end
+    for id = 1, 2 do c:restart(id) end
+    local leader = c:wait_leader(10000, { among = { 1, 2 } })
+    local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 30000 })).id
+    c:heal()
+    c:run_for(10000)
+    t.ge(remaining(c, lease), 19000)
+    t.ok(c:transfer(3))
+    t.ge(remaining(c, lease), 18000)
+  end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
+
   t.it("keeps its remaining time when a single-node cluster restarts", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()

@@ -265,7 +265,8 @@ function mk.time.now_ms() end
 -- Returns wall-clock time in milliseconds since the Unix epoch.
 ---@return integer ms
 function mk.time.wall_ms() end
--- Returns cluster time, a replicated clock that advances only while there is a leader.
+-- Returns cluster time, a replicated clock that advances only while there is a leader. The result
+--- can decrease after a leader change.
 ---@return integer ms
 function mk.time.cluster_time_ms() end
 
