@@ -33,8 +33,8 @@ static void check_keys(const struct state_node *n, struct bounds b)
 
 static void check_object(struct walk *w, const struct object *o)
 {
-    ASSERT(o->epoch > 0);
-    ASSERT(o->epoch <= w->lifetime->epoch);
+    ASSERT(object_epoch(o) > 0);
+    ASSERT(object_epoch(o) <= w->lifetime->epoch);
     w->object_bytes += o->size_bytes;
 }
 
@@ -87,7 +87,7 @@ void state_check(const struct state *s)
     const struct lifetime *l = &s->lifetime;
     uint64_t reachable = check_tree(l, &s->current) + check_tree(l, &s->incoming);
     const struct state_snapshot *snapshot;
-    uint32_t epoch = l->epoch;
+    uint64_t epoch = l->epoch;
     TAILQ_FOREACH (snapshot, &l->live, link) {
         ASSERT(snapshot->epoch < epoch);
         epoch = snapshot->epoch;

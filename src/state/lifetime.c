@@ -20,7 +20,7 @@ _Static_assert(sizeof(struct retired_chunk) <= POOL_OBJECT_BYTES_MAX,
 /* State of the post-order traversal that frees a replaced tree. */
 struct retired_tree {
     struct object object;
-    uint32_t epoch; /* Earlier snapshots may reference the tree. */
+    uint64_t epoch; /* Earlier snapshots may reference the tree. */
     size_t depth;
     struct {
         struct state_node *node;
@@ -51,7 +51,8 @@ void *lifetime_alloc(struct lifetime *l, size_t size_bytes)
 {
     ASSERT(size_bytes <= UINT32_MAX);
     struct object *o = pool_alloc(&l->pool, (uint32_t)size_bytes);
-    o->epoch = l->epoch;
+    o->epoch_low = (uint32_t)l->epoch;
+    o->epoch_high = (uint16_t)(l->epoch >> 32);
     l->object_bytes += size_bytes;
     return o;
 }
@@ -106,13 +107,13 @@ static struct object *pop_retired(struct lifetime *l, struct state_snapshot *sna
 
 /* Frees an object retired in `epoch`, or passes it to the newest snapshot that references it.
  * Returns the cost in steps. */
-static size_t free_or_defer(struct lifetime *l, struct object *o, uint32_t epoch)
+static size_t free_or_defer(struct lifetime *l, struct object *o, uint64_t epoch)
 {
     struct state_snapshot *s = TAILQ_FIRST(&l->live);
     while (s != NULL && s->epoch >= epoch) {
         s = TAILQ_NEXT(s, link);
     }
-    if (s != NULL && o->epoch <= s->epoch) {
+    if (s != NULL && object_epoch(o) <= s->epoch) {
         add_retired(l, s, o);
         return 1;
     }
@@ -201,8 +202,8 @@ bool lifetime_reclaim(struct lifetime *l, size_t steps_max)
 
 struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current)
 {
-    /* Enough for one snapshot per second for a century. */
-    ASSERT(l->epoch < UINT32_MAX);
+    /* Range reads take snapshots. The limit allows 80,000 per second for a century. */
+    ASSERT(l->epoch < OBJECT_EPOCH_MAX);
     struct state_snapshot *snapshot = alloc_metadata(l, sizeof *snapshot);
     snapshot->tree = *current;
     snapshot->retired = NULL;

@@ -23,7 +23,7 @@ struct retired_chunk;
 struct state_snapshot {
     struct object object;
     struct tree tree;
-    uint32_t epoch;                /* Includes objects created up to this epoch. */
+    uint64_t epoch;                /* Includes objects created up to this epoch. */
     struct retired_chunk *retired; /* Retired objects kept alive by this snapshot. */
     TAILQ_ENTRY(state_snapshot) link;
 };
@@ -33,8 +33,8 @@ struct retired_tree;
 STAILQ_HEAD(retired_tree_list, retired_tree);
 
 struct lifetime {
-    uint32_t epoch;                /* Current epoch. */
-    uint32_t newest;               /* epoch of the newest live snapshot; 0 if none */
+    uint64_t epoch;                /* Current epoch. */
+    uint64_t newest;               /* epoch of the newest live snapshot; 0 if none */
     struct snapshot_list live;     /* newest first */
     struct snapshot_list released; /* Snapshots awaiting reclamation. */
     struct retired_tree_list retired_trees;
@@ -52,7 +52,7 @@ void *lifetime_alloc(struct lifetime *l, size_t size_bytes);
 /* Returns true if a snapshot references this object, which makes it immutable. */
 static inline bool lifetime_is_shared(const struct lifetime *l, const struct object *o)
 {
-    return o->epoch <= l->newest;
+    return object_epoch(o) <= l->newest;
 }
 /* Frees an object removed from the current tree once no snapshot references it. */
 void lifetime_retire(struct lifetime *l, struct object *o);

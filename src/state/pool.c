@@ -33,10 +33,12 @@ enum {
 /* A free cell keeps its index at the same offset as struct object. */
 struct free_cell {
     struct free_cell *next;
-    uint32_t cell;
+    uint16_t cell;
 };
 _Static_assert(offsetof(struct free_cell, cell) == offsetof(struct object, cell),
                "cell offsets must match");
+_Static_assert((SLAB_BYTES_MIN << SLAB_DOUBLINGS_MAX) / sizeof(struct object) < UINT16_MAX,
+               "cell indexes must fit");
 
 struct slab {
     LIST_ENTRY(slab) link; /* Linked while the slab has free cells. */
@@ -187,7 +189,7 @@ static struct object *alloc_cell(struct slab *s)
     }
     ASAN_UNPOISON_MEMORY_REGION(cell, s->cell_bytes);
     struct object *o = (struct object *)(void *)cell;
-    o->cell = s->touched++;
+    o->cell = (uint16_t)s->touched++;
     return o;
 }
 
@@ -196,7 +198,7 @@ struct object *pool_alloc(struct pool *p, uint32_t size_bytes)
     if (size_bytes > POOL_OBJECT_BYTES_MAX) {
         struct object *large = system_alloc(size_bytes);
         large->size_bytes = size_bytes;
-        large->cell = UINT32_MAX;
+        large->cell = UINT16_MAX;
         return large;
     }
     struct size_class c = size_class_for(size_bytes);

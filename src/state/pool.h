@@ -14,10 +14,18 @@
 
 /* Header of every pool object. */
 struct object {
-    uint32_t epoch;      /* Creation epoch; see lifetime.h. */
+    uint32_t epoch_low;  /* Low 32 bits of the creation epoch; see lifetime.h. */
     uint32_t size_bytes; /* Requested size. */
-    uint32_t cell;       /* Index within the slab. */
+    uint16_t cell;       /* Index within the slab. */
+    uint16_t epoch_high;
 };
+
+#define OBJECT_EPOCH_MAX ((UINT64_C(1) << 48) - 1)
+
+static inline uint64_t object_epoch(const struct object *o)
+{
+    return (uint64_t)o->epoch_high << 32 | o->epoch_low;
+}
 
 enum {
     POOL_OBJECT_BYTES_MAX = 32768, /* Larger objects are allocated individually. */
