@@ -1,5 +1,6 @@
 -- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
 local core = require "moonkeeper.core"
+local cursor = require "moonkeeper.cursor"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
@@ -7,23 +8,25 @@ local subscription = require "moonkeeper.kv.subscription"
 
 local kv = { watch = require "moonkeeper.watch", subscribe = subscription.subscribe }
 
-local PAGE_KEYS = 1000
-
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)
   for name, kind in pairs(base) do extra[name] = extra[name] or kind end
   return extra
 end
 
--- Options that are passed as command arguments. All others are proposal options.
+-- Options that are passed as arguments. All others are options of the proposal or the read.
 local arguments = { if_version = "number", lease = true, previous = "boolean", keep_lease = "boolean",
-  limit = "number", compare = "table", otherwise = "table", reserve = "boolean" }
+  limit = "number", compare = "table", otherwise = "table", reserve = "boolean",
+  revision = "number", after = "string", keys_only = "boolean" }
 local write_options = extend(options.propose, { fence = true, if_version = "number", previous = "boolean" })
 local set_options = extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
 local create_options = extend(options.propose, { fence = true, lease = true, reserve = "boolean" })
 local delete_range_options = extend(options.propose, { fence = true, previous = "boolean", limit = "number" })
 local txn_options = extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
-local list_options = extend(options.query, { keys_only = "boolean" })
+local get_options = extend(options.query, { revision = "number" })
+local count_options = { timeout_ms = "number", index = "number", read = options.query.read,
+  revision = "number" }
+local list_options = extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
 
 local function check_key(key)
   if type(key) ~= "string" then error("key must be a string, got " .. type(key), 3) end
@@ -65,10 +68,21 @@ local function add_range(keys, args)
   return args
 end
 
+-- Like the query "get", at the revision in opts.
+local function get_at_revision(key, opts)
+  local page, err = core.request("range", split_options(opts, { key = key }))
+  if not page then return nil, err end
+  local record = page.items[1]
+  if not record then return nil end
+  record.key, record.index = nil, page.revision
+  return record.value, record.version, record
+end
+
 -- Returns the value, version and full record of a key, or nil if the key does not exist.
 function kv.get(key, opts)
   check_key(key)
-  names.check_options(opts, options.query, 2)
+  names.check_options(opts, get_options, 2)
+  if opts and opts.revision then return get_at_revision(key, opts) end
   local found, err = raft.query("kv", "get", { key = key }, opts)
   if not found then return nil, err end
   if found.version then return found.value, found.version, found end
@@ -151,43 +165,34 @@ function kv.txn(ops, opts)
   return result.results, result.succeeded
 end
 
--- Calls on_page for each page of a list query. Each page is a separate read.
-local function each_page(args, opts, on_page)
-  local after
-  repeat
-    args.after = after
-    local page, err = raft.query("kv", "list", args, opts)
-    if not page then return nil, err end
-    on_page(page)
-    after = page.next
-  until after == nil or after == core.null
-  return true
-end
-
--- Returns an array of {key, value, version, ...} in key order.
+-- Returns an array of {key, value, version, ...} in key order. With a limit, the third result is
+-- {revision, more}.
 function kv.list(keys, opts)
   names.check_options(opts, list_options, 2)
-  local args, read_opts = add_range(keys, { limit = PAGE_KEYS }), {}
-  for name, value in pairs(opts or {}) do
-    if name == "keys_only" then args[name] = value else read_opts[name] = value end
+  local args, read_opts = split_options(opts, add_range(keys, {}))
+  if args.limit then
+    args.limit = args.limit >= 1 and math.tointeger(args.limit)
+      or error("limit must be a positive integer", 2)
   end
-  local items = core.array {}
-  local result, err = each_page(args, read_opts, function(page)
+  local range <close>, err = cursor.open(args, read_opts)
+  if not range then return nil, err end
+  local page = range.page
+  local items = page.items
+  while page.cursor do
+    page, err = range:advance()
+    if not page then return nil, err end
     table.move(page.items, 1, #page.items, #items + 1, items)
-  end)
-  if not result then return nil, err end
-  return items
+  end
+  if not args.limit then return items end
+  return items, nil, { revision = page.revision, more = page.more }
 end
 
 -- Returns the number of keys in a range.
 function kv.count(keys, opts)
-  names.check_options(opts, options.query, 2)
-  local count = 0
-  local result, err = each_page(add_range(keys, { count_only = true }), opts, function(page)
-    count = count + page.count
-  end)
-  if not result then return nil, err end
-  return count
+  names.check_options(opts, count_options, 2)
+  local page, err = core.request("range", split_options(opts, add_range(keys, { count_only = true })))
+  if not page then return nil, err end
+  return page.count
 end
 
 return kv

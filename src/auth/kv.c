@@ -37,6 +37,17 @@ static const char *const fields[] = {
     "ttl_ms",
     "keys",
     "group",
+    "revision",
+    "count",
+    "packed",
+    "prepare",
+    "sort",
+    "descending",
+    "min_version",
+    "max_version",
+    "min_created",
+    "max_created",
+    "message",
 };
 enum { FIELDS_KNOWN = sizeof fields / sizeof *fields };
 
@@ -146,6 +157,13 @@ static enum err check_key(const struct check *c, const struct arguments *a, enum
     return e != ERR_OK ? e : user_require(c->user, permission, key, c->errmsg);
 }
 
+static enum err check_key_or_range(const struct check *c, const struct arguments *a,
+                                   const char *permission)
+{
+    return is_present(a->at[KEY]) ? check_key(c, a, KEY, permission)
+                                  : check_range(c, a, permission);
+}
+
 /* Raising a fence locks out the lock holder, so it requires the lock permission. */
 static enum err check_fence(const struct check *c, struct bytes encoded)
 {
@@ -186,7 +204,7 @@ static enum err check_comparison(const struct check *c, struct bytes encoded)
     if (e != ERR_OK) {
         return e;
     }
-    return is_present(a.at[KEY]) ? check_key(c, &a, KEY, "read") : check_range(c, &a, "read");
+    return check_key_or_range(c, &a, "read");
 }
 
 static enum err check_nested_operation(const struct check *c, struct bytes encoded)
@@ -221,6 +239,9 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
             SCOPE_KEY,
             SCOPE_NEW_KEY,
             SCOPE_RANGE,
+            SCOPE_KEY_OR_RANGE,
+            SCOPE_ALL_KEYS,
+            SCOPE_NONE,
             SCOPE_FENCE,
             SCOPE_LEASE,
             SCOPE_TRANSACTION
@@ -233,7 +254,9 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
         {"fence", SCOPE_FENCE, "lock"},       {"lease_grant", SCOPE_LEASE, "write"},
         {"lease_keep", SCOPE_LEASE, "write"}, {"lease_revoke", SCOPE_LEASE, "write"},
         {"lease", SCOPE_LEASE, "write"},      {"leases", SCOPE_RANGE, "read"},
-        {"txn", SCOPE_TRANSACTION, NULL},
+        {"txn", SCOPE_TRANSACTION, NULL},     {"range", SCOPE_KEY_OR_RANGE, "read"},
+        {"compact", SCOPE_ALL_KEYS, "write"}, {"compacted", SCOPE_NONE, NULL},
+        {"abort", SCOPE_NONE, NULL},
     };
     size_t i = 0, count = sizeof operations / sizeof *operations;
     while (i < count && !bytes_is(name, operations[i].name)) {
@@ -257,6 +280,12 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
         return check_key(c, &a, PREFIX, operations[i].permission);
     case SCOPE_RANGE:
         return check_range(c, &a, operations[i].permission);
+    case SCOPE_KEY_OR_RANGE:
+        return check_key_or_range(c, &a, operations[i].permission);
+    case SCOPE_ALL_KEYS:
+        return user_require(c->user, operations[i].permission, bytes_of("", 0), c->errmsg);
+    case SCOPE_NONE:
+        return ERR_OK;
     case SCOPE_FENCE:
         return check_fence(c, encoded);
     case SCOPE_LEASE:

@@ -42,7 +42,9 @@ struct config_app {
 
 struct config_limits {
     uint64_t proposal_bytes;
-    uint64_t pending;     /* Maximum pending proposals and reads. */
+    uint64_t pending; /* Maximum pending proposals and reads. */
+    uint64_t history_bytes;
+    uint64_t range_bytes;
     uint64_t cache_bytes; /* log kept in memory for followers */
     uint64_t segment_bytes;
     uint64_t clients; /* connections */

@@ -76,11 +76,17 @@ static const struct setting snapshot_settings[] = {
 
 static const struct setting limits_settings[] = {
     SETTING("proposal_bytes", INTEGER, limits.proposal_bytes, "maximum command size in bytes",
-            .def = "1048576", .min = 1024, .max = CONFIG_PROPOSAL_BYTES_MAX, .simulated = true),
+            .def = "1638400", .min = 1024, .max = CONFIG_PROPOSAL_BYTES_MAX, .simulated = true),
     SETTING("pending", INTEGER, limits.pending, "maximum number of pending commands and reads",
             .def = "65536", .min = 16, .max = 1 << 24, .simulated = true),
     SETTING("cache_bytes", INTEGER, limits.cache_bytes, "size of the in-memory log cache in bytes",
             .def = "16777216", .min = 64 << 10, .max = INT64_C(1) << 36, .simulated = true),
+    SETTING("history_bytes", INTEGER, limits.history_bytes,
+            "bytes of recent key changes retained for watches and reads at older revisions",
+            .def = "16777216", .min = 64 << 10, .max = 1 << 30, .simulated = true),
+    SETTING("range_bytes", INTEGER, limits.range_bytes,
+            "memory budget for range reads in progress, in bytes", .def = "268435456",
+            .min = 1 << 20, .max = INT64_C(1) << 36, .simulated = true),
     SETTING("segment_bytes", INTEGER, limits.segment_bytes, "size of a log segment file in bytes",
             .def = "8388608", .min = 64 << 10, .max = 1 << 30, .simulated = true),
     SETTING(

@@ -39,6 +39,8 @@ static int status_for_error(enum err e)
     case ERR_CONFLICT:
     case ERR_FENCED:
         return 409;
+    case ERR_EXPIRED:
+        return 410;
     case ERR_TOO_LARGE:
         return 413;
     case ERR_REJECTED:
@@ -400,7 +402,8 @@ static const struct daemon_http_path kv_paths[] = {
     {.path = "/kv",
      .permission = "any",
      .help = "GET: list keys that start with prefix, in order, with their values; limit (default: "
-             "100), read. If the response has `next`, fetch the next page with after=NEXT"},
+             "100), read, revision. If the response has `next`, fetch the next page of the same "
+             "snapshot with after=NEXT&revision=INDEX"},
     {.path = "/kv/KEY",
      .permission = "any",
      .help = "GET, PUT or DELETE a key. GET: read, raw=1 (value only). PUT: lease. PUT and DELETE: "

@@ -251,10 +251,10 @@ static const struct kv_method {
     const char *path; /* a trailing '/' is followed by a key or lease ID */
     enum http_method method;
     const char *name;    /* kv command or query */
-    const char *args[4]; /* parameters passed as arguments; the rest are options */
+    const char *args[5]; /* parameters passed as arguments; the rest are options */
     node_reply_fn reply;
 } kv_methods[] = {
-    {"/kv", HTTP_GET, "list", {"prefix", "after", "limit"}, daemon_http_reply},
+    {"/kv", HTTP_GET, "list", {"prefix", "after", "limit", "revision"}, daemon_http_reply},
     {"/kv/", HTTP_GET, "get", {NULL}, reply_kv_get},
     {"/kv/", HTTP_PUT, "set", {"if_version", "lease"}, reply_kv_write},
     {"/kv/", HTTP_DELETE, "delete", {"if_version"}, reply_kv_write},

@@ -11,6 +11,7 @@
 #include "machine/st_path.h"
 #include "state/state.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum {
@@ -120,20 +121,17 @@ struct kv_context {
     size_t changed_count;
 };
 
-/* Decoded st.keys[key]; zeroed if the key does not exist. */
-struct record {
-    struct bytes value; /* borrowed from the state */
-    uint64_t version, created, changes;
-    bool has_lease;
-    int64_t lease;
-};
-
 void machine_kv_prefix(struct buffer *out)
 {
     static const struct value_key keys = {.kind = VALUE_KEY_STRING,
                                           .string = {(const uint8_t *)"keys", 4}};
     machine_data_prefix(out, "kv");
     st_path_add(out, &keys);
+}
+
+void machine_kv_add_key(struct bytes key, struct buffer *path)
+{
+    st_path_add(path, &(struct value_key){.kind = VALUE_KEY_STRING, .string = key});
 }
 
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch)
@@ -153,13 +151,13 @@ static struct bytes record_path(struct kv_context *t, struct bytes key)
         t->kv->table_bytes = path->size;
     }
     path->size = t->kv->table_bytes;
-    st_path_add(path, &(struct value_key){.kind = VALUE_KEY_STRING, .string = key});
+    machine_kv_add_key(key, path);
     return buffer_bytes(path);
 }
 
-/* Returns false if the record is malformed. Must take constant time, because one request can visit
+/* Must take constant time, because one request can visit
  * a thousand large records and this work is not metered. */
-static bool read_record(struct bytes kept, struct record *out)
+bool machine_kv_read_record(struct bytes kept, struct kv_record *out)
 {
     struct reader r = reader_of(kept);
     read_array_of(&r, RECORD_FIELDS);
@@ -176,11 +174,11 @@ static bool read_record(struct bytes kept, struct record *out)
     return r.err == ERR_OK;
 }
 
-static bool find_record(const struct kv_context *t, struct bytes path, struct record *out)
+static bool find_record(const struct kv_context *t, struct bytes path, struct kv_record *out)
 {
-    *out = (struct record){0};
+    *out = (struct kv_record){0};
     struct bytes kept;
-    return !state_get(t->call->state, path, &kept) || read_record(kept, out);
+    return !state_get(t->call->state, path, &kept) || machine_kv_read_record(kept, out);
 }
 
 static bool is_cheap(struct bytes value)
@@ -217,7 +215,7 @@ static bool mark_changed(struct kv_context *t, struct bytes key)
 }
 
 /* Writes a record. old is the current record, which must have no lease. */
-static bool put(struct kv_context *t, struct bytes path, const struct record *old,
+static bool put(struct kv_context *t, struct bytes path, const struct kv_record *old,
                 struct bytes value)
 {
     struct buffer *record = &t->kv->record;
@@ -239,7 +237,7 @@ static bool put(struct kv_context *t, struct bytes path, const struct record *ol
 }
 
 /* Returns true if the if_version condition is absent or satisfied. */
-static bool version_matches(const struct arguments *a, const struct record *r)
+static bool version_matches(const struct arguments *a, const struct kv_record *r)
 {
     return (a->given & FIELD_IF_VERSION) == 0 || a->if_version == r->version;
 }
@@ -256,8 +254,8 @@ void machine_kv_write_key(struct bytes key, struct buffer *out)
 
 void machine_kv_write_record(struct bytes record, struct buffer *out)
 {
-    struct record r = {0};
-    if (!read_record(record, &r)) {
+    struct kv_record r = {0};
+    if (!machine_kv_read_record(record, &r)) {
         write_map(out, 0);
         return;
     }
@@ -281,7 +279,7 @@ static bool set(struct kv_context *t, const struct arguments *a)
         return false;
     }
     struct bytes path = record_path(t, a->key);
-    struct record old;
+    struct kv_record old;
     if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
         !mark_changed(t, a->key) || !put(t, path, &old, a->value)) {
         return false;
@@ -302,7 +300,7 @@ static bool create(struct kv_context *t, const struct arguments *a)
     snprintf(text + a->prefix.size, CREATED_BYTES + 1, "%016" PRIx64, t->call->index);
     struct bytes key = bytes_of(text, a->prefix.size + CREATED_BYTES);
     struct bytes path = record_path(t, key);
-    struct record old;
+    struct kv_record old;
     if (!find_record(t, path, &old) || old.version != 0 || !mark_changed(t, key) ||
         !put(t, path, &old, a->value)) {
         return false;
@@ -321,7 +319,7 @@ static bool delete (struct kv_context *t, const struct arguments *a)
         return false;
     }
     struct bytes path = record_path(t, a->key);
-    struct record old;
+    struct kv_record old;
     if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
         (old.version != 0 && !mark_changed(t, a->key))) {
         return false;
@@ -335,7 +333,7 @@ static bool delete (struct kv_context *t, const struct arguments *a)
 
 static bool get(struct kv_context *t, const struct arguments *a)
 {
-    struct record found;
+    struct kv_record found;
     bool is_query = (a->given & FIELD_OP) == 0;
     if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(t, record_path(t, a->key), &found) ||
         (!is_query && !is_cheap(found.value))) {
@@ -532,7 +530,8 @@ static bool key_at(struct kv_context *t, const struct range *a, const struct sta
     return has_prefix && (a->to.data == NULL || bytes_compare(*key, a->to) < 0);
 }
 
-static void write_item(struct buffer *out, struct bytes key, const struct record *r, bool keys_only)
+void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
+                           struct buffer *out)
 {
     write_map(out, 4u + r->has_lease + !keys_only);
     write_u64_field(out, "changes", r->changes);
@@ -564,18 +563,18 @@ static bool list(struct kv_context *t, const struct range *a)
     buffer_clear(items);
     bool on = state_seek(&c, t->call->state, record_path(t, range_start(t, a)));
     for (; on && key_at(t, a, &c, &key); on = state_next(&c)) {
-        struct record r;
+        struct kv_record r;
         bytes += key.size + (a->keys_only || a->count_only ? 0 : c.value.size);
         has_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !a->count_only);
         if (has_more) {
             break;
         }
-        if (!a->count_only && !read_record(c.value, &r)) {
+        if (!a->count_only && !machine_kv_read_record(c.value, &r)) {
             return false;
         }
         count++;
         if (!a->count_only) {
-            write_item(items, key, &r, a->keys_only);
+            machine_kv_write_item(key, &r, a->keys_only, items);
         }
         buffer_clear(last);
         buffer_add_bytes(last, key);
@@ -640,6 +639,17 @@ bool machine_kv_has_bound_lease(struct state *state, const char *hash)
                  memcmp(c.key.data, path.data, path.size) == 0;
     buffer_close(&path);
     return found;
+}
+
+uint64_t machine_kv_compacted(const struct state *state)
+{
+    struct buffer path = {0};
+    struct bytes value;
+    machine_data_prefix(&path, "kv");
+    machine_kv_add_key(bytes_of_string("compacted"), &path);
+    uint64_t revision = state_get(state, buffer_bytes(&path), &value) ? view_as_u64(value) : 0;
+    buffer_close(&path);
+    return revision;
 }
 
 void machine_kv_close(struct machine_kv *kv)

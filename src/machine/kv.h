@@ -33,6 +33,8 @@ bool machine_kv_is_builtin(struct bytes source);
 
 /* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
+/* Appends a kv key to that prefix, which yields the state key of its record. */
+void machine_kv_add_key(struct bytes key, struct buffer *path);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
 /* Encodes a stored record in reply format: {value, version, created, changes, lease}. */
@@ -41,6 +43,21 @@ void machine_kv_write_key(struct bytes key, struct buffer *out);
 
 /* Returns true if a lease is bound to this hexadecimal proof hash. */
 bool machine_kv_has_bound_lease(struct state *state, const char *hash);
+
+/* Decoded st.keys[key]; zeroed if the key does not exist. */
+struct kv_record {
+    struct bytes value; /* MessagePack, borrowed from the stored record */
+    uint64_t version, created, changes;
+    bool has_lease;
+    int64_t lease;
+};
+/* Decodes a stored record in constant time. Returns false if it is malformed. */
+bool machine_kv_read_record(struct bytes kept, struct kv_record *out);
+/* Encodes an item of a listing: {key, value, version, created, changes, lease}. */
+void machine_kv_write_item(struct bytes key, const struct kv_record *r, bool keys_only,
+                           struct buffer *out);
+/* Returns the revision of the last "compact" command, or 0. */
+uint64_t machine_kv_compacted(const struct state *state);
 
 /* A command or query with MessagePack arguments. The functions below return false, leaving result
  * unchanged, if the call must run in Lua. */

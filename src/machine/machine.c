@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <lauxlib.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "base/assert.h"
@@ -401,6 +402,20 @@ bool machines_list(const struct machines *m, size_t i, struct machine_info *out)
     }
     *out = m->list[i]->info;
     return true;
+}
+
+void machines_write_list(const struct machines *m, struct buffer *out)
+{
+    write_array(out, (uint32_t)m->count);
+    for (size_t i = 0; i < m->count; i++) {
+        const struct machine_info *info = &m->list[i]->info;
+        char hash[17];
+        snprintf(hash, sizeof hash, "%016" PRIx64, info->hash);
+        write_map(out, 3);
+        write_text_field(out, "name", info->name);
+        write_u64_field(out, "version", info->version);
+        write_text_field(out, "hash", hash);
+    }
 }
 
 struct machine *machine_find(const struct machines *m, struct bytes name)

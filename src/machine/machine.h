@@ -162,5 +162,7 @@ struct bytes machines_protected_prefixes(struct machines *m);
 
 /* Gets the i-th installed state machine in name order. Returns false if i is out of range. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);
+/* Appends the installed state machines as [{name, version, hash}, ...]. */
+void machines_write_list(const struct machines *m, struct buffer *out);
 
 #endif

@@ -368,6 +368,7 @@ static const struct {
 } timers[] = {
     {proposals_deadline, proposals_tick},
     {reads_deadline, reads_tick},
+    {kv_ranges_deadline, kv_ranges_tick},
     {peer_rpc_deadline, peer_rpc_tick},
     {script_messages_deadline, script_messages_tick},
     {presence_deadline, presence_tick},
@@ -465,6 +466,7 @@ void node_round_end(struct node *n)
     node_flush_replies(n);
     flush(n); /* Send replies before doing background work. */
     script_leases_round(n);
+    kv_ranges_round(n);
     more |= state_defragment(n->state);
     more |= state_reclaim(n->state, RECLAIM_CHUNKS);
     commit_feed_pump(n);

@@ -41,6 +41,7 @@
 #include "node/requests/delegated_lease.h"
 #include "node/requests/disk_full.h"
 #include "node/requests/kv_history.h"
+#include "node/requests/kv_ranges.h"
 #include "node/requests/proposals.h"
 #include "node/requests/quota.h"
 #include "node/requests/reads.h"
@@ -105,6 +106,7 @@ struct node {
     struct catch_up catch_up;
     struct users users;
     struct kv_history history;
+    struct kv_ranges ranges;
     struct snapshot_take snapshot_take;
     struct snapshot_install snapshot_install;
 

@@ -10,7 +10,9 @@
 
 enum {
     DEFAULT_PENDING_MAX = 65536,
-    DEFAULT_PROPOSAL_BYTES = 1 << 20,
+    DEFAULT_PROPOSAL_BYTES = 1600 << 10,
+    DEFAULT_HISTORY_BYTES = 16 << 20,
+    DEFAULT_RANGE_BYTES = 256 << 20,
     DEFAULT_CACHE_BYTES = 16 << 20,
     DEFAULT_SESSION_TTL_MS = 3600 * 1000,
 };
@@ -152,6 +154,8 @@ static void copy_options(struct node *n, const struct node_options *options)
     o->proposal_bytes_max =
         o->proposal_bytes_max != 0 ? o->proposal_bytes_max : DEFAULT_PROPOSAL_BYTES;
     o->cache_bytes_max = o->cache_bytes_max != 0 ? o->cache_bytes_max : DEFAULT_CACHE_BYTES;
+    o->history_bytes_max = o->history_bytes_max != 0 ? o->history_bytes_max : DEFAULT_HISTORY_BYTES;
+    o->range_bytes_max = o->range_bytes_max != 0 ? o->range_bytes_max : DEFAULT_RANGE_BYTES;
     o->session_ttl_ms = o->session_ttl_ms != 0 ? o->session_ttl_ms : DEFAULT_SESSION_TTL_MS;
 }
 
@@ -234,6 +238,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     proposals_init(n);
     machine_timers_init(n);
     reads_init(n);
+    kv_ranges_init(n);
     peer_rpc_init(n);
     script_messages_init(n);
     snapshot_take_init(n);
@@ -327,6 +332,7 @@ void node_free(struct node *n)
     commit_feed_close(n);
     apply_close(n);
     users_close(n);
+    kv_ranges_close_all(n);
     kv_history_close(n);
     machines_free(n->machines);
     state_free(n->state);

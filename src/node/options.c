@@ -39,6 +39,8 @@ struct node_options config_options(const struct config *c)
         .segment_bytes = c->limits.segment_bytes,
         .pending_max = (uint32_t)c->limits.pending,
         .proposal_bytes_max = (uint32_t)c->limits.proposal_bytes,
+        .history_bytes_max = c->limits.history_bytes,
+        .range_bytes_max = c->limits.range_bytes,
         .cache_bytes_max = c->limits.cache_bytes,
         .snapshot = {.entries = c->snapshot.entries,
                      .bytes = c->snapshot.bytes,

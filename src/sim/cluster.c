@@ -118,6 +118,8 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
                 .raft = o->raft,
                 .segment_bytes = o->segment_bytes,
                 .session_ttl_ms = o->session_ttl_ms,
+                .history_bytes_max = o->history_bytes_max,
+                .range_bytes_max = o->range_bytes_max,
                 .cache_bytes_max = o->cache_bytes_max,
                 .pending_max = o->pending_max,
                 .proposal_bytes_max = o->proposal_bytes_max,

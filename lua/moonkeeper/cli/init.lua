@@ -5,7 +5,6 @@
 local core = require "moonkeeper.cli.core"
 local mk = require "moonkeeper"
 
-local PAGE_KEYS = 1000
 local COLORS = { warn = "\27[33m", bad = "\27[31m" }
 
 local cli = setmetatable({}, { __index = core })
@@ -78,6 +77,18 @@ end
 -- Like request_machine, but exits on failure.
 function cli.call_machine(...) return cli.check(cli.request_machine(...)) end
 
+-- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read first,
+-- because a cursor could expire while the output is blocked.
+function cli.read_range(args, level)
+  local page = cli.call("range", args, { read = level, timeout_ms = cli.timeout_ms() })
+  local pages = { page }
+  while page.cursor do
+    page = cli.call("range_next", page.cursor, page.offset)
+    pages[#pages + 1] = page
+  end
+  return pages
+end
+
 -- Parses the optional ARGS operand of propose and query.
 function cli.machine_args(argument)
   if not argument then return nil end
@@ -103,12 +114,10 @@ end
 
 -- Returns all kv records whose keys start with the prefix.
 function cli.list(prefix)
-  local items, after = mk.array {}, nil
-  repeat
-    local page = cli.query("kv", "list", { prefix = prefix, limit = PAGE_KEYS, after = after })
-    table.move(page.items, 1, #page.items, #items + 1, items)
-    after = page.next
-  until not after
+  local items = mk.array {}
+  for _, page in ipairs(cli.read_range { prefix = prefix }) do
+    table.move(cli.decode(page.items), 1, #page.items, #items + 1, items)
+  end
   return items
 end
 

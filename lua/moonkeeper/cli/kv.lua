@@ -8,13 +8,16 @@ local DELETE_BATCH_KEYS = 1000
 local FENCE_FLAG = {
   "fence", "LOCK:TOKEN", "fail if a newer holder of LOCK has written; omit LOCK: for a token from lead",
 }
+local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
-local function query(name, args, flags)
-  return cli.call_machine("query", "kv", name, args, { read = flags.read })
+local function read_record(key, flags)
+  local revision = cli.integer_flag(flags, "revision", "a log index")
+  if not revision then return cli.call_machine("query", "kv", "get", { key = key }, { read = flags.read }) end
+  return cli.read_range({ key = key, revision = revision }, flags.read)[1].items[1] or {}
 end
 
 local function get(args, flags)
-  local record = query("get", { key = args[1] }, flags)
+  local record = read_record(args[1], flags)
   if not record.version then cli.fail("not_found", ('key "%s" not found'):format(args[1])) end
   if cli.output == "json" then return cli.print(record) end
   local value = record.value
@@ -89,48 +92,54 @@ local function to_cell(value)
   return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
 end
 
--- Calls visit for each page of a listing. A listing with a limit has a single page.
-local function each_page(request, flags, visit)
-  repeat
-    local page = query("list", request, flags)
-    visit(page)
-    request.after = page.next
-  until request.limit or not request.after
+-- Calls visit for each record of a listing. Returns the last page.
+local function each_record(request, flags, visit)
+  local pages = cli.read_range(request, flags.read)
+  for _, page in ipairs(pages) do
+    for _, item in ipairs(page.items) do visit(item) end
+  end
+  return pages[#pages]
 end
 
 local function print_count(request, flags)
   if request.limit then cli.usage_error "--count cannot be combined with --limit" end
-  local count = 0
   request.count_only = true
-  each_page(request, flags, function(page) count = count + page.count end)
-  cli.printf(cli.output == "json" and '{"count":%d}' or "%d", count)
+  cli.printf(cli.output == "json" and '{"count":%d}' or "%d", cli.read_range(request, flags.read)[1].count)
+end
+
+-- Encodes each record separately, because a listing can exceed the size limit of a single value.
+local function print_json(request, flags)
+  local records, last = {}, nil
+  local page = each_record(request, flags, function(item)
+    records[#records + 1], last = cli.to_json(item), item.key
+  end)
+  io.write('{"index":', page.revision, ',"items":[', table.concat(records, ","), "]",
+    page.more and ',"next":' .. cli.to_json(last) or "", "}\n")
 end
 
 local function print_keys(request, flags)
   request.keys_only = true
-  each_page(request, flags, function(page)
-    for _, item in ipairs(page.items) do io.write(item.key, "\n") end
-  end)
+  each_record(request, flags, function(item) io.write(item.key, "\n") end)
 end
 
 local function print_records(request, flags)
   local rows = {}
-  each_page(request, flags, function(page)
-    for _, item in ipairs(page.items) do
-      rows[#rows + 1] = { to_cell(item.key), item.version, to_cell(item.value) }
-    end
+  each_record(request, flags, function(item)
+    rows[#rows + 1] = { to_cell(item.key), item.version, to_cell(item.value) }
   end)
   cli.table("KEY|>VERSION|VALUE", rows)
 end
 
 local function list(args, flags)
   local after = flags.after ~= "" and flags.after or nil
-  local request = { prefix = args[1] or "", limit = cli.integer_flag(flags, "limit"), after = after }
+  local request = { prefix = args[1] or "", limit = cli.integer_flag(flags, "limit"), after = after,
+    revision = cli.integer_flag(flags, "revision", "a log index") }
+  if request.limit == 0 then cli.invalid_flag(flags, "limit", "a positive integer") end
   if after and #after > KEY_BYTES_MAX then cli.usage_error "--after exceeds the maximum key length" end
   if flags.count then
     print_count(request, flags)
   elseif cli.output == "json" then
-    cli.print(query("list", request, flags))
+    print_json(request, flags)
   elseif cli.output == "simple" then
     print_keys(request, flags)
   else
@@ -173,7 +182,7 @@ return {
     summary = "print a value",
     about = "Print the value of KEY. Text and binary values are printed verbatim, others as JSON. Exits with "
       .. "status 1 if the key does not exist.",
-    flags = { cli.READ_FLAG },
+    flags = { REVISION_FLAG, cli.READ_FLAG },
   },
   {
     name = "put", arguments = "KEY VALUE", min = 2, run = put,
@@ -195,12 +204,14 @@ return {
   {
     name = "list", arguments = "[PREFIX]", max = 1, run = list,
     summary = "list keys and values in order",
-    about = "List keys that start with PREFIX, in order, with their values. With -o json, print one page; "
-      .. 'pass its "next" field to --after to get the following page.',
+    about = "List keys that start with PREFIX, in order, with their values. The listing is a snapshot at "
+      .. 'one revision. To continue a listing with --limit, pass the "next" and "index" fields of -o json '
+      .. "to --after and --revision.",
     flags = {
       { "limit", "N", "maximum number of keys" },
       { "after", "KEY", "begin after this key" },
       { "count", false, "print only the number of keys" },
+      REVISION_FLAG,
       cli.READ_FLAG,
     },
   },

@@ -10,6 +10,7 @@
 --   st.revoked[account]   true while a removed user still has leases; the table is nil when empty
 --   st.protected          list of prefixes that require the "programs" permission; nil when empty
 --   st.fences[name]       highest fencing token seen
+--   st.compacted          revision below which reads are rejected; nil before the first compaction
 --
 -- `version` is the log index of a key's last write, `created` is the index at which the key was
 -- created, and `changes` counts its writes. Versions are globally ordered and never reused, even
@@ -737,7 +738,8 @@ local function count(st, args, meta)
 end
 
 -- { prefix = or from =, to =, ... }: lists a range in key order. If the page reaches the key or
--- size limit, the reply includes `next`. Pass it as `after` to continue.
+-- size limit, the reply includes `next`. Pass it as `after` to continue, and `index` as `revision`
+-- to read the same snapshot.
 local function list(st, args, meta)
   only(args, "prefix from to after limit keys_only count_only")
   if get_flag(args, "count_only") then
@@ -791,6 +793,29 @@ local function delete_range(st, args, meta, changed)
     remove(st, deleted[i], st.keys[deleted[i]], changed)
   end
   return { deleted = deleted, previous = previous, more = more, index = meta.index }
+end
+
+-- { revision = }: makes all nodes reject reads at older revisions.
+local function compact(st, args, meta)
+  only(args, "revision")
+  local revision = args.revision
+  if math_type(revision) ~= "integer" then
+    reject("revision must be an integer")
+  end
+  local failure = format("cannot compact at revision %d: ", revision)
+  if revision >= meta.index then
+    error({ code = "invalid", message = failure .. "it is a future revision" })
+  elseif revision <= (st.compacted or -1) then
+    error({ code = "expired", message = failure .. "it has been compacted" })
+  end
+  meta.quota("exempt")
+  st.compacted = revision
+  return { index = meta.index }
+end
+
+-- Returns the revision of the last compaction, or 0.
+local function get_compacted(st, _, meta)
+  return { revision = st.compacted or 0, index = meta.index }
 end
 
 -- ---- transactions --------------------------------------------------------------------------------
@@ -889,11 +914,38 @@ local function check_list(value, name)
   return value or {}
 end
 
+-- A listing cannot be continued within its transaction, so it must be complete up to its limit.
+local function list_complete(st, args, meta)
+  local limit = args.limit
+  if limit == nil and not args.count_only then
+    args.limit = LIST_MAX
+  end
+  local page = list(st, args, meta)
+  if page.next and not (limit and #page.items == limit) then
+    local message = "cannot list more than %d keys or 1 MiB, or count more than %d keys, in a transaction. "
+      .. "Set a lower limit, or list the keys afterward at the revision of the transaction"
+    error({ code = "too_large", message = format(message, LIST_MAX, COUNT_MAX) })
+  end
+  return page
+end
+
+-- { message = }: rejects the whole transaction if its branch is taken.
+local function abort(_, args)
+  only(args, "message")
+  reject(type(args.message) == "string" and args.message or "the transaction was aborted")
+end
+
 local ALL_OPS = {
-  run = { set = set, create = create, delete = delete, delete_range = delete_range, get = get, list = list },
-  names = "set, create, delete, delete_range, get, list or txn",
+  run = {
+    set = set, create = create, delete = delete, delete_range = delete_range, get = get, list = list_complete,
+    abort = abort,
+  },
+  names = "set, create, delete, delete_range, get, list, abort or txn",
 }
-local READ_OPS = { run = { get = get, list = list }, names = "get, list or txn (queries are read-only)" }
+local READ_OPS = {
+  run = { get = get, list = list_complete, abort = abort },
+  names = "get, list, abort or txn (queries are read-only)",
+}
 
 -- Evaluates all comparisons, including nested ones, before any write. Returns the plan { succeeded
 -- =, ops = }, in which each nested transaction is replaced by its own plan.
@@ -1014,6 +1066,7 @@ return {
     delete = delete,
     delete_range = delete_range,
     txn = txn,
+    compact = compact,
     fence = fence,
     lease_grant = lease_grant,
     lease_keep = lease_keep,
@@ -1023,6 +1076,9 @@ return {
     user_removed = user_removed,
     wake = on_wake,
   },
-  query = { get = get, list = list, txn = txn_read, lease = get_lease, leases = list_leases },
+  query = {
+    get = get, list = list, txn = txn_read, lease = get_lease, leases = list_leases,
+    compacted = get_compacted,
+  },
   wake = wake,
 }

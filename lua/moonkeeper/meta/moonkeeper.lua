@@ -368,7 +368,12 @@ function mk.raft.snapshot(ms) end
 ---@class mk.KvItem: mk.KvRecord
 ---@field key string Full key.
 
----@class mk.KvListOptions: mk.QueryOptions
+---@class mk.KvReadOptions: mk.QueryOptions
+---@field revision integer? Log index to read at. Fails with `expired` if it is no longer retained. Default: the latest.
+
+---@class mk.KvListOptions: mk.KvReadOptions
+---@field limit integer? Maximum number of records. Default: all.
+---@field after string? Begin after this key.
 ---@field keys_only boolean? Omit the values.
 
 ---@class mk.KvDeleteOptions: mk.ProposeOptions
@@ -472,7 +477,7 @@ mk.kv = {}
 -- Returns the value, version and full record of a key, or nil if the key does not exist.
 ---@async
 ---@param key string
----@param opts mk.QueryOptions?
+---@param opts mk.KvReadOptions?
 ---@return any value nil if there is no such key
 ---@return integer|mk.Error|nil version
 ---@return mk.KvRecord? record
@@ -497,17 +502,18 @@ function mk.kv.delete(key, opts) end
 ---@param opts mk.KvDeleteRangeOptions?
 ---@return {deleted: string[], more: boolean, index: integer, previous: mk.KvItem[]?}? deleted, mk.Error? err
 function mk.kv.delete_range(keys, opts) end
--- Returns the records of a range in key order. Each page of 1,000 keys or 1 MiB is a separate
--- linearizable read.
+-- Returns the records of a range in key order. The result is a snapshot at one revision. With
+-- `opts.limit`, the third result reports whether more keys remain. To read them from the same
+-- snapshot, pass its `revision`, and the last key as `after`.
 ---@async
 ---@param keys mk.KvRange
 ---@param opts mk.KvListOptions?
----@return mk.KvItem[]? items, mk.Error? err
+---@return mk.KvItem[]? items, mk.Error? err, {revision: integer, more: boolean}? page
 function mk.kv.list(keys, opts) end
--- Returns the number of keys in a range. Each page of 10,000 keys is a separate linearizable read.
+-- Returns the number of keys in a range at one revision.
 ---@async
 ---@param keys mk.KvRange
----@param opts mk.QueryOptions?
+---@param opts mk.KvReadOptions?
 ---@return integer? count, mk.Error? err
 function mk.kv.count(keys, opts) end
 -- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits. Such
@@ -549,8 +555,10 @@ function mk.kv.watch(prefix, opts) end
 ---@return mk.Hook? hook, mk.Error? err
 function mk.kv.subscribe(name, prefix, fn, opts) end
 -- Runs a list of operations atomically. Each has an `op` field ("set", "create", "delete",
--- "delete_range", "get", "list" or "txn") and the arguments of that operation. A transaction can
--- modify each key only once. Returns the results in order and whether the comparisons succeeded.
+-- "delete_range", "get", "list", "abort" or "txn") and the arguments of that operation. A
+-- transaction can modify each key only once. If a "list" exceeds 1,000 keys or 1 MiB, the
+-- transaction fails with `too_large`. An "abort" rejects the transaction with its `message`.
+-- Returns the results in order and whether the comparisons succeeded.
 ---@async
 ---@param ops table[]
 ---@param opts mk.KvTxnOptions?

@@ -8,6 +8,7 @@
 #include "node/api/params.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum {
@@ -55,6 +56,8 @@ static const struct option_names propose_options = {
 static const struct option_names query_options = {
     {"timeout_ms", "read", "index", "changed_from"},
     "unknown option; valid options: timeout_ms, read, index and changed_from"};
+static const struct option_names range_options = {
+    {"timeout_ms", "read", "index"}, "unknown option; valid options: timeout_ms, read and index"};
 static const struct option_names load_options = {
     {"timeout_ms", "forward"}, "unknown option; valid options: timeout_ms and forward"};
 
@@ -186,6 +189,21 @@ static void call_propose(const struct call *c, struct params *p)
     buffer_close(&payload);
 }
 
+/* Authorizes a query and queues it as the read r, whose query and caller are filled in. */
+static void submit_read(const struct call *c, const struct machine_request *q,
+                        struct read_request r)
+{
+    if (!authorize_request(c, q)) {
+        return;
+    }
+    struct buffer query = {0};
+    write_query(c, q, &query);
+    r.query = buffer_bytes(&query);
+    r.caller = *c->caller;
+    reads_add(c->n, &r);
+    buffer_close(&query);
+}
+
 static void call_query(const struct call *c, struct params *p)
 {
     struct bytes machine = params_text(p, ENTRY_MACHINE_NAME_MAX);
@@ -198,20 +216,73 @@ static void call_query(const struct call *c, struct params *p)
     }
     const struct machine_request q = {
         .machine = machine, .name = name, .args = args, .is_query = true};
-    if (!authorize_request(c, &q)) {
+    /* State machines cannot read the history, so the node serves listings at a revision. */
+    bool has_revision =
+        bytes_is(machine, "kv") && bytes_is(name, "list") && view_get(args, "revision").size > 0;
+    submit_read(c, &q,
+                (struct read_request){.kind = has_revision ? READ_RANGE : READ_QUERY,
+                                      .level = o.level,
+                                      .index = o.index,
+                                      .awaits_change = o.awaits_change,
+                                      .version = o.version,
+                                      .timeout_us = o.timeout_us});
+}
+
+static struct machine_request make_kv_query(const char *name, struct bytes args)
+{
+    return (struct machine_request){.machine = bytes_of_string("kv"),
+                                    .name = bytes_of_string(name),
+                                    .args = args,
+                                    .is_query = true};
+}
+
+static void call_range(const struct call *c, struct params *p)
+{
+    const struct machine_request q = make_kv_query("range", params_raw(p));
+    struct options o = params_options(p, &range_options);
+    if (!params_end(p) || o.error != NULL) {
+        reject_params(c, o.error);
         return;
     }
-    struct buffer query = {0};
-    write_query(c, &q, &query);
-    reads_add(c->n, &(struct read_request){.kind = READ_QUERY,
-                                           .level = o.level,
-                                           .query = buffer_bytes(&query),
-                                           .index = o.index,
-                                           .awaits_change = o.awaits_change,
-                                           .version = o.version,
-                                           .timeout_us = o.timeout_us,
-                                           .caller = *c->caller});
-    buffer_close(&query);
+    submit_read(
+        c, &q,
+        (struct read_request){
+            .kind = READ_RANGE, .level = o.level, .index = o.index, .timeout_us = o.timeout_us});
+}
+
+static void call_range_next(const struct call *c, struct params *p)
+{
+    /* The lifetime of the cursor limits the duration of the read. */
+    struct read_request r = {.kind = READ_RANGE,
+                             .level = READ_LOCAL,
+                             .index = c->n->apply.last_applied,
+                             .timeout_us = KV_CURSOR_SECONDS * UINT64_C(1000000)};
+    uint64_t *const numbers[] = {&r.range.cursor, &r.range.offset, &r.range.at.revision,
+                                 &r.range.at.changes};
+    for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
+        *numbers[i] = params_next(p) ? read_u64(&p->r) : 0;
+    }
+    struct machine_request q = make_kv_query("range", (struct bytes){0});
+    struct errmsg errmsg = {""};
+    share_id user = share_id_of(c->caller->user);
+    if (!params_end(p) || r.range.cursor == 0) {
+        reject_params(c, NULL);
+    } else if (kv_ranges_get_args(c->n, r.range.cursor, user, &q.args, &errmsg) != ERR_OK) {
+        reply_status(c, ERR_EXPIRED, errmsg.text);
+    } else {
+        submit_read(c, &q, r);
+    }
+}
+
+static void call_range_close(const struct call *c, struct params *p)
+{
+    uint64_t cursor = params_next(p) ? read_u64(&p->r) : 0;
+    if (!params_end(p) || cursor == 0) {
+        reject_params(c, NULL);
+        return;
+    }
+    kv_ranges_close(c->n, cursor, share_id_of(c->caller->user));
+    reply_status(c, ERR_OK, NULL);
 }
 
 static void call_changes(const struct call *c, struct params *p)
@@ -223,28 +294,20 @@ static void call_changes(const struct call *c, struct params *p)
         reject_params(c, NULL);
         return;
     }
-    struct buffer query = {0}, args = {0};
+    struct buffer args = {0};
     write_map(&args, 1);
     write_text(&args, "prefix");
     write_str(&args, prefix);
-    const struct machine_request q = {.machine = bytes_of_string("kv"),
-                                      .name = bytes_of_string("list"),
-                                      .args = buffer_bytes(&args),
-                                      .is_query = true};
-    if (authorize_request(c, &q)) {
-        write_query(c, &q, &query);
-        reads_add(c->n, &(struct read_request){
-                            .kind = READ_CHANGES,
-                            .level = READ_LOCAL,
-                            .query = buffer_bytes(&query),
-                            .index = from - 1,
-                            .version = from,
-                            .long_poll = timeout_us > 0,
-                            .timeout_us = timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000,
-                            .caller = *c->caller});
-    }
+    const struct machine_request q = make_kv_query("list", buffer_bytes(&args));
+    submit_read(c, &q,
+                (struct read_request){.kind = READ_CHANGES,
+                                      .level = READ_LOCAL,
+                                      .index = from - 1,
+                                      .version = from,
+                                      .long_poll = timeout_us > 0,
+                                      .timeout_us =
+                                          timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000});
     buffer_close(&args);
-    buffer_close(&query);
 }
 
 static void call_load(const struct call *c, struct params *p)
@@ -632,6 +695,18 @@ const struct node_method node_methods[] = {
      "execute a state machine command. " OPTIONS_OF_PROPOSE, call_propose, 0},
     {"query", "any", "machine, name, [args], [options]", "the query result",
      "run a state machine query. " OPTIONS_OF_QUERY, call_query, 0},
+    {"range", "any", "args, [options]",
+     "{items, cursor, offset, revision, index, records, bytes, more, count}",
+     "read a key range at one revision and return its first page. Arguments: key, prefix, or from "
+     "and to; after; revision; limit; sort; descending; min_version; max_version; min_created; "
+     "max_created; keys_only; count; count_only; packed; prepare. Options: timeout_ms, read, index",
+     call_range, 0},
+    {"range_next", "any", "cursor, offset, [revision], [changes]", "the next page",
+     "continue a range on the same node, with the cursor and offset of the previous page. The last "
+     "page has no cursor",
+     call_range_next, 0},
+    {"range_close", "any", "cursor", "nil", "close a cursor before its last page", call_range_close,
+     0},
     {"changes", "any", "prefix, from, [timeout_ms]",
      "{changes = [{index, key, after, before}, ...], next}, or {compacted}",
      "list locally applied kv changes under a prefix, starting at index `from`. Waits for the "

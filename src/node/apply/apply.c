@@ -61,6 +61,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     users_machine_changed(n, (struct bytes){0});
     catch_up_limit_replay(n, last_applied);
     n->apply.last_applied = last_applied;
+    kv_ranges_close_all(n);
     kv_history_reset(n);
     n->apply.cluster_time_ms = meta->cluster_time_ms;
     n->apply.wall_ms = meta->wall_ms;

@@ -10,17 +10,13 @@
 #include "wire/writer.h"
 
 enum {
-    HISTORY_BYTES_MAX = 16 << 20,
     BLOCK_BYTES = 64 << 10,
+    EVICT_BYTES_MAX = 4 << 20, /* Freed at a time, which takes about a millisecond. */
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
+    VISITED_MAX = 50000,      /* Includes the changes of other keys. */
     LAST_BYTES_MAX = 4 << 20, /* Limit on changes stored in a snapshot. */
-};
-
-struct kv_change {
-    raft_index index;
-    struct bytes key, before, after; /* State key and records; an absent record is empty. */
 };
 
 /* Header of a stored change. */
@@ -48,6 +44,32 @@ static void evict_oldest(struct kv_history *h)
     free(block);
 }
 
+bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from)
+{
+    return !TAILQ_EMPTY(&h->blocks) && TAILQ_FIRST(&h->blocks)->last >= from;
+}
+
+static bool can_evict(const struct kv_history *h)
+{
+    return h->bytes > h->bytes_max && !kv_history_blocks_eviction(h, h->pinned) &&
+           TAILQ_FIRST(&h->blocks) != TAILQ_LAST(&h->blocks, history_blocks);
+}
+
+static void evict_excess(struct kv_history *h)
+{
+    size_t initial_bytes = h->bytes;
+    while (can_evict(h) && initial_bytes - h->bytes < EVICT_BYTES_MAX) {
+        evict_oldest(h);
+    }
+}
+
+bool kv_history_pin(struct kv_history *h, raft_index from)
+{
+    h->pinned = from;
+    evict_excess(h);
+    return can_evict(h);
+}
+
 static struct history_block *reserve_block(struct kv_history *h, size_t size)
 {
     struct history_block *last = TAILQ_LAST(&h->blocks, history_blocks);
@@ -59,9 +81,7 @@ static struct history_block *reserve_block(struct kv_history *h, size_t size)
     *block = (struct history_block){.size = capacity};
     TAILQ_INSERT_TAIL(&h->blocks, block, link);
     h->bytes += capacity;
-    while (h->bytes > HISTORY_BYTES_MAX && TAILQ_FIRST(&h->blocks) != block) {
-        evict_oldest(h);
-    }
+    evict_excess(h);
     return block;
 }
 
@@ -101,21 +121,40 @@ static void on_change(void *ctx, struct bytes key, struct bytes before, struct b
                                       .after = after});
 }
 
-/* Reads the next change in a block. Returns false at the end. */
-static bool next_change(const struct history_block *block, size_t *at, struct kv_change *out)
+/* ---- Iteration ------------------------------------------------------------------------------- */
+
+bool kv_history_next(struct kv_history_position *at, struct kv_change *out)
 {
-    struct change_header header;
-    if (*at >= block->used) {
+    if (at->block != NULL && at->offset == at->block->used) {
+        *at = (struct kv_history_position){.block = TAILQ_NEXT(at->block, link)};
+    }
+    if (at->block == NULL) {
         return false;
     }
-    memcpy(&header, block->bytes + *at, sizeof header);
-    const uint8_t *from = block->bytes + *at + sizeof header;
+    struct change_header header;
+    memcpy(&header, at->block->bytes + at->offset, sizeof header);
+    const uint8_t *from = at->block->bytes + at->offset + sizeof header;
     out->index = header.index;
     out->key = bytes_of(from, header.key_bytes);
     out->before = bytes_of(from + header.key_bytes, header.before_bytes);
     out->after = bytes_of(out->before.data + header.before_bytes, header.after_bytes);
-    *at += sizeof header + header.key_bytes + header.before_bytes + header.after_bytes;
+    at->offset += sizeof header + header.key_bytes + header.before_bytes + header.after_bytes;
     return true;
+}
+
+struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from)
+{
+    struct kv_history_position at = {0};
+    const struct history_block *block = TAILQ_LAST(&h->blocks, history_blocks);
+    for (; block != NULL && block->last >= from; block = TAILQ_PREV(block, history_blocks, link)) {
+        at.block = block;
+    }
+    struct kv_history_position next = at;
+    struct kv_change change;
+    while (kv_history_next(&next, &change) && change.index < from) {
+        at = next;
+    }
+    return at;
 }
 
 /* ---- Snapshot support ------------------------------------------------------------------------ */
@@ -123,20 +162,16 @@ static bool next_change(const struct history_block *block, size_t *at, struct kv
 void kv_history_write_last(const struct node *n, struct buffer *out)
 {
     const struct kv_history *h = &n->history;
-    const struct history_block *block;
+    struct kv_history_position at = kv_history_seek(h, n->apply.last_applied);
+    struct kv_change change;
     struct buffer fields = {0};
     uint32_t count = 0;
-    TAILQ_FOREACH (block, &h->blocks, link) {
-        struct kv_change change;
-        size_t at = block->last == n->apply.last_applied ? 0 : block->used;
-        while (fields.size <= LAST_BYTES_MAX && next_change(block, &at, &change)) {
-            if (change.index == n->apply.last_applied) {
-                write_bin(&fields, change.key);
-                write_bin(&fields, change.before);
-                write_bin(&fields, change.after);
-                count += 3;
-            }
-        }
+    while (fields.size <= LAST_BYTES_MAX && kv_history_next(&at, &change) &&
+           change.index == n->apply.last_applied) {
+        write_bin(&fields, change.key);
+        write_bin(&fields, change.before);
+        write_bin(&fields, change.after);
+        count += 3;
     }
     if (h->first <= n->apply.last_applied && fields.size <= LAST_BYTES_MAX) {
         write_array(out, count);
@@ -176,6 +211,8 @@ void kv_history_open(struct node *n)
 {
     struct kv_history *h = &n->history;
     TAILQ_INIT(&h->blocks);
+    h->bytes_max = n->options.history_bytes_max;
+    h->pinned = KV_HISTORY_UNPINNED;
     machine_kv_prefix(&h->prefix);
     init_from_snapshot(n);
     state_set_listener(n->state, &(struct state_listener){.prefix = buffer_bytes(&h->prefix),
@@ -214,7 +251,8 @@ struct history_scan {
     struct kv_history *history;
     struct buffer changes; /* encoded */
     uint32_t count;
-    raft_index last; /* Index of the last change added. */
+    uint32_t visited;
+    raft_index last; /* Index of the last change visited. */
     raft_index next; /* Resume index if the reply is full, otherwise 0. */
 };
 
@@ -235,19 +273,17 @@ static bool has_prefix(struct bytes key, struct bytes prefix)
 /* Adds a change if it matches the query. Returns false if the reply is full. */
 static bool scan_change(struct history_scan *r, const struct kv_change *change)
 {
-    if (change->index < r->q->from) {
-        return true;
-    }
-    struct bytes key = machine_kv_key(change->key, r->history->prefix.size, &r->history->scratch);
-    if (!has_prefix(key, r->q->prefix)) {
-        return true;
-    }
-    if ((r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX) &&
-        r->last != change->index) {
+    bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
+                   ++r->visited > VISITED_MAX;
+    if (is_full && r->last != change->index) {
         r->next = change->index;
         return false;
     }
     r->last = change->index;
+    struct bytes key = machine_kv_key(change->key, r->history->prefix.size, &r->history->scratch);
+    if (!has_prefix(key, r->q->prefix)) {
+        return true;
+    }
     r->count++;
     write_map(&r->changes,
               2 + (uint32_t)(change->after.size > 0) + (uint32_t)(change->before.size > 0));
@@ -256,18 +292,6 @@ static bool scan_change(struct history_scan *r, const struct kv_change *change)
     machine_kv_write_key(key, &r->changes);
     write_record(&r->changes, "after", change->after);
     write_record(&r->changes, "before", change->before);
-    return true;
-}
-
-static bool scan_block(struct history_scan *r, const struct history_block *block)
-{
-    struct kv_change change;
-    size_t at = 0;
-    while (next_change(block, &at, &change)) {
-        if (!scan_change(r, &change)) {
-            return false;
-        }
-    }
     return true;
 }
 
@@ -294,16 +318,17 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
         write_u64_field(out, "compacted", h->first);
         return true;
     }
-    const struct history_block *block;
-    TAILQ_FOREACH (block, &h->blocks, link) {
-        if (block->last >= q->from && !scan_block(&r, block)) {
-            break;
-        }
+    struct kv_history_position at = kv_history_seek(h, q->from);
+    struct kv_change change;
+    bool has_room = true;
+    while (has_room && kv_history_next(&at, &change)) {
+        has_room = scan_change(&r, &change);
     }
-    if (r.count > 0) {
+    bool has_reply = r.count > 0 || !has_room;
+    if (has_reply) {
         write_changes(out, r.count, buffer_bytes(&r.changes),
                       r.next != 0 ? r.next : n->apply.last_applied + 1);
     }
     buffer_close(&r.changes);
-    return r.count > 0;
+    return has_reply;
 }

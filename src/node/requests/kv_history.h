@@ -20,10 +20,25 @@ TAILQ_HEAD(history_blocks, history_block);
 struct kv_history {
     struct history_blocks blocks; /* Oldest first. */
     size_t bytes;
+    uint64_t bytes_max;   /* Exceeded only by pinned changes or by a single large change. */
+    raft_index pinned;    /* Changes from this index on are not evicted. */
     raft_index first;     /* The history is complete from this index on. */
     struct buffer prefix; /* State key prefix of kv records. */
     struct buffer scratch;
     struct buffer last; /* Changes from the snapshot being loaded. */
+};
+
+#define KV_HISTORY_UNPINNED UINT64_MAX
+
+struct kv_change {
+    raft_index index;
+    struct bytes key, before, after; /* State key and records; an absent record is empty. */
+};
+
+/* Iterator over the changes. It and the changes that it returns are valid until their eviction. */
+struct kv_history_position {
+    const struct history_block *block; /* NULL at the end */
+    size_t offset;
 };
 
 /* Starts recording changes. */
@@ -31,6 +46,17 @@ void kv_history_open(struct node *n);
 void kv_history_close(struct node *n);
 /* Resets the history after the state is replaced. */
 void kv_history_reset(struct node *n);
+
+/* Returns the position of the first change at or after index `from`. */
+struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from);
+/* Reads the change at the position and advances it. Returns false at the end. */
+bool kv_history_next(struct kv_history_position *at, struct kv_change *out);
+
+/* Replaces the pinned index, and evicts a bounded part of the changes that exceed the size limit as
+ * a result. Returns true if the call must be repeated to evict the rest. */
+bool kv_history_pin(struct kv_history *h, raft_index from);
+/* Returns true if pinning `from` prevents the eviction of the oldest changes. */
+bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
 
 /* Encodes the last applied entry's changes for a snapshot as [key, before, after, ...], or nil if
  * they are too large. */
@@ -42,7 +68,7 @@ void kv_history_load_last(struct node *n, struct bytes last_changes);
  * prefix, starting at index `from`. next is the index at which to resume. before or after is
  * omitted if the key did not exist at that point. If the range has been evicted, the function
  * appends {compacted} with the first available index. If there are no changes yet, it returns false
- * and appends nothing. */
+ * and appends nothing. The list is empty if a long run of changes had no match. */
 struct kv_history_query {
     raft_index from;
     struct bytes prefix;

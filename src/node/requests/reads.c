@@ -5,7 +5,6 @@
  * Reads that arrive in the same round form a batch that moves through the queues of struct reads
  * (reads.h). Ready reads are served round-robin by user, so a backlog delays only its owner. A
  * blocking query whose result is unchanged runs again only when a key that it read is written. */
-#include <stdio.h>
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -108,6 +107,14 @@ static void batch_remove(struct pending_read *x)
     }
 }
 
+/* Moves a read to a different batch. */
+static void batch_transfer(struct pending_read *x, struct read_batch *b)
+{
+    batch_remove(x);
+    TAILQ_INSERT_TAIL(&b->reads, x, link);
+    x->batch = b;
+}
+
 static struct read_batch *find_requested_batch(struct reads *r, uint64_t token)
 {
     struct read_batch *b;
@@ -125,6 +132,9 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
 {
     batch_remove(x);
     wheel_clear(&n->reads.deadlines, &x->deadline);
+    if (reply->err != ERR_OK && x->range.cursor != 0) {
+        kv_ranges_close(n, x->range.cursor, x->user);
+    }
     n->reads.count--;
     TAILQ_REMOVE(&n->reads.all, x, review_link);
     share_release(&x->bytes_claim);
@@ -248,6 +258,7 @@ void reads_add(struct node *n, const struct read_request *q)
         x->read_set->reader = x;
     }
     x->version = q->version;
+    x->range = q->range;
     x->min_index = q->index;
     x->batch = batch_for(n, q);
     TAILQ_INSERT_TAIL(&x->batch->reads, x, link);
@@ -402,9 +413,7 @@ static void move_read(struct pending_read *x, struct read_queue *to)
     if (b == NULL || b->index_only || b->index != 0) {
         b = batch_new(to, READ_LOCAL, false);
     }
-    batch_remove(x);
-    TAILQ_INSERT_TAIL(&b->reads, x, link);
-    x->batch = b;
+    batch_transfer(x, b);
 }
 
 static void wake_blocked_queries(struct node *n)
@@ -454,9 +463,17 @@ static void wait_for_index(struct reads *r, struct pending_read *x, raft_index i
         b->index = index;
         batch_move_in_order(b, &r->indexed);
     }
-    batch_remove(x);
-    TAILQ_INSERT_TAIL(&b->reads, x, link);
-    x->batch = b;
+    batch_transfer(x, b);
+}
+
+/* Completes a read whose result is in n->apply.result. */
+static void complete_with_result(struct node *n, struct pending_read *x, enum err err,
+                                 const struct errmsg *errmsg)
+{
+    const struct node_reply reply = {.err = err,
+                                     .message = errmsg->text[0] != 0 ? errmsg->text : NULL,
+                                     .result = buffer_bytes(&n->apply.result)};
+    complete_read(n, x, &reply);
 }
 
 static void serve_changes(struct node *n, struct pending_read *x)
@@ -478,10 +495,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             kv_history_write_empty(x->version, &n->apply.result);
         }
     }
-    complete_read(n, x,
-                  &(struct node_reply){.err = err,
-                                       .message = errmsg.text[0] != 0 ? errmsg.text : NULL,
-                                       .result = buffer_bytes(&n->apply.result)});
+    complete_with_result(n, x, err, &errmsg);
 }
 
 static void serve_query(struct node *n, struct pending_read *x)
@@ -501,60 +515,46 @@ static void serve_query(struct node *n, struct pending_read *x)
         move_read(x, &n->reads.unchanged);
         return;
     }
-    struct node_reply reply = {
-        .err = err,
-        .message = errmsg.text[0] != 0 ? errmsg.text : NULL,
-        .result = buffer_bytes(&n->apply.result),
-    };
-    complete_read(n, x, &reply);
+    complete_with_result(n, x, err, &errmsg);
 }
 
-/* Writes the installed state machines as [{name, version, hash}, ...]. */
-static void write_machines(const struct node *n, struct buffer *out)
+/* Performs one step of a range read. An unfinished read goes behind the other ready reads. */
+static void serve_range(struct node *n, struct pending_read *x)
 {
-    struct machine_info info;
-    size_t count = 0;
-    while (machines_list(n->machines, count, &info)) {
-        count++;
+    struct errmsg errmsg = {""};
+    struct machine_query query;
+    buffer_clear(&n->apply.result);
+    enum err err = read_query(n, x, &query, &errmsg);
+    if (err == ERR_OK) {
+        err = kv_ranges_step(n, &query, x->user, &x->range, &n->apply.result, &errmsg);
     }
-    write_array(out, (uint32_t)count);
-    for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
-        char hash[17];
-        snprintf(hash, sizeof hash, "%016llx", (unsigned long long)info.hash);
-        write_map(out, 3);
-        write_text_field(out, "name", info.name);
-        write_u64_field(out, "version", info.version);
-        write_text_field(out, "hash", hash);
+    if (err == ERR_OK && n->apply.result.size == 0) {
+        batch_transfer(x, batch_new(x->batch->queue, READ_LOCAL, false));
+    } else {
+        complete_with_result(n, x, err, &errmsg);
     }
 }
 
 static void serve_machines(struct node *n, struct pending_read *x)
 {
     struct buffer machines = {0};
-    write_machines(n, &machines);
+    machines_write_list(n->machines, &machines);
     complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&machines)});
     buffer_close(&machines);
 }
 
-static void serve_read(struct node *n, struct pending_read *x)
+static void serve_index(struct node *n, struct pending_read *x)
 {
-    if (x->kind == READ_MACHINES) {
-        serve_machines(n, x);
-        return;
-    }
-    if (x->kind == READ_QUERY) {
-        serve_query(n, x);
-        return;
-    }
-    if (x->kind == READ_CHANGES) {
-        serve_changes(n, x);
-        return;
-    }
     struct buffer index = {0};
     write_u64(&index, x->batch->index);
     complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&index)});
     buffer_close(&index);
 }
+
+static void (*const serve_by_kind[])(struct node *n, struct pending_read *x) = {
+    [READ_QUERY] = serve_query, [READ_MACHINES] = serve_machines, [READ_CHANGES] = serve_changes,
+    [READ_RANGE] = serve_range, [READ_BARRIER] = serve_index,     [READ_INDEX] = serve_index,
+};
 
 /* Moves a read that is ready to be served to another queue. The read index is preserved, because a
  * barrier returns it as its result. */
@@ -565,9 +565,7 @@ static void defer(struct pending_read *x, struct read_queue *to)
         b = batch_new(to, x->batch->level, x->batch->index_only);
         b->index = x->batch->index;
     }
-    batch_remove(x);
-    TAILQ_INSERT_TAIL(&b->reads, x, link);
-    x->batch = b;
+    batch_transfer(x, b);
 }
 
 void node_drained(struct node *n)
@@ -608,7 +606,7 @@ static void serve_or_hold(struct node *n, struct pending_read *x)
     if (is_disconnected(x)) {
         complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
     } else if (x->caller.can_receive == NULL || x->caller.can_receive(x->caller.ctx)) {
-        serve_read(n, x);
+        serve_by_kind[x->kind](n, x);
     } else if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
         complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     } else {

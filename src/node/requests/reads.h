@@ -7,6 +7,7 @@
 #include "auth/share.h"
 #include "base/wheel.h"
 #include "node/node.h"
+#include "node/requests/kv_ranges.h"
 #include "raft/raft.h"
 #include "state/state.h"
 
@@ -16,6 +17,7 @@ enum read_kind {
     READ_QUERY,    /* State machine query. */
     READ_MACHINES, /* List of state machines. */
     READ_CHANGES,  /* kv changes; see kv_history.h. */
+    READ_RANGE,    /* A page of a kv range; see kv_ranges.h. */
     READ_BARRIER,  /* Returns the read index once it is applied locally. */
     READ_INDEX,    /* Returns the read index without waiting for it to be applied. */
 };
@@ -34,6 +36,7 @@ struct pending_read {
     uint64_t version;
     bool long_poll; /* READ_CHANGES: block until a change exists. */
     bool was_held;  /* Was delayed by the caller's backpressure. */
+    struct kv_range_read range;
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
     share_id user;
@@ -67,11 +70,12 @@ struct reads {
 struct read_request {
     enum read_kind kind;
     enum read_level level;
-    struct bytes query; /* READ_QUERY, READ_CHANGES: write_query() in methods.c */
+    struct bytes query; /* write_query() in methods.c; empty for reads that have no arguments */
     raft_index index;   /* Minimum index to wait for, or 0. */
     bool awaits_change; /* Block until the result's version differs from version. */
     uint64_t version;
     bool long_poll; /* READ_CHANGES: block until there is a change at or after version. */
+    struct kv_range_read range; /* READ_RANGE */
     uint64_t timeout_us;
     struct node_caller caller;
 };

@@ -237,6 +237,8 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.spares = o->spares;
     c.raft = o->node.raft;
     c.segment_bytes = o->node.segment_bytes;
+    c.history_bytes_max = o->node.history_bytes_max;
+    c.range_bytes_max = o->node.range_bytes_max;
     c.cache_bytes_max = o->node.cache_bytes_max;
     c.pending_max = o->node.pending_max;
     c.proposal_bytes_max = o->node.proposal_bytes_max;

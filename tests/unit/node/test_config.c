@@ -56,7 +56,7 @@ static void minimal_config_uses_defaults(void **state)
     assert_true(c.prevote && c.check_quorum && c.fast_failover);
     assert_false(c.insecure);
     assert_null(c.log_format);
-    assert_int_equal(c.limits.proposal_bytes, 1 << 20);
+    assert_int_equal(c.limits.proposal_bytes, 1600 << 10);
     assert_int_equal(c.snapshot.entries, 200000);
     assert_int_equal(c.snapshot.bytes, 64 << 20);
     assert_int_equal(c.snapshot.keep_entries, 10000);

@@ -1,0 +1,34 @@
+-- Cursors over the `range` RPC method, for mk.kv and bundled:etcd. Not part of the public API.
+local core = require "moonkeeper.core"
+
+local cursor = {}
+
+--- A range read in progress. It pins a snapshot on the node until its last page is read or it is closed.
+---@class mk.Cursor
+---@field page table The latest reply. Its `cursor` field is nil on the last page.
+local Cursor = {}
+Cursor.__index = Cursor
+
+--- Starts a read. Returns a cursor on its first page, or nil and an error.
+function cursor.open(args, opts)
+  local page, err = core.request("range", args, opts)
+  if not page then return nil, err end
+  return setmetatable({ page = page }, Cursor)
+end
+
+--- Moves to the next page and returns it, or nil and an error. Only the first call on a prepared cursor
+--- has arguments, which are the position to read at.
+function Cursor:advance(revision, changes)
+  local page, err = core.request("range_next", self.page.cursor, self.page.offset, revision, changes)
+  self.page = page or self.page
+  return page, err
+end
+
+function Cursor:close()
+  if self.page.cursor then core.notify("range_close", self.page.cursor) end
+  self.page.cursor = nil
+end
+
+Cursor.__close = Cursor.close
+
+return cursor

@@ -1,0 +1,335 @@
+#include "node/requests/kv_scan.h"
+
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "machine/kv.h"
+#include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+enum {
+    /* Visiting a record or comparing two costs one unit, plus one for each UNIT_BYTES compared. */
+    STEP_UNITS = 4096,
+    UNIT_BYTES = 512,
+    PAGE_RECORDS_MAX = 1000,
+    PAGE_BYTES_MAX = 256 << 10, /* exceeded by at most one record */
+    CAPACITY_MIN = 128,
+};
+
+struct scan_entry {
+    struct bytes path, record; /* state key and stored record */
+    uint64_t rank;             /* value of a numeric sort field, or 0 */
+};
+
+/* ---- Bounds ---------------------------------------------------------------------------------- */
+
+/* Sets out to the state key of a kv key. State keys have the same order as their kv keys. */
+static void set_bound(const struct kv_scan *s, struct bytes key, struct buffer *out)
+{
+    /* No stored key is this long, so the remainder cannot affect a comparison. */
+    key.size = key.size < STATE_KEY_BYTES_MAX ? key.size : STATE_KEY_BYTES_MAX;
+    buffer_clear(out);
+    buffer_add_bytes(out, buffer_bytes(&s->history->prefix));
+    machine_kv_add_key(key, out);
+}
+
+static void set_bound_after(const struct kv_scan *s, struct bytes key, struct buffer *out)
+{
+    set_bound(s, key, out);
+    buffer_add_u8(out, 0);
+}
+
+static void set_prefix_end(struct kv_scan *s, struct bytes prefix)
+{
+    while (prefix.size > 0 && prefix.data[prefix.size - 1] == UINT8_MAX) {
+        prefix.size--;
+    }
+    if (prefix.size == 0) {
+        buffer_add_bytes(&s->hi, buffer_bytes(&s->history->prefix));
+        buffer_add_u8(&s->hi, UINT8_MAX); /* after all records; see machine/st_path.h */
+        return;
+    }
+    buffer_add_bytes(&s->scratch, prefix);
+    s->scratch.data[prefix.size - 1]++;
+    set_bound(s, buffer_bytes(&s->scratch), &s->hi);
+}
+
+static void set_bounds(struct kv_scan *s)
+{
+    const struct kv_query *q = s->query;
+    struct bytes from = q->key.data != NULL ? q->key : q->prefix.data != NULL ? q->prefix : q->from;
+    if (q->after.data != NULL && bytes_compare(q->after, from) >= 0) {
+        set_bound_after(s, q->after, &s->lo);
+    } else {
+        set_bound(s, from, &s->lo);
+    }
+    if (q->key.data != NULL) {
+        set_bound_after(s, q->key, &s->hi);
+    } else if (q->to.data != NULL) {
+        set_bound(s, q->to, &s->hi);
+    } else {
+        set_prefix_end(s, q->prefix);
+    }
+}
+
+void kv_scan_init(struct kv_scan *s, struct node *n, const struct kv_query *query,
+                  struct kv_version at)
+{
+    *s = (struct kv_scan){.at = at,
+                          .index = n->apply.last_applied,
+                          .query = query,
+                          .history = &n->history,
+                          .state = n->state,
+                          .position = kv_history_seek(&n->history, at.revision + 1),
+                          .changes_left = at.changes,
+                          .is_ordered = true};
+    set_bounds(s);
+    s->resume = buffer_bytes(&s->lo);
+}
+
+void kv_scan_close(struct kv_scan *s)
+{
+    if (s->snapshot != NULL) {
+        state_snapshot_release(s->state, s->snapshot);
+    }
+    free(s->entries);
+    buffer_close(&s->lo);
+    buffer_close(&s->hi);
+    buffer_close(&s->scratch);
+    *s = (struct kv_scan){0};
+}
+
+void kv_scan_pin(struct kv_scan *s)
+{
+    if (s->snapshot == NULL) {
+        s->snapshot = state_snapshot_take(s->state);
+    }
+}
+
+uint64_t kv_scan_memory_bytes(const struct kv_scan *s)
+{
+    return s->capacity * sizeof *s->entries + s->lo.capacity + s->hi.capacity + s->scratch.capacity;
+}
+
+/* ---- Ordering -------------------------------------------------------------------------------- */
+
+static struct kv_record decode_record(struct bytes stored)
+{
+    struct kv_record record = {0};
+    (void)machine_kv_read_record(stored, &record);
+    return record;
+}
+
+/* Strings are sorted by their contents, and other values by their encoding. */
+static struct bytes get_sort_value(const struct scan_entry *e)
+{
+    struct bytes value = decode_record(e->record).value;
+    struct reader r = reader_of(value);
+    struct bytes text = read_str_or_bin(&r, SIZE_MAX);
+    return r.err == ERR_OK ? text : value;
+}
+
+static int compare_bytes(struct kv_scan *s, struct bytes a, struct bytes b)
+{
+    s->work += (a.size < b.size ? a.size : b.size) / UNIT_BYTES;
+    return bytes_compare(a, b);
+}
+
+static bool is_before(struct kv_scan *s, const struct scan_entry *a, const struct scan_entry *b)
+{
+    int order = (a->rank > b->rank) - (a->rank < b->rank);
+    s->work++;
+    if (s->query->sort == KV_SORT_KEY) {
+        order = compare_bytes(s, a->path, b->path);
+    } else if (s->query->sort == KV_SORT_VALUE) {
+        order = compare_bytes(s, get_sort_value(a), get_sort_value(b));
+    }
+    if (order == 0) {
+        return compare_bytes(s, a->path, b->path) < 0;
+    }
+    return s->query->descending ? order > 0 : order < 0;
+}
+
+static void push_entry(struct kv_scan *s, const struct scan_entry *e)
+{
+    if (s->matched == s->capacity) {
+        s->capacity = s->capacity > 0 ? 2 * s->capacity : CAPACITY_MIN;
+        s->entries = alloc_resize(s->entries, s->capacity, sizeof *s->entries);
+    }
+    size_t at = s->matched++;
+    s->is_ordered = s->is_ordered && (at == 0 || is_before(s, &s->entries[at - 1], e));
+    while (!s->is_ordered && at > 0 && is_before(s, e, &s->entries[(at - 1) / 2])) {
+        s->entries[at] = s->entries[(at - 1) / 2];
+        at = (at - 1) / 2;
+    }
+    s->entries[at] = *e;
+}
+
+/* Moves the first entry of the heap to the slot that the heap vacates. */
+static void pop_entry(struct kv_scan *s)
+{
+    struct scan_entry *heap = s->entries;
+    size_t size = s->matched - s->selected - 1, at = 0;
+    struct scan_entry first = heap[0], last = heap[size];
+    for (size_t child = 1; child < size; child = 2 * at + 1) {
+        child += child + 1 < size && is_before(s, &heap[child + 1], &heap[child]);
+        if (!is_before(s, &heap[child], &last)) {
+            break;
+        }
+        heap[at] = heap[child];
+        at = child;
+    }
+    heap[at] = last;
+    heap[size] = first;
+}
+
+static const struct scan_entry *get_selected(const struct kv_scan *s, size_t i)
+{
+    return &s->entries[s->is_ordered ? i : s->matched - 1 - i];
+}
+
+static size_t get_result_bytes(const struct kv_scan *s, const struct scan_entry *e)
+{
+    return e->path.size - s->history->prefix.size + (s->query->keys_only ? 0 : e->record.size);
+}
+
+/* ---- Phases ---------------------------------------------------------------------------------- */
+
+static bool is_within(uint64_t value, uint64_t min, uint64_t max)
+{
+    return value >= min && (max == 0 || value <= max);
+}
+
+/* Collects a record of the range if it passes the filters. */
+static void collect(struct kv_scan *s, struct bytes path, struct bytes stored)
+{
+    const struct kv_query *q = s->query;
+    const struct kv_record r = decode_record(stored);
+    if (!q->count_only && is_within(r.version, q->min_version, q->max_version) &&
+        is_within(r.created, q->min_created, q->max_created)) {
+        uint64_t rank = q->sort == KV_SORT_CHANGES   ? r.changes
+                        : q->sort == KV_SORT_CREATED ? r.created
+                        : q->sort == KV_SORT_VERSION ? r.version
+                                                     : 0;
+        push_entry(s, &(struct scan_entry){.path = path, .record = stored, .rank = rank});
+    }
+}
+
+static bool is_old_enough(const struct kv_scan *s, struct bytes stored)
+{
+    return s->at.revision == s->index || decode_record(stored).version <= s->at.revision;
+}
+
+/* Returns true if the remaining keys of the state can affect only the count. */
+static bool has_enough(const struct kv_scan *s)
+{
+    const struct kv_query *q = s->query;
+    return q->count_only ||
+           (q->sort == KV_SORT_KEY && !q->descending && q->limit > 0 && s->matched > q->limit);
+}
+
+static void scan_state(struct kv_scan *s)
+{
+    struct state_cursor c;
+    bool on = s->snapshot != NULL ? state_seek_snapshot(&c, s->snapshot, s->resume)
+                                  : state_seek(&c, s->state, s->resume);
+    for (; on && compare_bytes(s, c.key, buffer_bytes(&s->hi)) < 0; on = state_next(&c)) {
+        if (++s->work > STEP_UNITS) {
+            s->resume = c.key;
+            return;
+        }
+        if (!is_old_enough(s, c.value)) {
+            continue;
+        }
+        s->count++;
+        if (!has_enough(s)) {
+            collect(s, c.key, c.value);
+        } else if (!s->query->count) {
+            break;
+        }
+    }
+    bool found_only_key = s->query->key.data != NULL && s->count > 0;
+    s->phase = found_only_key ? KV_SCAN_SORT : KV_SCAN_HISTORY;
+}
+
+static void visit_change(struct kv_scan *s, const struct kv_change *change)
+{
+    bool is_included = s->changes_left > 0 && change->index == s->at.revision + 1;
+    struct bytes stored = is_included ? change->after : change->before;
+    s->changes_left -= is_included;
+    if (stored.size > 0 && compare_bytes(s, change->key, buffer_bytes(&s->lo)) >= 0 &&
+        compare_bytes(s, change->key, buffer_bytes(&s->hi)) < 0 &&
+        (is_included || is_old_enough(s, stored))) {
+        s->count++;
+        collect(s, change->key, stored);
+    }
+}
+
+static void scan_history(struct kv_scan *s)
+{
+    for (; s->work < STEP_UNITS; s->work++) {
+        struct kv_change change;
+        if (!kv_history_next(&s->position, &change) || change.index > s->index) {
+            s->phase = KV_SCAN_SORT;
+            return;
+        }
+        visit_change(s, &change);
+    }
+}
+
+static void select_entries(struct kv_scan *s)
+{
+    for (; s->work < STEP_UNITS; s->work++) {
+        if (s->selected == s->matched || (s->query->limit > 0 && s->selected == s->query->limit)) {
+            s->phase = KV_SCAN_DONE;
+            return;
+        }
+        if (!s->is_ordered) {
+            pop_entry(s);
+        }
+        s->selected_bytes += get_result_bytes(s, get_selected(s, s->selected++));
+    }
+}
+
+bool kv_scan_step(struct kv_scan *s)
+{
+    s->work = 0;
+    if (s->phase == KV_SCAN_STATE) {
+        scan_state(s);
+    }
+    if (s->phase == KV_SCAN_HISTORY) {
+        scan_history(s);
+    }
+    if (s->phase == KV_SCAN_SORT) {
+        select_entries(s);
+    }
+    return s->phase == KV_SCAN_DONE;
+}
+
+/* ---- Results --------------------------------------------------------------------------------- */
+
+static struct bytes get_key(struct kv_scan *s, const struct scan_entry *e)
+{
+    return machine_kv_key(e->path, s->history->prefix.size, &s->scratch);
+}
+
+void kv_scan_write(struct kv_scan *s, struct buffer *out)
+{
+    uint32_t count = 0;
+    size_t bytes = 0;
+    while (s->written + count < s->selected && count < PAGE_RECORDS_MAX && bytes < PAGE_BYTES_MAX) {
+        bytes += get_result_bytes(s, get_selected(s, s->written + count++));
+    }
+    write_array(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        const struct scan_entry *e = get_selected(s, s->written++);
+        const struct kv_record record = decode_record(e->record);
+        machine_kv_write_item(get_key(s, e), &record, s->query->keys_only, out);
+    }
+}
+
+struct bytes kv_scan_last_key(struct kv_scan *s)
+{
+    return get_key(s, get_selected(s, s->written - 1));
+}
