@@ -35,6 +35,9 @@ local ERRORS_BY_CODE = {
 }
 -- These kv errors share a code and are distinguished by their message.
 local ERRORS_BY_MESSAGE = {
+  { "^cannot [%a ]+ revision .* compacted", 11, "etcdserver: mvcc: required revision has been compacted" },
+  { "^cannot [%a ]+ revision .* future", 11, "etcdserver: mvcc: required revision is a future revision" },
+  { "^cannot continue the range", 14, "etcdserver: request timed out" },
   { "^lease not found", 5, "etcdserver: requested lease not found" },
   { "^cannot keep the", 3, "etcdserver: key not found" },
   { "^cannot modify key", 3, "etcdserver: duplicate key given in txn request" },
@@ -51,15 +54,12 @@ function messages.raise(err)
   messages.fail(3, err.message)
 end
 
-local function call_kv(method, name, args, opts)
-  local done, err = method("kv", name, args, opts)
-  if not done then messages.raise(err) end
-  return done
-end
+-- Passes on the result of a request to the node, or raises its error.
+function messages.check(result, err) return result or messages.raise(err) end
 
-function messages.propose(command, args) return call_kv(mk.raft.propose, command, args) end
+function messages.propose(command, args) return messages.check(mk.raft.propose("kv", command, args)) end
 
-function messages.query(name, args, opts) return call_kv(mk.raft.query, name, args, opts) end
+function messages.query(name, args, opts) return messages.check(mk.raft.query("kv", name, args, opts)) end
 
 -- ---- responses ----------------------------------------------------------------------------------
 
@@ -106,18 +106,15 @@ end
 local RECORD_KEYS = messages.record { key = "key", value = "value", created = "created",
   version = "version", changes = "changes", lease = "lease" }
 
--- Appends kv records to a list of KeyValues. Replaces their non-string values with JSON.
-function messages.add_records(list, items)
-  for i = 1, #items do
-    local value = items[i].value
-    if value ~= nil and type(value) ~= "string" then items[i].value = mk.json.encode(value) end
-  end
-  messages.check_buffered(list:add(items, RECORD_KEYS))
-end
+-- Appends a packed page of kv records to a list of KeyValues. Non-string values become JSON.
+function messages.add_records(list, items) messages.check_buffered(list:add_packed(items, RECORD_KEYS)) end
 
--- Raises an error if a response of this size could not be buffered now.
-function messages.reserve(req, bytes)
-  messages.check_buffered(protobuf.list(req.format, "RangeResponse", "kvs"):check(bytes))
+messages.RESPONSE_BYTES_MAX = 128 << 20
+
+-- Estimates the encoded size of a range from its `records` and `bytes`. The estimate is slightly high.
+function messages.estimate_bytes(req, size)
+  if req.format == "json" then return size.bytes * 4 // 3 + size.records * 110 end
+  return size.bytes + size.records * 16
 end
 
 return messages

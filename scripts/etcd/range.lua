@@ -1,145 +1,110 @@
--- The etcd Range API. kv returns records in key order; filtering and sorting happen here.
+-- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. Its pages
+-- pass to the codec without being decoded, so Lua does no work per key.
+local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
-local mk = require "moonkeeper"
 
 local range = {}
 
-local PAGE = 1000 -- maximum page size of kv
-
-local SORTED_BY = { [0] = "key", "changes", "created", "version", "value" }
+local SORT_FIELDS = { [0] = "key", "changes", "created", "version", "value" }
+local DESCEND = 2
+local LOCAL_READ = { read = "local" }
 
 function range.check_key(request)
   if (request.key or "") == "" then messages.fail(3, "etcdserver: key is not provided") end
 end
 
+function range.check(request)
+  range.check_key(request)
+  local order = request.sort_order or 0
+  if not SORT_FIELDS[request.sort_target or 0] or order < 0 or order > DESCEND then
+    messages.fail(3, "etcdserver: invalid sort option")
+  end
+end
+
 function range.is_single(request) return (request.range_end or "") == "" end
 
--- Adds the range [key, range_end) to kv arguments. A range_end of "\0" means unbounded.
+-- Adds the key, or the range [key, range_end), to kv arguments. A range_end of "\0" means unbounded.
 function range.bounds(request, args)
-  args.from = request.key
-  if request.range_end ~= "\0" then args.to = request.range_end end
+  if range.is_single(request) then
+    args.key = request.key
+  else
+    args.from, args.to = request.key, request.range_end ~= "\0" and request.range_end or nil
+  end
   return args
 end
 
--- Returns true if the request needs local sorting or filtering, which requires the whole range.
-local function is_filtered(request)
-  for _, name in ipairs { "sort_order", "min_mod_revision", "max_mod_revision", "min_create_revision",
-    "max_create_revision" } do
-    if (request[name] or 0) ~= 0 then return true end
-  end
-  return false
+-- ---- single keys ---------------------------------------------------------------------------------
+
+-- Returns true if the kv operation "get" can answer the request.
+function range.is_get(request)
+  local filters = (request.min_mod_revision or 0) | (request.max_mod_revision or 0)
+    | (request.min_create_revision or 0) | (request.max_create_revision or 0)
+  return filters == 0 and (request.revision or 0) <= 0 and range.is_single(request)
 end
 
--- Returns the kv operations for a request: a read, plus a count if the read is limited.
-function range.operations(request)
-  if range.is_single(request) then return { { op = "get", key = request.key } } end
-  if request.count_only then return { range.bounds(request, { op = "list", count_only = true }) } end
-  local keys_only = request.keys_only and request.sort_target ~= 4 or nil -- 4: by value
-  local list = range.bounds(request, { op = "list", keys_only = keys_only })
-  if (request.limit or 0) <= 0 or is_filtered(request) then return { list } end
-  list.limit = request.limit + 1 -- The extra key determines the `more` flag.
-  return { list, range.bounds(request, { op = "list", count_only = true }) }
+-- Builds a RangeResponse, without its header, from the result of "get".
+function range.get_response(request, found)
+  if not found.version then return {} end
+  if request.count_only then return { count = 1 } end
+  if request.keys_only then found.value = nil end
+  return { count = 1, kvs = { messages.record(found, request.key) } }
 end
 
-local function filter(request, items)
-  local kept = {}
-  local function is_within(revision, which)
-    local min, max = request["min_" .. which] or 0, request["max_" .. which] or 0
-    return (min == 0 or revision >= min) and (max == 0 or revision <= max)
-  end
-  for _, item in ipairs(items) do
-    if is_within(item.version, "mod_revision") and is_within(item.created, "create_revision") then
-      kept[#kept + 1] = item
-    end
-  end
-  return kept
+-- ---- ranges --------------------------------------------------------------------------------------
+
+local function positive(number) return number and number > 0 and number or nil end
+
+-- Converts a RangeRequest to the arguments of a cursor.
+function range.arguments(request)
+  local excludes_all = (request.max_mod_revision or 0) < 0 or (request.max_create_revision or 0) < 0
+  return range.bounds(request, {
+    packed = true, count = true, count_only = request.count_only or excludes_all or nil,
+    keys_only = request.keys_only, revision = positive(request.revision), limit = positive(request.limit),
+    sort = SORT_FIELDS[request.sort_target], descending = request.sort_order == DESCEND or nil,
+    min_version = positive(request.min_mod_revision), max_version = positive(request.max_mod_revision),
+    min_created = positive(request.min_create_revision), max_created = positive(request.max_create_revision),
+  })
 end
 
-local function sort(request, items)
-  local target, order = request.sort_target or 0, request.sort_order or 0
-  if order == 0 and target == 0 then return end
-  local field, positions = SORTED_BY[target] or "key", {}
-  for i, item in ipairs(items) do
-    positions[item] = i
-    if field == "value" and type(item.value) ~= "string" then item.value = mk.json.encode(item.value) end
+-- Adds the current page of a cursor and all later pages to a list from messages.records.
+function range.copy_pages(records, list)
+  messages.add_records(list, records.page.items)
+  while records.page.cursor do
+    records.page.items = nil -- Many waiting requests must not exhaust the Lua heap.
+    messages.add_records(list, messages.check(records:advance()).items)
   end
-  table.sort(items, function(a, b)
-    if a[field] == b[field] then return positions[a] < positions[b] end
-    if order == 2 then a, b = b, a end
-    return a[field] < b[field]
-  end)
-end
-
--- Builds a RangeResponse, without its header, from the results of operations().
-function range.response(request, found, counted)
-  if request.count_only then return { count = found.count or found.version and 1 } end
-  local items = found.items or (found.version and { found }) or {}
-  if range.is_single(request) and items[1] then items[1].key = request.key end
-  local count = counted and counted.count or #items
-  local more = found.next ~= nil and found.next ~= mk.null
-  items = filter(request, items)
-  sort(request, items)
-  local limit, kvs = request.limit or 0, {}
-  if limit > 0 then more = #items > limit end
-  for i = 1, limit > 0 and math.min(limit, #items) or #items do
-    if request.keys_only then items[i].value = nil end
-    if i % 500 == 0 then mk.task.checkpoint() end
-    kvs[i] = messages.record(items[i])
-  end
-  return { kvs = kvs[1] and kvs, count = count, more = more or nil }
-end
-
--- Reads and merges all pages. Returns the log index at which the first page was read, so that a
--- watch starting at that index misses no changes.
-local function read_all(op, opts)
-  local name, limit, merged = op.op, op.limit, nil
-  op.op = nil
-  repeat
-    if name == "list" and not op.count_only then
-      op.limit = math.min(PAGE, limit and limit - (merged and #merged.items or 0) or PAGE)
-    end
-    local page = messages.query(name, op, opts)
-    if not merged then
-      merged = page
-    elseif page.items then
-      table.move(page.items, 1, #page.items, #merged.items + 1, merged.items)
-    else
-      merged.count = merged.count + page.count
-    end
-    op.after = page.next ~= mk.null and page.next or nil
-  until not op.after or (limit and #merged.items >= limit)
-  merged.next = nil
-  return merged
-end
-
--- Only the current revision can be read.
-function range.check_revision(revision, index)
-  if (revision or 0) > index then
-    messages.fail(11, "etcdserver: mvcc: required revision is a future revision")
-  elseif (revision or 0) > 0 and revision < index then
-    messages.fail(11, "etcdserver: mvcc: required revision has been compacted")
-  end
+  records.page.items = nil
 end
 
 -- Reads under `moonkeeper run` are always linearizable. Patroni 3.0 requests serializable reads,
 -- and stale data after a partition would make it take the leader key back from the new primary.
 function range.handle(request, req)
-  range.check_key(request)
-  local is_local = request.serializable and not req.headers["moonkeeper-run"]
-  local opts, found = is_local and { read = "local" } or nil, {}
-  for i, op in ipairs(range.operations(request)) do found[i] = read_all(op, opts) end
-  range.check_revision(request.revision, found[1].index)
-  local response = range.response(request, found[1], found[2])
-  response.header = messages.header(found[1].index)
-  return response
+  range.check(request)
+  local opts = request.serializable and not req.headers["moonkeeper-run"] and LOCAL_READ or nil
+  if range.is_get(request) then
+    local found = messages.query("get", { key = request.key }, opts)
+    local response = range.get_response(request, found)
+    response.header = messages.header(found.index)
+    return response
+  end
+  local records <close> = messages.check(cursor.open(range.arguments(request), opts))
+  local first, kvs = records.page, messages.records(req, "RangeResponse", "kvs")
+  if first.cursor then -- Otherwise, concurrent large responses could all fail halfway.
+    local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
+    messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))
+  end
+  range.copy_pages(records, kvs)
+  return { header = messages.header(first.index), kvs = kvs, count = first.count, more = first.more }
 end
 
--- Compaction is a no-op because old revisions are not stored.
+-- ---- compaction ----------------------------------------------------------------------------------
+
 function range.compact(request)
-  local index, err = mk.raft.read_index(5000)
-  if not index then messages.raise(err) end
-  if (request.revision or 0) > index then range.check_revision(request.revision, index) end
-  return { header = messages.header(index) }
+  local result = messages.propose("compact", { revision = request.revision or 0 })
+  return { header = messages.header(result.index) }
 end
+
+-- Returns the revision of the last compaction that this node has applied, or 0.
+function range.compact_revision() return messages.query("compacted", {}, LOCAL_READ).revision end
 
 return range

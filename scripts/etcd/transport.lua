@@ -44,12 +44,24 @@ local Lists = {
   end,
 }
 
---- Runs a unary method and returns its response as transport.encode does.
+local function run_unary(method, req, request, frame)
+  local response = method.unary(request, req)
+  for _, list in ipairs(req.lists) do list:reserve(0) end
+  return transport.encode(req, method.output, response, frame)
+end
+
+--- Runs a unary method and returns its response as transport.encode does. A handler sets
+--- req.committed_at when it has written, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
   local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
-  return transport.encode(req, method.output, method.unary(request, req), frame)
+  local encoded, err = messages.try(run_unary, method, req, request, frame)
+  if err and req.committed_at then
+    local message = "cannot complete the request, although it changed keys at revision %d: %s"
+    messages.fail(14, message:format(req.committed_at, err.message))
+  end
+  return encoded or error(err, 0)
 end
 
 -- ---- streams -------------------------------------------------------------------------------------

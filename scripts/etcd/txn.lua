@@ -1,17 +1,13 @@
 -- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands.
+local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
-local mk = require "moonkeeper"
+local plan = require "etcd.plan"
 local range = require "etcd.range"
 
 local txn = {}
 
 local OPERATIONS_MAX = 128
-local DELETE_MAX = 1000 -- keys deleted per command
-
-local RELATIONS = { [0] = "=", ">", "<", "!=" }
--- The etcd and kv field names for each comparison target.
-local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" },
-  { "mod_revision", "version" }, { "value", "value" }, { "lease", "lease" } }
+local DEPTH_MAX = 10 -- levels of transactions that the arguments and results of kv can represent
 
 -- ---- request validation -------------------------------------------------------------------------
 
@@ -24,21 +20,21 @@ local function check_put(request)
   end
 end
 
-local function check_txn(request, ops_left)
+local function check_txn(request, ops_left, depth)
+  if depth > DEPTH_MAX then messages.fail(3, "cannot run the transaction: it is nested too deeply") end
   local compare, success, failure = request.compare or {}, request.success or {}, request.failure or {}
   local count = math.max(#compare, #success, #failure)
   if count > ops_left then messages.fail(3, "etcdserver: too many operations in txn request") end
   for _, item in ipairs(compare) do range.check_key(item) end
   for _, ops in ipairs { success, failure } do
     for _, op in ipairs(ops) do
-      if op.request_put then
-        check_put(op.request_put)
-      elseif op.request_txn then
-        check_txn(op.request_txn, ops_left - count)
-      elseif op.request_range or op.request_delete_range then
-        range.check_key(op.request_range or op.request_delete_range)
+      local kind, nested = plan.unwrap(op)
+      if kind == "put" then
+        check_put(nested)
+      elseif kind == "txn" then
+        check_txn(nested, ops_left - count, depth + 1)
       else
-        messages.fail(3, "etcdserver: key not found")
+        range.check(nested)
       end
     end
   end
@@ -84,142 +80,60 @@ local function check_duplicates(ops)
   return puts, deletes
 end
 
--- ---- conversion to and from kv operations -------------------------------------------------------
-
-local function put_operation(request)
-  return { op = "set", key = request.key, value = not request.ignore_value and (request.value or "") or nil,
-    lease = request.lease ~= 0 and request.lease or nil, previous = request.prev_kv,
-    keep_value = request.ignore_value, keep_lease = request.ignore_lease }
-end
-
-local function put_response(request, result)
-  local previous = result.previous
-  return { prev_kv = previous and previous ~= mk.null and messages.record(previous, request.key) or nil }
-end
-
-local function delete_operation(request)
-  if range.is_single(request) then return { op = "delete", key = request.key, previous = request.prev_kv } end
-  return range.bounds(request, { op = "delete_range", previous = request.prev_kv })
-end
-
-local function delete_response(request, result)
-  local previous, deleted = result.previous, result.deleted
-  if type(deleted) == "boolean" then
-    deleted = deleted and { request.key } or {}
-    previous = previous and previous ~= mk.null and { previous } or {}
-  end
-  local prev_kvs = {}
-  for i, item in ipairs(previous or {}) do prev_kvs[i] = messages.record(item, deleted[i]) end
-  return { deleted = #deleted, prev_kvs = prev_kvs[1] and prev_kvs }
-end
-
-local transaction, transaction_response
-
--- For each request type, the functions that build its kv operations and its response.
-local KINDS = {
-  put = { function(request) return { put_operation(request) } end, put_response },
-  delete_range = { function(request) return { delete_operation(request) } end, delete_response },
-  range = { range.operations, range.response },
-  txn = { function(request) return { transaction(request) } end,
-    function(request, result) return transaction_response(request, result) end },
-}
-
-local function kind_of(op)
-  for name, kind in pairs(KINDS) do
-    if op["request_" .. name] then return name, op["request_" .. name], kind end
-  end
-end
-
-local function operations(requests)
-  local ops = mk.array {}
-  for _, op in ipairs(requests or {}) do
-    local _, request, kind = kind_of(op)
-    for _, kv_op in ipairs(kind[1](request)) do ops[#ops + 1] = kv_op end
-  end
-  return ops
-end
-
-local function convert_comparison(item)
-  local field = FIELDS[item.target or 0] or FIELDS[0]
-  local missing = field[1] == "value" and "" or 0
-  local to = { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing }
-  if not range.is_single(item) then return range.bounds(item, to) end
-  to.key = item.key
-  return to
-end
-
-function transaction(request)
-  local compare = mk.array {}
-  for i, item in ipairs(request.compare or {}) do compare[i] = convert_comparison(item) end
-  return { op = "txn", compare = compare, ops = operations(request.success),
-    otherwise = operations(request.failure) }
-end
-
-function transaction_response(request, result)
-  local responses, at = {}, 1
-  for i, op in ipairs(request[result.succeeded and "success" or "failure"] or {}) do
-    local name, op_request, kind = kind_of(op)
-    local count = name == "range" and #range.operations(op_request) or 1
-    local response = kind[2](op_request, table.unpack(result.results, at, at + count - 1))
-    response.header = { revision = result.index }
-    responses[i] = { ["response_" .. name] = response }
-    at = at + count
-  end
-  return { succeeded = result.succeeded or nil, responses = responses[1] and responses }
-end
-
 -- ---- requests ------------------------------------------------------------------------------------
-
-local function propose(op)
-  local name = op.op
-  op.op = nil
-  return messages.propose(name, op)
-end
 
 function txn.put(request)
   check_put(request)
-  local result = propose(put_operation(request))
-  local response = put_response(request, result)
-  response.header = messages.header(result.index)
+  local result = messages.propose("set", plan.put_arguments(request))
+  return { header = messages.header(result.index), prev_kv = plan.previous_of(request, result) }
+end
+
+local function delete_key(request)
+  local result = messages.propose("delete", { key = request.key, previous = request.prev_kv or nil })
+  return { header = messages.header(result.index), deleted = result.deleted and 1 or 0,
+    prev_kvs = { plan.previous_of(request, result) } }
+end
+
+local function prepare_previous(request, limit)
+  return messages.check(cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit })))
+end
+
+-- Returns a list with space for all records of the range, so that nothing is deleted if they do not fit.
+local function reserve_previous(request, req)
+  local all <close> = prepare_previous(request)
+  local prev_kvs = messages.records(req, "DeleteRangeResponse", "prev_kvs")
+  messages.check_buffered(prev_kvs:reserve(messages.estimate_bytes(req, all.page)))
+  return prev_kvs
+end
+
+-- Deletes the first keys of a range, and adds their records to prev_kvs if it is given.
+local function delete_batch(request, req, prev_kvs)
+  local previous <close> = prev_kvs and prepare_previous(request, plan.DELETE_MAX)
+  local result = messages.propose("delete_range", range.bounds(request, { limit = plan.DELETE_MAX }))
+  req.committed_at = result.index
+  if previous then
+    messages.check(previous:advance(result.index - 1))
+    range.copy_pages(previous, prev_kvs)
+  end
+  return result
+end
+
+function txn.delete(request, req)
+  range.check_key(request)
+  if range.is_single(request) then return delete_key(request) end
+  local response = { deleted = 0, prev_kvs = request.prev_kv and reserve_previous(request, req) or nil }
+  repeat
+    local result = delete_batch(request, req, response.prev_kvs)
+    response.header, response.deleted = messages.header(result.index), response.deleted + #result.deleted
+  until not result.more
   return response
 end
 
--- Deletes a large range with multiple commands.
-function txn.delete(request)
-  range.check_key(request)
-  local result
-  local count, prev_kvs = 0, {}
-  repeat
-    local op = delete_operation(request)
-    if op.op == "delete_range" then op.limit = DELETE_MAX end
-    result = propose(op)
-    local batch = delete_response(request, result)
-    count = count + (batch.deleted or 0)
-    for _, kv in ipairs(batch.prev_kvs or {}) do prev_kvs[#prev_kvs + 1] = kv end
-  until not result.more
-  return { header = messages.header(result.index), deleted = count,
-    prev_kvs = prev_kvs[1] and prev_kvs }
-end
-
-local function is_read_only(request)
-  for _, ops in ipairs { request.success or {}, request.failure or {} } do
-    for _, op in ipairs(ops) do
-      if not (op.request_range or op.request_txn and is_read_only(op.request_txn)) then return false end
-    end
-  end
-  return true
-end
-
-function txn.handle(request)
-  check_txn(request, OPERATIONS_MAX)
+function txn.handle(request, req)
+  check_txn(request, OPERATIONS_MAX, 1)
   check_duplicates(request.success)
   check_duplicates(request.failure)
-  local op = transaction(request)
-  op.op = nil
-  local result = (is_read_only(request) and messages.query or messages.propose)("txn", op)
-  local response = transaction_response(request, result)
-  response.header = messages.header(result.index)
-  return response
+  return plan.execute(request, req)
 end
 
 return txn

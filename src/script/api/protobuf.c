@@ -128,43 +128,62 @@ static int new_list(lua_State *L)
     return 1;
 }
 
-static int add_protected(lua_State *L)
+/* Returns the list at index 1 and sets the format of the encoder. */
+static struct lua_spool *check_list(lua_State *L, struct protobuf_encoder *encoder)
 {
     struct lua_spool *s = luaL_checkudata(L, 1, SPOOL_METATABLE);
-    struct protobuf_encoder *encoder = lua_touserdata(L, 4);
-    if (s->field == NULL) {
-        return luaL_argerror(L, 1, "not a list");
-    }
-    const ProtobufCMessageDescriptor *type = s->field->descriptor;
-    int keys = lua_isnil(L, 3) ? 0 : lua_gettop(L) + 1;
-    luaL_checkstack(L, (int)type->n_fields + LUA_MINSTACK, NULL);
-    for (unsigned i = 0; keys != 0 && i < type->n_fields; i++) {
-        lua_getfield(L, 3, type->fields[i].name);
-    }
+    luaL_argcheck(L, s->field != NULL, 1, "not a list");
     encoder->is_json = s->is_json;
-    if (s->is_json && s->spool.size > 0 && lua_rawlen(L, 2) > 0) {
-        buffer_add_u8(&encoder->out, ',');
-    }
+    encoder->continues_list = s->spool.size > 0;
+    return s;
+}
+
+static int add_protected(lua_State *L)
+{
+    struct protobuf_encoder *encoder = lua_touserdata(L, 4);
+    struct lua_spool *s = check_list(L, encoder);
     lua_pushvalue(L, 2);
-    protobuf_encode_elements(L, encoder, s->field, keys);
+    protobuf_encode_elements(L, encoder, s->field);
     lua_pushboolean(L, true);
     return return_result(L, protobuf_encoder_finish(encoder, &s->spool));
 }
 
-/* list:add(elements, keys?) -> true | nil, err
- * keys maps each field name to the key under which an element stores that field. */
+/* list:add(elements) -> true | nil, err */
 static int add_elements(lua_State *L)
 {
     return call_with_encoder(L, add_protected);
 }
 
-/* spool:check(size) -> true | nil, err. Tests whether size more bytes would currently fit. */
-static int check_spool(lua_State *L)
+/* list:add_packed(elements, keys) -> true | nil, err
+ * elements is a MessagePack array of maps, and keys gives the map key for each field name. */
+static int add_packed(lua_State *L)
 {
-    const struct spool *spool = luaL_checkudata(L, 1, SPOOL_METATABLE);
-    lua_Integer size = luaL_checkinteger(L, 2);
+    struct protobuf_encoder encoder = {0};
+    struct lua_spool *s = check_list(L, &encoder);
+    const ProtobufCMessageDescriptor *type = s->field->descriptor;
+    struct bytes elements, keys[PROTOBUF_PACKED_FIELDS_MAX];
+    elements.data = (const uint8_t *)luaL_checklstring(L, 2, &elements.size);
+    luaL_checktype(L, 3, LUA_TTABLE);
+    luaL_argcheck(L, type->n_fields <= PROTOBUF_PACKED_FIELDS_MAX, 1, "too many fields");
+    for (unsigned i = 0; i < type->n_fields; i++) {
+        lua_getfield(L, 3, type->fields[i].name); /* The stack keeps the string alive. */
+        keys[i] = bytes_of_string(luaL_checkstring(L, -1));
+    }
+    enum err e = protobuf_encode_packed(&encoder, s->field, elements, keys);
+    e = e != ERR_OK ? e : protobuf_encoder_finish(&encoder, &s->spool);
+    protobuf_encoder_close(&encoder);
     lua_pushboolean(L, true);
-    return return_result(L, spool_check(spool, (size_t)size));
+    return return_result(L, e);
+}
+
+/* spool:reserve(size) -> true | nil, err. Holds the budget for the next size bytes. */
+static int reserve_spool(lua_State *L)
+{
+    struct spool *spool = luaL_checkudata(L, 1, SPOOL_METATABLE);
+    lua_Integer size = luaL_checkinteger(L, 2);
+    luaL_argcheck(L, size >= 0, 2, "negative size");
+    lua_pushboolean(L, true);
+    return return_result(L, spool_reserve(spool, (size_t)size));
 }
 
 /* spool:read() -> the next SPOOL_SMALL_BYTES bytes, or all remaining bytes if there are fewer */
@@ -263,10 +282,9 @@ int api_protobuf_open(lua_State *L)
     static const luaL_Reg functions[] = {
         {"decode", decode}, {"encode", encode}, {"list", new_list}, {NULL, NULL}};
     static const luaL_Reg spool_methods[] = {
-        {"add", add_elements},     {"check", check_spool},
-        {"read", read_spool},      {"clear", clear_spool},
-        {"__len", get_spool_size}, {"__close", clear_spool},
-        {"__gc", clear_spool},     {NULL, NULL},
+        {"add", add_elements},    {"add_packed", add_packed}, {"reserve", reserve_spool},
+        {"read", read_spool},     {"clear", clear_spool},     {"__len", get_spool_size},
+        {"__close", clear_spool}, {"__gc", clear_spool},      {NULL, NULL},
     };
     luaL_newmetatable(L, SPOOL_METATABLE);
     luaL_setfuncs(L, spool_methods, 0);

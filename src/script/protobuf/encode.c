@@ -5,6 +5,8 @@
 
 #include "base/base64.h"
 #include "base/json_text.h"
+#include "lua/json.h"
+#include "wire/reader.h"
 
 enum { VARINT_BYTES_MAX = 10 };
 
@@ -18,8 +20,19 @@ struct mark {
     size_t offset, splices, spliced_bytes;
 };
 
+/* Value of a field that is not a message. The type of the field selects the member. */
+struct scalar {
+    struct bytes text;
+    int64_t number;
+};
+
 static void add_fields(lua_State *L, struct protobuf_encoder *e,
-                       const ProtobufCMessageDescriptor *type, int keys);
+                       const ProtobufCMessageDescriptor *type);
+
+static bool is_text(const ProtobufCFieldDescriptor *field)
+{
+    return field->type == PROTOBUF_C_TYPE_BYTES || field->type == PROTOBUF_C_TYPE_STRING;
+}
 
 static size_t splice_count(const struct protobuf_encoder *e)
 {
@@ -115,20 +128,14 @@ static void set_length(struct protobuf_encoder *e, struct mark start)
     }
 }
 
-static void add_wire_value(lua_State *L, struct protobuf_encoder *e,
-                           const ProtobufCFieldDescriptor *field, int keys)
+static void add_wire_scalar(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                            struct scalar value)
 {
-    if (field->type == PROTOBUF_C_TYPE_MESSAGE) {
-        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED, 0);
-        const struct mark start = {e->out.size, splice_count(e), e->spliced_bytes};
-        add_fields(L, e, field->descriptor, keys);
-        set_length(e, start);
-    } else if (field->type == PROTOBUF_C_TYPE_BYTES || field->type == PROTOBUF_C_TYPE_STRING) {
-        struct bytes value = to_bytes(L, field);
-        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED, value.size);
-        buffer_add_bytes(&e->out, value);
+    if (is_text(field)) {
+        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED, value.text.size);
+        buffer_add_bytes(&e->out, value.text);
     } else {
-        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_VARINT, (uint64_t)to_integer(L, field));
+        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_VARINT, (uint64_t)value.number);
     }
 }
 
@@ -152,57 +159,99 @@ static void add_json_enum(struct buffer *out, const ProtobufCEnumDescriptor *typ
     }
 }
 
-static void add_json_value(lua_State *L, struct protobuf_encoder *e,
-                           const ProtobufCFieldDescriptor *field, int keys)
+static void add_json_name(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field)
+{
+    if (e->is_json) {
+        add_json(e, e->out.data[e->out.size - 1] == '{' ? "\"" : ",\"");
+        add_json(e, field->name);
+        add_json(e, "\":");
+    }
+}
+
+/* Appends the comma before the element with the zero-based index i. */
+static void add_json_separator(struct protobuf_encoder *e, uint64_t i)
+{
+    add_json(e, i > 0 || e->continues_list ? "," : "");
+    e->continues_list = false;
+}
+
+static void add_json_scalar(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                            struct scalar value)
 {
     switch (field->type) {
-    case PROTOBUF_C_TYPE_MESSAGE:
-        add_fields(L, e, field->descriptor, keys);
-        break;
     case PROTOBUF_C_TYPE_BYTES:
         add_json(e, "\"");
-        base64_add(&e->out, to_bytes(L, field));
+        base64_add(&e->out, value.text);
         add_json(e, "\"");
         break;
     case PROTOBUF_C_TYPE_STRING:
-        json_add_text(&e->out, to_bytes(L, field));
+        json_add_text(&e->out, value.text);
         break;
     case PROTOBUF_C_TYPE_BOOL:
-        add_json(e, lua_toboolean(L, -1) ? "true" : "false");
+        add_json(e, value.number != 0 ? "true" : "false");
         break;
     case PROTOBUF_C_TYPE_ENUM:
-        add_json_enum(&e->out, field->descriptor, (int)to_integer(L, field));
+        add_json_enum(&e->out, field->descriptor, (int)value.number);
         break;
     case PROTOBUF_C_TYPE_UINT64:
-        buffer_add_format(&e->out, "\"%llu\"", (unsigned long long)to_integer(L, field));
+        buffer_add_format(&e->out, "\"%llu\"", (unsigned long long)value.number);
         break;
     default:
-        buffer_add_format(&e->out, "\"%lld\"", (long long)to_integer(L, field));
+        buffer_add_format(&e->out, "\"%lld\"", (long long)value.number);
     }
 }
 
 /* ---- messages -------------------------------------------------------------------------------- */
 
+static void add_scalar(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                       struct scalar value)
+{
+    if (e->is_json) {
+        add_json_scalar(e, field, value);
+    } else {
+        add_wire_scalar(e, field, value);
+    }
+}
+
+static struct mark begin_nested(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field)
+{
+    if (!e->is_json) {
+        add_tagged(&e->out, field, PROTOBUF_C_WIRE_TYPE_LENGTH_PREFIXED, 0);
+    }
+    return (struct mark){e->out.size, splice_count(e), e->spliced_bytes};
+}
+
+static void end_nested(struct protobuf_encoder *e, struct mark start)
+{
+    if (!e->is_json) {
+        set_length(e, start);
+    }
+}
+
 static void add_value(lua_State *L, struct protobuf_encoder *e,
-                      const ProtobufCFieldDescriptor *field, int keys)
+                      const ProtobufCFieldDescriptor *field)
 {
     if (e->out.size > SPOOL_BYTES_MAX) { /* A table can refer to one string many times. */
         luaL_error(L, "cannot encode field %s: the message is too large", field->name);
     }
-    if (e->is_json) {
-        add_json_value(L, e, field, keys);
+    if (field->type == PROTOBUF_C_TYPE_MESSAGE) {
+        const struct mark start = begin_nested(e, field);
+        add_fields(L, e, field->descriptor);
+        end_nested(e, start);
+    } else if (is_text(field)) {
+        add_scalar(e, field, (struct scalar){.text = to_bytes(L, field)});
     } else {
-        add_wire_value(L, e, field, keys);
+        add_scalar(e, field, (struct scalar){.number = to_integer(L, field)});
     }
 }
 
 void protobuf_encode_elements(lua_State *L, struct protobuf_encoder *e,
-                              const ProtobufCFieldDescriptor *field, int keys)
+                              const ProtobufCFieldDescriptor *field)
 {
     check_value(L, field, lua_istable(L, -1));
     for (lua_Integer i = 1; lua_rawgeti(L, -1, i) != LUA_TNIL; i++) {
-        add_json(e, i > 1 ? "," : "");
-        add_value(L, e, field, keys);
+        add_json_separator(e, (uint64_t)i - 1);
+        add_value(L, e, field);
         lua_pop(L, 1);
     }
     lua_pop(L, 1);
@@ -218,37 +267,29 @@ static void add_repeated(lua_State *L, struct protobuf_encoder *e,
         buffer_add(&e->splices, &splice, sizeof splice);
         e->spliced_bytes += spool->size;
     } else {
-        protobuf_encode_elements(L, e, field, 0);
+        protobuf_encode_elements(L, e, field);
     }
     add_json(e, "]");
 }
 
 static void add_fields(lua_State *L, struct protobuf_encoder *e,
-                       const ProtobufCMessageDescriptor *type, int keys)
+                       const ProtobufCMessageDescriptor *type)
 {
     /* A response can be nested more deeply than its request. */
     if (!lua_istable(L, -1) || ++e->depth > 2 * PROTOBUF_DEPTH_MAX) {
         luaL_error(L, "cannot encode %s: expected a table without cycles", type->short_name);
     }
     luaL_checkstack(L, 6, NULL);
-    const char *opening = "\"";
     add_json(e, "{");
     for (unsigned i = 0; i < type->n_fields; i++) {
         const ProtobufCFieldDescriptor *field = &type->fields[i];
-        if (keys != 0) {
-            lua_pushvalue(L, keys + (int)i);
-        } else {
-            lua_pushstring(L, field->name);
-        }
+        lua_pushstring(L, field->name);
         if (is_present(L, field, lua_rawget(L, -2))) {
-            add_json(e, opening);
-            add_json(e, field->name);
-            add_json(e, "\":");
-            opening = ",\"";
+            add_json_name(e, field);
             if (field->label == PROTOBUF_C_LABEL_REPEATED) {
                 add_repeated(L, e, field);
             } else {
-                add_value(L, e, field, 0);
+                add_value(L, e, field);
             }
         }
         lua_pop(L, 1);
@@ -260,8 +301,68 @@ static void add_fields(lua_State *L, struct protobuf_encoder *e,
 void protobuf_encode(lua_State *L, struct protobuf_encoder *e,
                      const ProtobufCMessageDescriptor *type)
 {
-    add_fields(L, e, type, 0);
+    add_fields(L, e, type);
 }
+
+/* ---- elements in MessagePack ----------------------------------------------------------------- */
+
+/* Adds a field from its MessagePack value, unless it has the default value. */
+static enum err add_packed_field(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                                 struct reader *r)
+{
+    struct scalar value = {0};
+    struct buffer json = {0};
+    enum err err = ERR_OK;
+    if (!is_text(field)) {
+        value.number = read_i64(r);
+    } else if (reader_peek(r) == WIRE_STR || reader_peek(r) == WIRE_BIN) {
+        value.text = read_str_or_bin(r, SIZE_MAX);
+    } else {
+        err = json_from_msgpack(read_raw(r), &(struct json_style){.lenient = true}, &json, NULL);
+        value.text = buffer_bytes(&json);
+    }
+    if (value.number != 0 || value.text.size > 0) {
+        add_json_name(e, field);
+        add_scalar(e, field, value);
+    }
+    buffer_close(&json);
+    return err;
+}
+
+/* Adds the fields in the order of the map, which both formats allow. */
+static void add_packed_fields(struct protobuf_encoder *e, const ProtobufCMessageDescriptor *type,
+                              struct reader *r, const struct bytes *keys)
+{
+    add_json(e, "{");
+    for (uint32_t left = read_map(r); left > 0 && r->err == ERR_OK; left--) {
+        struct bytes key = read_str(r, SIZE_MAX);
+        unsigned i = 0;
+        while (i < type->n_fields && !bytes_equal(key, keys[i])) {
+            i++;
+        }
+        if (i == type->n_fields || add_packed_field(e, &type->fields[i], r) != ERR_OK) {
+            reader_fail(r, ERR_INVALID);
+        }
+    }
+    add_json(e, "}");
+}
+
+enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                                struct bytes elements, const struct bytes *keys)
+{
+    struct reader r = reader_of(elements);
+    uint32_t count = read_array(&r);
+    buffer_reserve(&e->out, elements.size);
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        add_json_separator(e, i);
+        const struct mark start = begin_nested(e, field);
+        add_packed_fields(e, field->descriptor, &r, keys);
+        end_nested(e, start);
+    }
+    return reader_end(&r) == ERR_OK ? ERR_OK : ERR_INVALID;
+}
+
+/* ---- output ---------------------------------------------------------------------------------- */
 
 enum err protobuf_encoder_finish(struct protobuf_encoder *e, struct spool *out)
 {

@@ -14,6 +14,7 @@
 /* Initialize an encoder to zero and set is_json. Use it for one message or list. */
 struct protobuf_encoder {
     bool is_json;
+    bool continues_list;   /* The output follows earlier elements of the same list. */
     struct buffer out;     /* output, excluding the contents of spools */
     struct buffer splices; /* array of spools and their positions in out */
     size_t spliced_bytes;  /* total size of those spools */
@@ -25,11 +26,18 @@ void protobuf_encoder_close(struct protobuf_encoder *e);
 /* Encodes the table on top of the stack. Stack: [-0, +0]. Raises: a value of the wrong type. */
 void protobuf_encode(lua_State *L, struct protobuf_encoder *e,
                      const ProtobufCMessageDescriptor *type);
-/* Encodes the list on top of the stack as elements of a repeated field. If keys is not 0, the stack
- * holds, from that index on, the table key to read for each field of an element.
+/* Encodes the list on top of the stack as elements of a repeated field.
  * Stack: [-0, +0]. Raises: a value of the wrong type. */
 void protobuf_encode_elements(lua_State *L, struct protobuf_encoder *e,
-                              const ProtobufCFieldDescriptor *field, int keys);
+                              const ProtobufCFieldDescriptor *field);
+
+enum { PROTOBUF_PACKED_FIELDS_MAX = 8 };
+/* Like protobuf_encode_elements(), but reads a MessagePack array of maps, so that no Lua values are
+ * created. The elements must have only scalar fields, and keys holds the map key of each. A value
+ * of a bytes field that is not a string is converted to JSON text. Errors: INVALID. */
+enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                                struct bytes elements, const struct bytes *keys);
+
 /* Appends the complete output to a spool and empties the spools that the encoded table refers to.
  * That table must still be reachable. Errors: same as spool_add(). */
 enum err protobuf_encoder_finish(struct protobuf_encoder *e, struct spool *out);

@@ -37,6 +37,7 @@ void spool_clear(struct spool *s)
         free_first_block(s);
     }
     s->size = 0;
+    spool_reserve(s, 0);
 }
 
 static enum err claim_bytes(const struct spool *s, size_t size, struct share_claim *out)
@@ -49,27 +50,32 @@ static enum err claim_bytes(const struct spool *s, size_t size, struct share_cla
     return fits && share_acquire(&s->budget->users, s->user, size, out) ? ERR_OK : ERR_BUSY;
 }
 
-enum err spool_check(const struct spool *s, size_t size)
+enum err spool_reserve(struct spool *s, size_t size)
 {
-    struct share_claim claim = {0};
-    enum err e = claim_bytes(s, size, &claim);
-    share_release(&claim);
+    s->budget->used_bytes -= s->reserved_bytes;
+    share_release(&s->reservation);
+    enum err e = size > 0 ? claim_bytes(s, size, &s->reservation) : ERR_OK;
+    s->reserved_bytes = e == ERR_OK ? size : 0;
+    s->budget->used_bytes += s->reserved_bytes;
     return e;
 }
 
 enum err spool_add(struct spool *s, struct bytes data)
 {
-    struct share_claim claim = {0};
-    enum err e = claim_bytes(s, data.size, &claim);
+    if (s->size > SPOOL_BYTES_MAX) { /* possible after spool_move() */
+        return ERR_TOO_LARGE;
+    }
+    enum err e = data.size > s->reserved_bytes ? spool_reserve(s, data.size) : ERR_OK;
     if (e != ERR_OK || data.size == 0) {
         return e;
     }
     struct spool_block *block = alloc_bytes(sizeof *block + data.size);
-    *block = (struct spool_block){.claim = claim, .size = data.size};
+    *block =
+        (struct spool_block){.claim = share_split(&s->reservation, data.size), .size = data.size};
     memcpy(block->data, data.data, data.size);
     STAILQ_INSERT_TAIL(&s->blocks, block, link);
     s->size += data.size;
-    s->budget->used_bytes += data.size;
+    s->reserved_bytes -= data.size;
     return ERR_OK;
 }
 

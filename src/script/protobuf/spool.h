@@ -30,14 +30,17 @@ struct spool {
     struct spool_budget *budget;
     share_id user;
     STAILQ_HEAD(, spool_block) blocks;
-    size_t size; /* unread bytes */
+    size_t size;           /* unread bytes */
+    size_t reserved_bytes; /* charged to the budget, but not yet added */
+    struct share_claim reservation;
 };
 
 void spool_init(struct spool *s, struct spool_budget *budget, share_id user);
-/* Discards the contents. The spool remains usable. */
+/* Discards the contents and the reservation. The spool remains usable. */
 void spool_clear(struct spool *s);
-/* Returns the error with which spool_add() would currently reject this many bytes, or ERR_OK. */
-enum err spool_check(const struct spool *s, size_t size);
+/* Replaces the reservation, so that adding up to size bytes cannot fail. Errors: same as
+ * spool_add(); nothing is reserved afterward. */
+enum err spool_reserve(struct spool *s, size_t size);
 /* Appends a copy of data. Errors: TOO_LARGE above SPOOL_BYTES_MAX; BUSY if the budget or the user's
  * share of it is exhausted. */
 enum err spool_add(struct spool *s, struct bytes data);

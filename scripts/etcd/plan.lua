@@ -1,0 +1,236 @@
+-- Executes an etcd transaction as one kv transaction plus cursors.
+--
+-- Comparisons, writes and reads of single keys run in the state machine. Ranges can be too large for that
+-- or need the node's history, so each gets a prepared cursor, which is read after the commit at the
+-- position of the range among the writes. A range that cannot be served is detected when it is prepared.
+-- It becomes an "abort" operation, so the transaction has no effect if it takes that branch.
+local cursor = require "moonkeeper.cursor"
+local messages = require "etcd.messages"
+local mk = require "moonkeeper"
+local range = require "etcd.range"
+
+local plan = {}
+
+plan.DELETE_MAX = 1000 -- keys that kv deletes per operation
+
+-- The remainder of the response limit is for the results of the state machine, and for keys that other
+-- clients write between the preparation and the commit.
+local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
+local OUT_OF_RANGE, RESOURCE_EXHAUSTED = 11, 8
+
+local RELATIONS = { [0] = "=", ">", "<", "!=" }
+-- The etcd and kv field names for each comparison target.
+local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" },
+  { "mod_revision", "version" }, { "value", "value" }, { "lease", "lease" } }
+
+---@class etcd.Plan
+---@field req table
+---@field is_inline boolean Whether the state machine returns the records of single keys.
+---@field reads table<table, {cursor: mk.Cursor, list: userdata, revision: integer?}> Reads by request.
+---@field errors table[] Errors of the "abort" operations.
+---@field read_options table? Options for the next cursor. Only the first read must be linearizable.
+---@field bytes integer Estimated size of the reads on the path that is being converted.
+---@field puts table[] Put requests that have been converted.
+---@field has_writes boolean
+---@field revision integer After execution, the revision that the transaction started from.
+---@field changes integer Number of key changes that precede the response that is being built.
+local Plan = {}
+
+function Plan:__close()
+  for _, read in pairs(self.reads) do read.cursor:close() end
+end
+
+-- ---- cursors -------------------------------------------------------------------------------------
+
+-- Estimates the encoded size of a prepared range, including the keys that the transaction adds to it.
+local function estimate_bytes(self, args, page)
+  local size = { records = page.records, bytes = page.bytes }
+  for _, put in ipairs((args.revision or args.count_only) and {} or self.puts) do
+    if put.key == args.key or args.from and put.key >= args.from and (not args.to or put.key < args.to) then
+      size.records = size.records + 1
+      size.bytes = size.bytes + #put.key + (args.keys_only and 0 or #(put.value or ""))
+    end
+  end
+  return messages.estimate_bytes(self.req, size)
+end
+
+-- Prepares a cursor for a request and reserves space for its records in a field of the response.
+local function prepare(self, request, args, type_name, field)
+  args.prepare = true
+  local read = { cursor = messages.check(cursor.open(args, self.read_options)), revision = args.revision }
+  self.reads[request], self.read_options = read, { read = "local" }
+  local bytes = estimate_bytes(self, args, read.cursor.page)
+  if self.bytes + bytes > RANGES_BYTES_MAX then
+    local message = "cannot run the transaction: its response could exceed %d MiB; request fewer keys"
+    messages.fail(RESOURCE_EXHAUSTED, message:format(RANGES_BYTES_MAX >> 20))
+  end
+  read.list = messages.records(self.req, type_name, field)
+  messages.check_buffered(read.list:reserve(bytes))
+  self.bytes = self.bytes + bytes
+end
+
+-- Reads a prepared cursor into its list. Returns the list and the last page.
+local function finish(self, read)
+  messages.check(read.cursor:advance(read.revision or self.revision, read.revision and 0 or self.changes))
+  range.copy_pages(read.cursor, read.list)
+  return read.list, read.cursor.page
+end
+
+-- ---- operations ----------------------------------------------------------------------------------
+-- For each kind of request, convert returns a kv operation or nil, and respond builds the response. It
+-- calls next_result for the result of that operation.
+
+local convert, respond = {}, {}
+
+function convert.range(self, request)
+  if self.is_inline and range.is_get(request) then return { op = "get", key = request.key } end
+  prepare(self, request, range.arguments(request), "RangeResponse", "kvs")
+end
+
+function respond.range(self, request, next_result)
+  if not self.reads[request] then return range.get_response(request, next_result()) end
+  local kvs, page = finish(self, self.reads[request])
+  return { kvs = kvs, count = page.count, more = page.more }
+end
+
+-- Returns the arguments of the kv command "set" for a PutRequest.
+function plan.put_arguments(request)
+  return { key = request.key, value = not request.ignore_value and (request.value or "") or nil,
+    lease = request.lease ~= 0 and request.lease or nil, previous = request.prev_kv or nil,
+    keep_value = request.ignore_value or nil, keep_lease = request.ignore_lease or nil }
+end
+
+-- Returns the KeyValue that a "set" or "delete" replaced, or nil.
+function plan.previous_of(request, result)
+  local previous = result.previous
+  return previous and previous ~= mk.null and messages.record(previous, request.key) or nil
+end
+
+function convert.put(self, request)
+  local op = plan.put_arguments(request)
+  op.op, self.has_writes = "set", true
+  table.insert(self.puts, request)
+  return op
+end
+
+function respond.put(self, request, next_result)
+  self.changes = self.changes + 1
+  return { prev_kv = plan.previous_of(request, next_result()) }
+end
+
+function convert.delete_range(self, request)
+  local op = range.bounds(request, { op = range.is_single(request) and "delete" or "delete_range" })
+  self.has_writes = true
+  if request.prev_kv and op.key and self.is_inline then
+    op.previous = true
+  elseif request.prev_kv then
+    local args = range.bounds(request, { packed = true, limit = plan.DELETE_MAX })
+    prepare(self, request, args, "DeleteRangeResponse", "prev_kvs")
+  end
+  return op
+end
+
+function respond.delete_range(self, request, next_result)
+  local result, read = next_result(), self.reads[request]
+  local prev_kvs = read and finish(self, read) or { plan.previous_of(request, result) }
+  local deleted = range.is_single(request) and (result.deleted and 1 or 0) or #result.deleted
+  self.changes = self.changes + deleted
+  return { deleted = deleted, prev_kvs = prev_kvs }
+end
+
+-- ---- transactions --------------------------------------------------------------------------------
+
+-- Returns the kind and the request of a RequestOp.
+function plan.unwrap(op)
+  if op.request_put then return "put", op.request_put end
+  if op.request_range then return "range", op.request_range end
+  if op.request_delete_range then return "delete_range", op.request_delete_range end
+  if op.request_txn then return "txn", op.request_txn end
+  messages.fail(3, "etcdserver: key not found")
+end
+
+local function convert_comparison(item)
+  local field = FIELDS[item.target or 0] or FIELDS[0]
+  local missing = field[1] == "value" and "" or 0
+  return range.bounds(item, { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing })
+end
+
+local function convert_branch(self, requests)
+  local ops = mk.array {}
+  for _, wrapped in ipairs(requests or {}) do
+    local kind, request = plan.unwrap(wrapped)
+    local op, err = messages.try(convert[kind], self, request)
+    if err then
+      if err.grpc_code ~= OUT_OF_RANGE and err.grpc_code ~= RESOURCE_EXHAUSTED then error(err, 0) end
+      table.insert(self.errors, err)
+      op = { op = "abort", message = "range error " .. #self.errors }
+    end
+    ops[#ops + 1] = op
+  end
+  return ops
+end
+
+function convert.txn(self, request)
+  local op, initial_bytes = { op = "txn", compare = mk.array {} }, self.bytes
+  for i, item in ipairs(request.compare or {}) do op.compare[i] = convert_comparison(item) end
+  op.ops = convert_branch(self, request.success)
+  local success_bytes = self.bytes
+  self.bytes = initial_bytes
+  op.otherwise = convert_branch(self, request.failure)
+  self.bytes = math.max(self.bytes, success_bytes)
+  return op
+end
+
+local function iterate(results)
+  local at = 0
+  return function()
+    at = at + 1
+    return results[at]
+  end
+end
+
+function respond.txn(self, request, next_result)
+  local result, responses = next_result(), {}
+  local next_nested, header = iterate(result.results), { revision = result.index }
+  for i, wrapped in ipairs(request[result.succeeded and "success" or "failure"] or {}) do
+    local kind, nested = plan.unwrap(wrapped)
+    local response = respond[kind](self, nested, next_nested)
+    response.header = header
+    responses[i] = { ["response_" .. kind] = response }
+  end
+  return { succeeded = result.succeeded, responses = responses }
+end
+
+-- Returns the response, or nil and the error of the kv transaction.
+local function try_execute(request, req, is_inline)
+  local self <close> = setmetatable({ req = req, is_inline = is_inline, reads = {}, errors = {}, puts = {},
+    bytes = 0, changes = 0 }, Plan)
+  local args = convert.txn(self, request)
+  args.op = nil
+  local result, err = (self.has_writes and mk.raft.propose or mk.raft.query)("kv", "txn", args)
+  if not result then
+    local range_error = self.errors[tonumber(err.message:match "^range error (%d+)$" or 0)]
+    if range_error then error(range_error, 0) end
+    for _, list in ipairs(req.lists) do list:clear() end
+    return nil, err
+  end
+  req.committed_at = self.has_writes and result.index
+  self.revision = self.has_writes and result.index - 1 or result.index
+  local response = respond.txn(self, request, iterate { result })
+  response.header = messages.header(result.index)
+  return response
+end
+
+local function exceeds_machine_limits(err)
+  return err.code == "rejected" and (err.message:find "^invalid %a+ result" or err.message:find "instruction")
+end
+
+-- Executes a valid TxnRequest and returns its response. If the values of its single keys are too large for
+-- the state machine, which then changes nothing, a second attempt reads them with cursors.
+function plan.execute(request, req)
+  local response, err = try_execute(request, req, true)
+  if err and exceeds_machine_limits(err) then response, err = try_execute(request, req, false) end
+  return messages.check(response, err)
+end
+
+return plan
