@@ -5,8 +5,9 @@
 --   etcd.json       the JSON gateway protocol
 --   etcd.transport  call handling for both protocols
 --   etcd.messages   errors and parts of responses
---   etcd.range      range reads with sorting, filtering and counting
+--   etcd.range      range reads and compaction
 --   etcd.txn        put, delete and transactions
+--   etcd.plan       execution of transactions
 --   etcd.lease      leases
 --   etcd.watch      watch streams
 --   etcd.cluster    members, status and authentication

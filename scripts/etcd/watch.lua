@@ -31,6 +31,7 @@ local EVENT_TYPES = { set = 0, delete = 1 } -- also the numbers of the filters t
 ---@field excluded table<integer, true> Filtered event types.
 ---@field changes mk.Watch
 ---@field created integer Revision at which the watch was created.
+---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
 ---@field is_sending? boolean Whether the task holds changes that it has not sent.
 ---@field is_quiet boolean Whether no event was sent in this progress interval.
@@ -148,6 +149,9 @@ end
 -- gap at the same revision means that the history no longer has it.
 local function run_watcher(session, watcher)
   local _ <close> = take_slot(session.stream.req.user)
+  if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
+    return close_watcher(session, watcher, { compact_revision = watcher.compacted })
+  end
   local gap_revision
   while is_open(session, watcher) do
     local err = send_events(session, watcher)
@@ -233,10 +237,11 @@ local function new_watcher(session, request)
   if not range.is_single(request) and request.range_end ~= "\0" and request.key >= request.range_end then
     messages.fail(3, "mvcc: watcher range is empty")
   end
+  local compacted = start ~= 0 and range.compact_revision() or 0
   check_capacity(session.stream.req.user)
   for _, filter in ipairs(request.filters or {}) do excluded[filter] = true end
   return { id = choose_id(session, request.watch_id or 0), request = request, excluded = excluded,
-    created = now, next_revision = start > 0 and start or now + 1, is_quiet = true }
+    created = now, compacted = compacted, next_revision = start > 0 and start or now + 1, is_quiet = true }
 end
 
 local function create(session, request)

@@ -201,7 +201,7 @@ class Tokens(unittest.TestCase):
         everyone = [None, "invalid", *PERMISSIONS]
         cases = {  # the request, and who may send it besides administrators
             "Range": (key, readers), "Put": (key, writers), "DeleteRange": (key, writers),
-            "Txn": ({"success": [{"request_put": key}]}, writers), "Compact": ({"revision": 1}, PERMISSIONS),
+            "Txn": ({"success": [{"request_put": key}]}, writers), "Compact": ({"revision": 1}, []),
             "Watch": ({"create_request": key}, readers),
             "LeaseGrant": ({"TTL": 600}, ["programs", "write a/", "lock a"]), "LeaseKeepAlive": (lease, []),
             "LeaseTimeToLive": ({**lease, "keys": True}, []), "LeaseLeases": ({}, []), "LeaseRevoke": (lease, []),
@@ -292,6 +292,20 @@ class Tokens(unittest.TestCase):
         reader.call("changes", "a/b", 1, 0)
         for prefix in "", "a", "b/":
             self.assertTrue(self.is_denied(reader, "changes", prefix, 1, 0))
+
+    def test_ranges_and_compaction(self):
+        reader, writer = self.connect("read a/"), self.connect("write a/")
+        for args in {"prefix": "b/"}, {"key": "b"}, {"from": "a/"}, {"from": "a/", "to": "b"}, {"after": "a/"}:
+            self.assertTrue(self.is_denied(reader, "range", args), args)
+        self.assertTrue(self.is_denied(reader, "query", "kv", "list", {"key": "b", "revision": 1}))
+        self.assertTrue(self.is_denied(writer, "propose", "kv", "compact", {"revision": 1}))
+        with self.assertRaisesRegex(RpcError, "only one of"):
+            reader.call("query", "kv", "list", {"prefix": "a/", "key": "b", "revision": 1})
+        page = reader.call("range", {"prefix": "a/", "prepare": True})
+        writer.call("range_close", page["cursor"])
+        with self.assertRaisesRegex(RpcError, "cannot continue"):
+            writer.call("range_next", page["cursor"], 0, page["revision"])
+        self.assertIn("items", reader.call("range_next", page["cursor"], 0, page["revision"]))
 
     def changes(self, token, prefix):
         """Opens a change stream. Returns a function that reads the next key, or None at the end."""

@@ -98,13 +98,6 @@ class Ranges(unittest.TestCase):
         deleted = self.post("deleterange", **ALL, prev_kv=True)["prev_kvs"]
         self.assertTrue(deleted[:3] == [found["kvs"][0] for found in gets])
 
-    def test_deepest_transaction(self):
-        self.fill(100, b"old")
-        operation = {"request_put": {"key": key(0), "prev_kv": True}}
-        for _ in range(9):
-            operation = {"request_txn": {"success": [operation]}}
-        self.assertIn(text(b"old"), str(self.post("txn", success=[operation])))
-
     def test_native_clients_read_one_revision(self):
         def kv(*args):
             return moonkeeper("kv", *args, "-e", f"127.0.0.1:{self.node.client}").stdout

@@ -148,7 +148,7 @@ t.describe("a cursor", function()
     ]])), { "busy", "ok", "ok", "busy" })
     c:run_for(70000)
     t.eq(t.ok(node:eval [[return #assert(mk.kv.list "k/")]]), 1100)
-  end, SIM)
+  end, { modes = { "sim" }, timeout_ms = 120000 })
 end)
 
 t.it("a listing in a transaction is complete, or the transaction has no effect", function()

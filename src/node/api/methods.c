@@ -240,7 +240,7 @@ static void call_range(const struct call *c, struct params *p)
 {
     const struct machine_request q = make_kv_query("range", params_raw(p));
     struct options o = params_options(p, &range_options);
-    if (!params_end(p) || o.error != NULL) {
+    if (!params_end(p) || view_is_nil(q.args) || o.error != NULL) {
         reject_params(c, o.error);
         return;
     }
