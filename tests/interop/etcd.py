@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Differential test: sends the same random requests to etcd and to bundled:etcd.
+"""Differential test: sends the same random requests to etcd and to bundled:etcd, over JSON and gRPC.
 
 MK_SEED sets the seed and MK_ETCD_SECONDS the duration. The permitted differences are
 documented in scripts/README.md and removed by normalize()."""
@@ -17,13 +17,18 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from etcd_gateway import APP, Gateway, Watch, text  # noqa: E402
+from etcd_grpc import GrpcGateway  # noqa: E402
 
 SEED = int(os.environ.get("MK_SEED") or random.randrange(1 << 32))
 SECONDS = float(os.environ.get("MK_ETCD_SECONDS") or 20)
 KEYS = [b"a", b"a/", b"a/1", b"a/2", b"a/\xff", b"a0", b"b", b"\x00", b"\xff\xff"]
 VALUES = [b"", b"x", b"y", b"\x00\xff", b"10", b"9", b"long " * 100]
 LEASES = [1, 2, 3, -7]
-NOT_FOUND = {"etcdserver: requested lease not found", "etcdserver: key not found"}
+FUTURE = str(10 ** 9)
+# A request can have several of these errors, and the servers check them in different orders.
+STATE_ERRORS = {"etcdserver: requested lease not found", "etcdserver: key not found",
+                "etcdserver: mvcc: required revision has been compacted",
+                "etcdserver: mvcc: required revision is a future revision"}
 
 
 class Etcd(Gateway):
@@ -69,6 +74,8 @@ def translate_revisions(request, indexes):
 
 class Requests:
     """Generates random requests over a small key set, so that they conflict."""
+    LIMITS = [0, 1, 2, "3", 100]
+
     def __init__(self, seed):
         self.random = random.Random(seed)
         self.revisions = [1]  # etcd revisions of all changes so far
@@ -95,6 +102,9 @@ class Requests:
     def revision(self):
         return Revision(self.random.choice(self.revisions[-20:]))
 
+    def read_revision(self):
+        return self.random.choices([self.revision(), Revision(self.random.choice(self.revisions)), FUTURE], [20, 5, 1])[0]
+
     def keys(self):
         """A key or a range."""
         end = self.random.choice([None, None, b"", b"\0", self.random.choice(KEYS), self.random.choice(KEYS)])
@@ -102,6 +112,7 @@ class Requests:
 
     def range(self):
         request = {**self.keys(), **self.optional(
+            revision=self.read_revision,
             serializable=self.flag, keys_only=self.flag, count_only=self.flag, min_mod_revision=self.revision,
             max_mod_revision=self.revision, min_create_revision=self.revision, max_create_revision=self.revision)}
         # The order of ties is unspecified, so a sort target is never combined with a limit.
@@ -109,7 +120,7 @@ class Requests:
             request.update(sort_target=self.random.choice(["KEY", "VERSION", "CREATE", "MOD", "VALUE", 2]),
                            sort_order=self.random.choice(["NONE", "ASCEND", "DESCEND", 1]))
         else:
-            request.update(self.optional(limit=self.of([0, 1, 2, "3", 100]), sort_order=self.of(["ASCEND", "DESCEND"])))
+            request.update(self.optional(limit=self.of(self.LIMITS), sort_order=self.of(["ASCEND", "DESCEND"])))
         return request
 
     def put(self):
@@ -154,6 +165,48 @@ class Requests:
             ("lease/grant", {**lease, "TTL": self.random.choice([1000, "2000", 9000000001])}),
             ("lease/revoke", lease), ("lease/keepalive", lease), ("lease/timetolive", {**lease, "keys": True}),
             ("lease/leases", {})], [5, 8, 2, 8, 2, 1, 1, 1, 1])[0]
+
+
+class LargeRequests(Requests):
+    """Generates requests over thousands of keys, some of which have large values."""
+    KEY_COUNT = 6000
+    LIMITS = [0, 1, 100, 101, 999, 1000, 1001, 4500]
+
+    @staticmethod
+    def key_at(number):
+        return text(b"k/%05d" % number)
+
+    def key(self):
+        return self.key_at(self.random.randrange(self.KEY_COUNT))
+
+    def value(self):
+        return text(self.random.randbytes(self.random.choices([0, 8, 200, 16000], [5, 50, 40, 3])[0]))
+
+    def span(self, sizes):
+        size = self.random.choice(sizes)
+        first = self.random.randrange(self.KEY_COUNT - size + 1)
+        return {"key": self.key_at(first), **({"range_end": self.key_at(first + size)} if size else {})}
+
+    def keys(self):
+        return self.span([0, 150, 1500, self.KEY_COUNT])
+
+    def delete(self):
+        return {**self.span([0, 5, 150]), **self.optional(prev_kv=self.flag)}
+
+    def put(self):
+        return {"key": self.key(), "value": self.value(), **self.optional(prev_kv=self.flag)}
+
+    def put_many(self, numbers):
+        return {"success": [{"request_put": {"key": self.key_at(i), "value": self.value()}} for i in numbers]}
+
+    def put_large(self):
+        return {**self.put(), "value": text(self.random.randbytes(self.random.choice([300000, 1500000])))}
+
+    def next(self):
+        call, make = self.random.choices([
+            ("kv/range", self.range), ("kv/txn", self.txn), ("kv/deleterange", self.delete), ("kv/put", self.put_large),
+            ("kv/txn", lambda: self.put_many(self.random.sample(range(self.KEY_COUNT), 100)))], [16, 16, 2, 1, 6])[0]
+        return call, make()
 
 
 def normalize(response, request, revisions=None):
@@ -208,16 +261,23 @@ def sort_ties(request, response):
 
 
 class Differential(unittest.TestCase):
+    def connect(self):
+        gateway = Gateway(self.node.http)
+        self.addCleanup(gateway.connection.close)
+        return gateway
+
+    def watch(self, **request):
+        return Watch(self, self.ours, **request)
+
     def setUp(self):
         if not shutil.which("etcd"):
             self.skipTest("requires etcd: apt-get install etcd-server")
         self.etcd = Etcd()
         self.addCleanup(self.etcd.close)
-        self.cluster = Cluster(BINARY, n=1, apps=APP)
+        self.cluster = Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 1 << 30 },")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
-        self.ours = Gateway(self.node.http)
-        self.addCleanup(self.ours.connection.close)
+        self.ours = self.connect()
         wait_until(lambda: self.ours.post("kv/range", {"key": text(b"x")})[0] == 200, 10, "the script")
         self.requests = Requests(SEED)
         self.revisions, self.indexes = {0: 0}, {0: 0, 1: 1}  # index -> revision, revision -> index
@@ -240,24 +300,41 @@ class Differential(unittest.TestCase):
                 self.requests.revisions.append(revision)
         return status, response, our_status, our_response
 
-    def test_responses_match_etcd(self):
+    def compare(self, call, request):
+        """Checks that both servers give the same response. Returns its status."""
+        status, response, our_status, our_response = self.post(call, request)
+        form, our_form = normalize(response, request), normalize(our_response, request, self.revisions)
+        if status == our_status == 200 and call in ("kv/range", "kv/txn"):
+            sort_ties(request, form)
+            sort_ties(request, our_form)
+        is_ambiguous = call in ("kv/put", "kv/txn") and {response.get("message"), our_response.get("message")} <= STATE_ERRORS
+        if not is_ambiguous and (status, form) != (our_status, our_form):
+            theirs, ours = (json.dumps(reply, sort_keys=True) for reply in ((status, form), (our_status, our_form)))
+            at = max(0, len(os.path.commonprefix([theirs, ours])) - 300)
+            self.fail(f"MK_SEED={SEED}\n{call} {json.dumps(request):.5000}\netcd: {theirs[at:]:.900}\nours: {ours[at:]:.900}")
+        return status
+
+    def compare_random_requests(self):
         count, rejected = 0, 0
         end = time.monotonic() + SECONDS
-        while time.monotonic() < end:
-            call, request = self.requests.next()
-            status, response, our_status, our_response = self.post(call, request)
-            context = f"MK_SEED={SEED}, request {count}\n{call} {json.dumps(request)}\netcd: {response}\nours: {our_response}"
-            form = normalize(response, request)
-            our_form = normalize(our_response, request, self.revisions)
-            if status == our_status == 200 and call in ("kv/range", "kv/txn"):
-                sort_ties(request, form)
-                sort_ties(request, our_form)
-            # If both the key and the lease are missing, either error is valid.
-            if {response.get("message"), our_response.get("message")} != NOT_FOUND:
-                self.assertEqual((status, form), (our_status, our_form), context)
-            count, rejected = count + 1, rejected + (status != 200)
+        while time.monotonic() < end or count < 100:
+            count, rejected = count + 1, rejected + (self.compare(*self.requests.next()) != 200)
+            if count % 80 == 0:
+                self.compare("kv/compaction", {"revision": self.requests.read_revision()})
         print(f"{count} requests, {rejected} rejected by both, MK_SEED={SEED}", file=sys.stderr)
         self.assertGreater(count, 2 * rejected)
+
+    def test_responses_match_etcd(self):
+        self.compare_random_requests()
+
+    def test_large_responses_match_etcd(self):
+        self.requests = LargeRequests(SEED)
+        for first in range(0, LargeRequests.KEY_COUNT, 100):
+            self.assertEqual(self.compare("kv/txn", self.requests.put_many(range(first, first + 100))), 200)
+        for _ in range(3):
+            self.assertEqual(self.compare("kv/put", self.requests.put_large()), 200)
+        self.compare_random_requests()
+        self.compare("kv/deleterange", {"key": text(b"k/"), "range_end": text(b"k0"), "prev_kv": True})
 
     def test_watch_events_match_etcd(self):
         """moonkeeper sends one message per revision, while etcd may batch several revisions."""
@@ -265,14 +342,14 @@ class Differential(unittest.TestCase):
                    {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
                    {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
                    {"key": text(b"a/1"), "range_end": text(b"b"), "filters": ["NODELETE"]}]
-        both = [(Watch(self, self.etcd, **request), Watch(self, self.ours, **request)) for request in watched]
+        both = [(Watch(self, self.etcd, **request), self.watch(**request)) for request in watched]
         for _ in range(500):
             self.post(*self.requests.next())
         middle = Revision(self.requests.revisions[len(self.requests.revisions) // 2])
         for request in watched[:]:
             watched.append({**request, "start_revision": middle})
             both.append((Watch(self, self.etcd, **watched[-1]),
-                         Watch(self, self.ours, **translate_revisions(watched[-1], self.indexes))))
+                         self.watch(**translate_revisions(watched[-1], self.indexes))))
         for key in b"a", b"a/1":
             self.post("kv/put", {"key": text(key)})
             self.post("kv/deleterange", {"key": text(key)})
@@ -287,6 +364,23 @@ class Differential(unittest.TestCase):
             self.assertEqual(expected, [event for events in documents for event in events], context)
             of = [{event["kv"]["mod_revision"] for event in events} for events in documents]
             self.assertEqual(len(set().union(*of)), len(of), context)
+
+
+class DifferentialOverGrpc(Differential):
+    def connect(self):
+        gateway = GrpcGateway(self.node.http)
+        self.addCleanup(gateway.close)
+        return gateway
+
+    def watch(self, **request):
+        return self.ours.watch(**request)
+
+    def test_deepest_transaction_matches_etcd(self):
+        request = {"success": [{"request_put": {"key": text(b"a"), "prev_kv": True}}]}
+        for _ in range(9):
+            request = {"success": [{"request_txn": request}]}
+        for _ in range(2):
+            self.assertEqual(self.compare("kv/txn", request), 200)
 
 
 class ThirdPartyClients(unittest.TestCase):
