@@ -66,11 +66,38 @@ end
 
 function read.message(value, field) return read_message(value, field.type) end
 
+local LARGE_BODY_BYTES, LONG_STRING_BYTES = 128 << 10, 1024
+
+-- Replaces the long strings of a JSON text without escapes by placeholders that contain an escape.
+-- Returns the new text and the strings by placeholder.
+local function extract_long_strings(text)
+  local parts, strings, copied, close = {}, {}, 1, 0
+  while close do
+    local open = text:find('"', close + 1, true)
+    close = open and text:find('"', open + 1, true)
+    if close and close - open > LONG_STRING_BYTES then
+      strings["\n" .. open] = text:sub(open + 1, close - 1)
+      parts[#parts + 1], copied = text:sub(copied, open) .. "\\n" .. open, close
+    end
+  end
+  return table.concat(parts) .. text:sub(copied), strings
+end
+
+local function restore_strings(value, strings)
+  if type(value) ~= "table" then return strings[value] or value end
+  for key, item in pairs(value) do value[key] = restore_strings(item, strings) end
+  return value
+end
+
+-- The JSON parser would need most of a task's CPU budget for the largest values, so they bypass it.
 local function decode(type_name, text)
   if text == "" then return {} end
+  local is_large, strings = #text > LARGE_BODY_BYTES, nil
+  if is_large and not text:find("\\", 1, true) then text, strings = extract_long_strings(text) end
   local object, err = mk.json.decode(text)
   if object == nil then messages.fail(3, err.message) end
-  return read_message(object, type_name)
+  if is_large then mk.task.checkpoint() end
+  return read_message(strings and restore_strings(object, strings) or object, type_name)
 end
 
 -- Decodes a sequence of objects. No valid string in a streaming request contains a brace.

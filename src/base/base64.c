@@ -21,32 +21,33 @@ void base64_add(struct buffer *out, struct bytes data)
     }
 }
 
-static int decode_digit(uint8_t c)
-{
-    const char *at = c != 0 ? strchr(digits, c) : NULL;
-    return at != NULL ? (int)(at - digits) : -1;
-}
-
 bool base64_read(struct bytes text, struct buffer *out)
 {
-    size_t before = out->size, padding = 0;
-    while (padding < 2 && padding < text.size && text.data[text.size - 1 - padding] == '=') {
-        padding++;
+    enum { INVALID = 0xff };
+    if (text.size == 0 || text.size % 4 != 0) {
+        return text.size == 0;
     }
-    bool valid = text.size % 4 == 0;
-    for (size_t i = 0; i < text.size && valid; i += 4) {
-        size_t count = i + 4 == text.size ? 4 - padding : 4;
-        uint32_t group = 0;
-        for (size_t j = 0; j < 4 && valid; j++) {
-            int digit = j < count ? decode_digit(text.data[i + j]) : 0;
-            valid = digit >= 0;
-            group = group << 6 | (uint32_t)(digit & 63);
+    uint8_t values[256];
+    memset(values, INVALID, sizeof values);
+    for (uint8_t i = 0; i < 64; i++) {
+        values[(uint8_t)digits[i]] = i;
+    }
+    for (int padding = 0; padding < 2 && text.data[text.size - 1] == '='; padding++) {
+        text.size--;
+    }
+    size_t size = text.size * 3 / 4;
+    uint8_t *to = buffer_reserve(out, size);
+    uint32_t bits = 0;
+    for (size_t i = 0; i < text.size; i++) {
+        uint8_t value = values[text.data[i]];
+        if (value == INVALID) {
+            return false;
         }
-        const uint8_t bytes[] = {(uint8_t)(group >> 16), (uint8_t)(group >> 8), (uint8_t)group};
-        buffer_add(out, bytes, count - 1);
+        bits = bits << 6 | value;
+        if (i % 4 != 0) { /* Each digit except the first of its group completes a byte. */
+            *to++ = (uint8_t)(bits >> (6 - 2 * (i % 4)));
+        }
     }
-    if (!valid) {
-        out->size = before;
-    }
-    return valid;
+    out->size += size;
+    return true;
 }
