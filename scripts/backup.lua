@@ -3,11 +3,13 @@
 --
 -- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and
 -- then the optional upload command. The time of the last backup is stored in kv so that a new
--- leader can catch up on a missed backup.
+-- leader can catch up on a missed backup. backup.monitor derives health problems and metrics from it.
 local mk = require "moonkeeper"
+local monitor = require "backup.monitor"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local RETRY_MS, RETRY_MAX_MS = 60000, 3600000 -- bounds of the exponential backoff
+local OUTPUT_BYTES = 512
 
 local function check_schedule(spec)
   local _, err = mk.cron.parse(spec)
@@ -31,20 +33,15 @@ local settings = mk.config.declare {
 
 local KEY = settings.prefix .. "/last"
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
-local completed = mk.metrics.counter("backup_completed_total", nil,
-  { help = "Number of successful backups." })
-local failed = mk.metrics.counter("backup_failed_total", nil, { help = "Number of failed backups." })
-local last_seconds = mk.metrics.gauge("backup_last_success_timestamp_seconds", nil,
-  { help = "Unix time of the last successful backup." })
 
 -- Runs a command and returns its stdout, or nil and an error message.
 local function run(argv, label)
-  local result, err = mk.exec.run(argv, { timeout_ms = settings.timeout_ms })
+  local result, err = mk.exec.run(argv, { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES })
   if not result then return nil, ("%s: %s"):format(label, err) end
   if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then
-    local stderr = result.stderr:gsub("%s+$", "")
-    return nil, ("%s failed (%s): %s"):format(label, result.code or result.signal, stderr)
+    local output = (result.tail or ""):gsub("%s+$", "")
+    return nil, ("%s failed (%s): %s"):format(label, result.code or result.signal, output)
   end
   return result.stdout
 end
@@ -80,10 +77,21 @@ local function load_last(lead, now_ms)
   return last
 end
 
--- Leader work can be killed without cleanup, so the problem is cleared here.
-mk.on("role_change", function(ev)
-  if ev.to ~= "leader" then mk.health.clear "backup" end
-end, { name = "backup" })
+-- Attempts a backup and stores the outcome in the record. Returns the results of create_backup.
+local function attempt(lead, last, now_ms)
+  local started_ms = mk.time.now_ms()
+  local file, reason = create_backup()
+  last.duration_ms, last.err = mk.time.now_ms() - started_ms, reason
+  if file then
+    last.at_ms, last.file, last.node, last.completed = now_ms, file, mk.info().id, (last.completed or 0) + 1
+  else
+    last.failed = (last.failed or 0) + 1
+  end
+  assert(mk.kv.set(KEY, last, { fence = lead.token, reserve = true }))
+  return file, reason
+end
+
+monitor.start(KEY, schedule)
 
 mk.while_leader("backup", function(lead)
   if settings.prefix ~= "backup" then assert(mk.kv.protect(settings.prefix .. "/")) end
@@ -92,23 +100,14 @@ mk.while_leader("backup", function(lead)
     local now_ms = mk.time.wall_ms()
     local last = load_last(lead, now_ms)
     local due_ms = schedule:next(last.at_ms) or math.huge
-    if last.file then last_seconds:set(last.at_ms // 1000) end
     if now_ms < due_ms then
       mk.task.sleep(math.min(due_ms - now_ms, POLL_MS))
     else
-      local file, reason = create_backup()
+      local file, reason = attempt(lead, last, now_ms)
       if file then
-        assert(mk.kv.set(KEY, { at_ms = now_ms, file = file, node = mk.info().id },
-          { fence = lead.token, reserve = true }))
-        completed:add()
-        mk.health.clear "backup"
         mk.log.info("backup: completed", { file = file })
         retry_ms = RETRY_MS
       else
-        failed:add()
-        local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
-        mk.health.report("backup", { cause = ("no backup since %s: %s"):format(since, reason),
-          remedy = "Check that the backup directory is writable and has free space" })
         mk.log.error("backup: failed", { reason = reason, retry_in_ms = retry_ms })
         mk.task.sleep(retry_ms)
         retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)

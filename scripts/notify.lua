@@ -5,7 +5,7 @@
 -- wins. The leader delivers each event and records the outcome:
 --
 --   pending -> accepted     the receiver acknowledged the event
---           -> summarized   the event was merged into a summary event
+--           -> summarized   the event was merged into a summary event or an identical report
 --           -> rejected     the receiver rejected the event permanently
 --           -> given_up     delivery failed for give_up_ms
 --
@@ -126,6 +126,17 @@ function Sender:deliver(item)
   return wait_ms
 end
 
+-- Returns true if the event repeats the last one that was delivered about its subject.
+local function is_repeated(event, finished)
+  for i = #finished, 1, -1 do
+    local earlier = finished[i].value
+    if earlier.state == "accepted" and earlier.details.subject == event.details.subject then
+      return events.is_duplicate(event, earlier, settings.window_ms)
+    end
+  end
+  return false
+end
+
 -- Processes the oldest pending event. Returns the delay before the next step, or nil if idle.
 function Sender:step()
   local pending, finished = self.outbox:sorted()
@@ -137,6 +148,10 @@ function Sender:step()
   end
   self.outbox:trim(finished)
   if #pending == 0 then return nil end
+  if is_repeated(pending[1].value, finished) then
+    self.outbox:close(pending[1], "summarized")
+    return 0
+  end
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
   if pause_ms > 0 then return pause_ms end
   local wait_ms, throttled = self.outbox:rate_delay_ms(finished), self.throttled

@@ -13,9 +13,11 @@
 --   tasks.attempt      executes one attempt
 --   tasks.record       validates, caches and writes task records
 --   tasks.kinds        task kinds and node labels
+--   tasks.monitor      health problems and metrics
 local mk = require "moonkeeper"
 local run_controller = require "tasks.controller"
 local kinds = require "tasks.kinds"
+local monitor = require "tasks.monitor"
 local record = require "tasks.record"
 local runner = require "tasks.runner"
 local tables = require "tasks.tables"
@@ -34,9 +36,9 @@ local settings = mk.config.declare {
   kinds = { type = "table", default = {}, values = kinds.rule },
   handlers_dir = { type = "string" },
   retry_ms = { type = "integer", min = 0, default = 1000 },
-  move_after_ms = { type = "integer", min = 0, default = 2000 },
+  move_after_ms = { type = "integer", min = 0, default = 10000 },
   rebalance_ms = { type = "integer", min = 100, default = 30000 },
-  lock_ms = { type = "integer", min = 500, default = 5000 },
+  lock_ms = { type = "integer", min = 500, default = 10000 },
   stop_ms = { type = "integer", min = 0, default = 5000 },
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
 }
@@ -48,9 +50,10 @@ local task_prefix, node_prefix = settings.prefix .. "/task/", settings.prefix ..
 
 -- This node's view of the cluster.
 local view = {
-  store = record.new_store(task_prefix),
+  store = record.new_store(task_prefix, settings.kinds),
   offers = {},     -- by node: { slots, labels, kinds }
-  offline_since = {}, -- by node: time at which it was reported offline
+  offline_since = {}, -- by node: time at which it was reported offline or last answered a probe
+  probe_topic = settings.prefix .. ".probe",
   changed = mk.task.event(),
 }
 local local_runner = runner.new(settings, view.store)
@@ -64,10 +67,8 @@ mk.while_leader("tasks", function(lead)
   run_controller(lead, settings, view)
 end)
 
--- Only the leader reports lost tasks.
-mk.on("role_change", function(ev)
-  if ev.to ~= "leader" then mk.health.clear "lost" end
-end)
+mk.cluster.handle(view.probe_topic, function() return mk.raft.is_leader() end)
+monitor.start(settings, view)
 
 mk.on("node_offline", function(ev)
   view.offline_since[ev.id] = mk.time.now_ms()

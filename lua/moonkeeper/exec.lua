@@ -19,7 +19,8 @@ local LINE_MAX = 8192
 
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
-  stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number" }
+  stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
+  tail_bytes = "number" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -27,6 +28,9 @@ local function check_args(argv, opts, level)
       :format(type(argv)), level + 1)
   end
   names.check_options(opts, option_types, level + 1)
+  if opts.tail_bytes and (math.type(opts.tail_bytes) ~= "integer" or opts.tail_bytes < 1) then
+    error("tail_bytes must be a positive integer", level + 1)
+  end
   if opts.stop_signal then core.signal_number(opts.stop_signal) end
 end
 
@@ -81,7 +85,15 @@ function Process:close_stdin() core.process_close_input(self.handle) end
 local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
   if data then p.offset[stream] = p.offset[stream] + #data end
+  if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
   return data, err
+end
+
+-- Returns the end of the output, or nil. After the exit, waits until all output has been logged.
+function Process:tail()
+  for _, logged in pairs(self.exited.is_set and self.logged or {}) do logged:wait() end
+  if not self.recent or #self.recent == self.offset.stdout + self.offset.stderr then return self.recent end
+  return "..." .. self.recent:gsub("^[\x80-\xBF]+", "") -- Drops a partial UTF-8 character.
 end
 
 -- Returns the next line of stdout without the newline, nil at EOF, or nil and an error on timeout.
@@ -207,7 +219,7 @@ local function start(argv, opts, output)
     handle = handle, pid = pid, program = tostring(argv[1]), output = output,
     stop_signal = stop_signal, stop_ms = stop_ms,
     exited = task.event(), logged = {}, offset = { stdout = 0, stderr = 0 },
-    unread = "", from = 1, at_eof = false,
+    unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes,
   }, Process)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
@@ -278,6 +290,7 @@ function exec.run(argv, opts)
     status = p:stop()
   end
   for _, done in ipairs(collected) do done:wait() end
+  result.tail = opts.tail_bytes and p:tail()
   result.code, result.signal = status and status.code, status and status.signal
   return result
 end

@@ -12,7 +12,7 @@ local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
-local lease = {}
+local lease = { ttl_for = budget.ttl_for }
 
 local Lease = { run = holder.run }
 Lease.__index = Lease
@@ -28,6 +28,12 @@ end
 function Lease:valid()
   if not self.expired and core.now_ms() >= self.until_ms then self:finish() end
   return not self.expired
+end
+
+-- Returns true if the work was stopped because the lease could not be renewed.
+function Lease:is_lost()
+  if self.stop_error then return self.stop_error.code == "fenced" end
+  return core.now_ms() >= self:deadline_ms()
 end
 
 function Lease:finish()

@@ -125,8 +125,20 @@ end
 -- ---- history, run --------------------------------------------------------------------------------
 
 local function describe_exit(run)
+  if type(run.reason) == "string" then return run.reason end
   if math.type(run.code) == "integer" then return "code " .. run.code end
   return type(run.signal) == "string" and "signal " .. run.signal or text(run.err)
+end
+
+-- Prints the output of the last finished attempt unless it succeeded.
+local function print_failure_output(items)
+  local last = {}
+  for _, item in ipairs(items) do
+    if item.value.node and item.value.state ~= "running" then last = item.value end
+  end
+  if last.state == "ok" or type(last.output) ~= "string" then return end
+  print("\nOutput of the last attempt:")
+  for line in last.output:gmatch "[^\r\n]+" do print("  " .. line:gsub("%c", " ")) end
 end
 
 local function history(args, flags)
@@ -147,6 +159,7 @@ local function history(args, flags)
     }
   end
   cli.table("SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT", rows)
+  print_failure_output(items)
 end
 
 local function run(args, flags)

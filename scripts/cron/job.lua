@@ -16,30 +16,22 @@ Job.__index = Job
 
 local job = {}
 
--- Creates a job. `options` is an element of settings.jobs.
-function job.new(lead, settings, options)
+-- Creates a job whose options are configured[name]. Without options, the job counts as removed.
+function job.new(lead, settings, name, configured)
   return setmetatable({
-    lead = lead, options = options, stop_ms = settings.stop_ms,
-    records = records.new(lead, settings.prefix, options),
-    schedule = mk.cron.parse(options.schedule, { tz = options.tz }), -- may be nil for a removed job
-    requests = {}, -- { key, version } in arrival order
+    lead = lead, settings = settings, name = name, configured = configured,
     wake = mk.task.event(), -- set when work arrives before the next slot
+    unread = {}, -- kinds of keys that may have changed: "requests", "results" and "active"
+    is_leased = false, -- whether the active key exists
+    -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step.
   }, Job)
 end
 
-function Job:request(key, version)
-  table.insert(self.requests, { key = key, version = version })
+-- Wakes the job. `kind` optionally names the keys that have changed.
+function Job:notify(kind)
+  if kind then self.unread[kind] = true end
   self.wake:set()
 end
-
--- Removes a request that was handled locally or whose key was deleted.
-function Job:remove_request(key)
-  for i, request in ipairs(self.requests) do
-    if request.key == key then return table.remove(self.requests, i) end
-  end
-end
-
-function Job:clear_requests() self.requests = {} end
 
 -- Records a decision for each slot that has become due.
 function Job:decide(now_ms)
@@ -48,14 +40,14 @@ function Job:decide(now_ms)
   if #slots == 0 then return end
   local decided, omitted, must_kill = plan.decide(o, slots, {
     ms = now_ms, considered_ms = store.state.considered_ms,
-    is_running = self.running ~= nil, queued = #store:find "queued",
+    is_running = store:running() ~= nil, queued = #store:find "queued",
     is_known = function(slot_ms) return store:is_known(slot_ms) end,
   })
   if omitted > 0 then
     mk.log.warn("cron: missed slots exceed the history limit", { job = o.name, slots = omitted })
     store.state.counts.missed = (store.state.counts.missed or 0) + omitted
   end
-  if must_kill then self.running:kill() end
+  if must_kill then store:request_kill() end
   for first = 1, math.max(#decided, 1), BATCH do
     local last, changed = math.min(first + BATCH - 1, #decided), {}
     for i = first, last do
@@ -70,45 +62,71 @@ end
 
 -- Handles manual requests from `moonkeeper cron run`.
 function Job:handle_requests(now_ms)
-  while self.requests[1] do
-    local request, store = self.requests[1], self.records
-    local state, must_kill = plan.on_time(self.options, self.running ~= nil, #store:find "queued")
-    if must_kill then self.running:kill() end
-    store:commit({ store:add(now_ms, state, request) }, request)
-    self:remove_request(request.key)
+  local store = self.records
+  self.unread.requests = nil
+  for _, request in ipairs(assert(mk.kv.list(store.requests_prefix))) do
+    if self.options then
+      local state, must_kill = plan.on_time(self.options, store:running() ~= nil, #store:find "queued")
+      if must_kill then store:request_kill() end
+      store:commit({ store:add(now_ms, state, request) },
+        { op = "delete", key = request.key, if_version = request.version })
+    else
+      mk.log.warn("cron: run requested for unknown job", { job = self.name })
+      assert(mk.kv.delete(request.key, { fence = self.lead.token }))
+    end
   end
 end
 
--- Starts the first queued run whose retry delay has elapsed.
-function Job:start(now_ms)
+-- Starts the first queued run that is due, unless an attempt still holds its lease. Returns the time
+-- to wait for a retry, or POLL_MS.
+function Job:start()
+  local wait_ms = POLL_MS
+  if self.is_leased then return wait_ms end
   for _, record in ipairs(self.records:find "queued") do
-    local value = record.value
-    if (record.due_ms or 0) <= mk.time.now_ms() then
-      local attempt = value.attempt + 1
-      record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
-        refunded = value.refunded,
-        state = "running", attempt = attempt, node = mk.info().id, started_ms = now_ms }
-      self.records:commit { record }
-      self.running = run.start({ lead = self.lead, key = record.key, options = self.options,
-        slot = value.slot, attempt = attempt, stop_ms = self.stop_ms }, self.wake)
-      return
+    wait_ms = math.min(wait_ms, (record.due_ms or 0) - mk.time.now_ms())
+    if wait_ms <= 0 then
+      self.is_leased = true
+      run.start(self.records, record, self.settings.stop_ms)
+      return POLL_MS
     end
   end
+  return wait_ms
 end
 
-function Job:finish()
-  for _, record in ipairs(self.records:find "running") do
-    if record.key == self.running.key then
-      self.records:complete(record, self.running.state, self.running.details)
-      self.records:commit { record }
+-- Records the attempts that have ended. An attempt stores its result before it gives up its lease,
+-- so the active key must be read first.
+function Job:collect_results()
+  local store = self.records
+  self.unread.results, self.unread.active = nil, nil
+  local holder, err = mk.kv.get(store.active_key)
+  if holder == nil and err then error(err, 0) end
+  self.is_leased = holder ~= nil
+  for _, item in ipairs(assert(mk.kv.list(store.results_prefix))) do store:apply_result(item) end
+  for _, record in ipairs(store:find "running") do
+    if not holder or record.value.lease ~= holder then
+      record.value.reason = ("%s crashed or was unreachable until the lease of the run expired")
+        :format(record.value.node)
+      store:complete(record, "interrupted")
+      store:commit { record }
     end
   end
-  self.running = nil
 end
 
 function Job:load()
-  self.records:load(self.running and self.running.key)
-  self.is_loaded = true
+  local options = self.configured[self.name]
+  self.unread = { requests = true, results = true }
+  self.options, self.schedule = options, options and mk.cron.parse(options.schedule, { tz = options.tz })
+  self.records = records.load(self.lead, self.settings.prefix, self.name, options)
+end
+
+-- Skips the queued runs of a removed job.
+function Job:skip_queue()
+  local queue = self.records:find "queued"
+  for i = 1, #queue, BATCH do
+    local changed = table.move(queue, i, i + BATCH - 1, 1, {})
+    for _, record in ipairs(changed) do self.records:complete(record, "skipped") end
+    self.records:commit(changed)
+  end
 end
 
 -- Returns true if the wall clock recently jumped forward by more than a day.
@@ -126,62 +144,36 @@ function Job:is_clock_suspect(now_ms)
   return self.suspect_until_ms and steady_ms < self.suspect_until_ms
 end
 
--- Performs all pending work and returns the delay until the next step.
+-- Performs all pending work and returns the delay until the next step, or nil to wait for a change.
 function Job:step()
-  if not self.is_loaded then self:load() end
-  if self.running and self.running.state then self:finish() end
+  if self.err or not self.records or self.options ~= self.configured[self.name] then self:load() end
+  if self.unread.results or self.unread.active then self:collect_results() end
   local now_ms = mk.time.wall_ms()
+  if not self.options then
+    self:handle_requests(now_ms)
+    return self:skip_queue()
+  end
   if self:is_clock_suspect(now_ms) then return POLL_MS end
   if now_ms < self.records.state.considered_ms then self.records:rewind(now_ms) end
   self:decide(now_ms)
-  self:handle_requests(now_ms)
-  now_ms = mk.time.wall_ms() -- Time has passed during the writes.
-  if not self.running then self:start(now_ms) end
+  if self.unread.requests then self:handle_requests(now_ms) end
+  local wait_ms = self:start()
   local next_ms = self.schedule:next(self.records.state.considered_ms)
-  local soonest = POLL_MS
-  for _, record in ipairs(self.records:find "queued") do
-    if not self.running then soonest = math.min(soonest, (record.due_ms or 0) - mk.time.now_ms()) end
-  end
-  return math.max(0, math.min(soonest, next_ms and next_ms - now_ms or POLL_MS))
-end
-
--- Refunds the running attempt on a graceful leadership transfer. If the lease was lost instead, the
--- attempt still counts toward the retry limit, because the same node may remain leader.
-function Job:refund_attempt()
-  if self.lead:is_lost() then return end
-  local record = self.running and not self.running.state and self.records:find("running")[1]
-  if record and self.options.retries > 0 then
-    self.records:complete(record, "interrupted", nil, true)
-    self.records:commit { record }
-  end
+  return math.max(0, math.min(wait_ms, next_ms and next_ms - mk.time.wall_ms() or POLL_MS))
 end
 
 -- Runs the job until the leadership ends.
 function Job:run_loop()
-  mk.task.defer(function() self:refund_attempt() end)
   while true do
     self.wake:clear()
     local ok, wait_ms = pcall(self.step, self)
+    self.err = not ok and tostring(wait_ms) or nil
     if not ok then
-      self.lead:check()
       mk.task.checkpoint() -- Raises an error if this task was canceled.
-      mk.log.warn("cron: retrying after error", { job = self.options.name, err = tostring(wait_ms) })
-      self.is_loaded, wait_ms = false, RETRY_MS
+      mk.log.warn("cron: retrying after error", { job = self.name, err = self.err })
+      wait_ms = RETRY_MS
     end
     self.wake:wait(wait_ms)
-  end
-end
-
--- Marks the job as removed and skips its queued runs. The history is retained.
-function Job:retire()
-  self:load()
-  local store = self.records
-  local queue = store:find "queued"
-  store.state.removed = true
-  for i = 1, math.max(#queue, 1), BATCH do
-    local changed = table.move(queue, i, i + BATCH - 1, 1, {})
-    for _, record in ipairs(changed) do store:complete(record, "skipped") end
-    store:commit(changed)
   end
 end
 

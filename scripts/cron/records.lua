@@ -5,28 +5,20 @@ local spans = require "cron.spans"
 local DELETE_MAX = 50 -- records deleted per command
 local JUMP_WARN_MS = 60000 -- Larger backward clock jumps are logged.
 
+local RESULT_FIELDS = { "code", "signal", "err", "reason", "output", "duration_ms" }
+
 local Records = {}
 Records.__index = Records
 
 local records = {}
 
-function records.new(lead, prefix, options)
-  return setmetatable({
-    lead = lead, options = options,
-    key = prefix .. "/jobs/" .. options.name,
-    runs_prefix = prefix .. "/runs/" .. options.name .. "/",
-    -- load() adds `state` and `version` of the job key, and the records: `all` (oldest first),
-    -- `known` (by key) and `open` (queued or running). A record's due_ms is its retry time on the
-    -- local monotonic clock.
-  }, Records)
-end
-
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
--- Atomically writes the job key and the changed records, and deletes obsolete records. Retries
--- while the outcome is unknown. Raises an error on loss of leadership or a conflicting write.
-function Records:commit(changed, request, obsolete)
-  local running = self:find("running")[1]
+-- Atomically writes the job key and the changed records, deletes obsolete records, and performs an
+-- optional extra operation. Retries while the outcome is unknown. Raises an error on loss of
+-- leadership or a conflicting write.
+function Records:commit(changed, extra_op, obsolete)
+  local running = self:running()
   self.state.running = running and { slot = running.value.slot, node = running.value.node }
   self.state.queued = #self:find "queued"
   self.state.write = math.random(0) -- Identifies this write if its reply is lost.
@@ -41,12 +33,11 @@ function Records:commit(changed, request, obsolete)
       ops[#ops + 1] = { op = "set", key = record.key, value = record.value }
     end
   end
-  if request then ops[#ops + 1] = { op = "delete", key = request.key, if_version = request.version } end
+  ops[#ops + 1] = extra_op
   repeat
     local done, err = mk.kv.txn(ops, { fence = self.lead.token, reserve = true })
     local version = done and done[1].version
     if not version then
-      self.lead:check()
       local found, found_version = mk.kv.get(self.key)
       if found and found.write == self.state.write then
         version = found_version
@@ -80,47 +71,56 @@ local function is_record(value)
     and math.type(value.not_before_ms or 0) == "integer"
 end
 
--- Loads the replicated state at startup and after errors. Running records other than running_key
--- are marked as interrupted, because their processes stopped before this leadership began.
-function Records:load(running_key)
-  local state, version = mk.kv.get(self.key)
-  if not state and version then error(version, 0) end
-  local o, now_ms = self.options, mk.time.wall_ms()
-  self.state, self.version = type(state) == "table" and state or {}, version or 0
-  if type(self.state.counts) ~= "table" then self.state.counts = {} end
-  self.all = {}
-  for _, item in ipairs(assert(mk.kv.list(self.runs_prefix))) do
-    if is_record(item.value) then
-      self.all[#self.all + 1] = item
+function Records:load_runs()
+  for _, record in ipairs(assert(mk.kv.list(self.runs_prefix))) do
+    local value = record.value
+    if is_record(value) then
+      self.all[#self.all + 1], self.known[record.key] = record, true
+      if not value.ended_ms then self.open[#self.open + 1] = record end
+      local pause_ms = (value.not_before_ms or 0) - mk.time.cluster_time_ms()
+      record.due_ms = mk.time.now_ms() + math.max(0, math.min(pause_ms, self.options.retry_ms))
     else
-      mk.log.warn("cron: ignoring invalid run record", { key = item.key })
+      mk.log.warn("cron: ignoring invalid run record", { key = record.key })
     end
   end
-  local is_changed = self.state.schedule ~= o.schedule or self.state.tz ~= o.tz or self.state.removed
-  if is_changed or math.type(self.state.considered_ms) ~= "integer" then
-    self.state.considered_ms = now_ms -- A new schedule does not apply retroactively.
+end
+
+local function copy_options(state, o)
+  local is_changed = state.schedule ~= o.schedule or state.tz ~= o.tz or state.removed
+  if is_changed or math.type(state.considered_ms) ~= "integer" then
+    state.considered_ms = mk.time.wall_ms() -- A new schedule does not apply retroactively.
   end
   for _, name in ipairs { "name", "schedule", "tz", "argv", "overlap", "missed", "window_ms", "history" } do
-    self.state[name] = o[name]
+    state[name] = o[name]
   end
-  self.state.removed, self.state.processed = nil, spans.read(self.state.processed)
-  self.open, self.known = {}, {}
-  for _, record in ipairs(self.all) do
-    local value = record.value
-    self.known[record.key] = true
-    if not value.ended_ms then self.open[#self.open + 1] = record end
-    local pause_ms = (value.not_before_ms or 0) - mk.time.cluster_time_ms()
-    record.due_ms = mk.time.now_ms() + math.max(0, math.min(pause_ms, o.retry_ms))
-  end
-  local interrupted = {}
-  for _, record in ipairs(self:find "running") do
-    if record.key ~= running_key then
-      self:complete(record, "interrupted")
-      interrupted[#interrupted + 1] = record
-    end
-  end
-  self:commit(interrupted)
 end
+
+-- Loads the state of a job and stores its options, which are nil if the job was removed. The write
+-- also invalidates any earlier write that is still in flight. Raises an error on failure.
+function records.load(lead, prefix, name, options)
+  local function key_of(kind) return ("%s/%s/%s"):format(prefix, kind, name) end
+  local state, version = mk.kv.get(key_of "jobs")
+  if state == nil and version then error(version, 0) end
+  if type(state) ~= "table" then state = {} end
+  if type(state.counts) ~= "table" then state.counts = {} end
+  if options then copy_options(state, options) end
+  state.removed, state.processed = not options or nil, spans.read(state.processed)
+  local self = setmetatable({
+    lead = lead, options = options or { name = name, retries = 0, retry_ms = 0, history = math.huge },
+    key = key_of "jobs", active_key = key_of "active", runs_prefix = key_of "runs" .. "/",
+    requests_prefix = key_of "requests" .. "/", results_prefix = key_of "results" .. "/",
+    state = state, version = version or 0, -- of the job key
+    -- A record is { key, value, due_ms }, where due_ms is its retry time on the monotonic clock.
+    all = {}, -- records, oldest first
+    open = {}, -- queued and running records
+    known = {}, -- set of the records' keys
+  }, Records)
+  self:load_runs()
+  if options or version then self:commit {} end
+  return self
+end
+
+function Records:running() return self:find("running")[1] end
 
 function Records:find(state)
   local found = {}
@@ -172,17 +172,64 @@ function Records:add(slot_ms, state, request)
   return record
 end
 
--- Finishes a run or queues it for a retry. is_planned indicates a leadership transfer, which
--- refunds the attempt. A job without retries is never started twice.
-function Records:complete(record, state, details, is_planned)
+-- Commits the next attempt of a queued record and attaches the active key to the attempt's lease.
+function Records:claim(record, lease_id)
+  local value = record.value
+  record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
+    refunded = value.refunded, state = "running", attempt = value.attempt + 1, node = mk.info().id,
+    lease = lease_id, started_ms = mk.time.wall_ms() }
+  self:commit({ record },
+    { op = "set", key = self.active_key, value = lease_id, lease = lease_id, if_version = 0 })
+end
+
+-- Asks the node of the running attempt to stop it.
+function Records:request_kill()
+  local record = self:running()
+  record.value.kill = true
+  self:commit { record }
+end
+
+-- Moves the result of an attempt from its key into the run's record. If the attempt was already
+-- recorded as interrupted, only the details are added.
+function Records:apply_result(item)
+  local lease_id, result, changed = item.key:sub(#self.results_prefix + 1), item.value, {}
+  for _, record in ipairs(type(result) == "table" and self.all or {}) do
+    local value = record.value
+    if tostring(value.lease) == lease_id then
+      for _, name in ipairs(RESULT_FIELDS) do value[name] = result[name] or value[name] end
+      if value.state == "running" then self:complete(record, tostring(result.state), result.is_planned) end
+      changed[1] = record
+    end
+  end
+  self:commit(changed, { op = "delete", key = item.key })
+end
+
+-- Updates the fields of the job key from which cron.monitor derives problems and metrics.
+function Records:summarize_attempt(value, outcome, is_retrying)
+  local state = self.state
+  state.duration_ms = value.duration_ms or state.duration_ms
+  if outcome == "ok" then
+    state.succeeded_ms, state.failure = mk.time.wall_ms(), nil
+    return
+  end
+  local reason = value.reason or value.err or value.signal and ("killed by SIG%s"):format(value.signal)
+    or ("exited with code %s"):format(value.code)
+  state.failure = { state = outcome, node = value.node, reason = reason, is_retrying = is_retrying }
+end
+
+-- Finishes a run or queues it for a retry. is_planned indicates a shutdown or a restart of the
+-- application, which refunds the attempt. A job without retries is never started twice.
+function Records:complete(record, state, is_planned)
   local value, now_ms = record.value, mk.time.wall_ms()
-  for name, detail in pairs(details or {}) do value[name] = detail end
   mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = self.options.name, slot = value.slot,
-    attempt = value.attempt, code = value.code, signal = value.signal, err = value.err })
+    attempt = value.attempt, code = value.code, signal = value.signal, err = value.err or value.reason })
   local may_retry = state == "failed" or state == "timeout" or state == "interrupted"
   local retries = self.options.retries
   if is_planned and retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end
-  if may_retry and retries > 0 and value.attempt <= retries + (math.tointeger(value.refunded) or 0) then
+  local is_retrying = may_retry and retries > 0
+    and value.attempt <= retries + (math.tointeger(value.refunded) or 0)
+  if value.state == "running" then self:summarize_attempt(value, state, is_retrying) end
+  if is_retrying then
     value.state, value.retry_after = "queued", state
     value.not_before_ms = mk.time.cluster_time_ms() + self.options.retry_ms
     record.due_ms = mk.time.now_ms() + self.options.retry_ms

@@ -1,9 +1,25 @@
--- Runs the process for one attempt. The process starts after the attempt is committed and is
--- stopped when the leadership ends.
+-- Executes one attempt under its own lease, so that it continues when the leadership changes.
+--
+--   1. The attempt obtains a lease.
+--   2. One transaction, fenced by the leadership, marks the run as running and attaches the job's
+--      active key to the lease. The process starts only after this claim is known to be committed.
+--   3. After the process has exited, the attempt stores its result and gives up the lease.
+--
+-- The active key therefore outlives the process, and no leader starts an attempt while it exists.
 local mk = require "moonkeeper"
+
+local RETRY_MS = 250
+local REPORT_MS = 1000 -- time to store the result of a stopped process
+local OUTPUT_BYTES = 1024
+local RENEWALS_PER_LEASE = 8
 
 local Run = {}
 Run.__index = Run
+
+local run = {}
+
+local pending = mk.task.channel(64)
+local stop_reason = "the cron application was stopped or restarted"
 
 local function expand_argv(argv, values)
   local out = {}
@@ -11,37 +27,131 @@ local function expand_argv(argv, values)
   return out
 end
 
--- Runs the program and returns the final state and exit details.
+-- Returns the log index of the claim, which is the attempt's fencing token, or nil if it failed. An
+-- error is inconclusive, because the leadership can end between the commit and the reply.
+function Run:claim()
+  local ok, err = pcall(self.records.claim, self.records, self.record, self.lease.id)
+  local index = self.records.version
+  self.claim_error = not ok and err
+  self.claim_finished:set()
+  if ok then return index end
+  while true do
+    local holder, version = mk.kv.get(self.records.active_key)
+    if holder ~= nil or not version then return holder == self.lease.id and version or nil end
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+-- Stops the process when any leader requests it under the overlap policy "kill".
+function Run:await_kill()
+  for ev in mk.kv.watch(self.record.key, { initial = true }) do
+    if type(ev.value) == "table" and ev.value.kill and ev.value.lease == self.lease.id then break end
+  end
+  self.is_killed = true
+  self.process:stop()
+end
+
+-- Runs the program and returns the outcome and, unless the exit status explains it, the reason.
 function Run:execute()
   local o, env = self.options, {}
   local values = { job = o.name, slot = self.slot, attempt = tostring(self.attempt) }
   for name, value in pairs(o.env or {}) do env[name] = value end
   env.CRON_JOB, env.CRON_SLOT, env.CRON_ATTEMPT = values.job, values.slot, values.attempt
-  local process = assert(mk.exec.spawn(expand_argv(o.argv, values),
-    { env = env, cwd = o.cwd, stop_ms = self.stop_ms }))
-  self.process = process
-  local status = not self.is_killed and process:wait(o.timeout_ms)
-  local state = self.is_killed and "killed" or not status and "timeout"
-  status = status or process:stop() or {}
-  return state or status.code == 0 and "ok" or "failed", { code = status.code, signal = status.signal }
+  env.MOONKEEPER_FENCE = tostring(self.token)
+  self.started_ms = mk.time.now_ms()
+  self.process = assert(mk.exec.spawn(expand_argv(o.argv, values),
+    { env = env, cwd = o.cwd, stop_ms = self.stop_ms, tail_bytes = OUTPUT_BYTES }))
+  local killer = mk.task.spawn(self.await_kill, self)
+  local status = self.process:wait(o.timeout_ms)
+  killer:cancel("the run has finished")
+  if self.is_killed then return "killed", "the next run was due" end
+  if not status then return "timeout", ("exceeded the time limit of %d ms"):format(o.timeout_ms) end
+  if status.signal and not self.lease:valid() then return nil end
+  return status.code == 0 and "ok" or "failed"
 end
 
-function Run:kill()
-  self.is_killed = true
-  if self.process and not self.state then self.lead:spawn(self.process.stop, self.process) end
+-- Stops the process if necessary and describes the attempt.
+function Run:collect_result()
+  local result = { state = self.state, reason = self.reason, err = self.err }
+  if not result.state then
+    local is_lost = self.lease:is_lost()
+    result.state, result.is_planned = "interrupted", not is_lost
+    result.reason = is_lost and mk.info().id .. " could not renew the lease of the run" or stop_reason
+  end
+  if self.process then
+    local status = self.process:stop() or {}
+    result.code, result.signal, result.output = status.code, status.signal, self.process:tail()
+    result.duration_ms = mk.time.now_ms() - self.started_ms
+  end
+  return result
 end
 
--- Starts a run from { lead, key, options, slot, attempt, stop_ms }. On completion or error, stores
--- `state` and `details` in the run and sets the `finished` event.
-local function start(spec, finished)
-  local run = setmetatable(spec, Run)
-  run.lead:spawn(function()
-    local ok, state, details = pcall(run.execute, run)
-    if not ok then state, details = "failed", { err = tostring(state) } end
-    run.state, run.details = state, details
-    finished:set()
+-- Tries to store the result of a claimed attempt for the leader. Returns false if a retry is needed.
+function Run:try_report(timeout_ms)
+  if not self.token or self.is_reported then return true end
+  self.result = self.result or self:collect_result()
+  local key = self.records.results_prefix .. self.lease.id
+  local done, err = mk.kv.set(key, self.result, { timeout_ms = timeout_ms })
+  if err and (err.code == "quota_exceeded" or err.code == "too_large") then
+    self.result.output = self.result.output and "(output not stored: " .. err.code .. ")"
+    done, err = mk.kv.set(key, self.result, { timeout_ms = timeout_ms, reserve = true })
+  end
+  self.is_reported = done ~= nil
+  return self.is_reported or err.code == "shutdown"
+end
+
+function Run:report()
+  while not self:try_report() do mk.task.sleep(RETRY_MS) end
+end
+
+-- Runs under the lease. A planned stop is reported before the lease is revoked, so that the leader
+-- does not mistake it for a node failure.
+function Run:work()
+  mk.task.defer(function()
+    if not self.lease:is_lost() then self:try_report(REPORT_MS) end
   end)
-  return run
+  self.token = self:claim()
+  if not self.token then return end
+  local ok, state, reason = pcall(self.execute, self)
+  if ok then
+    self.state, self.reason = state, reason
+  elseif self.lease:valid() then
+    mk.task.checkpoint() -- Raises an error if this task was canceled.
+    self.state, self.err = "failed", tostring(state)
+  end
+  self:report()
 end
 
-return { start = start }
+function Run:main()
+  mk.task.defer(function() self.claim_finished:set() end)
+  local lease_ms, grace_ms = self.options.lease_ms, self.stop_ms + REPORT_MS
+  local lease, err = mk.lease.grant(mk.lease.ttl_for(lease_ms, grace_ms),
+    { grace_ms = grace_ms, renew_ms = lease_ms // RENEWALS_PER_LEASE })
+  self.lease, self.claim_error = lease, err or self.claim_error
+  if not lease then return end
+  lease:run(self.work, self)
+  self:report() -- Even a late result adds the exit status and the output to the record.
+end
+
+-- Starts the next attempt of a queued record and waits until it is claimed. Raises an error if the
+-- claim may have failed; `records` must then be loaded again.
+function run.start(records, record, stop_ms)
+  local self = setmetatable({
+    records = records, record = record, options = records.options, stop_ms = stop_ms,
+    slot = record.value.slot, attempt = record.value.attempt + 1,
+    claim_finished = mk.task.event(), claim_error = "cannot claim the run: its lease has ended",
+  }, Run)
+  pending:send(self)
+  self.claim_finished:wait()
+  if self.claim_error then error(self.claim_error, 0) end
+end
+
+-- Starts the task that owns all attempts. Must be called outside mk.while_leader.
+function run.start_executor()
+  mk.on("shutdown", function() stop_reason = mk.info().id .. " was shut down" end, { name = "cron" })
+  mk.task.spawn(function()
+    while true do mk.task.spawn(Run.main, (pending:recv())) end
+  end)
+end
+
+return run

@@ -31,6 +31,16 @@ local texts = {
 
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
 
+-- Returns true if two nodes reported the same change to an application's problem at about the same
+-- time, as all nodes do for a failing job.
+function events.is_duplicate(event, earlier, window_ms)
+  for _, name in ipairs { "code", "subject", "severity", "cause", "resolved" } do
+    if event.details[name] ~= earlier.details[name] then return false end
+  end
+  return event.details.code == "app_report" and event.observed_by ~= earlier.observed_by
+    and math.abs(event.observed_ms - earlier.observed_ms) <= window_ms
+end
+
 -- Converts a hook event into an outbox record.
 function events.describe(ev)
   local details = {}

@@ -21,14 +21,14 @@ local function run_program(template, timeout_ms, stop_ms, id, value)
   local argv = {}
   for i, text in ipairs(template) do argv[i] = text:gsub("{id}", id) end
   local r, err = mk.exec.run(argv, {
-    timeout_ms = timeout_ms, stop_ms = stop_ms, max_output = OUTPUT_MAX,
+    timeout_ms = timeout_ms, stop_ms = stop_ms, max_output = OUTPUT_MAX, tail_bytes = OUTPUT_MAX,
     env = {
       TASK_ID = id, TASK_ATTEMPT = tostring(value.attempt),
       TASK_ARGS = value.args and mk.json.encode(value.args),
     },
   })
   if not r then return { error = tostring(err) }, false end
-  return { code = r.code, signal = r.signal, output = r.stdout .. r.stderr,
+  return { code = r.code, signal = r.signal, output = r.truncated and r.tail or r.stdout .. r.stderr,
     error = r.timed_out and "timeout_ms exceeded" or mk.null }, r.code == 0 and not r.timed_out
 end
 

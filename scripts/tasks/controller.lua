@@ -4,7 +4,7 @@ local plan = require "tasks.plan"
 local record = require "tasks.record"
 local tables = require "tasks.tables"
 
-local RETRY_MS = 500
+local RETRY_MS, PROBE_MS = 500, 1000
 
 local Controller = {}
 Controller.__index = Controller
@@ -51,20 +51,10 @@ function Controller:trim_history()
   for i = 1, #finished - self.settings.history do self.view.store:delete(finished[i], self.lead.token) end
 end
 
--- Reports tasks that failed permanently because their node was lost.
-function Controller:report_lost(count)
-  if count == self.lost then return end
-  self.lost = count
-  if count == 0 then return mk.health.clear "lost" end
-  mk.health.report("lost", { severity = "warning", cause = count .. " task(s) failed due to node loss",
-    remedy = "See moonkeeper tasks list --state failed" })
-end
-
 -- Performs all pending work and returns the delay until the next step.
 function Controller:step()
   local survey, soonest = plan.survey(self.settings, self.view), self.settings.rebalance_ms
   mk.task.checkpoint()
-  self:report_lost(survey.lost)
   for _, id in ipairs(survey.todo) do
     soonest = math.min(soonest, self:schedule(id, survey) or soonest)
   end
@@ -73,11 +63,22 @@ function Controller:step()
   return soonest
 end
 
+-- A node that was briefly unreachable several times is reported as offline for up to 30 s. It gets
+-- no new tasks during that time, but it keeps its current ones as long as it answers.
+local function probe_offline_nodes(view)
+  mk.task.map(tables.sorted_keys(view.offline_since), math.huge, function(node)
+    if mk.cluster.call(node, view.probe_topic, nil, PROBE_MS) ~= nil and view.offline_since[node] then
+      view.offline_since[node] = mk.time.now_ms()
+    end
+  end)
+end
+
 -- Runs until the leadership ends. `view` is the cluster view maintained by tasks.lua.
 local function run_controller(lead, settings, view)
   local controller = setmetatable({ lead = lead, settings = settings, view = view,
     next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller)
-  mk.task.defer(function() mk.health.clear "lost" end)
+  probe_offline_nodes(view)
+  lead:every(PROBE_MS, function() probe_offline_nodes(view) end)
   while true do
     view.changed:clear()
     local ok, wait_ms = pcall(controller.step, controller)

@@ -50,6 +50,15 @@ local function fits(settings, value, offer)
     and (not value.kind or tables.has(offer.kinds, value.kind))
 end
 
+-- Returns true for a queued task that no online node could run, even with all slots free.
+function plan.is_stranded(settings, value, survey)
+  if value.state ~= "queued" then return false end
+  for _, node in ipairs(survey.available) do
+    if node.offer.slots > 0 and fits(settings, value, node.offer) then return false end
+  end
+  return true
+end
+
 local function after_failure(settings, value)
   local failures = (value.failures or 0) + 1
   if failures > (kinds.option(settings, value, "retries") or 0) then
@@ -112,8 +121,9 @@ end
 function plan.decide(settings, task, survey, offline_since, now_ms)
   local value = task.value
   if value.state == "queued" or task.invalid then return decide_queued(settings, task, survey, now_ms) end
+  local delay_ms = value.state == "running" and settings.move_after_ms or 0
   local wait_ms = survey.present[value.node] and offline_since[value.node]
-    and offline_since[value.node] + settings.move_after_ms - mk.time.now_ms()
+    and offline_since[value.node] + delay_ms - mk.time.now_ms()
   if not survey.present[value.node] or wait_ms and wait_ms <= 0 then
     if value.cancel then return { state = "canceled", ended_ms = now_ms } end
     if value.state == "running" then

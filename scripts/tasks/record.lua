@@ -4,6 +4,7 @@ local tables = require "tasks.tables"
 
 local record = {}
 
+local LABEL_MAX = 128 -- bytes in the value of a metric label
 local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
 
 record.FINISHED = { done = true, failed = true, canceled = true }
@@ -56,7 +57,12 @@ local failed_total = mk.metrics.counter("tasks_failed_total", nil, { help = "Per
 local Store = {}
 Store.__index = Store
 
-function record.new_store(prefix) return setmetatable({ prefix = prefix, by_id = {} }, Store) end
+function record.new_store(prefix, kinds)
+  return setmetatable({ prefix = prefix, kinds = kinds, by_id = {} }, Store)
+end
+
+-- Returns the kind of a task for metrics and problems. Unknown kinds share one name.
+function Store:kind_of(value) return self.kinds[value.kind] and value.kind:sub(1, LABEL_MAX) or "(none)" end
 
 -- Caches a value from a watch, read or write, unless a newer version is already cached.
 function Store:cache(id, value, version)
@@ -117,6 +123,10 @@ function Store:write(id, value, version, fence)
   end
   if not done then return nil, err end
   self:cache(id, value, done.version)
+  if record.FINISHED[value.state] then
+    mk.metrics.counter("tasks_runs_total", { kind = self:kind_of(value), outcome = value.state },
+      { help = "Number of tasks that this node recorded as finished, by outcome." }):add()
+  end
   if value.state == "failed" then
     failed_total:add()
     mk.log.error("tasks: task failed", { id = id, attempt = value.attempt, err = value.error,

@@ -1,14 +1,14 @@
 -- Replicated state of a worker. Each attempt is recorded before it starts, so that it counts even
--- if it crashes the leader. `failures` counts consecutive attempts that did not become healthy, and
--- `losses` counts consecutive leader failures during startup.
+-- if it crashes the node. The counters are:
+--
+--   failures      consecutive attempts on this node that did not become healthy
+--   losses        consecutive node failures during startup
+--   exits         exits on any node since the worker was last healthy
+--   exits_total   all exits
 local mk = require "moonkeeper"
+local probe = require "worker.probe"
 
 local RETRY_MS = 100
-local PROBE_MS = 500 -- timeout for contacting the previous leader
-
--- Identifies this node process across script reloads.
-local process = mk.saved or ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31))
-mk.on_reload(function() return process end)
 
 local Attempts = {}
 Attempts.__index = Attempts
@@ -27,55 +27,74 @@ end
 
 local function count(value) return math.type(value) == "integer" and value >= 0 and value or 0 end
 
--- Lets other nodes query this node's process identifier.
-function attempts.announce(prefix)
-  attempts.topic = prefix .. ".process"
-  mk.cluster.handle(attempts.topic, function() return process end)
-end
-
--- Returns true if the previous leader failed while the worker was starting. If the same process
--- still responds, it was only partitioned temporarily.
+-- Returns true if the previous node failed while the worker was starting. If the same process still
+-- responds, it was only partitioned temporarily.
 local function was_lost(record)
   local was_starting = record.state == "running" and count(record.failures) > 0
-  if not was_starting or record.process == process then return false end
-  return mk.cluster.call(tostring(record.node), attempts.topic, nil, PROBE_MS) ~= record.process
+  if not was_starting or record.process == probe.process then return false end
+  return (probe.ask(record.node) or {}).process ~= record.process
 end
 
--- Loads the state of a worker at the start of a leadership.
-function attempts.new(lead, prefix, worker)
-  local self = setmetatable({ lead = lead, key = prefix .. "/workers/" .. worker.name,
-    command = fingerprint(worker), failures = 0, losses = 0 }, Attempts)
+-- Loads the state of a worker for a new owner; see worker.placement.
+function attempts.new(owner, prefix, worker)
+  local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
+    command = fingerprint(worker), failures = 0, losses = 0, exits = 0, exits_total = 0 }, Attempts)
   local record = self:fetch()
-  if type(record) ~= "table" or record.command ~= self.command then return self end
-  self.losses = count(record.losses)
+  if type(record) ~= "table" then return self end
+  self.exits_total = count(record.exits_total)
+  if record.command ~= self.command then return self end
+  self.losses, self.exits = count(record.losses), count(record.exits)
+  self.reason, self.output = record.reason, record.output
   if record.node == mk.info().id then self.failures = count(record.failures) end
   if was_lost(record) then self.losses = self.losses + 1 end
   self.suspended_until_ms = record.state == "given_up" and count(record.until_ms) or nil
   return self
 end
 
--- Returns the stored record or nil, retrying on errors.
+-- Returns true if the worker may be running under the other kind of owner. A leadership and a
+-- singleton do not exclude each other, and both exist while a change to `sticky` is rolled out.
+function Attempts:has_rival(record)
+  if type(record) ~= "table" or record.state ~= "running" then return false end
+  if (record.ticket == nil) == (self.owner.ticket == nil) then return false end
+  if record.ticket then
+    local ticket, err = mk.kv.get(tostring(record.ticket))
+    return ticket ~= nil or err ~= nil
+  end
+  local status = mk.raft.status()
+  if status.leader_id and status.term > count(record.term) then return false end
+  local reply = probe.ask(record.node)
+  return not reply or reply.tokens[self.name] == record.token
+end
+
+-- Returns the stored record or nil. Retries on errors and waits while the record belongs to a rival.
 function Attempts:fetch()
   while true do
-    local record, err = mk.kv.get(self.key)
-    if record ~= nil or type(err) ~= "table" then return record end
-    self.lead:check()
+    local record, version = mk.kv.get(self.key)
+    if type(version) ~= "table" and not self:has_rival(record) then
+      self.version = version or 0
+      return record
+    end
     mk.task.sleep(RETRY_MS)
   end
 end
 
--- Writes the state for operators and the next leader, retrying until it is committed.
+-- Writes the state for operators and the next owner, retrying until it is committed.
 function Attempts:write(state, extra)
-  local record = { state = state, node = mk.info().id, process = process, token = self.lead.token,
-    at_ms = mk.time.wall_ms(), command = self.command, failures = self.failures, losses = self.losses }
+  local owner = self.owner
+  local record = { state = state, node = mk.info().id, process = probe.process, at_ms = mk.time.wall_ms(),
+    token = owner.token, term = owner.term, ticket = owner.ticket, command = self.command,
+    failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
+    reason = self.reason, output = self.output }
   for name, value in pairs(extra or {}) do record[name] = value end
   while true do
-    local done, err = mk.kv.set(self.key, record,
-      { fence = self.lead.token, reserve = true, timeout_ms = 2000 })
-    if done then return end
-    self.lead:check()
+    local results, err = owner.write { op = "set", key = self.key, value = record, if_version = self.version }
+    if results then
+      self.version = results[1].version
+      return
+    end
     mk.log.debug("worker: retrying after error", { err = tostring(err) })
-    mk.task.sleep(RETRY_MS)
+    if err.code ~= "conflict" or err.key ~= self.key then mk.task.sleep(RETRY_MS) end
+    self:fetch()
   end
 end
 
@@ -85,7 +104,15 @@ function Attempts:begin()
 end
 
 function Attempts:mark_healthy()
-  self.failures, self.losses = 0, 0
+  self.failures, self.losses, self.exits = 0, 0, 0
+  self.reason, self.output = nil, nil
+end
+
+-- Records an exit. The reason and output remain in the record until the worker is healthy again.
+function Attempts:record_exit(reason, output)
+  self.exits, self.exits_total = self.exits + 1, self.exits_total + 1
+  self.reason, self.output = reason, output
+  self:write "waiting"
 end
 
 -- Refunds an attempt that was stopped gracefully.

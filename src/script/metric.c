@@ -169,6 +169,13 @@ static bool unregister_series(struct metric *m)
     return false;
 }
 
+void metric_remove(struct metric *m)
+{
+    if (m->family != NULL) {
+        unregister_series(m);
+    }
+}
+
 static struct metric_family *add_family(struct script_host *host, const struct metric_spec *spec)
 {
     struct metric_family *family = NEW(struct metric_family);

@@ -42,6 +42,8 @@ struct metric_spec {
 enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
                      struct errmsg *errmsg);
 void metric_release(struct metric *m);
+/* Stops exporting a series. Its references remain valid. */
+void metric_remove(struct metric *m);
 
 /* Update a counter or gauge. */
 void metric_add(struct metric *m, double value);

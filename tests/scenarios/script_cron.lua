@@ -256,24 +256,24 @@ t.describe("cron, when a run fails,", function()
   end
 end)
 
-t.it("cron counts attempts interrupted by a brief loss of the leader lease", function(mode)
+t.it("cron counts attempts interrupted by the loss of their lease", function(mode)
   local c <close> = t.cluster { n = 3, mode = mode, scripts = { "bundled:cron" },
     config = { jobs = { { name = "j", schedule = "0 * * * *", argv = { "job" }, retries = 1 } } } }
   c:program("job", {}) -- runs until stopped
   c:set_wall(nil, cron.time "2024-01-01 11:59" + 55000)
   c:start()
   c:run_for(8000)
-  for _ = 1, 5 do
-    local leader = c:wait_leader()
-    c:isolate(leader.id)
-    c:run_for(790)
-    c:connect(leader.id)
+  for _ = 1, 3 do
+    local runs = c:programs "job"
+    c:isolate(runs[#runs].node)
+    c:run_for(10000)
+    c:connect(runs[#runs].node)
     c:run_for(5000)
   end
   t.eq(#c:programs "job", 2)
 end, { modes = SIM, seeds = 5 })
 
-t.it("cron does not count attempts ended by a transfer, and reruns only jobs with retries", function(mode)
+t.it("cron does not count attempts ended by a shutdown, and reruns only jobs with retries", function(mode)
   local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
     { name = "again", schedule = "0 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
   c:program("job", { run_ms = 5 * MINUTE })
@@ -283,7 +283,11 @@ t.it("cron does not count attempts ended by a transfer, and reruns only jobs wit
   for runs = 1, 4 do
     c:run_until(function() return #c:programs "again" == runs end, HOUR)
     c:run_for(MINUTE)
-    if runs < 4 then t.ok(c:transfer(c:programs("again")[runs].node % 3 + 1)) end
+    if runs < 4 then
+      local node = c:programs("again")[runs].node
+      c:stop(node)
+      c:restart(node)
+    end
   end
   c:run_for(10 * MINUTE)
   local run = cron.runs(c, "again")[1]
@@ -291,7 +295,7 @@ t.it("cron does not count attempts ended by a transfer, and reruns only jobs wit
   t.eq({ cron.runs(c, "once")[1].state, #c:programs "job" }, { "interrupted", 1 })
 end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-t.it("cron interrupts active runs on reload and then resumes", function(mode)
+t.it("cron interrupts active runs on a forced reload and then resumes", function(mode)
   local job = { name = "a", schedule = "0,10 * * * *", retries = 1 }
   local c <close> = cron.cluster(mode, { job })
   c:program("job", { run_ms = 3 * MINUTE })
@@ -299,8 +303,7 @@ t.it("cron interrupts active runs on reload and then resumes", function(mode)
   c:start()
   local leader = c:run_until(function() return #c:programs "job" == 1 and c:leader() end, HOUR)
   c:run_for(MINUTE)
-  job.history = 50 -- An unchanged configuration would not be reloaded.
-  t.ok(c:reload(leader.id, { scripts = { "bundled:cron" }, config = { jobs = { job } } }))
+  t.ok(c:reload(leader.id, { force = true }))
   c:run_for(20 * MINUTE)
   t.eq(cron.states(c, "a"), { "12:00 ok", "12:10 ok" })
   t.eq({ cron.runs(c, "a")[1].attempt, cron.runs(c, "a")[1].retry_after }, { 2, "interrupted" })

@@ -17,6 +17,12 @@ local function window_ms(settings, cleanup_ms)
   return budget.local_ttl_ms(ttl_ms) - (settings.grace_ms or 0) - budget.reserve_ms(ttl_ms, cleanup_ms)
 end
 
+-- Returns a TTL whose renewal window is at least outage_ms. A long grace period widens the window to the
+-- share that find_error() requires.
+function budget.ttl_for(outage_ms, grace_ms)
+  return (math.max(outage_ms, grace_ms // 7 + 1) + grace_ms) * 11 // 9 + 1
+end
+
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
 -- window is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)

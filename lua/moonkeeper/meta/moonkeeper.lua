@@ -576,6 +576,10 @@ local Lease = {}
 -- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
 ---@return boolean
 function Lease:valid() end
+-- Returns true if the work under the lease was stopped because renewal failed, as opposed to a
+-- planned stop such as a shutdown.
+---@return boolean
+function Lease:is_lost() end
 -- Returns how long the lease will remain valid if it is not renewed.
 ---@return integer
 function Lease:remaining_ms() end
@@ -612,6 +616,12 @@ mk.lease = {}
 ---@param opts mk.LeaseOptions?
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
+-- Returns a TTL that lets work continue for `outage_ms` after the last renewal and then still leaves
+-- it `grace_ms` to stop. The result does not allow for cleanup commands.
+---@param outage_ms integer
+---@param grace_ms integer
+---@return integer
+function mk.lease.ttl_for(outage_ms, grace_ms) end
 -- Returns the replicated state of a lease, or nil if it does not exist.
 ---@async
 ---@param id integer
@@ -703,6 +713,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
+---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
 
 ---@class mk.RunOptions: mk.ExecOptions
 ---@field stdin string? Data for standard input.
@@ -717,6 +728,7 @@ function mk.singleton(name, fn, opts) end
 ---@field signal string? Terminating signal, such as "KILL".
 ---@field stdout string? Captured standard output.
 ---@field stderr string? Captured standard error.
+---@field tail string? End of the combined output, if `tail_bytes` is set.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.
 ---@field truncated boolean Whether the output exceeded `max_output`.
 
@@ -731,6 +743,11 @@ function Process:wait(ms) end
 -- Sends a signal to the process group. The default, "KILL", is sent to all descendants.
 ---@param signal string?
 function Process:kill(signal) end
+-- Returns the last `tail_bytes` bytes that were logged or read from stdout and stderr, or nil if
+-- there are none. The prefix "..." marks omitted output.
+---@async
+---@return string?
+function Process:tail() end
 -- Sends the stop signal, then SIGKILL after `stop_ms`, and waits for the process to exit.
 ---@async
 ---@return {code: integer?, signal: string?}? status, mk.Error? err
@@ -1034,6 +1051,11 @@ local Counter = {}
 -- Increments the counter by n (default: 1).
 ---@param n number?
 function Counter:add(n) end
+-- Sets the counter to a total that is maintained elsewhere, for example in a key.
+---@param total number
+function Counter:set(total) end
+-- Stops exporting the series.
+function Counter:remove() end
 
 ---@class mk.Gauge
 local Gauge = {}
@@ -1043,12 +1065,16 @@ function Gauge:set(n) end
 -- Adds n, which may be negative.
 ---@param n number
 function Gauge:add(n) end
+-- Stops exporting the series.
+function Gauge:remove() end
 
 ---@class mk.Histogram
 local Histogram = {}
 -- Records an observation.
 ---@param n number
 function Histogram:observe(n) end
+-- Stops exporting the series.
+function Histogram:remove() end
 
 mk.metrics = {}
 -- Returns the counter with this name and labels, creating it if necessary.
@@ -1089,6 +1115,20 @@ function mk.health.report(key, report) end
 -- Removes the problem with this key, if there is one.
 ---@param key string
 function mk.health.clear(key) end
+
+---@class mk.Monitor
+local Monitor = {}
+-- Runs the check soon, without waiting for the interval.
+function Monitor:wake() end
+
+-- Calls check every `interval_ms` (default: 5000) and after changes to the keys under `prefix`, for
+-- as long as the application runs. check returns the current problems by key, or nil to keep the
+-- previous ones; problems that it no longer returns are cleared. A problem with the additional field
+-- `after_ms` is checked every second and reported only after it has persisted for that long.
+---@param check fun(): table<string, table>?
+---@param opts { interval_ms: number?, prefix: string? }?
+---@return mk.Monitor
+function mk.health.monitor(check, opts) end
 
 -- Reloading scripts -------------------------------------------------------------------------------
 

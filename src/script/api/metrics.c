@@ -156,6 +156,16 @@ static int counter_add(lua_State *L)
     return 0;
 }
 
+/* Counter:set(total) */
+static int counter_set(lua_State *L)
+{
+    struct metric *m = check_metric(L, METRICS_COUNTER);
+    lua_Number total = luaL_checknumber(L, 2);
+    luaL_argcheck(L, total >= 0, 2, "counter must not be negative");
+    metric_set(m, total);
+    return 0;
+}
+
 /* Gauge:add(n) */
 static int gauge_add(lua_State *L)
 {
@@ -177,6 +187,13 @@ static int histogram_observe(lua_State *L)
     return 0;
 }
 
+/* Metric:remove(). The upvalue is the metric's kind. */
+static int remove_series(lua_State *L)
+{
+    metric_remove(check_metric(L, (enum metrics_kind)lua_tointeger(L, lua_upvalueindex(1))));
+    return 0;
+}
+
 static int metric_gc(lua_State *L)
 {
     struct metric **handle = lua_touserdata(L, 1);
@@ -192,7 +209,7 @@ static int metric_gc(lua_State *L)
 void api_metrics_prepare(lua_State *L)
 {
     static const luaL_Reg methods[][3] = {
-        [METRICS_COUNTER] = {{"add", counter_add}},
+        [METRICS_COUNTER] = {{"add", counter_add}, {"set", counter_set}},
         [METRICS_GAUGE] = {{"add", gauge_add}, {"set", gauge_set}},
         [METRICS_HISTOGRAM] = {{"observe", histogram_observe}},
     };
@@ -204,6 +221,9 @@ void api_metrics_prepare(lua_State *L)
         lua_setfield(L, -2, "__metatable");
         lua_newtable(L);
         luaL_setfuncs(L, methods[kind], 0);
+        lua_pushinteger(L, kind);
+        lua_pushcclosure(L, remove_series, 1);
+        lua_setfield(L, -2, "remove");
         lua_setfield(L, -2, "__index");
         lua_pop(L, 1);
     }

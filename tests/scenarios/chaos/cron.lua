@@ -4,13 +4,14 @@
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local cron = require "lib.cron"
+local singleton = require "lib.singleton"
 
 -- Checks that the run records cover consecutive slots and match the processes that were started.
 -- Returns the number of records.
 local function check_runs(c, name, runs, retries, policy)
-  local starts, refunded = {}, {} -- refunded: attempts refunded after a transfer
+  local starts, refunded = {}, {} -- refunded: attempts refunded after a shutdown
   for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
-  for _, run in ipairs(c:programs(name)) do
+  for _, run in ipairs(singleton.check(c, name)) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"
     local id = slot .. " " .. attempt
     if starts[id] then t.fail(name .. ": " .. id .. " was started twice") end
@@ -36,7 +37,9 @@ t.describe("cron under random faults", function()
         retries = 2 },
       { name = "kill", argv = { "kill", "{slot}", "{attempt}" }, missed = "run_once", overlap = "kill" },
     }
-    for _, job in ipairs(jobs) do job.schedule, job.window_ms, job.retry_ms = "* * * * *", 5000, 100 end
+    for _, job in ipairs(jobs) do
+      job.schedule, job.window_ms, job.retry_ms, job.lease_ms = "* * * * *", 5000, 100, 4000
+    end
     local c <close> = cron.cluster(mode, jobs, { heartbeat_ms = 50, election_ms = { 150, 300 } })
     c:program("once", { run_ms = { 100, 20000 } })
     c:program("all", { run_ms = { 100, 30000 }, code = math.random(0, 1), stop_ms = 300 })

@@ -7,7 +7,7 @@ local MINUTE, HOUR, DAY = cron.MINUTE, cron.HOUR, cron.DAY
 t.it("a simulated week of cron with 50 failovers: every slot is accounted for", function(mode)
   local SLOTS = 7 * 24 * 6
   local job = { name = "a", schedule = "*/10 * * * *", missed = "run_all", overlap = "queue", retries = 1,
-    history = SLOTS + 10 }
+    history = SLOTS + 10, lease_ms = 16 * MINUTE }
   local c <close> = cron.cluster(mode, { job }, { heartbeat_ms = 20000, election_ms = { 60000, 120000 } })
   c:program("job", { run_ms = { 1000, 8 * MINUTE } })
   cron.set_clocks(c, "2024-01-01 00:00")

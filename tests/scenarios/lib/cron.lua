@@ -3,11 +3,12 @@ local t = require "moonkeeper.test"
 
 local cron = { MINUTE = 60 * 1000, HOUR = 3600 * 1000, DAY = 24 * 3600 * 1000 }
 
--- Creates a cluster with long Raft timeouts, which speed up simulation. The default argv of a job
--- is { "job", "{slot}", "{attempt}" }.
+-- Creates a cluster with long Raft timeouts and leases, which speed up simulation. The default argv
+-- of a job is { "job", "{slot}", "{attempt}" }.
 function cron.cluster(mode, jobs, o)
   for _, job in ipairs(jobs) do
     job.argv = job.argv or { "job", "{slot}", "{attempt}" }
+    job.lease_ms = job.lease_ms or 2 * cron.MINUTE
   end
   local options = { n = 3, mode = mode, scripts = { "bundled:cron" }, config = { jobs = jobs },
     heartbeat_ms = 10000, election_ms = { 30000, 60000 } }

@@ -1,0 +1,48 @@
+-- Health problems and metrics of backups. Every node derives them from the replicated record, so
+-- they survive leader changes.
+local mk = require "moonkeeper"
+
+local INTERVAL_MS, PROBE_MS, OVERDUE_MS = 30000, 2000, 5000
+
+local completed = mk.metrics.counter("backup_completed_total", nil,
+  { help = "Number of successful backups in the cluster." })
+local failed = mk.metrics.counter("backup_failed_total", nil,
+  { help = "Number of failed backups in the cluster." })
+local last_success = mk.metrics.gauge("backup_last_success_timestamp_seconds", nil,
+  { help = "Unix time of the last successful backup." })
+local last_duration = mk.metrics.gauge("backup_last_duration_seconds", nil,
+  { help = "Duration of the last attempt." })
+
+local function export(last)
+  completed:set(last.completed or 0)
+  failed:set(last.failed or 0)
+  last_success:set(last.file and last.at_ms // 1000 or 0)
+  last_duration:set((last.duration_ms or 0) / 1000)
+end
+
+local function find_problem(last, schedule, topic)
+  if last.err then
+    local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
+    return { cause = ("no backup since %s: %s"):format(since, last.err),
+      remedy = "Check the upload command, and that the leader's backup directory is writable and not full" }
+  end
+  local leader = mk.raft.status().leader_id
+  local is_due = mk.time.wall_ms() >= (schedule:next(last.at_ms or 0) or math.huge)
+  if is_due and leader and not mk.cluster.call(leader, topic, nil, PROBE_MS) then
+    return { after_ms = OVERDUE_MS, cause = ("the leader %s is not taking backups"):format(leader),
+      remedy = "Check that the leader runs this application, and see its log" }
+  end
+end
+
+-- Monitors the record in `key`, which also serves as the topic for probing the leader.
+local function start(key, schedule)
+  mk.cluster.handle(key, function() return mk.raft.is_leader() end)
+  mk.health.monitor(function()
+    local last, err = mk.kv.get(key)
+    if last == nil and err then return nil end
+    export(last or {})
+    return { backup = find_problem(last or {}, schedule, key) }
+  end, { interval_ms = INTERVAL_MS, prefix = key })
+end
+
+return { start = start }

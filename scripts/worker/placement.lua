@@ -1,0 +1,68 @@
+-- Decides where a worker runs: on the leader, or on the holder of a singleton if it is sticky.
+--
+-- Both kinds pass an owner to the supervising function. It represents the right to run the worker:
+--
+--   token         fencing token
+--   term, ticket  Raft term of the leadership, or key that exists while the singleton is held
+--   write(op)     commits one key-value operation unless the ownership has ended; see mk.kv.txn
+--   is_lost()     returns true if the ownership was lost rather than given up
+--   move(node)    gives up the ownership, which cancels the caller; returns only on failure
+local mk = require "moonkeeper"
+
+local WRITE_MS = 2000
+local REFUND_MS = 1000 -- time to update the record after the process has stopped
+local MOVE_MS = 5000 -- time limit for a move, in addition to stop_ms
+local CHECK_MS = 500
+local RENEWALS_PER_LEASE = 8
+
+local placement = {}
+
+local longest_stop_ms = 0 -- A leadership transfer waits for all workers on the leader.
+
+local function start_on_leader(worker, supervise)
+  longest_stop_ms = math.max(longest_stop_ms, worker.stop_ms)
+  local hook = mk.while_leader("worker " .. worker.name, function(lead)
+    local opts = { fence = lead.token, reserve = true, timeout_ms = WRITE_MS }
+    supervise({
+      token = lead.token, term = lead.term,
+      write = function(op) return mk.kv.txn({ op }, opts) end,
+      is_lost = function() return lead:is_lost() end,
+      move = function(node) return mk.raft.transfer_leadership(node, longest_stop_ms + MOVE_MS) end,
+    }, worker)
+  end, { grace_ms = worker.stop_ms + REFUND_MS })
+  return function() hook:remove() end
+end
+
+-- To move, the holder fails its health check until it has lost the singleton. The checks that it
+-- must then pass give the other nodes time to take over.
+local function start_sticky(prefix, worker, supervise)
+  local grace_ms, moving = worker.stop_ms + REFUND_MS, nil
+  local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
+    local is_held = { key = held.key, created = held.token }
+    local opts = { compare = { is_held }, reserve = true, timeout_ms = WRITE_MS }
+    supervise({
+      token = held.token, ticket = held.key,
+      write = function(op) return mk.kv.txn({ op }, opts) end,
+      is_lost = function() return held.lease:is_lost() end,
+      move = function()
+        moving = held
+        mk.task.sleep(MOVE_MS)
+        return nil, "the singleton was not released in time"
+      end,
+    }, worker)
+  end, {
+    check = function() return not (moving and moving:valid()) end,
+    interval_ms = CHECK_MS, rise = 3, fall = 1,
+    ttl_ms = mk.lease.ttl_for(worker.lease_ms, grace_ms),
+    grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
+  })
+  return function() singleton:stop() end
+end
+
+-- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function that stops it.
+function placement.start(prefix, worker, supervise)
+  if worker.sticky then return start_sticky(prefix, worker, supervise) end
+  return start_on_leader(worker, supervise)
+end
+
+return placement

@@ -1,0 +1,279 @@
+-- Availability, reconfiguration and monitoring of cron, worker, tasks and backup, with the default
+-- timeouts.
+local t = require "moonkeeper.test"
+local cron = require "lib.cron"
+local singleton = require "lib.singleton"
+
+t.requires "sim" -- for c:program()
+
+local POLL_MS = 500 -- Frequent status requests would dominate the run time.
+local OPTIONS = { seeds = 2, timeout_ms = 600000 }
+
+local function start(script, config, programs)
+  local c = t.cluster { n = 3, scripts = { "bundled:" .. script }, config = config }
+  for name, behavior in pairs(programs) do c:program(name, behavior) end
+  c:start()
+  c:wait_leader()
+  return c
+end
+
+local function reload(c, id, script, config)
+  return t.ok(c:reload(id, { scripts = { "bundled:" .. script }, config = config }))[1].outcome
+end
+
+local function transfer(c) t.ok(c:transfer(c:wait_leader().id % 3 + 1)) end
+
+-- Causes an election and two transfers.
+local function disturb(c, id)
+  for _ = 1, 2 do
+    c:pause(id)
+    c:run_for(3000)
+    c:resume(id)
+    c:run_for(2000)
+    transfer(c)
+  end
+end
+
+local function find_problem(c, id, subject)
+  for _, problem in ipairs(t.ok(c:node(id):status()).problems) do
+    if problem.subject == subject then return problem end
+  end
+end
+
+local function wait_problem(c, id, subject, pattern)
+  return c:run_until(function()
+    c:run_for(POLL_MS)
+    local problem = find_problem(c, id, subject)
+    return problem and problem.cause:find(pattern) and problem
+  end, 120000, ("n%d reports '%s'"):format(id, pattern))
+end
+
+local function wait_resolved(c, id, subject)
+  c:run_until(function()
+    c:run_for(POLL_MS)
+    return not find_problem(c, id, subject)
+  end, 60000, subject .. " is resolved")
+end
+
+local function metric(c, id, series) return c:node(id):metrics()["moonkeeper_script_" .. series] end
+
+-- Stops all applications on the leader and returns the ID of a follower.
+local function unload_leader(c)
+  local id = c:wait_leader().id
+  t.ok(c:reload(id, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
+  return id % 3 + 1
+end
+
+t.describe("a cron run", function()
+  local function job(name, options)
+    options = options or {}
+    options.name, options.schedule, options.argv = name, "@yearly", { name }
+    return options
+  end
+
+  local function request(c, name)
+    t.ok(c:propose("kv", "create", { prefix = "cron/requests/" .. name .. "/", value = true }))
+  end
+
+  local outcomes = { skip = { "ok", "skipped" }, queue = { "ok", "ok" }, kill = { "killed", "ok" } }
+  for overlap, expected in pairs(outcomes) do
+    t.it("survives pauses and transfers, and the next leader applies overlap = " .. overlap, function()
+      local c <close> = start("cron", { jobs = { job("a", { overlap = overlap }) } },
+        { a = { run_ms = 20000, stop_ms = 500 } })
+      request(c, "a")
+      local node = singleton.wait_for(c, "a").node
+      disturb(c, node)
+      if c:wait_leader().id == node then transfer(c) end
+      request(c, "a")
+      cron.settle(c, "a", 2)
+      local runs = cron.runs(c, "a")
+      t.eq({ runs[1].state, runs[2].state }, expected)
+      t.eq(#singleton.check(c, "a"), overlap == "skip" and 1 or 2)
+    end, OPTIONS)
+  end
+
+  t.it("is not lost when a transfer coincides with its start", function()
+    local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
+    for i = 1, 20 do
+      request(c, "a")
+      c:run_for(i - 1)
+      transfer(c)
+      cron.settle(c, "a", i)
+    end
+    t.eq({ cron.state(c, "a").counts, #c:programs "a" }, { { ok = 20 }, 20 })
+  end, OPTIONS)
+
+  local reasons = { crash = "crashed", stop = "was shut down", isolate = "could not renew the lease" }
+  for fault, reason in pairs(reasons) do
+    t.it("records the reason for an interruption: " .. fault, function()
+      local c <close> = start("cron", { jobs = { job "a" } }, { a = { stdout = "step 1\n", stop_ms = 3000 } })
+      request(c, "a")
+      local node = singleton.wait_for(c, "a").node
+      c:run_for(500)
+      c[fault](c, node)
+      c:run_for(fault == "isolate" and 25000 or 4000)
+      t.eq(cron.runs(c, "a")[1].state, "interrupted")
+      c:connect(node)
+      c:run_until(function() return cron.runs(c, "a")[1].reason:find(reason) end, 20000, reason)
+      t.eq(cron.runs(c, "a")[1].output, fault ~= "crash" and "step 1\n" or nil)
+      t.eq(cron.state(c, "a").counts, { interrupted = 1 })
+    end, OPTIONS)
+  end
+
+  t.it("finishes while jobs are added, changed and removed", function()
+    local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 10000 }, b = { run_ms = 10 } })
+    request(c, "a")
+    local node = singleton.wait_for(c, "a").node
+    t.eq(reload(c, node, "cron", { jobs = { job("b", { tz = "Nowhere" }) } }), "failed")
+    for _, jobs in ipairs { { job "a", job "b" }, { job("a", { history = 5 }), job "b" }, { job "b" } } do
+      for id = 1, 3 do t.eq(reload(c, id, "cron", { jobs = jobs }), "reconfigured") end
+      request(c, "b")
+      c:run_for(1000)
+    end
+    transfer(c)
+    cron.settle(c, "a", 1)
+    local state = cron.state(c, "a")
+    t.eq({ state.counts, state.history, state.removed, #c:programs "b" }, { { ok = 1 }, 5, true, 3 })
+    t.eq(metric(c, node, 'cron_running{app="cron",name="a"}'), nil)
+  end, OPTIONS)
+
+  t.it("that fails is reported by every node until the job succeeds", function()
+    local c <close> = start("cron", { jobs = { job "a" } },
+      { a = { run_ms = 2000, code = 3, stderr = ("x"):rep(2000) .. "no space\n" } })
+    request(c, "a")
+    cron.settle(c, "a", 1)
+    t.eq(cron.runs(c, "a")[1].output, "..." .. ("x"):rep(1015) .. "no space\n")
+    local old = c:wait_leader().id
+    c:crash(old)
+    c:restart(old)
+    for id = 1, 3 do
+      t.eq(wait_problem(c, id, "cron/a", "job a .* exited with code 3").severity, "error")
+      t.eq(metric(c, id, 'cron_runs_total{app="cron",name="a",outcome="failed"}'), 1)
+      t.ge(metric(c, id, 'cron_last_duration_seconds{app="cron",name="a"}'), 1.5)
+    end
+    c:program("a", { run_ms = 10 })
+    request(c, "a")
+    wait_resolved(c, old, "cron/a")
+    t.gt(metric(c, old, 'cron_last_success_timestamp_seconds{app="cron",name="a"}'), 0)
+  end, OPTIONS)
+
+  t.it("that no leader would start is reported", function()
+    local c <close> = start("cron", { jobs = { job "a" } }, {})
+    local follower = unload_leader(c)
+    wait_problem(c, follower, "cron/a/scheduler", "job a is not being scheduled")
+    t.ok(c:transfer(follower))
+    wait_resolved(c, follower, "cron/a/scheduler")
+  end, OPTIONS)
+end)
+
+t.describe("a worker", function()
+  local function worker(name, sticky, argument)
+    return { name = name, argv = { name, argument }, sticky = sticky, restart_ms = 100, give_up_after = 3 }
+  end
+
+  t.it("that is sticky stays through pauses and transfers, and moves when its node fails", function()
+    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { stop_ms = 100 } })
+    local node = singleton.wait_for(c, "a").node
+    disturb(c, node)
+    t.eq({ #c:programs "a", c:programs("a")[1].ended_ms }, { 1 })
+    for _, fault in ipairs { "crash", "stop", "isolate" } do
+      local failed_ms = c:now_ms()
+      c[fault](c, node)
+      local run = singleton.wait_for(c, "a", node)
+      if fault ~= "isolate" then
+        t.lt(run.started_ms - failed_ms, 3000)
+        c:restart(node)
+        c:run_for(3000)
+      end
+      node = run.node
+    end
+    t.eq(#singleton.check(c, "a"), 4)
+  end, OPTIONS)
+
+  t.it("that is sticky and keeps failing is reported and moves without an election", function()
+    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 1000 } })
+    local bad = singleton.wait_for(c, "a").node
+    c:program("a")
+    c:program("a", { node = bad, run_ms = 10, code = 7, stderr = "no device" })
+    local good = singleton.wait_for(c, "a", bad).node
+    t.eq(wait_problem(c, good, "worker/a", "exited with code 7").severity, "error")
+    t.eq(t.ok(c:query("kv", "get", { key = "worker/workers/a" })).value.output, "no device")
+    wait_resolved(c, good, "worker/a")
+    t.eq(metric(c, good, 'worker_exits_total{app="worker",name="a"}'), 3)
+    t.eq(#c:events { name = "leader_ready" }, 1)
+  end, OPTIONS)
+
+  t.it("is changed node by node without overlapping itself or restarting the others", function()
+    local function config(changed) return { workers = { worker "a", worker("b", true), changed } } end
+    local c <close> = start("worker", config(worker "w"), { a = {}, b = {}, w = { stop_ms = 500 } })
+    for version, sticky in ipairs { false, true, true, false, true, false } do
+      for i = 1, 3 do
+        local changed = worker("w", sticky, tostring(version))
+        t.eq(reload(c, (i + version) % 3 + 1, "worker", config(changed)), "reconfigured")
+        c:run_for(1500)
+      end
+      t.eq(singleton.wait_for(c, "w").arguments, tostring(version))
+    end
+    for id = 1, 3 do reload(c, id, "worker", config()) end
+    c:run_for(1000)
+    for _, run in ipairs(singleton.check(c, "w")) do t.ok(run.ended_ms) end
+    t.eq({ #c:programs "a", #c:programs "b" }, { 1, 1 })
+  end, OPTIONS)
+
+  t.it("whose record wrongly says that it is running is reported", function()
+    local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
+    local node, running = singleton.wait_for(c, "a").node, 'worker_running{app="worker",name="a"}'
+    c:run_until(function() return metric(c, node, running) == 1 end, 10000, "the metric")
+    c:isolate(node) -- The node can neither update the record nor see its successor's.
+    wait_problem(c, node, "worker/a", "worker a is not running")
+    t.eq(metric(c, node, running), 0)
+    c:connect(node)
+    wait_resolved(c, node, "worker/a")
+  end, OPTIONS)
+end)
+
+t.describe("a task", function()
+  local config = { nodes = { n3 = { labels = { "gpu" } } }, kinds = { a = { argv = { "a" } } } }
+
+  local function submit(c, task)
+    task.state, task.kind = "queued", "a"
+    local key = t.ok(c:propose("kv", "create", { prefix = "tasks/task/", value = task })).key
+    return function() return t.ok(c:query("kv", "get", { key = key })).value end
+  end
+
+  t.it("survives pauses and transfers", function()
+    local c <close> = start("tasks", config, { a = { run_ms = 40000 } })
+    local task = submit(c, { exclusive = true })
+    local node = singleton.wait_for(c, "a").node
+    for _ = 1, 3 do disturb(c, node) end
+    c:run_for(15000)
+    t.eq({ task().state, #c:programs "a" }, { "done", 1 })
+  end, OPTIONS)
+
+  t.it("that fails or cannot be assigned is reported", function()
+    local c <close> = start("tasks", config,
+      { a = { run_ms = 10, code = 2, stdout = ("x"):rep(5000) .. "end" } })
+    local task = submit(c, {})
+    wait_problem(c, 1, "tasks/failed/a", "exited with code 2")
+    t.match(task().output, "^%.%.%.x+end$")
+    c:program("a", { run_ms = 10 })
+    submit(c, {})
+    wait_resolved(c, 1, "tasks/failed/a")
+    t.gt(metric(c, 1, 'tasks_last_success_timestamp_seconds{app="tasks",kind="a"}'), 0)
+    c:stop(3)
+    submit(c, { label = "gpu" })
+    wait_problem(c, 1, "tasks/stranded", "1 queued task")
+    unload_leader(c)
+    wait_problem(c, 3 - c:wait_leader().id, "tasks/controller", "is not assigning tasks")
+  end, OPTIONS)
+end)
+
+t.it("a backup that is overdue or has failed is reported by followers", function()
+  local c <close> = start("backup", { directory = "/backups", schedule = "* * * * *" },
+    { sh = { run_ms = 10, code = 1, stderr = "no space" } })
+  local follower = unload_leader(c)
+  wait_problem(c, follower, "backup/backup", "is not taking backups")
+  t.ok(c:transfer(follower))
+  wait_problem(c, follower % 3 + 1, "backup/backup", "no space")
+  t.eq(metric(c, follower % 3 + 1, 'backup_failed_total{app="backup"}'), 1)
+end, OPTIONS)
