@@ -14,6 +14,7 @@ void wheel_init(struct wheel *w, uint64_t now_us)
     }
     LIST_INIT(&w->due);
     w->next_tick = now_us / WHEEL_SLOT_US;
+    w->wake_tick = w->next_tick;
     w->count = 0;
 }
 
@@ -21,10 +22,16 @@ void wheel_set(struct wheel *w, struct wheel_timer *t, uint64_t due_us)
 {
     ASSERT(!t->set);
     uint64_t tick = due_us / WHEEL_SLOT_US;
+    if (tick < w->next_tick) {
+        tick = w->next_tick;
+    }
+    if (w->count == 0 || tick < w->wake_tick) {
+        w->wake_tick = tick;
+    }
     t->due_us = due_us;
     t->set = true;
     w->count++;
-    LIST_INSERT_HEAD(slot_at(w, tick > w->next_tick ? tick : w->next_tick), t, link);
+    LIST_INSERT_HEAD(slot_at(w, tick), t, link);
 }
 
 void wheel_clear(struct wheel *w, struct wheel_timer *t)
@@ -50,6 +57,16 @@ static void collect_expired(struct wheel *w, struct wheel_slot *slot, uint64_t n
     }
 }
 
+/* Returns the tick of the next slot that has a timer. Such a slot must exist. */
+static uint64_t find_occupied_tick(struct wheel *w)
+{
+    uint64_t tick = w->next_tick;
+    while (LIST_EMPTY(slot_at(w, tick))) {
+        tick++;
+    }
+    return tick;
+}
+
 struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us)
 {
     uint64_t tick = now_us / WHEEL_SLOT_US;
@@ -63,14 +80,26 @@ struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us)
     struct wheel_timer *t = LIST_FIRST(&w->due);
     if (t != NULL) {
         wheel_clear(w, t);
+    } else if (w->count > 0 && w->wake_tick < w->next_tick) {
+        w->wake_tick = find_occupied_tick(w);
     }
     return t;
 }
 
-uint64_t wheel_deadline(const struct wheel *w)
+static uint64_t deadline_for_tick(const struct wheel *w, uint64_t tick)
 {
     if (w->count == 0) {
         return UINT64_MAX;
     }
-    return LIST_EMPTY(&w->due) ? (w->next_tick + 1) * WHEEL_SLOT_US : 0;
+    return LIST_EMPTY(&w->due) ? (tick + 1) * WHEEL_SLOT_US : 0;
+}
+
+uint64_t wheel_deadline(const struct wheel *w)
+{
+    return deadline_for_tick(w, w->wake_tick);
+}
+
+uint64_t wheel_slot_deadline(const struct wheel *w)
+{
+    return deadline_for_tick(w, w->next_tick);
 }

@@ -26,6 +26,7 @@ struct wheel {
     LIST_HEAD(wheel_slot, wheel_timer) slots[WHEEL_SLOTS];
     struct wheel_slot due; /* Expired timers that have not been popped yet. */
     uint64_t next_tick;    /* Absolute number of the next slot to scan. */
+    uint64_t wake_tick;    /* No timer in the slots expires before this tick. */
     uint32_t count;
 };
 
@@ -38,5 +39,7 @@ void wheel_clear(struct wheel *w, struct wheel_timer *t);
 struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us);
 /* Returns the next time to poll the wheel, or UINT64_MAX if it is empty. */
 uint64_t wheel_deadline(const struct wheel *w);
+/* Like wheel_deadline(), but does not skip empty slots, for callers with other periodic work. */
+uint64_t wheel_slot_deadline(const struct wheel *w);
 
 #endif

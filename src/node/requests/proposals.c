@@ -495,6 +495,6 @@ void proposals_tick(struct node *n, uint64_t now_us)
 uint64_t proposals_deadline(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    uint64_t at = wheel_deadline(&p->deadlines);
+    uint64_t at = wheel_slot_deadline(&p->deadlines); /* Each tick also retries proposals. */
     return p->delay_until_us != 0 && p->delay_until_us < at ? p->delay_until_us : at;
 }

@@ -37,13 +37,15 @@ static void timer_fires_once_soon_after_deadline(void **state)
             reported++;
         }
         uint32_t set = 0;
+        uint64_t deadline_us = wheel_deadline(&w);
         for (int i = 0; i < TIMERS; i++) {
             set += timers[i].set;
             assert_false(timers[i].set && timers[i].due_us + WHEEL_SLOT_US < now_us);
+            assert_false(timers[i].set && timers[i].due_us + WHEEL_SLOT_US < deadline_us);
         }
         assert_int_equal(set, w.count);
         assert_true((w.count == 0) == (wheel_deadline(&w) == UINT64_MAX));
-        assert_true(w.count == 0 || wheel_deadline(&w) <= now_us + WHEEL_SLOT_US);
+        assert_true(w.count == 0 || wheel_slot_deadline(&w) <= now_us + WHEEL_SLOT_US);
     }
     assert_true(reported > STEPS / 4);
 }
@@ -57,7 +59,8 @@ static void polling_at_next_deadline_misses_no_timer(void **state)
         uint64_t now_us = 5000000, due_us = now_us + in_us;
         wheel_init(&w, now_us);
         wheel_set(&w, &t, due_us);
-        while (wheel_pop_expired(&w, now_us) == NULL) {
+        for (int polls = 0; wheel_pop_expired(&w, now_us) == NULL; polls++) {
+            assert_true(polls < 2); /* Empty slots cause no wakeups. */
             assert_true(wheel_deadline(&w) > now_us);
             now_us = wheel_deadline(&w);
         }
