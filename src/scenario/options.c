@@ -23,6 +23,7 @@ struct parser {
     struct target_options *o;
     struct bytes config; /* default for scripts without their own config */
     const char *key;
+    bool has_latency; /* latency_ms was given, which overrides a network preset */
     bool settings; /* also accept node configuration settings */
     struct errmsg *errmsg;
     enum err err;
@@ -92,6 +93,34 @@ static void parse_duration_range(struct parser *g, void *out)
         ((uint64_t *)out)[0] = (uint64_t)(min * MS);
         ((uint64_t *)out)[1] = (uint64_t)(max * MS);
     }
+}
+
+/* ---- network --------------------------------------------------------------------------------- */
+
+static void parse_latency(struct parser *g, void *out)
+{
+    g->has_latency = true;
+    parse_duration_range(g, out);
+}
+
+static void parse_network(struct parser *g, void *out)
+{
+    static const struct {
+        const char *name;
+        uint64_t min_us, max_us; /* one-way latency */
+    } presets[] = {{"lan", 50, 250}, {"cloud", 500, 1500}, {"wan", 10 * MS, 20 * MS}};
+    (void)out;
+    struct bytes name = read_str_or_bin(&g->r, NAME_MAX_BYTES);
+    for (size_t i = 0; i < sizeof presets / sizeof presets[0]; i++) {
+        if (bytes_is(name, presets[i].name)) {
+            if (!g->has_latency) {
+                g->o->latency_min_us = presets[i].min_us;
+                g->o->latency_max_us = presets[i].max_us;
+            }
+            return;
+        }
+    }
+    fail(g, "\"lan\", \"cloud\" or \"wan\"");
 }
 
 /* ---- scripts --------------------------------------------------------------------------------- */
@@ -374,7 +403,8 @@ enum err options_read(struct bytes map, uint64_t seed, struct target_options *ou
         {"spares", parse_node_count, &out->spares},
         {"mode", skip_mode, NULL},
         {"seed", parse_count, &out->seed},
-        {"latency_ms", parse_duration_range, &out->latency_min_us},
+        {"network", parse_network, NULL},
+        {"latency_ms", parse_latency, &out->latency_min_us},
         {"loss", parse_probability, &out->loss},
         {"duplicate", parse_probability, &out->duplicate},
         {"reorder", parse_probability, &out->reorder},

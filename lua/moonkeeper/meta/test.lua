@@ -91,7 +91,8 @@ function t.fail(message) end
 ---@field seed integer? Default: the test's seed.
 ---@field election_ms integer[]? Default: { 1000, 1200 }.
 ---@field heartbeat_ms integer? Default: 100.
----@field latency_ms number[]? One-way latency range. Default: { 1, 3 }.
+---@field network "lan"|"cloud"|"wan"|nil Latency preset, with mean round trips of 0.3, 2 and 30 ms.
+---@field latency_ms number[]? One-way latency range, which overrides `network`. Default: { 1, 3 }.
 ---@field loss number? Probability per frame. Default: 0.
 ---@field duplicate number? Probability per frame. Default: 0.
 ---@field reorder number? Probability per frame. Default: 0.
@@ -158,6 +159,10 @@ function Cluster:wipe(id) end
 ---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
+---Allows uncaught script errors, which otherwise fail the test. Calls are cumulative and also apply
+---to earlier errors.
+---@param pattern string? Lua pattern for the error message. Default: all errors.
+function Cluster:allow_errors(pattern) end
 ---Stops the cluster permanently and checks its invariants.
 ---@async
 function Cluster:close() end

@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
+local script_errors = require "moonkeeper.test.script_errors"
 
 local LEADER_TIMEOUT_MS = 5000
 local PROPOSE_TIMEOUT_MS = 5000
@@ -51,7 +52,16 @@ function Cluster.new(options, mode)
     cuts = {},
   }, Cluster)
   for id = 1, c.hosts do c.members[id] = setmetatable({ id = id, cluster = c }, Node) end
+  script_errors.track(c)
   return c
+end
+
+-- Allows uncaught script errors whose message matches a Lua pattern or, by default, all errors.
+function Cluster:allow_errors(pattern)
+  if pattern ~= nil and type(pattern) ~= "string" then
+    usage_error("allow_errors(pattern): pattern must be a string, got " .. type(pattern))
+  end
+  script_errors.allow(self, pattern or "")
 end
 
 function Cluster:node(id)
@@ -91,29 +101,19 @@ function Cluster:reload(id, opts)
   return reply and reply.apps, err
 end
 
-local function close(c)
-  local _, err = core.request("cluster_close", c.number, true)
-  if err then expect.raise(err.message) end
+-- Skips the invariant checks if the test has already failed.
+local function close(c, has_failed)
+  if c.closed then return end
+  has_failed = script_errors.collect(c) or has_failed
+  c.closed = true
+  local _, err = core.request("cluster_close", c.number, not has_failed)
+  if err and not has_failed then expect.raise(err.message) end
 end
 
 -- Stops the cluster and checks its invariants. Open clusters are closed when the test ends.
-function Cluster:close()
-  if not self.closed then
-    self.closed = true
-    close(self)
-  end
-end
+function Cluster:close() close(self, false) end
 
--- Skips the invariant checks if the test has already failed.
-function Cluster:__close(err)
-  if self.closed then return end
-  self.closed = true
-  if err == nil then
-    close(self)
-  else
-    core.request("cluster_close", self.number, false)
-  end
-end
+function Cluster:__close(err) close(self, err ~= nil) end
 
 -- Links -------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
+local script_errors = require "moonkeeper.test.script_errors"
 
 local setup = core.config()
 
@@ -41,7 +42,7 @@ local function run_case(case)
     report = expect.describe(err)
     report.outcome = "failed"
   end
-  return report
+  return script_errors.amend(report)
 end
 
 local list, load_err = run_isolated(load_file)

@@ -1,0 +1,50 @@
+-- Fails a test in which a script raised an uncaught error that the test did not allow. The verdict is
+-- applied after the test has ended, so pcall cannot suppress it.
+local core = require "moonkeeper.core"
+
+local script_errors = {}
+
+local clusters = {} -- all clusters of the test, in creation order
+local allowed = {}  -- list of patterns for each cluster
+local first         -- first "error" event that was not allowed
+
+function script_errors.track(c)
+  clusters[#clusters + 1], allowed[c] = c, {}
+end
+
+function script_errors.allow(c, pattern) table.insert(allowed[c], pattern) end
+
+local function is_allowed(c, event)
+  for _, pattern in ipairs(allowed[c]) do
+    if event.message:find(pattern) then return true end
+  end
+  return false
+end
+
+-- Examines the errors of a cluster, which must still be open. Returns true if the test has failed.
+function script_errors.collect(c)
+  for _, event in ipairs(assert(core.request("cluster_events", c.number, { name = "error" }))) do
+    if not first and not is_allowed(c, event) then first = event end
+  end
+  return first ~= nil
+end
+
+local function describe(event)
+  return ('uncaught error in app "%s" on n%d at %.3f s (%s): %s\n%s'
+    .. "If the error is expected, call c:allow_errors(pattern)."):format(event.app, event.node,
+    event.time_ms / 1000, event.where, event.message, event.traceback ~= "" and event.traceback .. "\n" or "")
+end
+
+-- Returns the final report of a test. A failed test keeps its own message in addition to the error,
+-- which is often the cause.
+function script_errors.amend(report)
+  for _, c in ipairs(clusters) do
+    if not c.closed then script_errors.collect(c) end
+  end
+  if not first then return report end
+  if report.outcome ~= "failed" then return { outcome = "failed", message = describe(first) } end
+  report.message = report.message .. "\n" .. describe(first)
+  return report
+end
+
+return script_errors
