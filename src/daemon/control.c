@@ -26,6 +26,7 @@ struct daemon_control {
     struct rpc_server *rpc;
     struct daemon_eval *eval;
     struct rpc_call *events; /* event subscriber, or NULL */
+    struct buffer unsent;    /* encoded events that are waiting for a subscriber */
     /* Applied test commands, sorted by index. */
     struct applied *applied;
     size_t applied_count, applied_capacity;
@@ -210,6 +211,18 @@ static void on_subscriber_disconnect(void *ctx, struct rpc_call *call)
     rpc_reply(call, (struct bytes){0});
 }
 
+static void send_events(struct daemon_control *c)
+{
+    if (c->events == NULL) {
+        return;
+    }
+    struct reader r = reader_of(buffer_bytes(&c->unsent));
+    while (c->events != NULL && r.err == ERR_OK && reader_left(&r) > 0) {
+        rpc_call_notify(c->events, bytes_of_string("event"), read_raw(&r));
+    }
+    buffer_clear(&c->unsent);
+}
+
 static void subscribe_events(struct daemon_control *c, struct rpc_call *call)
 {
     if (c->events != NULL || rpc_call_is_notification(call)) {
@@ -219,26 +232,25 @@ static void subscribe_events(struct daemon_control *c, struct rpc_call *call)
     }
     c->events = call;
     rpc_call_on_disconnect(call, on_subscriber_disconnect, c);
+    send_events(c);
 }
 
 void daemon_control_event(struct daemon_control *c, const char *name, raft_term term,
                           struct bytes fields)
 {
-    if (c == NULL || c->events == NULL) {
+    if (c == NULL || c->unsent.size > OUTPUT_BYTES_MAX) {
         return;
     }
-    struct buffer params = {0};
-    write_array(&params, 4);
-    write_u64(&params, clock_now_us(c->options.clock));
-    write_text(&params, name);
-    write_u64(&params, term);
+    write_array(&c->unsent, 4);
+    write_u64(&c->unsent, clock_now_us(c->options.clock));
+    write_text(&c->unsent, name);
+    write_u64(&c->unsent, term);
     if (fields.size > 0) {
-        write_raw(&params, fields);
+        write_raw(&c->unsent, fields);
     } else {
-        write_map(&params, 0);
+        write_map(&c->unsent, 0);
     }
-    rpc_call_notify(c->events, bytes_of_string("event"), buffer_bytes(&params));
-    buffer_close(&params);
+    send_events(c);
 }
 
 void daemon_control_applied(struct daemon_control *c, struct raft_pos pos,
@@ -316,6 +328,7 @@ void daemon_control_close(struct daemon_control *c)
     for (size_t i = 0; i < c->applied_count; i++) {
         slice_close(&c->applied[i].command);
     }
+    buffer_close(&c->unsent);
     free(c->applied);
     free(c);
 }

@@ -182,6 +182,12 @@ static void on_applied(void *ctx, struct raft_pos pos, const struct entry *entry
     daemon_control_applied(d->control, pos, entry);
 }
 
+static void on_script_event(void *ctx, const char *name, raft_term term, struct bytes fields)
+{
+    struct daemon *d = ctx;
+    daemon_control_event(d->control, name, term, fields);
+}
+
 static void on_event(void *ctx, const char *name, raft_term term, struct bytes fields)
 {
     struct daemon *d = ctx;
@@ -565,14 +571,16 @@ static void allocate_descriptors(struct daemon *d)
 
 static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
 {
-    const struct daemon_scripts_options options = {.config = d->config,
-                                                   .page = d->host->page,
-                                                   .suspended = node_quarantine(d->node) != NULL,
-                                                   .clock = &d->clock,
-                                                   .loop = d->loop,
-                                                   .log = d->log,
-                                                   .http_override =
-                                                       d->test->has_http ? &d->test->http : NULL};
+    const struct daemon_scripts_options options = {
+        .config = d->config,
+        .page = d->host->page,
+        .suspended = node_quarantine(d->node) != NULL,
+        .clock = &d->clock,
+        .loop = d->loop,
+        .log = d->log,
+        .on_event = d->test->control ? on_script_event : NULL,
+        .ctx = d,
+        .http_override = d->test->has_http ? &d->test->http : NULL};
     return daemon_scripts_open(&options, &d->scripts, errmsg);
 }
 

@@ -42,7 +42,22 @@ struct daemon_scripts {
     struct worker *_Atomic worker; /* NULL until started */
     atomic_bool loaded;
     struct queue requests; /* struct script_request, from the script thread to the loop */
+    struct queue events;   /* struct script_event, for on_event */
+    void (*on_event)(void *ctx, const char *name, raft_term term, struct bytes fields);
+    void *ctx;
 };
+
+/* Runs on the script thread. */
+static void queue_event(void *ctx, const char *name, uint64_t term, struct bytes fields)
+{
+    struct daemon_scripts *s = ctx;
+    struct script_event *event = script_event_new(name);
+    event->term = term;
+    event->fields = slice_copy(fields);
+    if (!queue_push(&s->events, event)) {
+        script_event_free(event);
+    }
+}
 
 /* Runs on the script thread. */
 static void on_request(void *ctx, struct script_request *request_take)
@@ -180,6 +195,9 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->clock = o->clock;
     s->data_dir = config->data_dir;
     queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
+    queue_init(&s->events, REQUESTS_QUEUED_MAX, wake_loop, s);
+    s->on_event = o->on_event;
+    s->ctx = o->ctx;
     enum err e = script_timer_new(&s->timer, errmsg);
     e = e != ERR_OK ? e : open_processes(s, o, errmsg);
     if (e != ERR_OK) {
@@ -212,6 +230,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .request = on_request,
         .wake = wake_host,
         .loaded = on_apps_loaded,
+        .observer = {.ctx = s, .event = o->on_event != NULL ? queue_event : NULL},
         .ctx = s,
     };
     s->host = script_host_new(&options);
@@ -256,6 +275,11 @@ void daemon_scripts_drain(struct daemon_scripts *s)
     while (s != NULL && (next = queue_pop(&s->requests)) != NULL) {
         node_script_request(s->node, next);
     }
+    struct script_event *event;
+    while ((event = queue_pop(&s->events)) != NULL) {
+        s->on_event(s->ctx, event->name, event->term, slice_bytes(event->fields));
+        script_event_free(event);
+    }
 }
 
 void daemon_scripts_stop(struct daemon_scripts *s)
@@ -282,6 +306,11 @@ void daemon_scripts_close(struct daemon_scripts *s)
     http_calls_free(s->http);
     script_files_free(s->files);
     script_timer_free(s->timer);
+    struct script_event *event;
+    while ((event = queue_pop(&s->events)) != NULL) {
+        script_event_free(event);
+    }
+    queue_close(&s->events);
     queue_close(&s->requests);
     free(s);
 }

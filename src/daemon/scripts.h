@@ -18,6 +18,9 @@ struct daemon_scripts_options {
     struct guardian_page *page;
     bool suspended;                      /* Load no applications until the next reload. */
     const struct address *http_override; /* for tests: daemon_test.http; NULL: none */
+    /* For tests: receives the events that scripts cause, such as "error", on the loop. May be NULL. */
+    void (*on_event)(void *ctx, const char *name, raft_term term, struct bytes fields);
+    void *ctx;
 };
 
 /* Compiles all configured applications. Sets *out to NULL on failure. Errors: same as

@@ -335,6 +335,7 @@ static void run_and_close(struct driver *d, const struct scenario_file *file)
     }
     d->result->simulated_us = now_us(d) - start_us;
     free_clusters(d);
+    driver_mocks_close(&d->mocks);
     script_host_free(d->host);
     d->stage->vtable->free(d->stage);
 }

@@ -30,6 +30,14 @@ struct driver_cluster {
 
 enum { DRIVER_CLUSTERS_MAX = 1000 };
 
+/* Calls of mock handlers that the test has not received yet. */
+struct driver_mocks {
+    struct buffer calls; /* concatenated MessagePack values */
+    uint32_t count;
+    struct test_request *waiter; /* pending "mock_calls" request, or NULL */
+};
+void driver_mocks_close(struct driver_mocks *mocks);
+
 struct driver {
     const struct scenario_run *run;
     struct scenario_file *file; /* file being loaded; NULL while running a case */
@@ -42,6 +50,7 @@ struct driver {
     struct rng rng;
     struct driver_cluster **clusters;
     uint32_t clusters_count;
+    struct driver_mocks mocks;
     uint64_t deadline_us;
     bool woken; /* the script host has pending work */
     bool ended; /* the test or load has finished */

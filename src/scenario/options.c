@@ -24,7 +24,7 @@ struct parser {
     struct bytes config; /* default for scripts without their own config */
     const char *key;
     bool has_latency; /* latency_ms was given, which overrides a network preset */
-    bool settings; /* also accept node configuration settings */
+    bool settings;    /* also accept node configuration settings */
     struct errmsg *errmsg;
     enum err err;
 };

@@ -121,6 +121,7 @@ struct target_program {
     bool handles_stop; /* exit stop_us after a signal instead of immediately */
     uint64_t stop_us;
     bool ignores_stop;
+    struct mock_handler handler;
 };
 
 /* A request to a node's HTTP listener. */
@@ -252,6 +253,8 @@ struct target_vtable {
     enum err (*disk)(struct target *t, uint32_t node, const struct target_disk *fault,
                      struct errmsg *errmsg);
     void (*program)(struct target *t, const struct target_program *program);
+    /* Supplies a handler's result. Returns false if the run is not waiting for one. */
+    bool (*program_result)(struct target *t, uint64_t run, const struct target_program *result);
     /* Appends all program runs in start order, as an array of {node, name, arguments, pid, token?,
      * started_ms, ended_ms?, code?, signal?}. Times use the stage's clock. */
     void (*programs)(struct target *t, struct buffer *out);
@@ -274,6 +277,8 @@ struct stage_vtable {
     /* Advances time up to until_us. Returns early after a reply or target failure, and may also
      * return spuriously. */
     void (*run)(struct stage *s, uint64_t until_us);
+    /* Makes the current run() return before time advances further. */
+    void (*interrupt)(struct stage *s);
     /* Creates a cluster with all nodes stopped. options must remain valid until the target is
      * closed. Errors: INVALID, IO. */
     enum err (*open)(struct stage *s, const struct target_options *options, struct target **out,

@@ -6,7 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "wire/http_reply.h"
+#include "wire/writer.h"
 
 enum { FIRST_CAPACITY = 16, STATUS_OK = 200, STATUS_UNAVAILABLE = 503 };
 
@@ -52,6 +52,7 @@ void http_servers_free(struct http_servers *all)
         free(all->received[i].url);
         free(all->received[i].body);
         slice_close(&all->received[i].fields);
+        slice_close(&all->received[i].response);
     }
     free(all->received);
     free(all);
@@ -128,13 +129,38 @@ static char *copy_body(struct bytes body)
     return copy;
 }
 
+static void call_handler(const struct mock_handler *handler, uint64_t number,
+                         const struct http_incoming *request)
+{
+    struct buffer input = {0};
+    write_map(&input, 4);
+    write_text(&input, "method");
+    write_text(&input, request->method);
+    write_text(&input, "url");
+    write_text(&input, request->url);
+    write_text(&input, "headers");
+    write_raw(&input, request->fields);
+    write_text(&input, "body");
+    write_bin(&input, request->body);
+    const struct mock_call call = {.handler_id = handler->id,
+                                   .number = number,
+                                   .host = request->host,
+                                   .input = buffer_bytes(&input)};
+    handler->submit(handler->ctx, &call);
+    buffer_close(&input);
+}
+
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
                               enum http_outcome outcome, uint64_t now_us)
 {
     struct server *s = find_server(all, request->url);
     int status = 0; /* Servers can be replaced but never removed. */
     ASSERT(s != NULL);
-    if (outcome == HTTP_REPLIED || outcome == HTTP_REPLY_LOST) {
+    bool is_served = outcome == HTTP_REPLIED || outcome == HTTP_REPLY_LOST;
+    bool is_pending = is_served && s->rule.handler.submit != NULL;
+    if (is_pending) {
+        call_handler(&s->rule.handler, all->count, request);
+    } else if (is_served) {
         status = next_status(s);
     } else if (outcome == HTTP_ERROR) {
         status = STATUS_UNAVAILABLE;
@@ -152,8 +178,35 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
         .fields = slice_copy(request->fields),
         .at_us = now_us,
         .status = status,
+        .is_pending = is_pending,
     };
     return all->count++;
+}
+
+bool http_servers_await(struct http_servers *all, uint64_t number, struct http_waiter waiter)
+{
+    ASSERT(number < all->count);
+    all->received[number].waiter = waiter;
+    return all->received[number].is_pending;
+}
+
+bool http_servers_resolve(struct http_servers *all, uint64_t number,
+                          const struct http_reply *response)
+{
+    if (number >= all->count || !all->received[number].is_pending) {
+        return false;
+    }
+    struct http_received *r = &all->received[number];
+    struct buffer encoded = {0};
+    write_http_reply(&encoded, response);
+    r->response = slice_copy(buffer_bytes(&encoded));
+    buffer_close(&encoded);
+    r->status = response->status;
+    r->is_pending = false;
+    if (r->waiter.resume != NULL) {
+        r->waiter.resume(r->waiter.ctx, r->waiter.key);
+    }
+    return true;
 }
 
 void http_servers_mark_delivered(struct http_servers *all, uint64_t number)
@@ -166,6 +219,10 @@ void http_servers_write_response(const struct http_servers *all, uint64_t number
                                  struct buffer *out)
 {
     const struct http_received *r = http_servers_received(all, number);
+    if (r->response.size > 0) {
+        buffer_add_bytes(out, slice_bytes(r->response));
+        return;
+    }
     const struct server *s = find_server(all, r->url);
     ASSERT(s != NULL);
     write_http_reply(out, &(struct http_reply){

@@ -10,7 +10,9 @@
 #include "base/rng.h"
 #include "base/url.h"
 #include "port/http.h"
+#include "sim/mock_handler.h"
 #include "sim/sim_net.h"
+#include "wire/http_reply.h"
 
 enum { HTTP_SERVER_STATUSES_MAX = 32 };
 
@@ -21,11 +23,12 @@ struct http_server_rule {
     int statuses[HTTP_SERVER_STATUSES_MAX];
     uint32_t statuses_count;
     struct bytes body;
-    struct bytes fields;     /* MessagePack header list; may be empty */
-    struct sim_span latency; /* response latency */
-    double failure_rate;     /* failure probability; see enum http_outcome */
-    bool down;               /* refuses connections */
-    uint32_t blocked_hosts;  /* bitmask of hosts that cannot connect */
+    struct bytes fields;         /* MessagePack header list; may be empty */
+    struct sim_span latency;     /* response latency */
+    double failure_rate;         /* failure probability; see enum http_outcome */
+    bool down;                   /* refuses connections */
+    uint32_t blocked_hosts;      /* bitmask of hosts that cannot connect */
+    struct mock_handler handler; /* replaces statuses, body and fields */
 };
 
 /* Outcome of a request. All failure modes are equally likely. */
@@ -39,6 +42,13 @@ enum http_outcome {
     HTTP_OUTCOME_COUNT
 };
 
+/* A callback that sends a response once the handler has produced it. */
+struct http_waiter {
+    void (*resume)(void *ctx, uint64_t key);
+    void *ctx;
+    uint64_t key;
+};
+
 /* A request that was received. */
 struct http_received {
     uint32_t host;
@@ -46,8 +56,11 @@ struct http_received {
     size_t body_size;
     struct slice fields; /* MessagePack header list */
     uint64_t at_us;
-    int status;   /* response status, or 0 if none was sent */
-    bool replied; /* the response reached a waiting client */
+    int status;            /* response status, or 0 if none was sent */
+    bool replied;          /* the response reached a waiting client */
+    bool is_pending;       /* the handler has not returned yet */
+    struct slice response; /* encoded result of the handler, or empty */
+    struct http_waiter waiter;
 };
 
 struct http_servers;
@@ -72,6 +85,11 @@ struct http_incoming {
  * request number. */
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
                               enum http_outcome outcome, uint64_t now_us);
+/* If the request's handler is still running, registers the waiter and returns true. */
+bool http_servers_await(struct http_servers *all, uint64_t number, struct http_waiter waiter);
+/* Supplies a handler's response. Returns false if the request is not waiting for one. */
+bool http_servers_resolve(struct http_servers *all, uint64_t number,
+                          const struct http_reply *response);
 void http_servers_mark_delivered(struct http_servers *all, uint64_t number);
 /* Appends the encoded response to a recorded request. */
 void http_servers_write_response(const struct http_servers *all, uint64_t number,

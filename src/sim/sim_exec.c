@@ -236,6 +236,21 @@ static void on_deadline(void *ctx, uint64_t key)
     }
 }
 
+static void on_handler_result(void *ctx, const struct sim_program *result)
+{
+    struct child *c = ctx;
+    for (int i = 0; i < PROCESS_STREAMS; i++) {
+        slice_close(&c->texts[i]);
+        c->texts[i] = slice_copy(i == PROCESS_STDOUT ? result->output : result->errors);
+        serve_reader(c, (enum process_stream)i);
+    }
+    uint64_t end_us =
+        world_now_us(get_world(c->exec)) + sim_span_sample(result->run, &c->exec->rng);
+    if (!result->forever && end_us < c->end_us) {
+        schedule_exit(c, end_us, result->code);
+    }
+}
+
 static void on_spawn(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
@@ -259,6 +274,8 @@ static void on_spawn(void *ctx, uint64_t key)
     if (!c->program.forever) {
         schedule_exit(c, now_us + sim_span_sample(c->program.run, &exec->rng), c->program.code);
     }
+    sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->argv,
+                              (struct sim_run_waiter){.resume = on_handler_result, .ctx = c});
     arm_deadline(c);
     struct buffer result = {0};
     write_u64(&result, run->number);

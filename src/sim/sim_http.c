@@ -199,7 +199,12 @@ static void on_send(void *ctx, uint64_t key)
 
 static void on_reply(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_REPLY);
+    struct sim_process *p = ctx;
+    const struct exchange *x = find_exchange(p, key);
+    const struct http_waiter waiter = {.resume = on_reply, .ctx = p, .key = key};
+    if (x != NULL && !http_servers_await(p->options.http_servers, x->received, waiter)) {
+        step(p, key, STEP_REPLY);
+    }
 }
 
 static void on_disconnect(void *ctx, uint64_t key)

@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "wire/writer.h"
 
 enum { FIRST_NUMBER = 1000, FIRST_CAPACITY = 16 };
 
@@ -125,6 +126,45 @@ void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64
     r->ended = true;
     r->ended_us = now_us;
     r->status = status;
+}
+
+void sim_programs_call_handler(struct sim_programs *all, uint64_t run,
+                               const struct mock_handler *handler, char *const *argv,
+                               struct sim_run_waiter waiter)
+{
+    ASSERT(run < all->count);
+    if (handler->submit == NULL) {
+        return;
+    }
+    uint32_t count = 0;
+    while (argv[count] != NULL) {
+        count++;
+    }
+    struct buffer input = {0};
+    write_array(&input, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_text(&input, argv[i]);
+    }
+    all->runs[run].waiter = waiter;
+    const struct mock_call call = {.handler_id = handler->id,
+                                   .number = run,
+                                   .host = all->runs[run].host,
+                                   .input = buffer_bytes(&input)};
+    handler->submit(handler->ctx, &call);
+    buffer_close(&input);
+}
+
+bool sim_programs_resolve(struct sim_programs *all, uint64_t run, const struct sim_program *result)
+{
+    if (run >= all->count || all->runs[run].waiter.resume == NULL) {
+        return false;
+    }
+    const struct sim_run_waiter waiter = all->runs[run].waiter;
+    all->runs[run].waiter = (struct sim_run_waiter){0};
+    if (!all->runs[run].ended) {
+        waiter.resume(waiter.ctx, result);
+    }
+    return true;
 }
 
 uint64_t sim_programs_runs(const struct sim_programs *all)

@@ -7,6 +7,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "sim/mock_handler.h"
 #include "sim/sim_net.h"
 
 enum { SIM_EVERY_HOST = 0xffffffff };
@@ -22,6 +23,13 @@ struct sim_program {
      * ignore the signal. */
     enum sim_stopping { SIM_STOP_TERMINATES, SIM_STOP_EXITS, SIM_STOP_IGNORES } stopping;
     uint64_t stop_us;
+    struct mock_handler handler; /* decides the run time, exit code and output of each run */
+};
+
+/* A callback that applies a handler's result to a run that has not ended. */
+struct sim_run_waiter {
+    void (*resume)(void *ctx, const struct sim_program *result);
+    void *ctx;
 };
 
 struct sim_run {
@@ -33,7 +41,8 @@ struct sim_run {
     uint64_t started_us;
     bool ended;
     uint64_t ended_us;
-    int status; /* exit code or negated signal number */
+    int status;                   /* exit code or negated signal number */
+    struct sim_run_waiter waiter; /* zeroed unless the handler is running */
 };
 
 struct sim_programs;
@@ -52,6 +61,12 @@ const struct sim_program *sim_programs_find(const struct sim_programs *all, uint
 uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host, const char *const *argv,
                             uint64_t token, uint64_t now_us);
 void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64_t now_us);
+/* Calls the handler for a run that has begun. Does nothing if the handler is absent. */
+void sim_programs_call_handler(struct sim_programs *all, uint64_t run,
+                               const struct mock_handler *handler, char *const *argv,
+                               struct sim_run_waiter waiter);
+/* Supplies a handler's result. Returns false if the run is not waiting for one. */
+bool sim_programs_resolve(struct sim_programs *all, uint64_t run, const struct sim_program *result);
 /* Returns the number of runs. Runs are indexed in start order. */
 uint64_t sim_programs_runs(const struct sim_programs *all);
 const struct sim_run *sim_programs_run(const struct sim_programs *all, uint64_t run);

@@ -21,6 +21,7 @@ local function seen(c, id) return call(c:node(id), "n" .. id, "seen") end
 t.describe("calls between scripts", function()
   t.it("return either the handler's result or an error", function(mode)
     local c <close> = cluster(mode)
+    c:allow_errors()
     c:start()
     c:wait_leader()
     c:run_for(500)

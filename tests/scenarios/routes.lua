@@ -30,6 +30,7 @@ t.describe("a route", function()
 
   t.it("returns a JSON error when it is missing, fails or exceeds a time limit", function(mode)
     local c <close>, node = cluster(mode)
+    c:allow_errors()
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     for path, expected in pairs {
       ["/hello"] = { 404, "not_found" }, ["/hello/"] = { 404, "not_found" },
@@ -118,6 +119,7 @@ t.describe("a streaming response", function()
 
   t.it("is aborted when its handler fails", function(mode)
     local c <close>, node = cluster(mode)
+    c:allow_errors "no luck"
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.err("unreachable", node:http("GET", "/count/5?fail=3"))
     t.err("unreachable", node:http("GET", "/count/5?fail=5"))

@@ -544,6 +544,7 @@ end)
 t.describe("cron configuration", function()
   local function failure(mode, jobs)
     local c <close> = t.cluster { n = 1, mode = mode, scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    c:allow_errors "config"
     c:start()
     local node = c:wait_leader()
     c:run_for(300)

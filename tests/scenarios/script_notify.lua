@@ -353,6 +353,7 @@ t.describe("invalid settings", function()
     } do
       local c <close> = t.cluster { n = 1,
         scripts = { { name = "notify", script = "bundled:notify", config = settings } } }
+      c:allow_errors "config"
       c:start()
       c:wait_leader()
       t.ok(c:propose("kv", "set", { key = "x", value = 1 }))

@@ -274,6 +274,7 @@ t.describe("invalid settings", function()
   t.it("produce a single error and leave the node running", function(mode)
     local function error_of(config)
       local c <close> = t.cluster { mode = mode, n = 1, scripts = { "bundled:tasks" }, config = config }
+      c:allow_errors "config"
       c:start()
       local leader = c:wait_leader()
       c:run_for(500)

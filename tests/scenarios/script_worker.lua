@@ -248,6 +248,7 @@ t.describe("worker", function()
   t.it("reports an invalid setting by name and leaves the node running", function()
     local function failure(config)
       local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" }, config = config }
+      c:allow_errors "config"
       c:start()
       c:wait_leader()
       local app = c:node(1):status().apps[1]

@@ -43,6 +43,7 @@ t.describe("watches", function()
 
   t.it("a failure of the shared task is reported, and new watches work", function(mode)
     local c <close> = t.cluster { mode = mode }
+    c:allow_errors "injected"
     c:start()
     local result = t.ok(c:wait_leader():eval [[
       local core = require "moonkeeper.core"

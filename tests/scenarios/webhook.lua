@@ -35,6 +35,7 @@ t.describe("webhook.lua", function()
 
   t.it("retries with backoff and finally raises an error", function(mode)
     local c <close> = cluster(mode)
+    c:allow_errors "webhook gave up"
     c:http_server(URL, { status = { 500, 200 } })
     c:start()
     c:wait_leader()

@@ -245,11 +245,22 @@ function Cluster:disk(id, kind, opts) end
 ---@field code integer?
 ---@field signal string?
 
----Defines a simulated program for mk.exec.
+---@class t.ProgramResult
+---@field run_ms number|number[]|nil Remaining run time, or math.huge to run until stopped. Default: 0.
+---@field code integer? Exit code. Default: 0.
+---@field stdout string?
+---@field stderr string?
+
+---@alias t.HttpRequest {method: string, url: string, path: string, headers: table<string, string>, body: string}
+---@alias t.HttpResponse {status: integer?, headers: table<string, string>?, body: string?}
+
+---Defines a simulated program for mk.exec. A function is called in a new task whenever the program
+---starts; argv[1] is the program name.
 ---@async
 ---@param name string
----@param opts t.ProgramOptions?
-function Cluster:program(name, opts) end
+---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[]): t.ProgramResult?
+---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Valid only after a function.
+function Cluster:program(name, behavior, opts) end
 ---Returns the simulated program runs in start order.
 ---@async
 ---@param name string?
@@ -258,10 +269,12 @@ function Cluster:programs(name) end
 ---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
 ---plain HTTP requests from scripts are routed to the test. Partitions do not affect mock servers.
 ---@param url string
----@param opts {status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
+---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
 ---A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
 ---of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
-function Cluster:http_server(url, opts) end
+---A function is called in a new task for each request that the server processes.
+---@param opts table? After a function: latency_ms, failure_rate, down and blocked_nodes.
+function Cluster:http_server(url, behavior, opts) end
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
 ---and `delivered` is true if the response reached a client that was still waiting.
 ---@param url string?

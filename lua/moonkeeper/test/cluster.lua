@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
+local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
 local LEADER_TIMEOUT_MS = 5000
@@ -239,9 +240,30 @@ function Cluster:disk(id, kind, opts)
   must("cluster_disk", self.number, self:node(id).id, kind, check.options("disk", opts) or {})
 end
 
+-- Mocks -------------------------------------------------------------------------------------------
+
+-- Returns a copy of the options of a mock. If its behavior is a function, also returns a handler ID.
+local function prepare_mock(c, method, behavior, opts, handle)
+  local given, has_handler = {}, type(behavior) == "function"
+  if has_handler then
+    opts = check.options(method .. " with a function", opts)
+  elseif opts ~= nil then
+    usage_error(method .. ": a third argument is valid only after a function")
+  else
+    opts = check.options(method, behavior)
+  end
+  for name, value in pairs(opts or {}) do given[name] = value end
+  return given, has_handler and mocks.register(c, handle) or nil
+end
+
 -- Defines a simulated program for mk.exec.
-function Cluster:program(name, opts)
-  try("cluster_program", self.number, name, check.options("program", opts) or {})
+function Cluster:program(name, behavior, opts)
+  local given, handler = prepare_mock(self, "program", behavior, opts, function(node, argv, number)
+    local result = check.options("program result", (behavior(node, argv))) or {}
+    try("cluster_program_result", self.number, number, { code = result.code, stdout = result.stdout,
+      stderr = result.stderr, run_ms = result.run_ms ~= math.huge and (result.run_ms or 0) or nil })
+  end)
+  try("cluster_program", self.number, name, given, handler)
 end
 
 -- Returns the simulated program runs in start order, optionally filtered by name.
@@ -253,15 +275,6 @@ function Cluster:programs(name)
   return runs
 end
 
--- Defines a mock HTTP server for a URL prefix.
-function Cluster:http_server(url, opts)
-  local given = {}
-  for name, value in pairs(check.options("http_server", opts) or {}) do given[name] = value end
-  if type(given.status) == "table" then given.status = core.array(given.status) end
-  given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
-  try("cluster_http_server", self.number, url, given)
-end
-
 -- Converts a list of alternating names and values into a table with lowercase names.
 local function index_headers(list)
   local headers = {}
@@ -270,6 +283,18 @@ local function index_headers(list)
     headers[name] = headers[name] and headers[name] .. ", " .. list[i + 1] or list[i + 1]
   end
   return headers
+end
+
+-- Defines a mock HTTP server for a URL prefix.
+function Cluster:http_server(url, behavior, opts)
+  local given, handler = prepare_mock(self, "http_server", behavior, opts, function(node, request, number)
+    request.headers, request.path = index_headers(request.headers), request.url:match "^%a+://[^/]*([^?]*)"
+    local response = check.options("http_server result", (behavior(node, request)))
+    try("cluster_http_response", self.number, number, response or {})
+  end)
+  if type(given.status) == "table" then given.status = core.array(given.status) end
+  given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
+  try("cluster_http_server", self.number, url, given, handler)
 end
 
 -- Returns the requests received by mock servers, optionally filtered by URL.

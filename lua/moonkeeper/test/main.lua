@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
+local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
 local setup = core.config()
@@ -32,6 +33,7 @@ end
 local function run_case(case)
   local report
   local child = core.spawn_scope(function()
+    core.spawn(mocks.serve)
     report = cases.run(case, setup.mode, setup.seed)
     core.cancel_children("test finished")
     local err = core.join_children()

@@ -4,17 +4,21 @@ local core = require "moonkeeper.core"
 
 local script_errors = {}
 
+-- Injected faults can make a correct script miss the deadlines for stopping a task.
+local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred functions timed out" }
+
 local clusters = {} -- all clusters of the test, in creation order
 local allowed = {}  -- list of patterns for each cluster
 local first         -- first "error" event that was not allowed
 
 function script_errors.track(c)
-  clusters[#clusters + 1], allowed[c] = c, {}
+  clusters[#clusters + 1], allowed[c] = c, { table.unpack(STOP_TIMEOUTS) }
 end
 
 function script_errors.allow(c, pattern) table.insert(allowed[c], pattern) end
 
 local function is_allowed(c, event)
+  if event.where == "reload" then return true end -- The reload returns this error to its caller.
   for _, pattern in ipairs(allowed[c]) do
     if event.message:find(pattern) then return true end
   end

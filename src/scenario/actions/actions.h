@@ -35,14 +35,22 @@ void action_skew(struct test_request *a);
 void action_set_wall(struct test_request *a);
 void action_disk(struct test_request *a);
 
+/* ---- mocks.c ------------------------------------------------------------------------- */
+
+void action_mock_calls(struct test_request *a);
+/* Reads the last parameter, an optional handler ID, and returns the corresponding handler. */
+struct mock_handler action_next_handler(struct test_request *a);
+
 /* ---- programs.c ---------------------------------------------------------------------- */
 
 void action_program(struct test_request *a);
+void action_program_result(struct test_request *a);
 void action_programs(struct test_request *a);
 
 /* ---- http.c -------------------------------------------------------------------------- */
 
 void action_http_server(struct test_request *a);
+void action_http_response(struct test_request *a);
 void action_http_requests(struct test_request *a);
 void action_http(struct test_request *a);
 

@@ -82,7 +82,7 @@ static bool parse_server_option(struct reader *r, struct bytes key, void *ctx)
     return true;
 }
 
-/* cluster_http_server [cluster, url, {status, body, headers, latency_ms, fails, down, refuses}] */
+/* cluster_http_server [cluster, url, options, handler?] */
 void action_http_server(struct test_request *a)
 {
     struct target *t = a->cluster->target;
@@ -92,15 +92,35 @@ void action_http_server(struct test_request *a)
     struct url url;
     struct errmsg errmsg = {""};
     test_request_next_text(a, text, sizeof text);
-    if (test_request_next_fields(a, parse_server_option, &o,
-                                 "status, body, headers, latency_ms, fails, down, refuses")) {
+    if (test_request_next_fields(
+            a, parse_server_option, &o,
+            "status, body, headers, latency_ms, failure_rate, down, blocked_nodes")) {
         if (url_parse(text, &url, &errmsg) != ERR_OK) {
             test_request_fail(a, ERR_INVALID, "http_server(url, { ... }): %s", errmsg.text);
         } else {
             o.rule.url = url_text(&url, text);
             o.rule.fields = buffer_bytes(&o.fields);
+            o.rule.handler = action_next_handler(a);
             http_servers_define(t->vtable->http_servers(t), &o.rule);
             test_request_reply_nil(a);
+        }
+    }
+    buffer_close(&o.fields);
+}
+
+/* cluster_http_response [cluster, request number, {status, body, headers}] */
+void action_http_response(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    struct server_options o = {.rule.statuses = {200}};
+    uint64_t number = read_u64(&a->params);
+    if (test_request_next_fields(a, parse_server_option, &o, "status, body, headers")) {
+        const struct http_reply response = {
+            .status = o.rule.statuses[0], .fields = buffer_bytes(&o.fields), .body = o.rule.body};
+        if (http_servers_resolve(t->vtable->http_servers(t), number, &response)) {
+            test_request_reply_nil(a);
+        } else {
+            test_request_fail(a, ERR_INVALID, "the request is not waiting for a response");
         }
     }
     buffer_close(&o.fields);

@@ -45,7 +45,7 @@ static bool parse_program_option(struct reader *r, struct bytes key, void *ctx)
 }
 
 /* cluster_program [cluster, name, {run_ms, code, stdout, stderr, stop_ms, ignores_stop,
- * node}] */
+ * node}, handler?] */
 void action_program(struct test_request *a)
 {
     struct target *t = a->cluster->target;
@@ -63,7 +63,26 @@ void action_program(struct test_request *a)
     } else if (name[0] == 0 || p.run_min_us > p.run_max_us) {
         test_request_fail(a, ERR_INVALID, "usage: program(name, { run_ms = { min, max }, ... })");
     } else {
+        p.handler = action_next_handler(a);
         t->vtable->program(t, &p);
+        test_request_reply_nil(a);
+    }
+}
+
+/* cluster_program_result [cluster, run, {run_ms, code, stdout, stderr}] */
+void action_program_result(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    struct target_program p = {.forever = true};
+    uint64_t run = read_u64(&a->params);
+    if (!test_request_next_fields(a, parse_program_option, &p, "run_ms, code, stdout, stderr")) {
+        return;
+    }
+    if (p.run_min_us > p.run_max_us) {
+        test_request_fail(a, ERR_INVALID, "program result: run_ms must be { min, max }");
+    } else if (t->vtable->program_result == NULL || !t->vtable->program_result(t, run, &p)) {
+        test_request_fail(a, ERR_INVALID, "the program is not waiting for a result");
+    } else {
         test_request_reply_nil(a);
     }
 }

@@ -65,9 +65,25 @@ static void send_response(struct real_http *x)
     buffer_close(&out);
 }
 
+static void on_handler_returned(void *ctx, uint64_t number)
+{
+    struct target_real *t = ctx;
+    struct real_http *x;
+    LIST_FOREACH (x, &t->http_calls, link) {
+        if (x->number == number) {
+            loop_timer_set(x->timer, 0);
+        }
+    }
+}
+
 static void on_timer(void *ctx)
 {
     struct real_http *x = ctx;
+    struct target_real *t = x->host->target;
+    const struct http_waiter waiter = {.resume = on_handler_returned, .ctx = t, .key = x->number};
+    if (http_servers_await(t->http_servers, x->number, waiter)) {
+        return;
+    }
     if (x->outcome == HTTP_REPLY_LOST) {
         http_abort(x->call);
     } else {

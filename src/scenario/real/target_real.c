@@ -432,10 +432,16 @@ static void stage_run(struct stage *stage, uint64_t until_us)
     } while (!s->wake_driver && stage_now_us(stage) < until_us);
 }
 
+static void real_stage_interrupt(struct stage *stage)
+{
+    ((struct stage_real *)stage)->wake_driver = true;
+}
+
 static const struct stage_vtable stage_vtable = {
     .free = stage_free,
     .now_us = stage_now_us,
     .run = stage_run,
+    .interrupt = real_stage_interrupt,
     .open = real_open,
 };
 

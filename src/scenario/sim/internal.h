@@ -112,6 +112,7 @@ void target_sim_list_scripts(const struct target_options *o,
 /* ---- programs.c ---- */
 
 void target_sim_program(struct target *t, const struct target_program *program);
+bool target_sim_program_result(struct target *t, uint64_t run, const struct target_program *result);
 void target_sim_programs(struct target *t, struct buffer *out);
 
 #endif

@@ -8,9 +8,9 @@
 
 enum { US_PER_MS = 1000 };
 
-void target_sim_program(struct target *target, const struct target_program *p)
+static struct sim_program convert_program(const struct target_program *p)
 {
-    struct sim_program program = {
+    return (struct sim_program){
         .name = p->name,
         .host = p->node != 0 ? p->node - 1 : SIM_EVERY_HOST,
         .run = {.min_us = p->run_min_us, .max_us = p->run_max_us + 1},
@@ -22,7 +22,20 @@ void target_sim_program(struct target *target, const struct target_program *p)
                     : p->handles_stop ? SIM_STOP_EXITS
                                       : SIM_STOP_TERMINATES,
         .stop_us = p->stop_us,
+        .handler = p->handler,
     };
+}
+
+bool target_sim_program_result(struct target *target, uint64_t run,
+                               const struct target_program *result)
+{
+    const struct sim_program program = convert_program(result);
+    return sim_programs_resolve(cluster_programs(target_sim_of(target)->cluster), run, &program);
+}
+
+void target_sim_program(struct target *target, const struct target_program *p)
+{
+    const struct sim_program program = convert_program(p);
     sim_programs_define(cluster_programs(target_sim_of(target)->cluster), &program);
 }
 

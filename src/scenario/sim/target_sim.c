@@ -226,6 +226,7 @@ static const struct target_vtable sim_vtable = {
     .set_wall = target_sim_set_wall,
     .disk = target_sim_disk,
     .program = target_sim_program,
+    .program_result = target_sim_program_result,
     .programs = target_sim_programs,
 };
 
@@ -412,12 +413,18 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
     set_time(s, now_us > s->now_us ? now_us : s->now_us);
 }
 
+static void sim_stage_interrupt(struct stage *stage)
+{
+    ((struct stage_sim *)stage)->wake_driver = true;
+}
+
 struct stage *stage_new_simulated(uint64_t seed)
 {
     static const struct stage_vtable vtable = {
         .free = sim_stage_free,
         .now_us = sim_stage_now,
         .run = sim_stage_run,
+        .interrupt = sim_stage_interrupt,
         .open = sim_open,
     };
     struct stage_sim *s = NEW(struct stage_sim);

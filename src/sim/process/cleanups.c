@@ -67,19 +67,28 @@ static bool is_blocked(const struct sim_cleanup *c)
     return c->owner.ctx != NULL && c->owner.has_processes(c->owner.ctx, c->scopes.ids[0]);
 }
 
+/* Ends the current attempt when the program exits, unless it is killed first. */
+static void schedule_exit(void *ctx, const struct sim_program *program)
+{
+    struct sim_cleanup *c = ctx;
+    uint64_t exit_us =
+        program->forever ? UINT64_MAX : now_us(c) + sim_span_sample(program->run, &c->process->rng);
+    c->status = exit_us <= c->step_us ? program->code : -SIGKILL;
+    schedule(c, min_u64(exit_us, c->step_us));
+}
+
 static void begin_attempt(struct sim_cleanup *c)
 {
     struct sim_process *p = c->process;
     const struct sim_program *program =
         sim_programs_find(p->options.programs, p->options.host, c->argv[0]);
     uint64_t from_us = c->failures == 0 ? now_us(c) : min_u64(now_us(c), c->deadline_us);
-    uint64_t kill_us = from_us + c->spec.timeout_us;
-    uint64_t exit_us =
-        program->forever ? UINT64_MAX : now_us(c) + sim_span_sample(program->run, &p->rng);
+    c->step_us = from_us + c->spec.timeout_us;
     c->state = RUNNING;
-    c->status = exit_us <= kill_us ? program->code : -SIGKILL;
     c->run = sim_process_begin_run(p, (const char *const *)c->argv, 0);
-    schedule(c, min_u64(exit_us, kill_us));
+    schedule_exit(c, program);
+    sim_programs_call_handler(p->options.programs, c->run, &program->handler, c->argv,
+                              (struct sim_run_waiter){.resume = schedule_exit, .ctx = c});
 }
 
 static void end_attempt(struct sim_cleanup *c)

@@ -60,6 +60,7 @@ t.describe("generated scripts under random faults", function()
   t.it("preserve the documented guarantees", function(mode)
     local configs = generate_configs { "1", "2" }
     local c <close> = t.cluster { n = 3, mode = mode, scripts = { SCRIPT }, config = configs[1] }
+    c:allow_errors() -- The scripts raise errors on purpose, and the invariants check them.
     declare_programs(c)
     c:start()
     local reloads = {}

@@ -1,0 +1,30 @@
+-- Runs the functions that a test passes to c:program and c:http_server.
+local core = require "moonkeeper.core"
+
+local mocks = {}
+
+local handlers = {}
+
+-- Registers fn(node, input, number) and returns the ID by which the driver refers to it.
+function mocks.register(c, fn)
+  handlers[#handlers + 1] = { cluster = c, fn = fn }
+  return #handlers
+end
+
+-- A handler can be waiting when its cluster is closed, which makes its remaining requests fail.
+local function run_handler(id, number, node_id, input)
+  local c = handlers[id].cluster
+  local ok, err = pcall(handlers[id].fn, c:node(node_id), input, number)
+  if not ok and not c.closed then error(err, 0) end
+end
+
+-- Runs each call as a task in the enclosing scope, so that an error fails the test. Does not return.
+function mocks.serve()
+  while true do
+    for _, call in ipairs(assert(core.request "mock_calls")) do
+      core.spawn_in_scope(run_handler, table.unpack(call))
+    end
+  end
+end
+
+return mocks
