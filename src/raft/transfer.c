@@ -90,7 +90,6 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
     if (election_below_floor(r)) {
         return;
     }
-    cluster_time_follow(r, m->cluster_time_us);
     struct raft_pos last = trail_last(&r->trail);
     bool current = r->role == RAFT_FOLLOWER && m->term == r->term && m->from == r->leader;
     /* Ignore a delayed message from an aborted transfer if the log has grown since. */
@@ -99,6 +98,7 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
     if (!current || !caught_up || !r->self_voter || r->disk_failed || r->installing.done) {
         return;
     }
+    cluster_time_follow(r, m->cluster_time_us);
     /* The quiet period does not apply here. Any acknowledged promise was made either to this
      * leader, which has released its lease, or to an earlier leader whose lease expired before this
      * one was elected. */
