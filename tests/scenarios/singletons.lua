@@ -101,6 +101,24 @@ t.describe("singleton", function()
     t.eq(#c:programs(), 1)
   end, SEEDS)
 
+  t.it("does not expire early when a deposed leader returns with a later cluster time", function()
+    local c <close> = new_cluster()
+    local deposed = c:leader().id
+    c:isolate(deposed)
+    local leader = c:wait_leader(10000, { among = { deposed % 3 + 1, (deposed + 1) % 3 + 1 } }).id
+    local holder = 6 - deposed - leader
+    local source = [[ mk.singleton("a", function(held)
+      mk.exec.defer { "undo", held.token }
+      mk.exec.run { "work", held.token }
+    end, { ttl_ms = 1000 }) and true ]]
+    t.ok(c:node(holder):eval(source))
+    wait_for_run(c, 1, 1000)
+    t.ok(c:node(leader):eval(source))
+    c:pause(holder)
+    c:heal()
+    expect_takeover(c, 2, 5000)
+  end, SEEDS)
+
   t.it("restarts at once in a cluster of one node", function()
     local c <close> = start_service(nil, 1)
     c:crash(1, { auto_restart = true })
