@@ -12,7 +12,6 @@ local lease = require "moonkeeper.lease"
 local lock = require "moonkeeper.lock"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
-local singleton = require "moonkeeper.singleton"
 local sm = require "moonkeeper.sm"
 local task = require "moonkeeper.task"
 local timer = require "moonkeeper.timer"
@@ -43,7 +42,6 @@ local mk = {
   lease = lease,
   lock = lock,
   raft = raft,
-  singleton = singleton,
   sm = sm,
   task = task,
   timer = timer,
@@ -54,6 +52,9 @@ local mk = {
 for _, level in ipairs { "debug", "info", "warn", "error" } do
   mk.log[level] = function(message, fields) core.log(level, message, fields) end
 end
+
+-- Loaded on first use, because most applications do not need it.
+function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name, fn, opts) end
 
 -- Shuts down the node gracefully, like SIGTERM.
 function mk.shutdown() core.notify("shutdown") end
