@@ -70,7 +70,7 @@ static const char source[] =
     "  mk.exec.defer({ '" SAFETY_SINGLETON_UNDO "', held.token }, { timeout_ms = unit })\n"
     "  mk.exec.spawn({ '" SAFETY_SINGLETON_WORK "', held.token },\n"
     "    { stdout = 'drop', stderr = 'drop' })\n"
-    "  while math.random(60) > 1 do\n"
+    "  while math.random(100) > 1 do\n"
     "    mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
     "    if not pcall(mk.task.sleep, unit) then break end\n"
     "  end\n"
@@ -78,7 +78,7 @@ static const char source[] =
     "  error('as planned')\n"
     "end, {\n"
     "  ttl_ms = math.random(6, 12) * unit, grace_ms = math.random(0, 1) * unit,\n"
-    "  check = function() return math.random(12) > 1 end,\n"
+    "  check = function() return math.random(7) > 1 end,\n"
     "  interval_ms = 2 * unit, rise = 1, fall = 1,\n"
     "  prefer = mk.config.get('prefers') and { 'n2', 'n1' } or nil,\n"
     "})\n";
