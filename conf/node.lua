@@ -92,7 +92,10 @@ return {
   -- format is console on a terminal and logfmt otherwise.
   log = { level = "info" },
 
-  -- Applications. Each runs in a separate Lua state.
+  -- Run the applications that are deployed with `moonkeeper apps deploy`.
+  deployed_apps = true,
+
+  -- Additional applications for this node only. Each runs in a separate Lua state.
   --   script     file name, or "bundled:NAME" (see scripts/README.md)
   --   name       application name; default: the script name
   --   config     settings, available through mk.config

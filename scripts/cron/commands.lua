@@ -52,12 +52,14 @@ local function fetch_jobs(flags)
 end
 
 local function load_jobs(path)
-  local jobs = {}
-  for number, config in ipairs(cli.applications(path)) do
+  local jobs, file = {}, cli.read_config(path)
+  -- The file configures either a node or a deployed app.
+  for number, app in ipairs(file.apps or { { config = file } }) do
+    local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""
     for i, value in ipairs(type(config) == "table" and type(config.jobs) == "table" and config.jobs or {}) do
       local job, err = read_job(value.name, value)
       if err then
-        cli.fail("invalid", ("%s: apps[%d].config.jobs[%d]: %s"):format(path, number, i, err))
+        cli.fail("invalid", ("%s: %sjobs[%d]: %s"):format(path, where, i, err))
       end
       jobs[#jobs + 1] = job
     end
@@ -106,7 +108,7 @@ local function list_jobs(_, flags)
   local jobs, items = fetch_jobs(flags)
   if cli.output == "json" then return cli.print(values_of(items)) end
   if not jobs[1] then
-    cli.fail("not_found", "no jobs found", 'configure an application with script = "bundled:cron", '
+    cli.fail("not_found", "no jobs found", "moonkeeper apps deploy cron bundled:cron --config FILE, "
       .. "or try: moonkeeper dev -c conf/cron.lua")
   end
   local rows = {}

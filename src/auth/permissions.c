@@ -154,7 +154,8 @@ bool prefix_has_protected_keys(const struct user *u, struct bytes prefix)
 
 static bool is_admin_machine(struct bytes machine)
 {
-    return bytes_is(machine, AUTH_USERS_MACHINE) || bytes_is(machine, PERMISSIONS_QUOTA_MACHINE);
+    return bytes_is(machine, AUTH_USERS_MACHINE) || bytes_is(machine, AUTH_APPS_MACHINE) ||
+           bytes_is(machine, PERMISSIONS_QUOTA_MACHINE);
 }
 
 static bool covers_machine(const struct permission *granted, const char *word, struct bytes machine)

@@ -9,6 +9,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 
+#define AUTH_APPS_MACHINE  "mk.apps"  /* Accessible only with "admin". */
 #define AUTH_USERS_MACHINE "mk.users" /* Accessible only with "admin". */
 #define PERMISSIONS_QUOTA_MACHINE \
     "mk.quota" /* built into the node; also restricted to administrators */

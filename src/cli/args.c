@@ -66,10 +66,12 @@ const char *cli_getenv(const char *key)
 
 /* Returns true if the flag must not be read from the environment, because moonkeeper exports the
  * same variable to child processes with a different meaning. MOONKEEPER_FENCE lacks the lock name,
- * and MOONKEEPER_HTTP is an address that is already in use. */
+ * and MOONKEEPER_HTTP is an address that is already in use. MOONKEEPER_CONFIG names the
+ * configuration of a node, not of an app. */
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
     return strcmp(f->name, "fence") == 0 ||
+           (strcmp(f->name, "config") == 0 && strcmp(cli->subcommand, "apps deploy") == 0) ||
            (strcmp(f->name, "http") == 0 && strcmp(cli->subcommand, "run") == 0);
 }
 

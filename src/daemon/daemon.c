@@ -53,7 +53,7 @@ struct daemon {
     struct rpc_server *rpc;
     struct rpc_server *local; /* on a Unix socket in the data directory */
     struct daemon_http *http;
-    struct daemon_scripts *scripts; /* NULL without applications or test control */
+    struct daemon_scripts *scripts;
     struct daemon_reload *reload;
     struct daemon_control *control; /* NULL outside tests */
 
@@ -596,9 +596,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     }
     e = e != ERR_OK ? e : open_with_retries(d, open_keys, errmsg);
     e = e != ERR_OK ? e : open_with_retries(d, open_node, errmsg);
-    if (e == ERR_OK && (d->config->apps_count > 0 || d->test->control)) {
-        e = open_scripts(d, errmsg);
-    }
+    e = e != ERR_OK ? e : open_scripts(d, errmsg);
     d->access = (struct daemon_access){.node = d->node,
                                        .log = d->log,
                                        .requires_tokens =
@@ -621,34 +619,12 @@ static void connect_scripts(struct daemon *d)
     daemon_http_set_scripts(d->http, host);
 }
 
-/* Starts the script host when a reload adds the first application. Runs on the loop. */
-static enum err begin_scripts(void *ctx, struct daemon_scripts **out, struct errmsg *errmsg)
-{
-    struct daemon *d = ctx;
-    if (d->sigterm_count > 0) {
-        return err_format(errmsg, ERR_SHUTDOWN, "%s", err_message(ERR_SHUTDOWN));
-    }
-    enum err e = open_scripts(d, errmsg);
-    e = e != ERR_OK ? e : daemon_scripts_start(d->scripts, d->node, errmsg);
-    if (e != ERR_OK) {
-        daemon_scripts_stop(d->scripts);
-        daemon_scripts_close(d->scripts);
-        d->scripts = NULL;
-        return e;
-    }
-    connect_scripts(d);
-    *out = d->scripts;
-    return ERR_OK;
-}
-
 static void start_all(struct daemon *d)
 {
     d->reload = daemon_reload_new(&(struct daemon_reload_options){.loop = d->loop,
                                                                   .config = d->config,
                                                                   .source = d->source,
                                                                   .scripts = d->scripts,
-                                                                  .begin_scripts = begin_scripts,
-                                                                  .ctx = d,
                                                                   .log = d->log});
     d->clients.reload = d->local_clients.reload = d->reload;
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
@@ -657,9 +633,7 @@ static void start_all(struct daemon *d)
     loop_on_wake(d->loop, on_wake, d);
     loop_on_deadline(d->loop, on_deadline, d);
     loop_at_round_end(d->loop, LOOP_WORK, on_round_end, d);
-    if (d->scripts != NULL) {
-        connect_scripts(d);
-    }
+    connect_scripts(d);
     node_start(d->node);
     loop_skip_wait(d->loop); /* The first deadline is set at the end of a round. */
 }

@@ -129,11 +129,8 @@ void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
         return;
     }
     r->suspended = suspended;
-    if (r->options.scripts == NULL) {
-        return;
-    }
     if (suspended) {
-        submit(r, &(struct config){.apps_count = 0}, NEW(struct reload_request));
+        submit(r, NULL, NEW(struct reload_request));
     } else {
         daemon_reload_start(r, NULL, false);
     }
@@ -151,18 +148,11 @@ void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call, bool fo
             ? err_format(&errmsg, ERR_STUCK,
                          "cannot reload scripts: the node is quarantined. See moonkeeper status")
             : r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
-    if (a->err == ERR_OK && r->options.scripts == NULL && fresh.apps_count > 0) {
-        a->err = r->options.begin_scripts(r->options.ctx, &r->options.scripts, &errmsg);
-    }
     if (a->err == ERR_OK) {
         find_changes(r, &fresh, &a->restart);
-    } else {
-        a->message = alloc_string(errmsg.text);
-    }
-    if (a->err == ERR_OK && r->options.scripts != NULL) {
         submit(r, &fresh, a);
     } else {
-        write_array(&a->apps, 0);
+        a->message = alloc_string(errmsg.text);
         send_reply(r, a);
         free_request(a);
     }

@@ -15,10 +15,7 @@ struct daemon_reload_options {
     struct loop *loop;
     const struct config *config; /* active configuration */
     const struct daemon_source *source;
-    struct daemon_scripts *scripts; /* NULL if the node started without scripts */
-    /* Creates the script host when the first application is added. Errors: SHUTDOWN, IO, BUSY. */
-    enum err (*begin_scripts)(void *ctx, struct daemon_scripts **out, struct errmsg *errmsg);
-    void *ctx;
+    struct daemon_scripts *scripts;
     const struct log *log;
 };
 

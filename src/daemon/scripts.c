@@ -101,26 +101,39 @@ static uint64_t run_host(void *ctx, uint64_t now_us)
     return script_host_run(s->host);
 }
 
-static struct script_app app_from_config(const struct config_app *app)
+/* Lists the applications of config, which may be NULL, and returns their count. */
+static uint32_t list_apps(const struct config *config, struct script_app out[CONFIG_APPS_MAX])
 {
-    return (struct script_app){
-        .name = app->name,
-        .path = app->script,
-        .config = buffer_bytes(&app->config),
-        .lua_path_extra = app->lua_path,
-    };
+    uint32_t count = config != NULL ? config->apps_count : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        const struct config_app *app = &config->apps[i];
+        out[i] = (struct script_app){
+            .name = app->name,
+            .path = app->script,
+            .config = buffer_bytes(&app->config),
+            .lua_path_extra = app->lua_path,
+            .lint = true,
+        };
+    }
+    return count;
 }
 
-/* Load errors are not fatal; the application is marked as failed until a successful reload. */
-static void load_apps(struct daemon_scripts *s, const struct config *config)
+/* Load errors are not fatal; the application is marked as failed, and the manager retries it. */
+static void load_apps(struct daemon_scripts *s, const struct daemon_scripts_options *o)
 {
-    for (uint32_t i = 0; i < config->apps_count; i++) {
-        const struct script_app load = app_from_config(&config->apps[i]);
+    struct script_app apps[CONFIG_APPS_MAX];
+    uint32_t count = list_apps(o->suspended ? NULL : o->config, apps);
+    for (uint32_t i = 0; i < count; i++) {
         struct errmsg errmsg = {""};
-        if (script_host_load(s->host, &load, &errmsg) != ERR_OK) {
-            script_host_load_failed(s->host, &load, errmsg.text);
+        if (script_host_load(s->host, &apps[i], &errmsg) != ERR_OK) {
+            script_host_load_failed(s->host, &apps[i], errmsg.text);
         }
     }
+    const struct script_manager manager = {.apps = apps,
+                                           .apps_count = count,
+                                           .deployed_apps = o->config->deployed_apps,
+                                           .suspended = o->suspended};
+    script_host_start_manager(s->host, &manager);
 }
 
 void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config, bool force,
@@ -129,11 +142,9 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
                            void *ctx)
 {
     struct script_app apps[CONFIG_APPS_MAX];
-    for (uint32_t i = 0; i < config->apps_count; i++) {
-        apps[i] = app_from_config(&config->apps[i]);
-    }
     script_host_reload(s->host, &(struct script_reload){.apps = apps,
-                                                        .apps_count = config->apps_count,
+                                                        .apps_count = list_apps(config, apps),
+                                                        .suspend = config == NULL,
                                                         .force = force,
                                                         .done = done,
                                                         .ctx = ctx});
@@ -181,6 +192,15 @@ static void open_files(struct daemon_scripts *s)
     s->files = script_files_new(
         &(struct script_files_options){.dir = buffer_text(&dir), .reply = on_reply, .ctx = s});
     buffer_close(&dir);
+}
+
+bool daemon_scripts_has_saved_app(const char *data_dir, const char *name)
+{
+    struct buffer path = {0};
+    buffer_add_format(&path, "%s/files/" SCRIPT_SAVED_APPS_DIR "%s", data_dir, name);
+    bool exists = access(buffer_text(&path), R_OK) == 0;
+    buffer_close(&path);
+    return exists;
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -234,9 +254,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .ctx = s,
     };
     s->host = script_host_new(&options);
-    if (!o->suspended) {
-        load_apps(s, config);
-    }
+    load_apps(s, o);
     *out = s;
     return ERR_OK;
 }
@@ -248,9 +266,6 @@ struct script_host *daemon_scripts_host(struct daemon_scripts *s)
 
 enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct errmsg *errmsg)
 {
-    if (s == NULL) {
-        return ERR_OK;
-    }
     s->node = node;
     const struct worker_job job = {.ctx = s, .run = run_host};
     struct worker *worker = NULL;
@@ -266,13 +281,13 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
 
 bool daemon_scripts_loaded(const struct daemon_scripts *s)
 {
-    return s == NULL || atomic_load(&s->loaded);
+    return atomic_load(&s->loaded);
 }
 
 void daemon_scripts_drain(struct daemon_scripts *s)
 {
     struct script_request *next;
-    while (s != NULL && (next = queue_pop(&s->requests)) != NULL) {
+    while ((next = queue_pop(&s->requests)) != NULL) {
         node_script_request(s->node, next);
     }
     struct script_event *event;

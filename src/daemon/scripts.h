@@ -28,22 +28,25 @@ struct daemon_scripts_options {
 enum err daemon_scripts_open(const struct daemon_scripts_options *options,
                              struct daemon_scripts **out, struct errmsg *errmsg);
 struct script_host *daemon_scripts_host(struct daemon_scripts *s);
-/* Starts the script thread. The node must have opened its data directory. Errors: IO, BUSY. Accepts
- * NULL. */
+/* Starts the script thread. The node must have opened its data directory. Errors: IO, BUSY. */
 enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct errmsg *errmsg);
-/* Returns true once every main chunk has yielded, finished or failed, or if s is NULL. The loop is
+/* Returns true once every main chunk has yielded, finished or failed. The loop is
  * woken when this happens. */
 bool daemon_scripts_loaded(const struct daemon_scripts *s);
-/* Replaces the applications with those in config. done runs on the script thread. */
+/* Replaces the local applications with those in config. If config is NULL, stops all applications,
+ * including deployed ones, until the next reload. done runs on the script thread. */
 void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config, bool force,
                            void (*done)(void *ctx, enum err err, const char *message,
                                         struct bytes results),
                            void *ctx);
-/* Passes queued script requests to the node. Call on the loop after a wakeup. Accepts NULL. */
+/* Passes queued script requests to the node. Call on the loop after a wakeup. */
 void daemon_scripts_drain(struct daemon_scripts *s);
 /* Stops all scripts. Accepts NULL. */
 void daemon_scripts_stop(struct daemon_scripts *s);
 /* Call after freeing the node. Accepts NULL. */
 void daemon_scripts_close(struct daemon_scripts *s);
+
+/* Returns true if the data directory holds a last good copy of the application. */
+bool daemon_scripts_has_saved_app(const char *data_dir, const char *name);
 
 #endif

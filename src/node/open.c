@@ -291,6 +291,7 @@ void node_set_script_host(struct node *n, struct script_host *host)
     if (host != NULL) {
         script_host_set_replay_index(host, n->catch_up.replay_index);
     }
+    hook_events_machine_changed(n, (struct bytes){0});
     if (n->started) {
         hook_events_publish_view(n);
     }

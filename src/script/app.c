@@ -1,22 +1,30 @@
 #include "script/app.h"
 
-#include <errno.h>
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
+#include "lua/compile.h"
+#include "lua/embed.h"
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/bundled.h"
 #include "script/hooks/hook.h"
+#include "script/manager.h"
 #include "script/report.h"
 #include "script/sandbox/sandbox.h"
 #include "script/serve.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
+
+/* The limits in the node's configuration apply only to the user's scripts. */
+enum { MANAGER_MEMORY_BYTES = 256 << 20 };
+
+const char *const app_kind_names[] = {"local", "fallback", "deployed", "eval", "manager", NULL};
 
 bool app_protect(struct app *app, lua_CFunction fn, void *arg)
 {
@@ -39,29 +47,29 @@ bool app_protect(struct app *app, lua_CFunction fn, void *arg)
 
 struct open_args {
     const struct script_app *spec;
-    struct bytes text; /* script source, unless loaded from a file */
+    struct bytes text; /* script source */
     enum err err;
 };
+
+/* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
+ * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +3]. */
+static int wrap_with_lint(lua_State *L)
+{
+    static const char chunk_name[] = "@moonkeeper/lint.lua";
+    if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
+        return lua_error(L);
+    }
+    lua_insert(L, -2);
+    sources_push(L, &thread_app(L)->sources);
+    return 2;
+}
 
 /* Compiles the script and spawns the main task. On a load error, sets err and raises the
  * message. */
 static int compile(lua_State *L, struct open_args *open_args)
 {
     const struct script_app *spec = open_args->spec;
-    struct bytes text = open_args->text;
-    int status;
-    if (text.data != NULL) {
-        lua_pushfstring(L, "@%s", spec->path);
-        status = luaL_loadbufferx(L, (const char *)text.data, text.size, lua_tostring(L, -1), "t");
-    } else {
-        sources_add_file(&thread_app(L)->sources, spec->path);
-        errno = 0;
-        status = luaL_loadfilex(L, spec->path, "t");
-        if (status == LUA_ERRFILE) {
-            open_args->err = errno == ENOENT ? ERR_NOT_FOUND : ERR_IO;
-            return lua_error(L);
-        }
-    }
+    int status = sources_compile(L, spec->path, open_args->text);
     if (status == LUA_ERRSYNTAX) {
         open_args->err = ERR_INVALID;
     }
@@ -69,7 +77,7 @@ static int compile(lua_State *L, struct open_args *open_args)
         return lua_error(L);
     }
     struct task_spec task = {.kind = TASK_MAIN, .where = "main chunk"};
-    task_spawn(L, &task, 0);
+    task_spawn(L, &task, spec->lint && !is_bundled_path(spec->path) ? wrap_with_lint(L) : 0);
     return 0;
 }
 
@@ -92,8 +100,10 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     struct open_args open_args = {.spec = spec, .err = ERR_TOO_LARGE};
     if (spec->source != NULL) {
         open_args.text = bytes_of_string(spec->source);
-    } else if (is_bundled_path(spec->path)) {
-        enum err found = bundled_find(spec->path, &open_args.text, errmsg);
+    } else {
+        enum err found = is_bundled_path(spec->path)
+                             ? bundled_find(spec->path, &open_args.text, errmsg)
+                             : sources_read(&app->sources, spec->path, &open_args.text, errmsg);
         if (found != ERR_OK) {
             return found;
         }
@@ -140,7 +150,10 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->path = alloc_string(spec->path);
     app->config = slice_copy(spec->config);
     sources_init(&app->sources, spec);
-    app->memory.limit_bytes = host->options.limits.memory_bytes;
+    app->kind = spec->kind;
+    app->version = spec->version;
+    app->memory.limit_bytes =
+        spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES : host->options.limits.memory_bytes;
     app->memory.fail_after = host->fail_after;
     app->phase = phase;
     app->generation = 1;
@@ -158,20 +171,58 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     return ERR_OK;
 }
 
+static uint64_t hash_code(const struct app *app)
+{
+    return sources_hash(&app->sources) +
+           (is_bundled_path(app->path) ? XXH3_64bits(app->path, strlen(app->path)) : 0);
+}
+
+uint64_t app_content_hash(const struct app *app)
+{
+    return XXH3_64bits_withSeed(app->config.data, app->config.size, hash_code(app));
+}
+
+struct script_version app_version(const struct app *app)
+{
+    struct script_version version = app->version;
+    if (app->kind != SCRIPT_APP_DEPLOYED) {
+        uint64_t hash = XXH3_64bits_withSeed(app->config.data, app->config.size, app->code_hash);
+        snprintf(version.hash, sizeof version.hash, "%08" PRIx32, (uint32_t)hash);
+    }
+    return version;
+}
+
+static void set_state(struct app *app, enum app_state state)
+{
+    if (app->state == APP_STARTING) {
+        app->code_hash = hash_code(app);
+    }
+    app->state = state;
+    manager_notify(app->host);
+}
+
 void app_mark_started(struct app *app)
 {
     if (app->state == APP_STARTING) {
-        app->state = APP_RUNNING;
+        set_state(app, APP_RUNNING);
     }
 }
 
 void app_mark_failed(struct app *app, const char *failure, const char *traceback)
 {
     if (app->state != APP_FAILED) {
-        app->state = APP_FAILED;
+        set_state(app, APP_FAILED);
         app->failure = alloc_string(failure);
         app->traceback = traceback != NULL ? alloc_string(traceback) : NULL;
     }
+}
+
+void app_set_uncaught(struct app *app, const char *message, const char *traceback)
+{
+    free(app->uncaught.message);
+    free(app->uncaught.traceback);
+    app->uncaught.message = message != NULL ? alloc_string(message) : NULL;
+    app->uncaught.traceback = traceback != NULL ? alloc_string(traceback) : NULL;
 }
 
 const char *app_state_name(enum app_state state)
@@ -217,6 +268,7 @@ void app_free(struct app *app)
     free(app->path);
     slice_close(&app->config);
     sources_close(&app->sources);
+    app_set_uncaught(app, NULL, NULL);
     free(app->failure);
     slice_close(&app->singletons);
     free(app->traceback);

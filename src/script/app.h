@@ -12,6 +12,15 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
 void app_mark_started(struct app *app);
 /* Records a failure of the main chunk. traceback may be NULL. */
 void app_mark_failed(struct app *app, const char *failure, const char *traceback);
+/* Replaces app->uncaught with copies of the arguments, which may be NULL. */
+void app_set_uncaught(struct app *app, const char *message, const char *traceback);
+/* Returns a hash of the app's configuration and of all source that it has loaded so far. */
+uint64_t app_content_hash(const struct app *app);
+/* Returns the version to show in the status. A local app has only a hash, which excludes modules
+ * that it loaded after starting, so that the hash is the same on all nodes. */
+struct script_version app_version(const struct app *app);
+/* The names of the values of enum script_app_kind, followed by NULL. */
+extern const char *const app_kind_names[];
 /* Returns the running app with this name, or NULL. */
 struct app *app_find(const struct script_host *host, const char *name);
 const char *app_state_name(enum app_state state);

@@ -185,11 +185,19 @@ enum err script_check_app(const struct script_check *check, struct script_check_
     if (e == ERR_OK) {
         run_main(&r, app);
         e = fill_check_result(app, out);
+        sources_list_paths(&app->sources, &out->paths);
         host->dead = true; /* skip cleanup callbacks */
         app_free(app);
     } else {
         buffer_add_format(&out->error, "%s", errmsg.text);
+        buffer_add(&out->paths, check->app.path, strlen(check->app.path) + 1);
     }
     script_host_free(host);
     return e;
+}
+
+void script_check_result_close(struct script_check_result *result)
+{
+    buffer_close(&result->error);
+    buffer_close(&result->paths);
 }

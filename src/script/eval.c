@@ -172,14 +172,12 @@ static struct app *resolve_app(struct script_host *host, struct eval *e)
 {
     struct app *app = app_find(host, e->app);
     if (app == NULL && strcmp(e->app, EVAL_APP) == 0) {
-        const struct script_app spec = {
-            .name = EVAL_APP, .path = EVAL_APP, .source = "mk = require 'moonkeeper'"};
+        const struct script_app spec = {.name = EVAL_APP,
+                                        .kind = SCRIPT_APP_EVAL,
+                                        .path = EVAL_APP,
+                                        .source = "mk = require 'moonkeeper'"};
         e->err = script_host_load(host, &spec, &e->errmsg);
-        app = app_find(host, EVAL_APP);
-        if (app != NULL) {
-            app->ad_hoc = true;
-        }
-        return app;
+        return app_find(host, EVAL_APP);
     }
     if (app == NULL) {
         e->err = err_format(&e->errmsg, ERR_NOT_FOUND, "unknown application '%s'", e->app);

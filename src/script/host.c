@@ -10,6 +10,7 @@
 #include "script/app.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
+#include "script/manager.h"
 #include "script/reload.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
@@ -104,6 +105,7 @@ void script_host_free(struct script_host *host)
     host->freeing = true;
     eval_close(host);
     reload_close(host);
+    manager_close(host);
     serve_close(host);
     struct app *app;
     while ((app = TAILQ_FIRST(&host->apps)) != NULL) {
@@ -160,6 +162,7 @@ void host_load_failed(struct script_host *host, const struct script_app *spec, c
 {
     struct script_app placeholder = *spec;
     placeholder.source = "";
+    placeholder.lint = false;
     struct errmsg errmsg = {""};
     enum err err = script_host_load(host, &placeholder, &errmsg);
     if (err != ERR_OK) { /* invalid configuration or out of memory */
@@ -237,6 +240,9 @@ static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
     struct event_item *item;
     while ((item = STAILQ_FIRST(&batch->events)) != NULL) {
         STAILQ_REMOVE_HEAD(&batch->events, link);
+        if (event_state_of(item->event->name) != STATE_NONE) {
+            manager_notify(host);
+        }
         hooks_deliver(host, item->event);
         free(item);
     }
@@ -252,7 +258,14 @@ static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
 static void drain_inbox(struct script_host *host)
 {
     struct inbox_batch batch;
+    bool was_ready = host->view.leader_ready;
     inbox_drain(&host->inbox, &host->view, &batch);
+    if (host->view.leader_ready != was_ready) {
+        manager_notify(host);
+    }
+    if (batch.flags & INBOX_DEPLOYMENTS) {
+        manager_on_deployment(host);
+    }
     if (batch.flags & INBOX_VIEW) {
         lead_update(host);
     }
@@ -332,7 +345,7 @@ static void run_users_round(struct script_host *host)
 static bool has_work(const struct script_host *host)
 {
     return !TAILQ_EMPTY(&host->ready) || !TAILQ_EMPTY(&host->users_ready) ||
-           !TAILQ_EMPTY(&host->due_hooks);
+           !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
 }
 
 static void run_rounds(struct script_host *host)
@@ -440,9 +453,12 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 
 static void write_app(struct buffer *out, const struct app *app)
 {
-    write_map(out, 11);
-    write_text(out, "app");
-    write_text(out, app->name);
+    const struct script_version version = app_version(app);
+    write_map(out, 14);
+    write_text_field(out, "app", app->name);
+    write_text_field(out, "kind", app_kind_names[app->kind]);
+    write_u64_field(out, "version", version.number);
+    write_text_field(out, "hash", version.hash);
     write_text(out, "path");
     write_text(out, app->path);
     write_text(out, "state");
@@ -506,6 +522,9 @@ static void publish_problems(struct script_host *host)
     const struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         app_check_health(app, &problems);
+    }
+    if (host->manager != NULL) {
+        app_check_health(host->manager->app, &problems);
     }
     pthread_mutex_lock(&host->publish_lock);
     problems_close(&host->published_problems);

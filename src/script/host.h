@@ -73,6 +73,12 @@ struct app {
     char *path;
     struct slice config; /* MessagePack map, or empty */
     struct sources sources;
+    enum script_app_kind kind;
+    struct script_version version;
+    uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
+    struct {
+        char *message, *traceback;
+    } uncaught; /* the latest error, for the app manager; both fields may be NULL */
     lua_State *main;
     struct memory memory;
     struct log_limit failures;     /* rate limit for app_protect() errors */
@@ -101,7 +107,6 @@ struct app {
     uint64_t serial;    /* unique in this host */
     uint64_t load_seq;  /* last event sequence number at load time */
     bool metrics_full;  /* metric limit warning was logged */
-    bool ad_hoc;        /* created for eval; survives reloads */
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);
@@ -131,6 +136,8 @@ struct script_host {
     bool metrics_changed;           /* changed since last published */
     struct eval_list evals;         /* running evaluations */
     struct reload *reload;          /* reload in progress, or NULL */
+    struct reload *next_reload;     /* waits for a load by the app manager, or NULL */
+    struct manager *manager;        /* NULL without script_host_start_manager() */
     struct handler_list handlers;
     struct call_list calls; /* running inter-node calls */
     struct route_list routes;

@@ -461,6 +461,12 @@ void script_host_users_changed(struct script_host *host)
     atomic_fetch_add(&host->users_generation, 1);
 }
 
+void script_host_deployments_changed(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_DEPLOYMENTS, 0);
+}
+
 void script_host_end_leader_work(struct script_host *host)
 {
     pthread_mutex_lock(&host->inbox.lock);

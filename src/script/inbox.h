@@ -68,6 +68,7 @@ enum inbox_flag {
     INBOX_END_LEADER_WORK = 2,
     INBOX_RESUME_LEADER_WORK = 4,
     INBOX_SHUTDOWN = 8,
+    INBOX_DEPLOYMENTS = 16,
 };
 
 struct inbox {

@@ -11,6 +11,7 @@
 #include "script/app.h"
 #include "script/config_change.h"
 #include "script/hooks/hook.h"
+#include "script/manager.h"
 #include "script/reconfigure.h"
 #include "script/report.h"
 #include "script/serve.h"
@@ -58,54 +59,27 @@ struct handover {
 
 /* ---- reload requests ------------------------------------------------------------------------- */
 
-static char *copy_optional_string(const char *text)
-{
-    return text != NULL ? alloc_string(text) : NULL;
-}
-
 struct reload *reload_new(const struct script_reload *spec)
 {
     struct reload *r = NEW(struct reload);
     r->done = spec->done;
     r->ctx = spec->ctx;
     r->force = spec->force;
-    r->apps_count = spec->apps_count;
-    r->apps = alloc_zeroed(spec->apps_count + 1, sizeof r->apps[0]);
-    r->configs = alloc_zeroed(spec->apps_count + 1, sizeof r->configs[0]);
-    for (uint32_t i = 0; i < spec->apps_count; i++) {
-        const struct script_app *app = &spec->apps[i];
-        r->configs[i] = slice_copy(app->config);
-        r->apps[i] = (struct script_app){
-            .name = copy_optional_string(app->name),
-            .path = copy_optional_string(app->path),
-            .source = copy_optional_string(app->source),
-            .config = slice_bytes(r->configs[i]),
-            .lua_path = copy_optional_string(app->lua_path),
-            .lua_path_extra = copy_optional_string(app->lua_path_extra),
-            .lua_cpath = copy_optional_string(app->lua_cpath),
-        };
-    }
+    r->suspend = spec->suspend;
+    r->only = spec->only != NULL ? alloc_string(spec->only) : NULL;
+    app_specs_init(&r->apps, spec->apps, spec->apps_count);
     return r;
 }
 
 static void reload_free(struct reload *r)
 {
-    for (uint32_t i = 0; i < r->apps_count; i++) {
-        free((char *)r->apps[i].name);
-        free((char *)r->apps[i].path);
-        free((char *)r->apps[i].source);
-        free((char *)r->apps[i].lua_path);
-        free((char *)r->apps[i].lua_path_extra);
-        free((char *)r->apps[i].lua_cpath);
-        slice_close(&r->configs[i]);
-    }
     for (uint32_t i = 0; i < r->handovers_count; i++) {
         free(r->handovers[i].name);
         buffer_close(&r->handovers[i].saved);
     }
     free(r->handovers);
-    free(r->configs);
-    free(r->apps);
+    app_specs_close(&r->apps);
+    free(r->only);
     free(r);
 }
 
@@ -510,6 +484,7 @@ static void keep_generation(struct handover *h, const char *outcome)
 {
     h->phase = PHASE_DONE;
     h->outcome = outcome;
+    h->old->version = h->spec->version;
     h->generation = h->old->generation;
     free(h->old->reload_error);
     h->old->reload_error = NULL;
@@ -634,41 +609,28 @@ static void complete_reload(struct reload *r, enum err err)
     reload_free(r);
 }
 
-void reload_step(struct script_host *host)
-{
-    struct reload *r = host->reload;
-    if (r == NULL) {
-        return;
-    }
-    bool done = true;
-    for (uint32_t i = 0; i < r->handovers_count; i++) {
-        step(&r->handovers[i]);
-        done &= r->handovers[i].phase == PHASE_DONE;
-    }
-    if (done) {
-        host->reload = NULL;
-        host_publish_lists(host); /* the caller may query the status next */
-        complete_reload(r, ERR_OK);
-    }
-}
-
 /* ---- startup --------------------------------------------------------------------------------- */
 
-static bool includes_app(const struct reload *r, const char *name)
+static bool should_stop_app(const struct reload *r, const struct app *app)
 {
-    for (uint32_t i = 0; i < r->apps_count; i++) {
-        if (strcmp(r->apps[i].name, name) == 0) {
-            return true;
-        }
+    if (app->kind == SCRIPT_APP_EVAL || app_specs_has_name(&r->apps, app->name)) {
+        return false;
     }
-    return false;
+    return r->only != NULL ? strcmp(r->only, app->name) == 0
+                           : r->suspend || app->kind != SCRIPT_APP_DEPLOYED;
 }
 
 static void begin_handover(struct handover *h, const struct script_app *spec)
 {
     h->spec = spec;
-    if (h->host->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
-        !sources_are_current(&h->old->sources, spec)) {
+    if (h->old != NULL && h->old->kind == SCRIPT_APP_DEPLOYED && spec->kind != h->old->kind) {
+        err_format(
+            &h->errmsg, ERR_EXISTS,
+            "a deployed app has the same name; rename this one, or run moonkeeper apps remove %s",
+            h->name);
+        h->phase = PHASE_FAILED;
+    } else if (h->host->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
+               !sources_are_current(&h->old->sources, spec)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
         keep_generation(h, "unchanged");
@@ -692,18 +654,21 @@ static struct handover *add_handover(struct reload *r, struct script_host *host,
 
 static void start_reload(struct script_host *host, struct reload *r)
 {
-    uint32_t count = r->apps_count;
+    uint32_t count = r->apps.count;
     struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
         count++;
     }
     host->reload = r;
+    if (r->only == NULL) {
+        manager_on_reload(host, r);
+    }
     r->handovers = alloc_zeroed(count + 1, sizeof r->handovers[0]);
-    for (uint32_t i = 0; i < r->apps_count; i++) {
-        begin_handover(add_handover(r, host, r->apps[i].name), &r->apps[i]);
+    for (uint32_t i = 0; i < r->apps.count; i++) {
+        begin_handover(add_handover(r, host, r->apps.at[i].name), &r->apps.at[i]);
     }
     TAILQ_FOREACH (app, &host->apps, link) {
-        if (!app->ad_hoc && !includes_app(r, app->name)) {
+        if (should_stop_app(r, app)) {
             app->phase = APP_PAUSED;
             enter_timed_phase(add_handover(r, host, app->name), PHASE_DRAIN, DRAIN_US);
         }
@@ -717,18 +682,57 @@ void reload_start_queued(struct script_host *host, struct reload_items *items)
         STAILQ_REMOVE_HEAD(items, waiting);
         if (host->shutting_down || host->freeing) {
             complete_reload(r, ERR_SHUTDOWN);
-        } else if (host->reload != NULL) {
-            complete_reload(r, ERR_BUSY);
-        } else {
+        } else if (host->reload == NULL) {
             start_reload(host, r);
+        } else if (host->reload->only != NULL && host->next_reload == NULL) {
+            host->next_reload = r;
+        } else {
+            complete_reload(r, ERR_BUSY);
         }
+    }
+}
+
+bool reload_is_due(const struct script_host *host)
+{
+    return host->reload != NULL && host->reload->handovers == NULL;
+}
+
+void reload_step(struct script_host *host)
+{
+    struct reload *r = host->reload;
+    if (r == NULL) {
+        return;
+    }
+    if (reload_is_due(host)) {
+        start_reload(host, r);
+    }
+    bool done = true;
+    for (uint32_t i = 0; i < r->handovers_count; i++) {
+        step(&r->handovers[i]);
+        done &= r->handovers[i].phase == PHASE_DONE;
+    }
+    if (done) {
+        host->reload = host->next_reload;
+        host->next_reload = NULL;
+        host_publish_lists(host); /* the caller may query the status next */
+        complete_reload(r, ERR_OK);
+        manager_notify(host);
     }
 }
 
 /* ---- cancellation ---------------------------------------------------------------------------- */
 
+static void cancel_next_reload(struct script_host *host)
+{
+    if (host->next_reload != NULL) {
+        complete_reload(host->next_reload, ERR_SHUTDOWN);
+        host->next_reload = NULL;
+    }
+}
+
 void reload_shutdown(struct script_host *host)
 {
+    cancel_next_reload(host);
     struct reload *r = host->reload;
     for (uint32_t i = 0; r != NULL && i < r->handovers_count; i++) {
         struct handover *h = &r->handovers[i];
@@ -746,6 +750,7 @@ void reload_close(struct script_host *host)
     STAILQ_CONCAT(&left, &host->inbox.reloads);
     pthread_mutex_unlock(&host->inbox.lock);
     reload_start_queued(host, &left);
+    cancel_next_reload(host);
     struct reload *r = host->reload;
     if (r == NULL) {
         return;

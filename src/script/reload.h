@@ -20,15 +20,15 @@
 
 #include <sys/queue.h>
 
-#include "script/script.h"
+#include "script/app_specs.h"
 
 struct handover;
 
 struct reload {
-    struct script_app *apps; /* owns its strings */
-    struct slice *configs;   /* one per app */
-    uint32_t apps_count;
+    struct app_specs apps;
+    char *only; /* these three fields are described in struct script_reload */
     bool force;
+    bool suspend;
     struct handover *handovers; /* allocated when the reload starts */
     uint32_t handovers_count;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
@@ -39,8 +39,11 @@ STAILQ_HEAD(reload_items, reload);
 
 /* Returns a deep copy of spec for the script thread. */
 struct reload *reload_new(const struct script_reload *spec);
-/* Starts a queued reload. Concurrent reloads fail with ERR_BUSY. */
+/* Starts a queued reload. It waits for a load by the app manager, but fails with ERR_BUSY during
+ * another reload of the configuration. */
 void reload_start_queued(struct script_host *host, struct reload_items *items);
+/* Returns true if the next reload_step() will start a reload. */
+bool reload_is_due(const struct script_host *host);
 /* Advances the current reload as far as possible. Called before each scheduling round. */
 void reload_step(struct script_host *host);
 /* Aborts app reloads that have not reached the stop phase. Called at shutdown. */

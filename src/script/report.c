@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "script/hooks/hook.h"
-#include "script/host.h"
+#include "script/manager.h"
 #include "wire/writer.h"
 
 #define ERROR_TYPE "moonkeeper.error"
@@ -148,6 +148,10 @@ void report_error(struct app *app, const struct task *task, const char *where, c
                   const char *traceback, uint64_t count)
 {
     const struct log *log = app->host->options.log;
+    if (app->uncaught.message == NULL) {
+        manager_notify(app->host);
+    }
+    app_set_uncaught(app, message, traceback);
     app->errors++;
     app->last_error_us = host_now_us(app->host);
     app->host->unpublished = true;

@@ -149,8 +149,28 @@ void script_host_kill(struct script_host *host);
 
 /* ---- applications -------------------------------------------------------------------------- */
 
+enum script_app_kind {
+    SCRIPT_APP_LOCAL,    /* listed in the node's configuration */
+    SCRIPT_APP_FALLBACK, /* the saved copy of a local app that has failed */
+    SCRIPT_APP_DEPLOYED, /* stored in the mk.apps state machine */
+    SCRIPT_APP_EVAL,     /* created by script_host_eval() */
+    SCRIPT_APP_MANAGER,  /* created by script_host_start_manager() */
+};
+
+/* Labels a version of a deployed app in the status. */
+struct script_version {
+    uint64_t number;
+    char hash[17];
+};
+
 struct script_app {
     const char *name;
+    enum script_app_kind kind;
+    struct script_version version; /* zero unless the app is deployed */
+    bool lint; /* fail before the main chunk runs if a static check finds an error */
+    /* Optional MessagePack map from paths to source text. It takes precedence over the file
+     * system. */
+    struct bytes files;
     const char *path;     /* script file, relative to the working directory, or "bundled:NAME" */
     const char *source;   /* optional source text; path is then used only in messages */
     struct bytes config;  /* MessagePack map: mk.config; empty for none */
@@ -171,10 +191,29 @@ enum err script_host_load(struct script_host *host, const struct script_app *app
 void script_host_load_failed(struct script_host *host, const struct script_app *app,
                              const char *reason);
 
-struct script_reload {
-    const struct script_app *apps; /* complete new list; unlisted apps are stopped */
+/* The directory, relative to the files port, with the last good copy of each local app. */
+#define SCRIPT_SAVED_APPS_DIR ".mk-apps/"
+
+struct script_manager {
+    const struct script_app *apps; /* the local apps, which the caller loads; copied */
     uint32_t apps_count;
-    bool force; /* restart apps even if their code is unchanged */
+    bool deployed_apps; /* run deployed apps on this node */
+    bool suspended;     /* see struct script_reload */
+};
+/* Starts the app manager (lua/moonkeeper/apps/README.md), which requires the files port. Call it at
+ * most once, before the first script_host_run(). */
+void script_host_start_manager(struct script_host *host, const struct script_manager *options);
+/* Returns script_manager.deployed_apps, or false without a manager. [any thread] */
+bool script_host_runs_deployed_apps(const struct script_host *host);
+/* Reports that the mk.apps state machine is installed and may have changed. [any thread] */
+void script_host_deployments_changed(struct script_host *host);
+
+struct script_reload {
+    const struct script_app *apps; /* complete new list; unlisted local apps are stopped */
+    uint32_t apps_count;
+    const char *only; /* if not NULL, the name of the only app to reload or stop */
+    bool suspend;     /* also stop deployed apps, and start none until the next reload */
+    bool force;       /* restart apps even if their code is unchanged */
     /* Called once on the script thread when the reload completes. results is a borrowed MessagePack
      * array of {app, generation, outcome, error}, where outcome is:
      *   reloaded, started (added) or stopped (removed)
@@ -209,8 +248,11 @@ struct script_check_result {
     bool config_incomplete;
     bool blocked;        /* the main chunk blocked before finishing */
     char location[128];  /* blocking location, e.g. " (at worker.lua:7)" */
-    struct buffer error; /* error text; the caller must always close it */
+    struct buffer error; /* error text */
+    struct buffer paths; /* NUL-terminated paths of the files that the app tried to read */
 };
+/* Must be called after every script_check_app(). */
+void script_check_result_close(struct script_check_result *result);
 /* Errors: same as script_host_load(), plus INVALID if the main chunk raised an error. */
 enum err script_check_app(const struct script_check *check, struct script_check_result *out);
 /* Derives the default app name: "worker" from "scripts/worker.lua", "cron" from "bundled:cron".
@@ -438,7 +480,7 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
  * name, state, calls, errors, killed, lag, p99_us, sum_us, buckets, dropped}. buckets is a call
  * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
-/* Returns a MessagePack array of {app, path, state, error, generation, reload_error, tasks,
+/* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation, reload_error, tasks,
  * tasks_killed, errors, memory_bytes}, at most 250 ms old. state is "starting", "running" (the main
  * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
  * reload. The caller owns the result. [any thread] */

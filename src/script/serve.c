@@ -9,7 +9,7 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 #include "script/api/api.h"
-#include "script/app.h"
+#include "script/manager.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"
@@ -507,7 +507,7 @@ static bool is_starting(const struct script_host *host)
             return true;
         }
     }
-    return false;
+    return manager_is_catching_up(host);
 }
 
 static void dispatch_request(struct script_host *host, struct served *s)

@@ -282,6 +282,10 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
         sim_scripts_close(s, false);
         return e;
     }
+    script_host_start_manager(s->host,
+                              &(struct script_manager){.apps = p->options.scripts,
+                                                       .apps_count = p->options.scripts_count,
+                                                       .deployed_apps = true});
     *out = s;
     return ERR_OK;
 }

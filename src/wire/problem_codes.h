@@ -4,10 +4,23 @@
 /* ---- scripts ---- */
 
 PROBLEM(APP_FAILED, "app_failed", ERROR, "an application failed to load",
-        "Fix the script or its configuration, and run moonkeeper reload")
+        "Fix the script or its configuration, and run moonkeeper reload or moonkeeper apps deploy")
 PROBLEM(RELOAD_FAILED, "reload_failed", WARNING,
         "an application failed to reload, so its previous generation is still running",
         "Fix the script or its configuration, and run moonkeeper reload")
+PROBLEM(APP_FALLBACK, "app_fallback", ERROR,
+        "an application in the configuration file failed to load, so the node runs its last good "
+        "source",
+        "Fix the script or its configuration, and run moonkeeper reload")
+PROBLEM(APP_NOT_DEPLOYED, "app_not_deployed", ERROR,
+        "this node cannot load the current version of a deployed application",
+        "Fix the cause on this host, or run moonkeeper apps rollback. The node keeps retrying")
+PROBLEM(APP_CRASH_LOOP, "app_crash_loop", ERROR,
+        "the node repeatedly exited soon after starting its deployed applications",
+        "If an application causes the crashes, run moonkeeper apps rollback or apps remove")
+PROBLEM(APP_MANAGER_FAILED, "app_manager_failed", ERROR,
+        "the node's app manager raised an unexpected error and is retrying",
+        "Restart the node, and report the error as a bug")
 PROBLEM(SCRIPT_ERROR, "script_error", WARNING, "a hook or task recently raised an uncaught error",
         "See the traceback in the node's log")
 PROBLEM(CLEANUP_FAILED, "cleanup_failed", ERROR,

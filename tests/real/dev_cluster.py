@@ -93,6 +93,21 @@ class Dev(unittest.TestCase):
         self.assertLess(time.monotonic() - begin, 1.5)  # below the timeout for shutdown hooks
         self.assert_clean_shutdown(3)
 
+    def test_changed_scripts_and_modules_are_reloaded(self):
+        def write(name, text):
+            with open(os.path.join(self.directory, name), "w") as f:
+                f.write(text)
+        write("part.lua", "return 'two'")
+        write("app.lua", "print 'version one'")
+        self.start("--nodes", "1", os.path.join(self.directory, "app.lua"))
+        wait_until(lambda: "version one" in self.output(), 60, "the script")
+        write("app.lua", "print('version ' .. require 'part')")
+        wait_until(lambda: "version two" in self.output(), 60, "the changed script")
+        write("part.lua", "return 'three'")
+        wait_until(lambda: "version three" in self.output(), 60, "the changed module")
+        self.process.send_signal(signal.SIGINT)
+        self.assertEqual(self.process.wait(60), 0)
+
     def test_typing_kill_kills_the_leader(self):
         pid, terminal = pty.fork()
         if pid == 0:

@@ -209,15 +209,15 @@ class Reload(unittest.TestCase):
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/metrics", timeout=5) as reply:
             return re.search(r'(?m)^moonkeeper_app_failed{app="app"} (\d)$', reply.read().decode()).group(1)
 
-    def test_restarted_node_serves_despite_a_broken_script(self):
+    def test_restarted_node_runs_the_last_good_script(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
+        wait_until(lambda: os.path.exists(f"{node.data}/files/.mk-apps/app"), 60, "the saved copy")
         self.write("local = 1")
-        before = node.node_pid()
-        os.kill(before, signal.SIGKILL)
-        wait_until(lambda: node.node_pid() not in (None, before) and node.status(), 20, "the node")
-        self.wait_log(node, "app.lua:1:")
-        self.assertEqual(self.ready(node), 503)
-        self.assertRegex(self.cli(node, "status").stdout, r'application "app" failed: \S*app.lua:1:')
+        node.kill(guardian=True)
+        node.start()
+        alert = r'application "app" runs its last good source.*app.lua:1:'
+        wait_until(lambda: re.search(alert, self.cli(node, "status").stdout), 60, "the alert")
+        wait_until(lambda: self.log(node).count("this is one") == 2, 60, "the saved copy to run")
         self.assertEqual(self.cli(node, "kv", "put", "k", "v", "--timeout", "10s").returncode, 0)
         self.write(SCRIPT.replace("GEN", "two"))
         self.assertEqual(self.cli(node, "reload").returncode, 0)

@@ -3,8 +3,8 @@ local cli = require "moonkeeper.cli"
 local problems = require "moonkeeper.cli.problems"
 
 local NO_SCRIPTS = [[
-%s %s no scripts. Add one under apps in the configuration file:
-    apps = { { name = "demo", script = "demo.lua" } },
+%s %s no scripts. Deploy one to all nodes:
+    moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua]]
 
 local NO_HOOKS = [[

@@ -7,7 +7,7 @@ local function is_running(app) return (app.generation or 0) > 0 end
 
 local function print_outcomes(id, reply)
   if #reply.apps == 0 then
-    cli.printf("%s runs no scripts; its configuration file lists none under apps.", id)
+    cli.printf("%s runs no scripts from its configuration file. For deployed apps: moonkeeper apps list", id)
   else
     cli.print_list(reply.apps, "NODE|APP|OUTCOME|>GENERATION", function(app)
       local style = app.outcome == "failed" and "bad" or "good"
@@ -33,9 +33,20 @@ local function reload_node(id, flags)
   if exit_code then cli.exit(exit_code) end
 end
 
+-- Stops at the first failure, so that a broken script does not reach the remaining nodes.
+local function reload_all(flags)
+  local failed_id
+  return cli.each_member(function(id)
+    if failed_id then return cli.note(("%s was not reloaded, because %s failed."):format(id, failed_id)) end
+    failed_id = id -- reload_node() does not return if it fails.
+    reload_node(id, flags)
+    failed_id = nil
+  end)
+end
+
 local function run(_, flags)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
-  if flags.all then cli.exit(cli.each_member(function(id) reload_node(id, flags) end)) end
+  if flags.all then cli.exit(reload_all(flags)) end
   reload_node(cli.call("status").id, flags)
 end
 
@@ -45,7 +56,7 @@ return {
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
     .. "in progress. See lua/REFERENCE.md for the state that is preserved across a reload.",
   flags = {
-    { "all", false, "reload every node, one at a time", "a" },
+    { "all", false, "reload every node, one at a time, and stop at the first failure", "a" },
     { "force", false, "also restart applications whose code is unchanged" },
   },
 }

@@ -1,54 +1,17 @@
 -- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
 -- the leader.
 local cli = require "moonkeeper.cli"
+local inventory = require "moonkeeper.cli.apps.inventory"
 local problems = require "moonkeeper.cli.problems"
+local survey = require "moonkeeper.cli.survey"
 local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
 
-local MEMBER_TIMEOUT_MS, CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 1000, 10000, 1000
+local CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 10000, 1000
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 
 -- ---- collection ----------------------------------------------------------------------------------
-
--- Returns the status of a member, or nil if the member is unreachable. A local client sends the
--- request through the local node, because no other node can authenticate that client.
-local function fetch_status(member)
-  if member.client == "" then return nil end
-  local timeout_ms, socket = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS), cli.local_socket()
-  if socket then return cli.request_node(socket, timeout_ms, "status", member.id) end
-  return cli.request_node(member.client, timeout_ms, "status")
-end
-
-local function new_node(member, status)
-  return {
-    id = member.id, client = member.client, voter = member.voter, status = status,
-    clock_offset_ms = status and status.wall_ms - cli.now_ms(),
-  }
-end
-
--- Returns a table with these fields:
---   contacted  status of the first node that replied
---   nodes      all members, sorted by ID
---   statuses   statuses of the reachable members
---   leader     status of the self-reported leader with the highest term, or nil
-local function collect()
-  local contacted, nodes, statuses, leader = cli.call "status", {}, {}, nil
-  cli.trust_members(contacted)
-  for i, member in ipairs(contacted.members) do
-    nodes[i] = new_node(member, member.id == contacted.id and contacted or fetch_status(member))
-  end
-  nodes[1] = nodes[1] or new_node(contacted, contacted) -- The node has not joined a cluster yet.
-  table.sort(nodes, function(a, b) return a.id < b.id end)
-  for _, node in ipairs(nodes) do
-    local status = node.status
-    statuses[#statuses + 1] = status
-    if status and status.role == "leader" and (not leader or status.term > leader.term) then
-      leader = status
-    end
-  end
-  return { contacted = contacted, nodes = nodes, statuses = statuses, leader = leader }
-end
 
 local function find_peer(status, id)
   for _, peer in ipairs(status.peers) do
@@ -111,6 +74,7 @@ local function print_problems(cluster)
     if node.status then print_node_problems(node.status) end
   end
   problems.print(cluster.statuses)
+  inventory.print_differences(cluster)
 end
 
 local function print_unreachable_hints(cluster)
@@ -215,7 +179,7 @@ function printers.simple(cluster)
 end
 
 local function run()
-  local cluster = collect()
+  local cluster = survey.collect()
   printers[cli.output](cluster)
   if not cluster.leader then cli.exit(cli.EXIT_NO_LEADER) end
   for _, node in ipairs(cluster.nodes) do

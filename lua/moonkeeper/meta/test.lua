@@ -163,6 +163,31 @@ function Cluster:reload(id, opts) end
 ---to earlier errors.
 ---@param pattern string? Lua pattern for the error message. Default: all errors.
 function Cluster:allow_errors(pattern) end
+---Deploys an app, like `moonkeeper apps deploy`, and returns its version. Unless `wait` is false, waits
+---for the rollout; if the version is rolled back, the error contains the reason and the traceback.
+---@async
+---@param name string
+---@param source string A script, a directory or "bundled:NAME".
+---@param opts { config: table?, trial_ms: integer?, wait: boolean? }? The default config is empty.
+---@return integer?, mk.Error?
+function Cluster:deploy(name, source, opts) end
+---Waits for the latest rollout of an app to end, and returns the same results as c:deploy().
+---@async
+---@param name string
+---@param timeout_ms integer? Default: 120000.
+---@return integer?, mk.Error?
+function Cluster:wait_rollout(name, timeout_ms) end
+---Commits a rollback, like `moonkeeper apps rollback`, but does not wait for the nodes to switch.
+---@async
+---@param name string
+---@param version integer?
+---@return { version: integer?, canceled: integer? }?, mk.Error?
+function Cluster:rollback(name, version) end
+---Commits the removal of a deployed app, but does not wait for the nodes to stop it.
+---@async
+---@param name string
+---@return { name: string }?, mk.Error?
+function Cluster:remove_app(name) end
 ---Stops the cluster permanently and checks its invariants.
 ---@async
 function Cluster:close() end

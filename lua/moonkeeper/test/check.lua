@@ -24,6 +24,7 @@ local OPTIONS = {
     blocked_nodes = "table" },
   ["http_server result"] = { status = "number", body = "string", headers = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },
+  deploy = { config = "table", trial_ms = "number", wait = "boolean" },
   leader = { among = "table" },
   wait_leader = { among = "table" },
   propose = options.propose,

@@ -1,6 +1,7 @@
 -- t.cluster: a simulated or real cluster and its nodes. The methods are thin wrappers around
 -- requests to the test driver (src/scenario). See meta/test.lua for their options.
 local core = require "moonkeeper.core"
+local deployment = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
 local mocks = require "moonkeeper.test.mocks"
@@ -101,6 +102,9 @@ function Cluster:reload(id, opts)
   local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
   return reply and reply.apps, err
 end
+
+Cluster.deploy, Cluster.wait_rollout = deployment.deploy, deployment.wait_rollout
+Cluster.rollback, Cluster.remove_app = deployment.rollback, deployment.remove
 
 -- Skips the invariant checks if the test has already failed.
 local function close(c, has_failed)

@@ -16,6 +16,7 @@
 #include "daemon/addresses.h"
 #include "daemon/daemon.h"
 #include "daemon/provision.h"
+#include "daemon/scripts.h"
 #include "guardian/guardian.h"
 #include "guardian/page.h"
 #include "os/log_writer.h"
@@ -189,7 +190,10 @@ static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < s->config.apps_count && e == ERR_OK; i++) {
-        e = script_check(s->config.apps[i].script, errmsg);
+        const struct config_app *app = &s->config.apps[i];
+        if (!daemon_scripts_has_saved_app(s->config.data_dir, app->name)) {
+            e = script_check(app->script, errmsg);
+        }
     }
     return e;
 }
@@ -237,8 +241,8 @@ static int start(struct start *s)
         return cli_fail(s->cli, ERR_IO, errmsg.text, "a different --data-dir");
     }
     open_log(s);
-    /* Script errors are fatal here, where an operator can fix them. After a restart by the
-     * guardian, the node skips broken scripts instead. */
+    /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the
+     * node falls back to the last good source. */
     if ((s->joining && join_cluster(s, &errmsg) != ERR_OK) || check_scripts(s, &errmsg) != ERR_OK) {
         log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);

@@ -28,10 +28,12 @@ static void format_config(const struct initial_config *f, struct buffer *out)
     if (f->insecure) {
         buffer_add_format(out, "  insecure = true,\n");
     }
-    buffer_add_format(out, "  apps = {\n"
-                           "    -- { script = \"/etc/moonkeeper/hello.lua\" },\n"
-                           "  },\n"
-                           "}\n");
+    buffer_add_format(
+        out, "  -- Scripts for this host only. To run one on all nodes: moonkeeper apps deploy\n"
+             "  apps = {\n"
+             "    -- { script = \"/etc/moonkeeper/hello.lua\" },\n"
+             "  },\n"
+             "}\n");
 }
 
 /* Writes the file atomically. Accepts an identical existing file, left by an interrupted

@@ -4,7 +4,6 @@
 #include "cli/admin/members_offline.h"
 #include "cli/bindings/bindings.h"
 #include "cli/read_file.h"
-#include "config/config.h"
 #include "daemon/invitation.h"
 #include "lua/embed.h"
 #include "lua/value.h"
@@ -102,21 +101,6 @@ static int core_read_machine(lua_State *L)
     return 3;
 }
 
-/* applications(path) -> settings of each application in a configuration file */
-static int core_applications(lua_State *L)
-{
-    struct config config;
-    struct errmsg errmsg = {""};
-    bindings_check(L, config_load(luaL_checkstring(L, 1), &config, &errmsg), &errmsg);
-    lua_newtable(L);
-    for (uint32_t i = 0; i < config.apps_count; i++) {
-        bindings_push_decoded(L, buffer_bytes(&config.apps[i].config));
-        lua_rawseti(L, -2, (lua_Integer)i + 1);
-    }
-    config_close(&config);
-    return 1;
-}
-
 /* update_member_offline(id, address, data_dir?, config_path?) -> exit code */
 static int core_update_member_offline(lua_State *L)
 {
@@ -129,7 +113,6 @@ static int core_update_member_offline(lua_State *L)
 }
 
 const luaL_Reg bindings_admin_functions[] = {
-    {"applications", core_applications},
     {"embedded_file", core_embedded_file},
     {"new_join_secret", core_new_join_secret},
     {"new_user_secret", core_new_user_secret},

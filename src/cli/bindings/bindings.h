@@ -43,7 +43,8 @@ struct buffer *bindings_encode(lua_State *L, int index);
 /* Sets a string field of the table on top of the stack; NULL sets nil. [-0, +0, m] */
 void bindings_set_text(lua_State *L, const char *key, const char *text);
 
-extern const luaL_Reg bindings_admin_functions[], bindings_rpc_functions[],
-    bindings_schedule_functions[], bindings_terminal_functions[], bindings_value_functions[];
+extern const luaL_Reg bindings_admin_functions[], bindings_app_functions[],
+    bindings_rpc_functions[], bindings_schedule_functions[], bindings_terminal_functions[],
+    bindings_value_functions[];
 
 #endif

@@ -1,4 +1,6 @@
 /* The wall clock and cron schedules. */
+#include <poll.h>
+
 #include "cli/bindings/bindings.h"
 #include "cli/slots.h"
 #include "os/loop.h"
@@ -88,8 +90,16 @@ static int core_now_ms(lua_State *L)
     return 1;
 }
 
+/* sleep(ms) */
+static int core_sleep(lua_State *L)
+{
+    poll(NULL, 0, (int)luaL_checkinteger(L, 1));
+    return 0;
+}
+
 const luaL_Reg bindings_schedule_functions[] = {
     {"now_ms", core_now_ms},
     {"schedule", core_schedule},
+    {"sleep", core_sleep},
     {NULL, NULL},
 };

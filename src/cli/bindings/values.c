@@ -115,6 +115,21 @@ static int core_decode(lua_State *L)
     return 1;
 }
 
+/* to_msgpack(value) -> string */
+static int core_to_msgpack(lua_State *L)
+{
+    const struct buffer *encoded = bindings_encode(L, 1);
+    lua_pushlstring(L, (const char *)encoded->data, encoded->size);
+    return 1;
+}
+
+/* from_msgpack(string) -> the value as ordinary tables. Exits on failure. */
+static int core_from_msgpack(lua_State *L)
+{
+    bindings_push_decoded(L, check_bytes(L, 1));
+    return 1;
+}
+
 /* binary(string) -> a view that is sent as binary data, even if the string is valid UTF-8 */
 static int core_binary(lua_State *L)
 {
@@ -156,7 +171,9 @@ static int core_to_json(lua_State *L)
 const luaL_Reg bindings_value_functions[] = {
     {"binary", core_binary},
     {"decode", core_decode},
+    {"from_msgpack", core_from_msgpack},
     {"json", core_json},
     {"to_json", core_to_json},
+    {"to_msgpack", core_to_msgpack},
     {NULL, NULL},
 };

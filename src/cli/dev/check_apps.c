@@ -3,15 +3,10 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "cli/read_file.h"
 #include "node/options.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
 #include "os/system_zones.h"
-#include "script/script.h"
-#include "wire/writer.h"
-
-enum { FILE_BYTES_MAX = 16 << 20 };
 
 static void report_error(const struct cli *cli, enum err e, const char *path, const char *app,
                          struct bytes line)
@@ -57,7 +52,7 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
                         const struct script_limits *limits, struct script_check_result *out)
 {
     const struct clock_port clock = loop_clock();
-    const struct script_check check_app = {
+    const struct script_check check = {
         .app = *app,
         .node = *node,
         .limits = *limits,
@@ -65,47 +60,13 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
         .entropy = system_entropy(),
         .zones = system_zones(),
     };
-    return script_check_app(&check_app, out);
+    return script_check_app(&check, out);
 }
 
-/* Scans the whole file for unknown mk.* names, which would otherwise only fail at run time. */
-static enum err check_names(const struct script_app *app, const struct script_node *node,
-                            const struct script_limits *limits, struct script_check_result *out)
+enum err check_app(const struct script_app *app, struct script_check_result *out)
 {
-    static const char source[] = "local text = require('moonkeeper').config.get('text')\n"
-                                 "local wrong = require('moonkeeper.spelling')(text)\n"
-                                 "if wrong then error(wrong, 0) end\n";
-    if (strncmp(app->path, "bundled:", strlen("bundled:")) == 0) {
-        return ERR_OK;
-    }
-    struct buffer text = {0}, config = {0};
-    struct errmsg errmsg = {""};
-    enum err e = read_file(app->path, FILE_BYTES_MAX, &text, &errmsg);
-    if (e == ERR_OK) {
-        write_map(&config, 1);
-        write_text(&config, "text");
-        write_str(&config, buffer_bytes(&text));
-        const struct script_app checker = {.name = app->name,
-                                           .path = app->path,
-                                           .source = source,
-                                           .config = buffer_bytes(&config)};
-        struct script_check_result found;
-        e = dry_run(&checker, node, limits, &found);
-        if (e != ERR_OK) {
-            buffer_add_format(&out->error, "%s:%s", app->path, buffer_text(&found.error));
-        }
-        buffer_close(&found.error);
-    }
-    buffer_close(&text);
-    buffer_close(&config);
-    return e;
-}
-
-static enum err check_app(const struct script_app *app, const struct script_node *node,
-                          const struct script_limits *limits, struct script_check_result *out)
-{
-    enum err e = dry_run(app, node, limits, out);
-    return e == ERR_OK ? check_names(app, node, limits, out) : e;
+    const struct script_node node = {.id = "n1", .addr = "", .version = MK_VERSION, .cluster = ""};
+    return dry_run(app, &node, &(struct script_limits){0}, out);
 }
 
 int check_apps(const struct cli *cli, const char *path, const struct config *config,
@@ -122,9 +83,10 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
         const struct script_app spec = {.name = app->name,
                                         .path = app->script,
                                         .config = buffer_bytes(&app->config),
-                                        .lua_path_extra = app->lua_path};
+                                        .lua_path_extra = app->lua_path,
+                                        .lint = true};
         struct script_check_result checked;
-        enum err e = check_app(&spec, &node, &limits, &checked);
+        enum err e = dry_run(&spec, &node, &limits, &checked);
         if (e == ERR_OK) {
             add_unchecked_note(app, &checked, notes);
         } else {
@@ -132,7 +94,7 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
             int code = checked.config_invalid ? EXIT_USAGE : EXIT_ERROR;
             exit_code = exit_code != EXIT_OK ? exit_code : code;
         }
-        buffer_close(&checked.error);
+        script_check_result_close(&checked);
     }
     return exit_code;
 }
@@ -182,20 +144,18 @@ enum err check_script(const char *path, struct buffer *notes, struct errmsg *err
     }
     char name[SCRIPT_NAME_MAX];
     script_default_name(path, name);
-    const struct script_app app = {.name = name, .path = path};
-    const struct script_node node = {.id = "n1", .addr = "", .version = MK_VERSION, .cluster = ""};
+    const struct script_app app = {.name = name, .path = path, .lint = true};
     struct script_check_result checked;
-    e = check_app(&app, &node, &(struct script_limits){0}, &checked);
+    e = check_app(&app, &checked);
     if (e != ERR_OK && checked.config_incomplete) {
         buffer_add_format(notes, "%s", buffer_text(&checked.error));
-        buffer_clear(&checked.error);
-        e = check_names(&app, &node, &(struct script_limits){0}, &checked);
+        e = ERR_OK;
     }
     if (e != ERR_OK) {
         const char *text = buffer_text(&checked.error);
         bool named = strncmp(text, path, strlen(path)) == 0;
         err_format(errmsg, e, "%s%s%s", named ? "" : path, named ? "" : ": ", text);
     }
-    buffer_close(&checked.error);
+    script_check_result_close(&checked);
     return e;
 }

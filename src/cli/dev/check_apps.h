@@ -5,6 +5,10 @@
 #include "base/bytes.h"
 #include "cli/cli.h"
 #include "config/config.h"
+#include "script/script.h"
+
+/* Calls script_check_app() for a placeholder node with the default limits. */
+enum err check_app(const struct script_app *app, struct script_check_result *out);
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each
  * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and

@@ -7,6 +7,7 @@
 #include "cli/dev/check_apps.h"
 #include "cli/dev/local_cluster.h"
 #include "cli/dev/log_line.h"
+#include "cli/dev/script_watch.h"
 #include "cli/interrupt.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
@@ -19,6 +20,7 @@ enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
 struct dev {
     struct cli *cli;
     struct local_cluster *cluster;
+    struct script_watch watch;
     bool raw; /* pass log lines through unchanged (--log-format json) */
     bool stopping;
     int exit_code;
@@ -145,6 +147,10 @@ static void run(struct dev *d)
     while (d->exit_code == EXIT_OK && interrupt_count() == 0) {
         local_cluster_pump(d->cluster, PUMP_MS);
         fflush(stdout);
+        if (script_watch_poll(&d->watch)) {
+            fprintf(stderr, "moonkeeper dev: a file has changed; reloading\n");
+            local_cluster_reload(d->cluster);
+        }
         restart_due_nodes(d);
     }
     d->stopping = true;
@@ -188,7 +194,8 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
         .description =
-            "Run a local cluster in the foreground, with the given scripts on every node.",
+            "Run a local cluster in the foreground, with the given scripts on every node. A script "
+            "is reloaded when it, one of its modules or the configuration file changes.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = SCRIPTS_MAX,
@@ -234,7 +241,9 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
     if (!d.raw) {
         print_banner(&d, data_dir != NULL);
     }
+    script_watch_init(&d.watch, &options);
     run(&d);
+    script_watch_close(&d.watch);
     local_cluster_close(d.cluster);
     return d.exit_code;
 }

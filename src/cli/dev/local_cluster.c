@@ -300,6 +300,15 @@ void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
     }
 }
 
+void local_cluster_reload(struct local_cluster *c)
+{
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        if (c->nodes[i].guardian != NULL) {
+            kill(child_pid(c->nodes[i].guardian), SIGHUP);
+        }
+    }
+}
+
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers)
 {
     unsigned leader = c->options.nodes;

@@ -47,6 +47,8 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
 /* Sends SIGKILL to a node. If guardian is set, kills the guardian first to simulate a host
  * failure. */
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
+/* Makes all running nodes reload their scripts. */
+void local_cluster_reload(struct local_cluster *c);
 /* Starts a shutdown, which local_cluster_pump() completes. The leader stops last so that it does
  * not transfer leadership to a stopping node. */
 void local_cluster_stop(struct local_cluster *c);

@@ -266,7 +266,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 32);
+    write_map(out, 33);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -304,4 +304,6 @@ void node_status(struct node *n, struct buffer *out)
     write_text(out, "subscriptions");
     backlogs_write_status(n, out);
     put_apps(n, out);
+    write_bool_field(out, "deployed_apps",
+                     n->scripts != NULL && script_host_runs_deployed_apps(n->scripts));
 }

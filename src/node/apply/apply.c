@@ -60,6 +60,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     quota_load(n);
     users_machine_changed(n, (struct bytes){0});
     catch_up_limit_replay(n, last_applied);
+    hook_events_machine_changed(n, (struct bytes){0});
     n->apply.last_applied = last_applied;
     kv_ranges_close_all(n);
     kv_history_reset(n);
@@ -146,6 +147,7 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     err = machines_apply(n->machines, &command, &n->apply.result, errmsg);
     hash_check_update(n, e->machine, before);
     users_machine_changed(n, e->machine);
+    hook_events_machine_changed(n, e->machine);
     if (err == ERR_OK) {
         users_log_change(n, &command, origin.user);
     }

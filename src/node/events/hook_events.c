@@ -340,6 +340,19 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     post_event(n, "leader_ready", term);
 }
 
+void hook_events_machine_changed(struct node *n, struct bytes machine)
+{
+    if (n->scripts == NULL || (machine.size > 0 && !bytes_is(machine, AUTH_APPS_MACHINE))) {
+        return;
+    }
+    struct machine_info info;
+    for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
+        if (strcmp(info.name, AUTH_APPS_MACHINE) == 0) {
+            script_host_deployments_changed(n->scripts);
+        }
+    }
+}
+
 /* ---- Script view ----------------------------------------------------------------------------- */
 
 static enum script_role script_role(enum raft_role role)

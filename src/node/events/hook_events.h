@@ -38,4 +38,8 @@ void hook_events_check_lease(struct node *n, uint64_t now_us);
 void hook_events_member(struct node *n, const char *event, const struct membership_member *m,
                         raft_index index);
 
+/* Notifies the app manager if the changed state machine is mk.apps. An empty name means that the
+ * entire state may have changed. */
+void hook_events_machine_changed(struct node *n, struct bytes machine);
+
 #endif

@@ -63,4 +63,9 @@ void action_events(struct test_request *a);
 void action_check(struct test_request *a);
 void action_trace(struct test_request *a);
 
+/* apps.c */
+void action_list_lua_files(struct test_request *a);
+void action_read_source(struct test_request *a);
+void action_prepare_deploy(struct test_request *a);
+
 #endif

@@ -12,7 +12,8 @@ void target_sim_list_scripts(const struct target_options *o,
         out[i] = (struct script_app){.name = o->scripts[i].name,
                                      .path = o->scripts[i].path,
                                      .config = buffer_bytes(&o->scripts[i].config),
-                                     .lua_path_extra = o->scripts[i].lua_path};
+                                     .lua_path_extra = o->scripts[i].lua_path,
+                                     .lint = true};
     }
 }
 

@@ -14,6 +14,8 @@
 int api_core_open(lua_State *L);
 /* Opens "moonkeeper.protobuf". Stack: [-n, +1]. Raises: out of memory. */
 int api_protobuf_open(lua_State *L);
+/* Opens "moonkeeper.apps.host". Stack: [-0, +1]. Raises: out of memory. */
+int api_apps_open(lua_State *L);
 /* Registers metatables and the app configuration. Call once per state, before any script runs.
  * Stack: [-0, +0]. */
 void api_prepare(lua_State *L, struct bytes config);

@@ -1,9 +1,7 @@
 /* Module searchers for require. The order is: built-in modules, the bundled script's private
  * modules, Lua source files on package.path, and C modules if enabled. */
-#include <errno.h>
 #include <lauxlib.h>
 #include <lualib.h>
-#include <stdio.h>
 #include <string.h>
 
 #include "lua/compile.h"
@@ -61,25 +59,42 @@ static int search_bundled(lua_State *L)
     return 1;
 }
 
-static int search_path(lua_State *L)
+/* Pushes the loader of the module in argument 1 and the file name, and returns true. Returns false
+ * if the file cannot be read. Stack: [-0, +2 or +0]. Raises: syntax error. */
+static bool push_file_loader(lua_State *L, const char *file)
 {
-    luaL_checkstring(L, 1);
-    lua_getglobal(L, "package");
-    lua_getfield(L, -1, "searchpath");
-    lua_pushvalue(L, 1);
-    lua_getfield(L, -3, "path");
-    lua_call(L, 2, 2);
-    if (lua_isnil(L, -2)) {
-        return 1; /* list of paths tried */
+    struct bytes text;
+    struct errmsg errmsg;
+    if (sources_read(&thread_app(L)->sources, file, &text, &errmsg) != ERR_OK) {
+        return false;
     }
-    const char *file = lua_tostring(L, -2);
-    sources_add_file(&thread_app(L)->sources, file);
-    if (luaL_loadfilex(L, file, "t") != LUA_OK) {
-        return luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1),
-                          file, lua_tostring(L, -1));
+    if (sources_compile(L, file, text) != LUA_OK) {
+        luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1), file,
+                   lua_tostring(L, -1));
     }
     lua_pushstring(L, file);
-    return 2;
+    return true;
+}
+
+/* Searches package.path in the app's sources, which need not be in the file system. */
+static int search_path(lua_State *L)
+{
+    const char *stem = luaL_gsub(L, luaL_checkstring(L, 1), ".", "/");
+    lua_getglobal(L, "package");
+    if (lua_getfield(L, -1, "path") != LUA_TSTRING) {
+        return luaL_error(L, "package.path must be a string");
+    }
+    const char *files = luaL_gsub(L, lua_tostring(L, -1), "?", stem);
+    for (const char *at = files; *at != 0;) {
+        size_t size = strcspn(at, ";");
+        if (push_file_loader(L, lua_pushlstring(L, at, size))) {
+            return 2;
+        }
+        lua_pop(L, 1);
+        at += size + (at[size] == ';');
+    }
+    lua_pushfstring(L, "no file '%s'", luaL_gsub(L, files, ";", "'\n\tno file '"));
+    return 1;
 }
 
 /* Pushes the script's directory. For a bundled script, pushes nil and returns false. */
@@ -158,35 +173,11 @@ void modules_open(lua_State *L, const struct script_app *app)
     lua_setfield(L, -2, "moonkeeper.core");
     lua_pushcfunction(L, api_protobuf_open);
     lua_setfield(L, -2, "moonkeeper.protobuf");
-    lua_pop(L, 2);
-}
-
-struct string_args {
-    struct bytes bytes;
-};
-
-static int make_string(lua_State *L)
-{
-    const struct string_args *args = lua_touserdata(L, 1);
-    const char *data = args->bytes.size > 0 ? (const char *)args->bytes.data : "";
-    lua_pushlstring(L, data, args->bytes.size);
-    return 1;
-}
-
-/* Pushes the text or the error. Closes both buffers even if allocation fails. */
-static int push_text(lua_State *L, enum err e, struct buffer *text, struct buffer *message)
-{
-    struct buffer *which = e == ERR_OK ? text : message;
-    struct string_args args = {.bytes = buffer_bytes(which)};
-    lua_pushcfunction(L, make_string);
-    lua_pushlightuserdata(L, &args);
-    int status = lua_pcall(L, 1, 1, 0);
-    buffer_close(text);
-    buffer_close(message);
-    if (status != LUA_OK) {
-        return lua_error(L);
+    if (app->kind == SCRIPT_APP_MANAGER) {
+        lua_pushcfunction(L, api_apps_open);
+        lua_setfield(L, -2, "moonkeeper.apps.host");
     }
-    return e == ERR_OK ? 1 : report_fail(L, e, lua_tostring(L, -1));
+    lua_pop(L, 2);
 }
 
 /* read_relative_file(path) -> contents | nil, err. Relative paths are resolved against the script's
@@ -198,29 +189,21 @@ static int read_relative_file(lua_State *L)
         if (!push_script_dir(L, thread_app(L)->path)) {
             return report_fail(L, ERR_NOT_FOUND, "bundled scripts cannot use relative paths");
         }
-        path = lua_pushfstring(L, "%s/%s", lua_tostring(L, -1), path);
+        path = lua_pushfstring(L, "%s/%s", lua_tostring(L, -1),
+                               strncmp(path, "./", 2) == 0 ? path + 2 : path);
     }
-    struct buffer text = {0}, message = {0};
-    enum err e = ERR_OK;
-    sources_add_file(&thread_app(L)->sources, path);
-    FILE *file = fopen(path, "re");
-    if (file == NULL) {
-        e = errno == ENOENT ? ERR_NOT_FOUND : ERR_IO;
-        buffer_add_format(&message, "%s: %s", path, strerror(errno));
-    } else {
-        size_t got = fread(buffer_reserve(&text, MACHINE_SOURCE_BYTES_MAX + 1), 1,
-                           MACHINE_SOURCE_BYTES_MAX + 1, file);
-        text.size += got;
-        if (ferror(file) != 0) {
-            e = ERR_IO;
-            buffer_add_format(&message, "cannot read %s", path);
-        } else if (got > MACHINE_SOURCE_BYTES_MAX) {
-            e = ERR_TOO_LARGE;
-            buffer_add_format(&message, "%s: exceeds the maximum state machine source size", path);
-        }
-        fclose(file);
+    struct bytes text = {0};
+    struct errmsg errmsg = {""};
+    enum err e = sources_read(&thread_app(L)->sources, path, &text, &errmsg);
+    if (e == ERR_OK && text.size > MACHINE_SOURCE_BYTES_MAX) {
+        e = err_format(&errmsg, ERR_TOO_LARGE, "%s: exceeds the maximum state machine source size",
+                       path);
     }
-    return push_text(L, e, &text, &message);
+    if (e != ERR_OK) {
+        return report_fail(L, e, errmsg.text);
+    }
+    lua_pushlstring(L, (const char *)text.data, text.size);
+    return 1;
 }
 
 void api_modules_add(lua_State *L)

@@ -77,7 +77,8 @@ static bool must_kill(const struct task *task, uint64_t used_us)
 {
     const struct script_limits *limits = &task->app->host->options.limits;
     bool over = used_us >= (task->closing ? limits->budget_us / 5 : limits->budget_us);
-    return over || (task->kill_requested && !task->closing);
+    return (over && task->app->kind != SCRIPT_APP_MANAGER) ||
+           (task->kill_requested && !task->closing);
 }
 
 static void on_count(lua_State *L, lua_Debug *ar)

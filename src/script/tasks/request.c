@@ -65,7 +65,9 @@ static int on_reply(lua_State *L, int status, lua_KContext ctx)
 uint64_t request_begin(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
-    if (host->requests.pending >= host->options.limits.requests_max) {
+    /* The manager must be able to roll back an app that has exhausted the limit. */
+    if (host->requests.pending >= host->options.limits.requests_max &&
+        thread_app(L)->kind != SCRIPT_APP_MANAGER) {
         return 0;
     }
     host->current->cancel_request = NULL;

@@ -8,6 +8,7 @@
 #include "base/assert.h"
 #include "script/app.h"
 #include "script/hooks/hook.h"
+#include "script/manager.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/task.h"
@@ -229,7 +230,10 @@ static void finalize_task(struct task *task)
     } else if (task->kind == TASK_MAIN) {
         app_mark_started(app);
     }
-    app->main_ended |= task->kind == TASK_MAIN;
+    if (task->kind == TASK_MAIN) {
+        app->main_ended = true;
+        manager_notify(app->host);
+    }
     if (task->on_finish != NULL) {
         task->on_finish(task);
     }

@@ -26,6 +26,7 @@
     X(CHECK_QUORUM_OFF, "without check-quorum")                                                    \
     X(FAST_FAILOVER_OFF, "without fast failover")                                                  \
     X(SCRIPTS, "scripts on every node")                                                            \
+    X(DEPLOYMENTS, "deployments")                                                                  \
     /* Outcomes: number of occurrences. */                                                                   \
     X(FRAMES_LOST, "frames lost")                                                                  \
     X(FRAMES_DOUBLED, "frames duplicated")                                                            \
@@ -57,6 +58,8 @@
     X(CHANGES_DELIVERED, "changes delivered to a subscription")                                    \
     X(SUBSCRIPTION_GAPS, "gaps reported to a subscription")                                        \
     X(SINGLETON_HOLDERS, "singleton holders")                                                      \
+    X(VERSIONS_ACCEPTED, "deployed versions accepted")                                             \
+    X(VERSIONS_FAILED, "deployed versions rolled back")                                            \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -2,6 +2,7 @@
 
 #include "sim/fs/disk.h"
 #include "sim/swarm/config.h"
+#include "sim/swarm/deployments.h"
 #include "sim/swarm/script.h"
 #include "sim/swarm/subscription.h"
 
@@ -133,6 +134,26 @@ static void run_liveness(struct cluster *c, const struct swarm_config *d,
     check_alarms(c);
 }
 
+static void check_deployments(struct cluster *c, struct swarm_deployments *deployments,
+                              uint64_t *knobs)
+{
+    /* Each of seven nodes can delay a rollout by up to 10 s. */
+    enum { TIMEOUT_US = 120000 * MS, STEPS_PER_POLL = 10 };
+    uint64_t until_us = world_now_us(cluster_world(c)) + TIMEOUT_US;
+    for (uint64_t step = 0; safety_violation(cluster_safety(c)) == NULL; step++) {
+        if (step % STEPS_PER_POLL == 0 && swarm_deployments_poll(deployments)) {
+            break;
+        }
+        if (advance_recovery(c) && world_now_us(cluster_world(c)) >= until_us) {
+            safety_fail(cluster_safety(c), 0, "deployments converge",
+                        "a rollout has not ended, or a member does not run the current version");
+        }
+    }
+    knobs[SWARM_DEPLOYMENTS] = deployments->enabled;
+    knobs[SWARM_VERSIONS_ACCEPTED] = deployments->accepted;
+    knobs[SWARM_VERSIONS_FAILED] = deployments->failed;
+}
+
 /* ---- coverage counters ----------------------------------------------------------------------- */
 
 static void count_options(const struct cluster_options *o, uint64_t *knobs)
@@ -238,6 +259,8 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     struct rng script_rng; /* separate stream, so scripts do not perturb other choices */
     rng_seed(&script_rng, options->seed ^ UINT64_C(0x4c7561));
     swarm_script_configure(&script, &script_rng, &d.cluster);
+    struct swarm_deployments deployments;
+    swarm_deployments_configure(&deployments, &d.cluster);
     struct faults faults = {0};
     struct swarm_subscription subscription = {0};
     prepare(&d, options, &faults, &subscription);
@@ -252,12 +275,14 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     cluster_boot_all(c);
     sim_clients_start(cluster_clients(c));
     faults_start(&faults);
+    swarm_deployments_start(&deployments, c, d.safety_us);
     bool healthy = cluster_run(c, d.safety_us);
     faults_stop(&faults);
     *result = (struct swarm_result){.ok = true};
     if (healthy) {
         run_liveness(c, &d, result);
         swarm_subscription_finish(&subscription, result->knobs);
+        check_deployments(c, &deployments, result->knobs);
     }
     bool no_violation = safety_violation(cluster_safety(c)) == NULL;
     result->history_verified = no_violation && cluster_check_history(c);

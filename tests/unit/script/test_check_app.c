@@ -60,10 +60,10 @@ static void declare_failure_is_a_config_error(void **state)
     assert_true(c.declared && c.config_invalid && !c.blocked);
     assert_error(&c, "config: unknown key 'urn'; did you mean 'url'?\n"
                      "config: url must not be empty");
-    buffer_close(&c.error);
+    script_check_result_close(&c);
     assert_int_equal(check(DECLARE, bytes_of("\x81\xa3url\xa1u", 7), &c), ERR_OK);
     assert_true(c.declared && !c.config_invalid && !c.blocked);
-    buffer_close(&c.error);
+    script_check_result_close(&c);
 }
 
 static void other_failures_are_script_errors(void **state)
@@ -73,14 +73,14 @@ static void other_failures_are_script_errors(void **state)
     assert_int_equal(check(DECLARE "error('no', 0)", (struct bytes){0}, &c), ERR_INVALID);
     assert_true(c.declared && !c.config_invalid);
     assert_error(&c, "no");
-    buffer_close(&c.error);
+    script_check_result_close(&c);
     assert_int_equal(check("x = = 1", (struct bytes){0}, &c), ERR_INVALID);
     assert_false(c.declared || c.config_invalid);
     assert_error(&c, "a.lua:2: unexpected symbol near '='");
-    buffer_close(&c.error);
+    script_check_result_close(&c);
     assert_int_equal(check("while true do end", (struct bytes){0}, &c), ERR_INVALID);
     assert_non_null(strstr(buffer_text(&c.error), "killed: exceeded the CPU time limit"));
-    buffer_close(&c.error);
+    script_check_result_close(&c);
 }
 
 static void missing_settings_are_reported_as_incomplete(void **state)
@@ -104,7 +104,7 @@ static void missing_settings_are_reported_as_incomplete(void **state)
         if (c.config_incomplete != cases[i].lacks) {
             fail_msg("%s: %s", cases[i].source, buffer_text(&c.error));
         }
-        buffer_close(&c.error);
+        script_check_result_close(&c);
     }
 }
 
@@ -133,7 +133,7 @@ static void external_calls_block_forever(void **state)
         assert_true(c.blocked);
         assert_false(c.declared);
         assert_string_equal(c.location, " (at a.lua:2)");
-        buffer_close(&c.error);
+        script_check_result_close(&c);
         buffer_close(&source);
     }
 }
@@ -154,7 +154,7 @@ static void hooks_timers_and_tasks_are_not_run(void **state)
     assert_error(&c, "");
     assert_int_equal(e, ERR_OK);
     assert_true(c.blocked);
-    buffer_close(&c.error);
+    script_check_result_close(&c);
 }
 
 int main(void)

@@ -1,4 +1,7 @@
--- Static detection of unknown `mk` fields, used by `moonkeeper lint`.
+-- Static checks that precede an app's main chunk: syntax errors and unknown `mk` fields, which would
+-- otherwise fail only at run time. The arguments are the main chunk and a map from paths to source.
+local main, files = ...
+local core = require "moonkeeper.core"
 
 -- Returns the position after the comment or string that starts at `at`, or nil if none does.
 local function skip_literal(text, at)
@@ -22,6 +25,7 @@ local function strip_literals(text)
   while true do
     local from = text:find("[%-%[\"']", at)
     if not from then break end
+    core.reset_budget()
     local past = skip_literal(text, from)
     out[#out + 1] = text:sub(at, from - 1)
     out[#out + 1] = past and text:sub(from, past - 1):gsub("[^\n]", " ") or text:sub(from, from)
@@ -42,16 +46,29 @@ local function access_error(first, second)
 end
 
 -- Returns "LINE: message" for the first unknown field, or nil.
-return function(text)
+local function find_unknown_field(text)
   local name = text:match("local%s+([%a_][%w_]*)%s*=%s*require%s*%(?%s*[\"']moonkeeper[\"']")
   if not name then return nil end
   local code = strip_literals(text)
   local access = "%f[%w_]()" .. name .. "%s*%.%s*([%a_][%w_]*)%s*(%.?)%s*([%a_]?[%w_]*)"
   for at, first, dot, second in code:gmatch(access) do
-    local before = code:sub(1, at - 1)
-    if not before:find("[.:]%s*$") then
-      local err = access_error(first, dot == "." and second ~= "" and second or nil)
-      if err then return select(2, before:gsub("\n", "")) + 1 .. ": " .. err end
+    core.reset_budget()
+    local err = access_error(first, dot == "." and second ~= "" and second or nil)
+    local before = err and code:sub(1, at - 1)
+    if err and not before:find("[.:]%s*$") then
+      return select(2, before:gsub("\n", "")) + 1 .. ": " .. err
     end
   end
 end
+
+local function check_file(path, text)
+  core.reset_budget()
+  local _, syntax_error = load(text:gsub("^\u{feff}", ""):gsub("^#[^\n]*", ""), "@" .. path)
+  if syntax_error then error(syntax_error, 0) end
+  local unknown = find_unknown_field(text)
+  if unknown then error(path .. ":" .. unknown, 0) end
+end
+
+for path, text in pairs(files) do check_file(path, text) end
+core.reset_budget()
+return main()

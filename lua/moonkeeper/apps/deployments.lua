@@ -1,0 +1,68 @@
+-- Control loop that follows the mk.apps state machine and runs one further loop for each deployed app.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+
+local CRASHES_FILE = ".mk-app-crashes"
+local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
+
+local desired = {} -- Result of the "list" query.
+local deployments_seen = 0
+local instances = {} -- The apps that have a loop, by name.
+local has_started = false
+
+-- Delays the start of deployed apps if the previous processes all exited soon after starting them.
+-- The cluster then stays available for long enough to commit a rollback.
+local function delay_after_crashes()
+  local crashes = tonumber(core.fs.read(CRASHES_FILE) or "") or 0
+  if crashes >= CRASHES_MAX then
+    host.set_problem("app_crash_loop", "",
+      ("deployed apps are delayed: the node exited soon after starting them %d times"):format(crashes))
+    core.sleep(CRASH_DELAY_MS)
+    host.set_problem("app_crash_loop", "", nil)
+  end
+  core.fs.write(CRASHES_FILE, tostring(crashes + 1))
+  core.spawn_work(function()
+    core.sleep(CRASH_WINDOW_MS)
+    core.fs.write(CRASHES_FILE, "0")
+  end)
+end
+
+local function spawn_app_loop(name)
+  local instance = require("moonkeeper.apps.instance").new(name)
+  local participant = require("moonkeeper.apps.participant").new(instance)
+  instances[name] = instance
+  loop.spawn("application " .. name, function()
+    local app = desired[name]
+    if app and app.rollout then return participant:step(app) end
+    local delay_ms = instance:converge(app and app.current)
+    if app or instance:app() then return delay_ms end
+    instances[name] = nil
+    host.notify() -- The app may have been deployed again in the meantime.
+    return loop.STOP
+  end)
+  return instance
+end
+
+return function()
+  local deployments = host.state().deployments
+  if deployments ~= deployments_seen then
+    -- The read is linearizable, so a node that replays its log never runs a superseded version.
+    local apps = core.request("query", "mk.apps", "list")
+    if not apps then return loop.RETRY_MS end
+    if not has_started and next(apps) and host.state().deployed_apps then
+      has_started = true
+      delay_after_crashes()
+      return 0
+    end
+    desired, deployments_seen = apps, deployments
+    host.notify()
+  end
+  local is_starting = false
+  for name, app in pairs(desired) do
+    local instance = instances[name] or spawn_app_loop(name)
+    is_starting = is_starting or app.current and not instance:has_started()
+  end
+  if is_starting then return loop.RETRY_MS end
+  if deployments > 0 then host.mark_caught_up() end
+end

@@ -1,0 +1,108 @@
+-- Loads and unloads the versions of one deployed app on this node.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+local references = require "moonkeeper.apps.references"
+
+-- Fields:
+--   loaded_id  ID of the version that was last loaded successfully
+--   retry      backoff, which applies to the version wanted_id and the reload count retry_reloads
+--   reloads    the node's reload count when references were last resolved
+--   has_tried  true after the first attempt to load an accepted version
+--   restarts   the node's count of forced reloads at that time
+local Instance = {}
+Instance.__index = Instance
+
+function Instance.new(name) return setmetatable({ name = name }, Instance) end
+
+--- Returns the result of host.app() if a version of the app is loaded, or nil.
+function Instance:app()
+  local app = host.app(self.name)
+  return app and app.kind == "deployed" and app or nil
+end
+
+--- Returns false until this process has tried to start the app, if it is going to.
+function Instance:has_started() return self.has_tried or self.loaded_id or not host.state().deployed_apps end
+
+local function build_spec(version, encoded)
+  local bundle = assert(core.msgpack.decode(encoded))
+  return {
+    kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
+    files = core.msgpack.encode(bundle.files), lint = version.state == "trial",
+    config = core.msgpack.encode(references.resolve(bundle.config, core.fs.read)),
+  }
+end
+
+--- Loads a version. If that fails, the previous version keeps running.
+---@param version table Version record of the state machine.
+---@param restart? boolean Start a new generation even if the source is unchanged.
+---@return boolean loaded
+---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
+function Instance:load(version, restart)
+  if host.app(self.name) and not self:app() then
+    return false, "the node's configuration file defines an app with the same name"
+  end
+  local state = host.state()
+  local encoded = not state.is_busy
+    and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
+  if not encoded then return false end
+  local ok, spec = pcall(build_spec, version, encoded)
+  if not ok then return false, tostring(spec) end
+  spec.restart = restart or self.restarts ~= state.restarts
+  local loaded, failure = host.load(self.name, spec)
+  if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
+  return loaded, failure
+end
+
+function Instance:unload()
+  if self:app() and host.load(self.name, nil) then self.loaded_id = nil end
+end
+
+-- Loads an accepted version. A version that is being rolled back must not prevent this, for example
+-- with a failing mk.on_reload callback, so it is stopped first if a regular reload fails.
+function Instance:load_accepted(version)
+  local app = self:app()
+  local is_rollback = app and self.loaded_id and self.loaded_id > version.id
+  local loaded, failure = self:load(version, is_rollback and app.last_error ~= nil and not app.reload_failed)
+  if not (failure and is_rollback) then return loaded, failure end
+  self:unload()
+  return self:load(version)
+end
+
+function Instance:set_failure(version, failure)
+  host.set_problem("app_not_deployed", self.name, failure
+    and ('cannot load version %d of application "%s": %s'):format(version.version, self.name,
+      (failure:gsub("\nstack traceback:.*", ""))))
+end
+
+--- Takes one step toward running an accepted version, or toward stopping the app if version is nil.
+---@return integer? delay_ms Time until the next step is due.
+function Instance:converge(version)
+  local state, app = host.state(), self:app()
+  if not version or not state.deployed_apps then
+    self:set_failure(nil)
+    return self:unload()
+  end
+  if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
+    self.wanted_id, self.retry_reloads, self.retry = version.id, state.reloads, loop.backoff()
+  end
+  local is_loaded = app and app.state ~= "failed" and self.loaded_id == version.id
+  -- Loading the running version again leaves it running and clears the error of a failed rollout.
+  if is_loaded and self.reloads == state.reloads and not app.reload_failed then
+    return self:set_failure(nil)
+  end
+  if self.retry:remaining_ms() > 0 then return self.retry:remaining_ms() end
+  local loaded, failure = self:load_accepted(version)
+  if not loaded and not failure then return loop.RETRY_MS end
+  self.has_tried = true
+  self:set_failure(version, failure)
+  return self.retry:postpone()
+end
+
+--- Like load(), for a version on trial. A later converge() restores the accepted version without delay.
+function Instance:load_candidate(version)
+  self.wanted_id = nil
+  return self:load(version)
+end
+
+return Instance

@@ -1,0 +1,96 @@
+-- Control loop that transfers leadership away from a node on which an app is missing or has failed.
+-- The successor must run a strict superset of this node's apps, so transfers cannot form a cycle.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+
+-- A difference must persist for this long, because nodes do not start or reload simultaneously.
+local CONFIRM_MS = 2000
+
+local situation, backoff
+
+local function is_healthy(status)
+  for _, problem in ipairs(status.problems) do
+    if problem.severity == "critical" then return false end
+  end
+  return status.role == "follower" and not status.disk.full
+end
+
+-- Returns the set of running apps in a status reply. Removed apps that are still stopping are ignored.
+local function running_apps(status, deployed)
+  local names = {}
+  for _, app in ipairs(status.apps) do
+    local is_wanted = app.kind ~= "eval" and (app.kind ~= "deployed" or deployed[app.app])
+    if is_wanted and app.state ~= "failed" then names[app.app] = true end
+  end
+  return names
+end
+
+-- Returns the number of names that only `theirs` contains, or 0 unless it is a superset of `ours`.
+local function count_additional(ours, theirs)
+  local count = 0
+  for name in pairs(ours) do
+    if not theirs[name] then return 0 end
+  end
+  for name in pairs(theirs) do count = count + (ours[name] and 0 or 1) end
+  return count
+end
+
+-- Returns the deployed apps by name, or nil if a rollout may be in progress.
+local function fetch_settled_deployments()
+  if host.state().deployments == 0 then return {} end
+  local apps = core.request("query", "mk.apps", "list")
+  for _, app in pairs(apps or {}) do
+    if app.rollout then return nil end
+  end
+  return apps
+end
+
+-- Returns the ID of the healthy voter with the most additional apps, or nil.
+local function find_successor()
+  local deployed, own = fetch_settled_deployments(), core.request "status"
+  if not deployed or not own then return nil end
+  local ours, best, best_count = running_apps(own, deployed), nil, 0
+  for _, member in ipairs(core.members()) do
+    local status = member.voter and member.online and not member.is_self and core.request("status", member.id)
+    if status and status.leader == own.id and is_healthy(status) then
+      local count = count_additional(ours, running_apps(status, deployed))
+      if count > best_count then best, best_count = member.id, count end
+    end
+  end
+  return best
+end
+
+local function transfer_if_needed()
+  if not find_successor() then return end
+  core.sleep(CONFIRM_MS)
+  local successor = find_successor()
+  if not successor or not fetch_settled_deployments() or not core.is_leader() then return end
+  core.log("warn", "transferring leadership to a node that runs more applications", { to = successor })
+  local _, err = core.request("transfer", successor)
+  if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
+end
+
+-- Returns a string that changes with the events after which a transfer is most likely to be needed.
+local function describe_situation(term)
+  local state = host.state()
+  local parts = { term, state.reloads, state.deployments, state.failed_apps }
+  for _, member in ipairs(core.members()) do
+    if member.online and member.voter then parts[#parts + 1] = member.id end
+  end
+  return table.concat(parts, " ")
+end
+
+return function()
+  local status = core.status()
+  if not status.leader_ready then return nil end
+  local current = describe_situation(status.term)
+  if current ~= situation then
+    situation, backoff = current, loop.backoff()
+  elseif backoff:remaining_ms() > 0 then
+    return backoff:remaining_ms()
+  else
+    transfer_if_needed()
+  end
+  return backoff:postpone()
+end

@@ -1,0 +1,96 @@
+-- Control loop for the apps in the node's configuration file. It saves a copy of each app that has
+-- started, retries failed apps, and runs the saved copy in the meantime.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+
+-- A main chunk that never returns counts as successful after this time.
+local SETTLE_MS = 6000
+
+-- Maps app names to { saved, retry, serial, since_ms, is_failing, failure }. `saved` is the last good
+-- copy: the result of host.copy(). since_ms is the start time of the
+-- generation `serial`.
+local records
+
+local function read_saved_copy(name)
+  local data = core.fs.read(host.SAVED_APPS_DIR .. name)
+  local ok, saved = pcall(core.msgpack.decode, data)
+  return ok and type(saved) == "table" and saved or nil
+end
+
+local function write_saved_copy(name, copy)
+  assert(core.fs.write(host.SAVED_APPS_DIR .. name, (core.msgpack.encode(copy))))
+end
+
+-- Adds and removes records. Saved copies are read only at startup, so an app that is added later
+-- never falls back to a former app of the same name.
+local function update_records(specs)
+  local updated = {}
+  for name in pairs(specs) do
+    updated[name] = records and records[name]
+      or { retry = loop.backoff(), saved = not records and read_saved_copy(name) or nil }
+  end
+  records = updated
+end
+
+-- Saves a running app once it has settled. Returns the delay in ms until the next attempt, or nil.
+local function save(name, app, record)
+  if record.serial ~= app.serial then record.serial, record.since_ms = app.serial, core.now_ms() end
+  if record.saved and record.saved.content == app.content then return nil end
+  local delay_ms = app.main_ended and 0 or record.since_ms + SETTLE_MS - core.now_ms()
+  if delay_ms > 0 then return delay_ms end
+  local copy = host.copy(name)
+  if not copy or copy.content ~= app.content then return 0 end
+  record.saved = copy
+  local ok, err = pcall(write_saved_copy, name, copy)
+  if not ok then core.log("warn", "cannot save a copy of the application", { name = name, err = err }) end
+end
+
+local function fall_back(name, spec, record)
+  local app, saved = host.app(name), record.saved
+  if not app or app.state ~= "failed" or not saved or saved.content == app.content then return end
+  record.failure = app.failure
+  host.load(name, {
+    kind = "fallback", restart = true, path = saved.path, files = core.msgpack.encode(saved.files),
+    config = saved.config, lua_path = spec.lua_path,
+  })
+end
+
+-- Handles an app that has failed or runs its saved copy. Returns the delay in ms until the next attempt.
+local function recover(name, spec, record)
+  if record.is_failing then
+    if record.retry:remaining_ms() > 0 then return record.retry:remaining_ms() end
+    spec.restart = true
+    host.load(name, spec)
+  end
+  record.is_failing = true
+  fall_back(name, spec, record)
+  return record.retry:postpone()
+end
+
+local function check_app(name, spec, record)
+  local app = host.app(name)
+  if not app or app.kind == "deployed" or app.state == "starting" or host.state().is_busy then return nil end
+  if app.state == "failed" or app.kind == "fallback" then return recover(name, spec, record) end
+  record.is_failing = false
+  return save(name, app, record)
+end
+
+local function report_fallback(name, record)
+  local app = host.app(name)
+  host.set_problem("app_fallback", name, app and app.kind == "fallback"
+    and ('application "%s" runs its last good source, because the current one failed: %s'):format(name,
+      record.failure) or nil)
+end
+
+return function()
+  local specs, soonest_ms = host.configured(), nil
+  for name, record in pairs(records or {}) do report_fallback(name, record) end
+  if host.state().is_busy then return nil end
+  update_records(specs)
+  for name, spec in pairs(specs) do
+    local delay_ms = check_app(name, spec, records[name])
+    if delay_ms then soonest_ms = math.min(delay_ms, soonest_ms or delay_ms) end
+  end
+  return soonest_ms
+end

@@ -1,0 +1,47 @@
+-- Control loops of the app manager, and their retry delays.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+
+local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 30000
+
+local loop = {
+  RETRY_MS = 250, -- Delay after a failed request.
+  STOP = {},
+}
+
+--- Calls step() in a new task, and again after each change that the script host reports.
+---@param name string Used in error reports.
+---@param step fun(): integer|table|nil Returns the maximum delay in ms until the next call, or loop.STOP.
+function loop.spawn(name, step)
+  core.spawn_work(function()
+    while true do
+      local revision = host.state().revision
+      local ok, result = pcall(step)
+      host.set_problem("app_manager_failed", name,
+        not ok and ("cannot manage %s: %s"):format(name, tostring(result)) or nil)
+      if result == loop.STOP then return end
+      if ok then host.wait(revision, result and math.max(result, 1)) else core.sleep(BACKOFF_MIN_MS) end
+    end
+  end)
+end
+
+local Backoff = {}
+Backoff.__index = Backoff
+
+--- Returns the time in ms until the next attempt is due.
+function Backoff:remaining_ms() return math.max(0, self.due_ms - core.now_ms()) end
+
+--- Schedules the next attempt and returns its delay in ms. The delay doubles each time, unless no
+--- attempt has been needed for a while.
+function Backoff:postpone()
+  local now_ms = core.now_ms()
+  if now_ms - self.due_ms > BACKOFF_MAX_MS then self.delay_ms = 0 end
+  self.delay_ms = math.min(math.max(2 * self.delay_ms, BACKOFF_MIN_MS), BACKOFF_MAX_MS)
+  self.due_ms = now_ms + self.delay_ms
+  return self.delay_ms
+end
+
+--- Returns an exponential backoff whose first attempt is due immediately.
+function loop.backoff() return setmetatable({ due_ms = 0, delay_ms = 0 }, Backoff) end
+
+return loop

@@ -1,0 +1,6 @@
+-- The main chunk of the app manager, a built-in app that runs on every node. See README.md.
+local loop = require "moonkeeper.apps.loop"
+
+loop.spawn("local apps", require "moonkeeper.apps.local_apps")
+loop.spawn("deployed apps", require "moonkeeper.apps.deployments")
+loop.spawn("leadership", require "moonkeeper.apps.leadership")

@@ -1,0 +1,128 @@
+-- This node's part in the rollouts of one app. Each step is derived from the replicated rollout, and
+-- every command is idempotent, so a request with an unknown outcome is simply repeated.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local loop = require "moonkeeper.apps.loop"
+
+-- Time for which a version must run on this node before the next node switches.
+local SOAK_MS = 1000
+local REPORTS_PER_TIMEOUT, REASON_BYTES_MAX = 5, 8000
+
+local NODE = core.info().id
+local INCARNATION = ("%016x"):format(math.random(0))
+
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure } for the latest rollout.
+local Participant = {}
+Participant.__index = Participant
+
+function Participant.new(instance) return setmetatable({ instance = instance, trial = {} }, Participant) end
+
+-- Proposes a command about a rollout. Returns true if it was applied.
+function Participant:send(rollout, command, args)
+  args.name, args.id = self.instance.name, rollout.id
+  return core.request("propose", "mk.apps", command, args) ~= nil
+end
+
+-- Like send(), but does nothing if the command has been applied and the rollout has not been read since.
+function Participant:send_once(rollout, command, args)
+  rollout.is_answered = rollout.is_answered or self:send(rollout, command, args)
+end
+
+-- Returns the connected members. The leader is last, so that leader-only work is interrupted only for a
+-- version that the other nodes can run.
+local function plan_order()
+  local order, status = core.array {}, core.status()
+  for _, peer in ipairs(status.peers) do
+    if peer.online and peer.id ~= status.leader_id then order[#order + 1] = peer.id end
+  end
+  order[#order + 1] = status.leader_id
+  return order
+end
+
+local function find_self(rollout)
+  for _, node in ipairs(rollout.nodes) do
+    if node.id == NODE then return node end
+  end
+  return {}
+end
+
+function Participant:request_turn(rollout, node)
+  if rollout.phase == "planning" then
+    self:send_once(rollout, "plan", { nodes = plan_order() })
+  elseif not host.state().deployed_apps then
+    if node.state == "pending" then self:send_once(rollout, "decline", { node = NODE }) end
+  elseif rollout.turn == true or rollout.turn == NODE then
+    self:send_once(rollout, "claim", { node = NODE, incarnation = INCARNATION })
+  end
+end
+
+-- Reports the state if it is new or if a heartbeat is due. Returns the delay in ms until the next report.
+function Participant:report(rollout, state)
+  local trial, interval_ms = self.trial, rollout.timeout_ms // REPORTS_PER_TIMEOUT
+  if state ~= trial.reported_state or core.now_ms() >= trial.reported_ms + interval_ms then
+    if not self:send(rollout, "report", { node = NODE, state = state }) then return loop.RETRY_MS end
+    trial.reported_state, trial.reported_ms = state, core.now_ms()
+  end
+  return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
+end
+
+-- Loads the new version. Heartbeats continue, because the old version may take long to stop.
+function Participant:switch(app)
+  local trial = self.trial
+  local heartbeats = core.spawn_work(function()
+    while true do core.sleep(self:report(app.rollout, "loading")) end
+  end)
+  local _ <close> = setmetatable({}, { __close = function() heartbeats:cancel() end })
+  local loaded, failure = self.instance:load_candidate(app.candidate)
+  trial.loaded_ms, trial.failure = loaded and core.now_ms() or nil, failure
+end
+
+-- Returns the reason to reject the version that this node has claimed, or nil.
+function Participant:find_failure(node)
+  if node.incarnation ~= INCARNATION then return "the node crashed or was restarted during the trial" end
+  if not self.trial.loaded_ms then return nil end
+  local app = self.instance:app()
+  if not app then return "the app was stopped during the trial" end
+  return app.last_error or app.failure
+end
+
+-- Rejects the version, and restores the accepted one even if the cluster cannot be reached.
+function Participant:reject(app)
+  local reason = ("%s: %s"):format(NODE, self.trial.failure)
+  if #reason > REASON_BYTES_MAX then
+    reason = reason:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
+  end
+  self:send_once(app.rollout, "fail", { reason = reason })
+  self.instance:converge(app.current)
+  return loop.RETRY_MS
+end
+
+function Participant:report_progress(rollout)
+  local loaded_ms = self.trial.loaded_ms
+  local soak_ms = loaded_ms and loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
+    or loop.RETRY_MS
+  if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
+  return self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
+end
+
+--- Takes one step of a rollout.
+---@param app table { current, candidate, rollout } from the state machine.
+---@return integer delay_ms Time until the next step is due.
+function Participant:step(app)
+  local rollout, node = app.rollout, find_self(app.rollout)
+  if not node.incarnation then
+    self:request_turn(rollout, node)
+    self.instance:converge(app.current)
+    return loop.RETRY_MS
+  end
+  if self.trial.id ~= rollout.id then
+    self.trial = { id = rollout.id, reported_state = "loading", reported_ms = core.now_ms() }
+  end
+  local trial = self.trial
+  if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then self:switch(app) end
+  trial.failure = trial.failure or self:find_failure(node)
+  if trial.failure then return self:reject(app) end
+  return self:report_progress(rollout)
+end
+
+return Participant

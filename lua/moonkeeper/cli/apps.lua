@@ -1,0 +1,55 @@
+-- moonkeeper apps: deploys apps through the log and inspects them. The actions are in apps/.
+local deploy = require "moonkeeper.cli.apps.deploy"
+local inventory = require "moonkeeper.cli.apps.inventory"
+local versions = require "moonkeeper.cli.apps.versions"
+
+return {
+  synopsis = "apps deploy|list|history|rollback|remove ...",
+  about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
+    .. "runs it, including nodes that join later, and backups contain it.",
+  {
+    name = "deploy", arguments = "NAME SOURCE", min = 2, run = deploy,
+    summary = "store a new version and roll it out",
+    synopsis = "apps deploy NAME FILE|DIRECTORY|bundled:NAME [--config FILE] [--trial TIME]",
+    about = [[
+Check an app, store it as a new version, and switch the nodes to it one at a time. If the version fails
+to load, raises an uncaught error or crashes a node before the trial period ends, all nodes return to the
+previous version and the exit code is 1. The rollout continues if this command is interrupted.
+
+FILE is deployed with the modules and state machines that it names. DIRECTORY is deployed with all of its
+Lua files; the main script is init.lua, main.lua or NAME.lua. In the configuration, each node replaces
+{ from_file = "/path" } and { from_env = "NAME" } with a local value.
+
+    moonkeeper apps deploy hello hello.lua
+    moonkeeper apps deploy cron bundled:cron --config jobs.lua]],
+    flags = {
+      { "config", "FILE", "Lua file that returns the app's config (default: the current version's)", "c" },
+      { "trial", "TIME", "trial period after the last node has switched (default: 10s)" },
+    },
+  },
+  {
+    name = "list", run = inventory.list,
+    summary = "show the version of each app on each node",
+    about = "Show the version, hash and state of each app on each node, including the apps in the nodes' "
+      .. "configuration files. The hash covers the source and the configuration.",
+  },
+  {
+    name = "history", arguments = "NAME", min = 1, run = versions.history,
+    summary = "list the stored versions of an app",
+    about = "List the stored versions of an app, oldest first, and the reasons why versions failed. The "
+      .. "cluster keeps ten versions. Use -o json to include tracebacks.",
+  },
+  {
+    name = "rollback", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.rollback,
+    summary = "return to an earlier version",
+    about = "Switch all nodes to VERSION at once, without a trial. The default is the version that the "
+      .. "current one replaced; during a rollout, the default is to cancel the rollout. A rollback restores "
+      .. "source and configuration, but not data or state machines.",
+  },
+  {
+    name = "remove", arguments = "NAME", min = 1, run = versions.remove,
+    summary = "stop an app and delete its versions",
+    about = "Stop a deployed app on all nodes and delete all of its versions. Its data and state machines "
+      .. "remain.",
+  },
+}

@@ -1,0 +1,127 @@
+-- moonkeeper apps deploy. The cluster performs the rollout; this command only starts and observes it.
+local bundle = require "moonkeeper.apps.bundle"
+local cli = require "moonkeeper.cli"
+local inventory = require "moonkeeper.cli.apps.inventory"
+local references = require "moonkeeper.apps.references"
+local survey = require "moonkeeper.cli.survey"
+local versions = require "moonkeeper.cli.apps.versions"
+
+local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
+local NODE_STATES = { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
+
+-- ---- preparation ---------------------------------------------------------------------------------
+
+local fs = { list = cli.list_lua_files }
+
+-- Reads at most FILE_BYTES_MAX, which is enough to exceed the size limit of a bundle.
+function fs.read(path)
+  local file <close>, open_error = io.open(path, "rb")
+  if not file then return nil, "cannot read " .. open_error end
+  local text, read_error = file:read(FILE_BYTES_MAX)
+  if read_error then return nil, ("cannot read %s: %s"):format(path, read_error) end
+  return text or ""
+end
+
+local function fetch_current_config(name)
+  local app, err = cli.request_machine("query", MACHINE, "history", { name = name })
+  if err and err.code == "not_found" or not cli.check(app, err).current then return {} end
+  local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = app.current.id })).config
+  if next(config) then
+    cli.note(("%s: keeping the configuration of version %d"):format(name, app.current.version))
+  end
+  return config
+end
+
+-- Returns the first error in a bundle, or nil. If the configuration refers to values on the nodes, the main
+-- chunk cannot run here, and the first node of the rollout validates the configuration instead.
+local function lint(name, app)
+  for path, text in pairs(app.files) do
+    local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
+    if message then return path .. ": " .. message end
+  end
+  return cli.lint_app(name, app.path, app.files, references.count(app.config) == 0 and app.config or nil)
+end
+
+local function check_name_is_free(name)
+  for _, status in ipairs(survey.collect().statuses) do
+    local app = inventory.find(status, name)
+    if app and app.kind ~= "deployed" then
+      cli.fail("rejected",
+        ('cannot deploy "%s": a local app on %s has the same name'):format(name, status.id),
+        "another name, or removing the app from node.lua and running moonkeeper reload")
+    end
+  end
+end
+
+-- Returns the arguments of the "deploy" command. Exits if the app is invalid.
+local function prepare(name, origin, flags)
+  local trial_ms = flags.trial
+    and (cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m"))
+  local app = bundle.collect(fs, name, origin)
+  app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
+  if app.config.data_dir and (app.config.peer or app.config.members) then
+    cli.fail("invalid", flags.config .. " configures a node, not an app",
+      "a file that returns only the app's config table")
+  end
+  local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
+  local message = lint(name, app)
+  if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
+  check_name_is_free(name)
+  return args
+end
+
+-- ---- rollout -------------------------------------------------------------------------------------
+
+-- Prints the lines of progress that are not yet in the set `printed`.
+local function print_progress(rollout, printed)
+  local function print_once(line)
+    if not printed[line] then cli.note("  " .. line) end
+    printed[line] = true
+  end
+  for _, node in ipairs(rollout.nodes) do
+    if NODE_STATES[node.state] then print_once(node.id .. ": " .. NODE_STATES[node.state]) end
+  end
+  if rollout.phase == "trial" then print_once(("trial period: %g s"):format(rollout.trial_ms / 1000)) end
+end
+
+local function fetch_history(name)
+  local app, err = versions.request("query", "history", { name = name })
+  if err and err.code ~= "not_found" then
+    cli.fail("timeout", "cannot follow the rollout, which continues in the cluster: " .. err.message,
+      "moonkeeper apps history " .. name)
+  end
+  return app or { versions = {} }
+end
+
+-- Waits for a rollout to end. Returns the record of its version and the number of the current version.
+local function follow(name, id)
+  local printed, app = {}, fetch_history(name)
+  while app.rollout and app.rollout.id == id do
+    print_progress(app.rollout, printed)
+    cli.sleep(POLL_MS)
+    app = fetch_history(name)
+  end
+  for _, version in ipairs(app.versions) do
+    if version.id == id then return version, app.current and app.current.version end
+  end
+  cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
+end
+
+return function(args, flags)
+  local name, deployment = args[1], prepare(args[1], args[2], flags)
+  cli.call("load", cli.embedded_file "moonkeeper/machines/apps.sm.lua", { timeout_ms = cli.timeout_ms() })
+  local stored = cli.check(versions.request("propose", "deploy", deployment))
+  if not stored.unchanged then
+    cli.note(("%s: rolling out version %d (%s)"):format(name, stored.version, deployment.hash))
+  end
+  local version, current = follow(name, stored.id)
+  if version.failure then cli.note(version.failure) end
+  inventory.await_version(name, current)
+  if version.failure then
+    cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
+      current and "rolled back to version " .. current or "rolled back, so the app is not running"),
+      "fixing the error above and deploying again")
+  end
+  if cli.output ~= "table" then return cli.print(cli.output == "json" and version or version.version) end
+  cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
+end

@@ -1,0 +1,145 @@
+-- Compares the apps that the nodes report in their status.
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+local survey = require "moonkeeper.cli.survey"
+
+local POLL_MS, SWITCH_TIMEOUT_MS = 100, 60000
+local STYLES = { running = "good", starting = "warn", disabled = "dim" }
+local NONE = { "-", "dim" }
+
+local inventory = {}
+
+--- Returns the entry for an app in a node's status, or nil.
+function inventory.find(status, name)
+  for _, app in ipairs(status.apps) do
+    if app.app == name then return app end
+  end
+end
+
+-- Returns the sorted names of all apps, and the set of those that are deployed. `deployed` is the initial
+-- value of that set.
+local function list_names(cluster, deployed)
+  local names = {}
+  for _, status in ipairs(cluster.statuses) do
+    for _, app in ipairs(status.apps) do
+      if app.kind ~= "eval" then deployed[app.app] = deployed[app.app] or app.kind == "deployed" end
+    end
+  end
+  for name in pairs(deployed) do names[#names + 1] = name end
+  table.sort(names)
+  return names, deployed
+end
+
+-- Returns { app, node, state, kind, version, hash, source }. The last four are set if the app is loaded.
+local function describe(node, name, is_deployed)
+  local app = node.status and inventory.find(node.status, name)
+  if app then
+    return {
+      app = name, node = node.id, state = app.state, kind = app.kind, hash = app.hash, source = app.path,
+      version = app.kind == "deployed" and app.version or nil,
+    }
+  end
+  local is_disabled = node.status and is_deployed and not node.status.deployed_apps
+  local state = is_disabled and "disabled" or node.status and "missing" or "unreachable"
+  return { app = name, node = node.id, state = state }
+end
+
+-- Returns a description such as "version 2 (1a2b3c4d) on n1, n2" for each variant of an app.
+local function list_variants(cluster, name, is_deployed)
+  local labels, nodes = {}, {}
+  for _, node in ipairs(cluster.nodes) do
+    local entry = describe(node, name, is_deployed)
+    local label = entry.version and ("version %d (%s)"):format(entry.version, entry.hash)
+      or entry.hash and ("%s (%s)"):format(entry.kind, entry.hash) or entry.state == "missing" and "missing"
+    if label and not nodes[label] then labels[#labels + 1], nodes[label] = label, {} end
+    if label then table.insert(nodes[label], node.id) end
+  end
+  for i, label in ipairs(labels) do labels[i] = label .. " on " .. table.concat(nodes[label], ", ") end
+  return labels
+end
+
+--- Prints a warning for each app that is not the same on all reachable nodes.
+function inventory.print_differences(cluster)
+  local names, deployed = list_names(cluster, {})
+  for _, name in ipairs(names) do
+    local variants = list_variants(cluster, name, deployed[name])
+    if #variants > 1 then
+      cli.alert("warn", 'application "%s" differs between nodes: %s', name, table.concat(variants, "; "))
+      cli.printf("  try: %s", deployed[name] and "moonkeeper apps list; this is expected during a rollout"
+        or "moonkeeper apps deploy instead of the configuration file, to run the same app on every node")
+    end
+  end
+end
+
+-- Returns the deployed apps by name. The result is empty unless the user is an administrator.
+local function fetch_deployments(cluster)
+  local apps = cluster.leader and cli.request_machine("query", "mk.apps", "list")
+  return apps and cli.decode(apps) or {}
+end
+
+local function to_row(entry)
+  return {
+    entry.app, entry.node, entry.kind or NONE, entry.version or NONE, entry.hash or NONE,
+    { entry.state, STYLES[entry.state] or "bad" }, entry.source or NONE,
+  }
+end
+
+function inventory.list()
+  local cluster, entries, wanted = survey.collect(), mk.array {}, {}
+  local deployments = fetch_deployments(cluster)
+  for name, app in pairs(deployments) do wanted[name] = (app.current or app.rollout) and true end
+  local names, deployed = list_names(cluster, wanted)
+  for _, name in ipairs(names) do
+    if cli.output == "simple" then print(name) end
+    for _, node in ipairs(cluster.nodes) do entries[#entries + 1] = describe(node, name, deployed[name]) end
+  end
+  if cli.output == "json" then cli.print(entries) end
+  if cli.output ~= "table" then return end
+  if #entries == 0 then return print "There are no apps. To add one: moonkeeper apps deploy NAME FILE" end
+  cli.print_list(entries, "APP|NODE|KIND|>VERSION|HASH|STATE|SOURCE", to_row)
+  for _, name in ipairs(names) do
+    local rollout = deployments[name] and deployments[name].rollout
+    if rollout then cli.printf("%s: version %d is being rolled out", name, rollout.version) end
+  end
+end
+
+local function runs_version(status, name, version)
+  local app = inventory.find(status, name)
+  if not app or app.kind ~= "deployed" then return not version or not status.deployed_apps end
+  return app.version == version and app.state == "running"
+end
+
+-- Returns the reason why a node cannot run the version, or nil if it may yet do so.
+local function find_obstacle(status, name, version)
+  for _, problem in ipairs(status.problems) do
+    local is_relevant = version and problem.code == "app_not_deployed" and problem.subject == name
+    if is_relevant and problem.cause:find("version " .. version .. " ", 1, true) then return problem.cause end
+  end
+  return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
+end
+
+--- Waits until the reachable nodes run a version of a deployed app, or have stopped it if version is nil.
+--- Prints a note for each node that does not.
+---@return boolean switched True if all reachable nodes have switched.
+function inventory.await_version(name, version)
+  local deadline_ms = cli.now_ms() + SWITCH_TIMEOUT_MS
+  while true do
+    local cluster, notes, is_waiting, switched = survey.try_collect(), {}, false, true
+    for _, node in ipairs(cluster and cluster.nodes or {}) do
+      if not node.status then
+        notes[#notes + 1] = node.id .. ": unreachable; it will catch up when it returns"
+      elseif not runs_version(node.status, name, version) then
+        local obstacle = find_obstacle(node.status, name, version)
+        notes[#notes + 1] = ("%s: %s"):format(node.id, obstacle or "has not switched yet; see its log")
+        switched, is_waiting = false, is_waiting or not obstacle
+      end
+    end
+    if cluster and not is_waiting or cli.now_ms() >= deadline_ms then
+      for _, note in ipairs(notes) do cli.note("  " .. note) end
+      return cluster ~= nil and switched
+    end
+    cli.sleep(POLL_MS)
+  end
+end
+
+return inventory

@@ -1,0 +1,69 @@
+/* Reading and checking the files of an app. */
+#include "cli/bindings/bindings.h"
+#include "cli/dev/check_apps.h"
+#include "config/config.h"
+#include "lua/value.h"
+#include "machine/machine.h"
+#include "os/lua_files.h"
+
+/* list_lua_files(path) -> relative paths | nil if path is not a directory. Exits on failure. */
+static int core_list_lua_files(lua_State *L)
+{
+    struct errmsg errmsg = {""};
+    const char *path = luaL_checkstring(L, 1);
+    struct buffer *paths = value_buffer_push(L);
+    enum err e = lua_files_list(path, paths, &errmsg);
+    bindings_check(L, e == ERR_NOT_FOUND ? ERR_OK : e, &errmsg);
+    bindings_push_decoded(L, buffer_bytes(paths));
+    return 1;
+}
+
+/* read_config(path) -> the table that a configuration file returns. Exits on failure. */
+static int core_read_config(lua_State *L)
+{
+    struct errmsg errmsg = {""};
+    const char *path = luaL_checkstring(L, 1);
+    struct buffer *config = value_buffer_push(L);
+    bindings_check(L, config_load_data(path, config, &errmsg), &errmsg);
+    bindings_push_decoded(L, buffer_bytes(config));
+    return 1;
+}
+
+/* lint_app(name, path, files, config?) -> error message | nil. Without a config, checks the files
+ * but does not run the main chunk. */
+static int core_lint_app(lua_State *L)
+{
+    bool runs = !lua_isnoneornil(L, 4);
+    struct script_app app = {.name = luaL_checkstring(L, 1),
+                             .kind = SCRIPT_APP_DEPLOYED,
+                             .path = luaL_checkstring(L, 2),
+                             .source = runs ? NULL : "",
+                             .lint = true};
+    app.files = buffer_bytes(bindings_encode(L, 3));
+    app.config = runs ? buffer_bytes(bindings_encode(L, 4)) : (struct bytes){0};
+    struct script_check_result checked;
+    enum err e = check_app(&app, &checked);
+    lua_pushstring(L, e != ERR_OK ? buffer_text(&checked.error) : NULL);
+    script_check_result_close(&checked);
+    return 1;
+}
+
+/* lint_machine(source) -> error message | nil */
+static int core_lint_machine(lua_State *L)
+{
+    size_t size;
+    const char *source = luaL_checklstring(L, 1, &size);
+    struct machine_info info;
+    struct errmsg errmsg = {""};
+    enum err e = machines_lint(bytes_of(source, size), &info, &errmsg);
+    lua_pushstring(L, e != ERR_OK ? errmsg.text : NULL);
+    return 1;
+}
+
+const luaL_Reg bindings_app_functions[] = {
+    {"lint_app", core_lint_app},
+    {"lint_machine", core_lint_machine},
+    {"list_lua_files", core_list_lua_files},
+    {"read_config", core_read_config},
+    {NULL, NULL},
+};

@@ -1,0 +1,91 @@
+#include "cli/dev/script_watch.h"
+
+#include <string.h>
+#include <sys/stat.h>
+#include <xxhash.h>
+
+#include "cli/client/retry.h"
+#include "cli/dev/check_apps.h"
+
+enum { POLL_US = 150000 };
+
+/* Adds the files that a dry run of the app reads or looks for. */
+static void add_app(struct script_watch *watch, const struct script_app *app)
+{
+    struct script_check_result checked;
+    check_app(app, &checked);
+    buffer_add_bytes(&watch->paths, buffer_bytes(&checked.paths));
+    script_check_result_close(&checked);
+}
+
+static void add_config(struct script_watch *watch, const char *path)
+{
+    struct config config;
+    struct errmsg errmsg;
+    buffer_add(&watch->paths, path, strlen(path) + 1);
+    if (config_load_partial(path, &config, &errmsg) == ERR_OK) {
+        for (uint32_t i = 0; i < config.apps_count; i++) {
+            const struct config_app *app = &config.apps[i];
+            add_app(watch, &(struct script_app){.name = "dev",
+                                                .path = app->script,
+                                                .config = buffer_bytes(&app->config),
+                                                .lua_path_extra = app->lua_path});
+        }
+    }
+    config_close(&config);
+}
+
+static uint64_t take_fingerprint(const struct buffer *paths)
+{
+    uint64_t hash = 0;
+    for (size_t at = 0; at < paths->size; at += strlen((const char *)paths->data + at) + 1) {
+        struct stat s;
+        if (stat((const char *)paths->data + at, &s) == 0) {
+            const int64_t fields[] = {(int64_t)s.st_ino, s.st_size, s.st_ctim.tv_sec,
+                                      s.st_ctim.tv_nsec};
+            hash = XXH3_64bits_withSeed(fields, sizeof fields, hash);
+        }
+    }
+    return hash;
+}
+
+static void find_files(struct script_watch *watch)
+{
+    const struct local_options *o = watch->options;
+    buffer_clear(&watch->paths);
+    if (o->config != NULL) {
+        add_config(watch, o->config);
+    }
+    for (unsigned i = 0; i < o->scripts_count; i++) {
+        add_app(watch, &(struct script_app){.name = "dev", .path = o->scripts[i]});
+    }
+    watch->fingerprint = take_fingerprint(&watch->paths);
+}
+
+void script_watch_init(struct script_watch *watch, const struct local_options *options)
+{
+    *watch = (struct script_watch){.options = options};
+    find_files(watch);
+}
+
+void script_watch_close(struct script_watch *watch)
+{
+    buffer_close(&watch->paths);
+}
+
+bool script_watch_poll(struct script_watch *watch)
+{
+    if (retry_now_us() < watch->next_poll_us) {
+        return false;
+    }
+    watch->next_poll_us = retry_now_us() + POLL_US;
+    uint64_t fingerprint = take_fingerprint(&watch->paths);
+    bool was_changing = watch->is_changing;
+    watch->is_changing = fingerprint != watch->fingerprint;
+    watch->fingerprint = fingerprint;
+    if (!was_changing || watch->is_changing) {
+        return false;
+    }
+    find_files(watch);
+    return true;
+}

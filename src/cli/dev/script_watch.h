@@ -1,0 +1,22 @@
+/* Detects changes to the scripts of `moonkeeper dev`, their modules and the configuration file. */
+#ifndef MK_CLI_DEV_SCRIPT_WATCH_H
+#define MK_CLI_DEV_SCRIPT_WATCH_H
+
+#include "base/bytes.h"
+#include "cli/dev/local_cluster.h"
+
+struct script_watch {
+    const struct local_options *options; /* borrowed */
+    struct buffer paths;                 /* a sequence of NUL-terminated paths */
+    uint64_t fingerprint;                /* of the files at the last poll */
+    bool is_changing;
+    uint64_t next_poll_us;
+};
+
+void script_watch_init(struct script_watch *watch, const struct local_options *options);
+void script_watch_close(struct script_watch *watch);
+/* Returns true once after files have changed and then stayed the same for one polling interval, so
+ * that a partially written file is not loaded. */
+bool script_watch_poll(struct script_watch *watch);
+
+#endif

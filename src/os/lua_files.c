@@ -1,0 +1,78 @@
+#include "os/lua_files.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include "wire/writer.h"
+
+enum { ENTRIES_MAX = 10000 };
+
+struct walk {
+    size_t root_size; /* length of the prefix to strip from each path */
+    uint32_t entries_count, paths_count;
+    struct buffer paths;
+    struct errmsg *errmsg;
+};
+
+static bool is_directory(const char *path)
+{
+    struct stat status;
+    return stat(path, &status) == 0 && S_ISDIR(status.st_mode);
+}
+
+static enum err walk_directory(struct walk *w, const char *directory);
+
+static enum err visit_entry(struct walk *w, const char *path)
+{
+    if (++w->entries_count > ENTRIES_MAX) {
+        return err_format(w->errmsg, ERR_TOO_LARGE, "cannot read %.*s: it has more than %d entries",
+                          (int)w->root_size, path, ENTRIES_MAX);
+    }
+    if (is_directory(path)) {
+        return walk_directory(w, path);
+    }
+    const char *extension = strrchr(path, '.');
+    if (extension != NULL && strcmp(extension, ".lua") == 0) {
+        write_text(&w->paths, path + w->root_size);
+        w->paths_count++;
+    }
+    return ERR_OK;
+}
+
+static enum err walk_directory(struct walk *w, const char *directory)
+{
+    DIR *stream = opendir(directory);
+    if (stream == NULL) {
+        return err_format(w->errmsg, ERR_IO, "cannot read %s: %s", directory, strerror(errno));
+    }
+    struct buffer path = {0};
+    enum err e = ERR_OK;
+    const struct dirent *entry;
+    while (e == ERR_OK && (entry = readdir(stream)) != NULL) {
+        if (entry->d_name[0] != '.') {
+            buffer_clear(&path);
+            buffer_add_format(&path, "%s/%s", directory, entry->d_name);
+            e = visit_entry(w, buffer_text(&path));
+        }
+    }
+    buffer_close(&path);
+    closedir(stream);
+    return e;
+}
+
+enum err lua_files_list(const char *directory, struct buffer *out, struct errmsg *errmsg)
+{
+    if (!is_directory(directory)) {
+        return err_format(errmsg, ERR_NOT_FOUND, "%s is not a directory", directory);
+    }
+    struct walk w = {.root_size = strlen(directory) + 1, .errmsg = errmsg};
+    enum err e = walk_directory(&w, directory);
+    if (e == ERR_OK) {
+        write_array(out, w.paths_count);
+        buffer_add_bytes(out, buffer_bytes(&w.paths));
+    }
+    buffer_close(&w.paths);
+    return e;
+}

@@ -1,0 +1,46 @@
+/* Actions that support c:deploy(). Paths are relative to the working directory. */
+#include <limits.h>
+
+#include "lua/embed.h"
+#include "os/lua_files.h"
+#include "scenario/actions/actions.h"
+#include "script/sources.h"
+#include "wire/writer.h"
+
+/* list_lua_files [directory] -> relative paths */
+void action_list_lua_files(struct test_request *a)
+{
+    char path[PATH_MAX];
+    struct buffer out = {0};
+    struct errmsg errmsg = {""};
+    test_request_next_text(a, path, sizeof path);
+    enum err e = lua_files_list(path, &out, &errmsg);
+    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    buffer_close(&out);
+}
+
+/* read_source [path] -> contents */
+void action_read_source(struct test_request *a)
+{
+    char path[PATH_MAX];
+    struct sources sources = {0};
+    struct bytes text = {0};
+    struct buffer out = {0};
+    struct errmsg errmsg = {""};
+    test_request_next_text(a, path, sizeof path);
+    enum err e = sources_read(&sources, path, &text, &errmsg);
+    write_bin(&out, text);
+    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    buffer_close(&out);
+    sources_close(&sources);
+}
+
+/* cluster_prepare_deploy [cluster] -> source of the mk.apps state machine. Also tells the history
+ * check that scripts may write from now on. */
+void action_prepare_deploy(struct test_request *a)
+{
+    struct buffer out = {0};
+    a->cluster->has_other_writers = true;
+    write_str(&out, embed_find("moonkeeper/machines/apps.sm.lua"));
+    test_request_reply_buffer(a, &out);
+}

@@ -1,0 +1,306 @@
+/* moonkeeper.apps.host: primitives that only the app manager can load (script/manager.h).
+ *
+ * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart}.
+ * Its fields correspond to struct script_app; files and config are MessagePack strings. */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "base/text.h"
+#include "script/api/api.h"
+#include "script/manager.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+#include "wire/view.h"
+
+static struct script_host *get_host(lua_State *L)
+{
+    return thread_app(L)->host;
+}
+
+static void set_text(lua_State *L, const char *key, const char *text)
+{
+    lua_pushstring(L, text);
+    lua_setfield(L, -2, key);
+}
+
+static void set_bytes(lua_State *L, const char *key, struct bytes bytes)
+{
+    lua_pushlstring(L, (const char *)bytes.data, bytes.size);
+    lua_setfield(L, -2, key);
+}
+
+static void set_u64(lua_State *L, const char *key, uint64_t number)
+{
+    lua_pushinteger(L, (lua_Integer)number);
+    lua_setfield(L, -2, key);
+}
+
+static void set_bool(lua_State *L, const char *key, bool value)
+{
+    lua_pushboolean(L, value);
+    lua_setfield(L, -2, key);
+}
+
+/* ---- inspection ------------------------------------------------------------------------------ */
+
+static bool is_busy(const struct script_host *host)
+{
+    return host->reload != NULL || host->shutting_down || host->manager->suspended;
+}
+
+/* state() -> the counters and settings of struct manager, failed_apps, and is_busy, which is true
+ * while load() cannot be used */
+static int host_state(lua_State *L)
+{
+    const struct script_host *host = get_host(L);
+    const struct manager *m = host->manager;
+    uint64_t failed_apps = 0;
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        failed_apps += app->state == APP_FAILED;
+    }
+    lua_createtable(L, 0, 7);
+    set_u64(L, "revision", m->revision);
+    set_u64(L, "deployments", m->deployments);
+    set_u64(L, "reloads", m->reloads);
+    set_u64(L, "restarts", m->restarts);
+    set_u64(L, "failed_apps", failed_apps);
+    set_bool(L, "deployed_apps", m->deployed_apps);
+    set_bool(L, "is_busy", is_busy(host));
+    return 1;
+}
+
+/* Pushes a message followed by an optional traceback. Stack: [-0, +1]. */
+static void push_error(lua_State *L, const char *message, const char *traceback)
+{
+    bool has_traceback = traceback != NULL && traceback[0] != 0;
+    lua_pushfstring(L, "%s%s%s", message, has_traceback ? "\n" : "",
+                    has_traceback ? traceback : "");
+}
+
+/* app(name) -> {kind, state, serial, content, main_ended, reload_failed, failure, last_error} |
+ * nil. content identifies the source and configuration. last_error is the latest uncaught error
+ * since load() was last called for the app. */
+static int host_app(lua_State *L)
+{
+    const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
+    if (app == NULL) {
+        lua_pushnil(L);
+        return 1;
+    }
+    lua_createtable(L, 0, 8);
+    set_text(L, "kind", app_kind_names[app->kind]);
+    set_text(L, "state", app_state_name(app->state));
+    set_u64(L, "serial", app->serial);
+    set_u64(L, "content", app_content_hash(app));
+    set_bool(L, "main_ended", app->main_ended);
+    set_bool(L, "reload_failed", app->reload_error != NULL);
+    set_text(L, "failure", app->failure);
+    if (app->uncaught.message != NULL) {
+        push_error(L, app->uncaught.message, app->uncaught.traceback);
+        lua_setfield(L, -2, "last_error");
+    }
+    return 1;
+}
+
+/* copy(name) -> {path, files, config, content} | nil. files maps paths to their contents. */
+static int host_copy(lua_State *L)
+{
+    const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
+    if (app == NULL) {
+        lua_pushnil(L);
+        return 1;
+    }
+    lua_createtable(L, 0, 4);
+    set_text(L, "path", app->path);
+    set_bytes(L, "config", slice_bytes(app->config));
+    set_u64(L, "content", app_content_hash(app));
+    sources_push(L, &app->sources);
+    lua_setfield(L, -2, "files");
+    return 1;
+}
+
+/* configured() -> the spec of each app in the node's configuration, by name */
+static int host_configured(lua_State *L)
+{
+    const struct app_specs *specs = &get_host(L)->manager->configured;
+    lua_newtable(L);
+    for (uint32_t i = 0; i < specs->count; i++) {
+        const struct script_app *spec = &specs->at[i];
+        lua_createtable(L, 0, 6);
+        set_text(L, "kind", app_kind_names[spec->kind]);
+        set_text(L, "path", spec->path);
+        set_text(L, "source", spec->source);
+        set_text(L, "lua_path", spec->lua_path_extra);
+        set_bytes(L, "config", spec->config);
+        set_bool(L, "lint", spec->lint);
+        lua_setfield(L, -2, spec->name);
+    }
+    return 1;
+}
+
+/* ---- loading --------------------------------------------------------------------------------- */
+
+/* Returns an optional string field of argument 2. Stack: [-0, +1]. */
+static struct bytes push_field(lua_State *L, const char *key)
+{
+    size_t size;
+    lua_getfield(L, 2, key);
+    const char *text = luaL_optlstring(L, -1, NULL, &size);
+    return bytes_of(text, size);
+}
+
+/* Reads the spec in argument 2. Its strings stay on the stack. Stack: [-0, +10]. */
+static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
+{
+    lua_getfield(L, 2, "kind");
+    spec->kind = (enum script_app_kind)luaL_checkoption(L, -1, NULL, app_kind_names);
+    spec->path = (const char *)push_field(L, "path").data;
+    luaL_argcheck(L, spec->path != NULL, 2, "path is required");
+    spec->source = (const char *)push_field(L, "source").data;
+    spec->lua_path_extra = (const char *)push_field(L, "lua_path").data;
+    spec->files = push_field(L, "files");
+    spec->config = push_field(L, "config");
+    lua_getfield(L, 2, "hash");
+    text_copy(spec->version.hash, sizeof spec->version.hash, luaL_optstring(L, -1, ""));
+    lua_getfield(L, 2, "version");
+    spec->version.number = (uint64_t)luaL_optinteger(L, -1, 0);
+    lua_getfield(L, 2, "lint");
+    spec->lint = lua_toboolean(L, -1);
+    lua_getfield(L, 2, "restart");
+    *restart = lua_toboolean(L, -1);
+}
+
+/* Repeats the manager's checks, because a reload can complete while its task is preempted. */
+static bool can_replace(const struct app *old, enum script_app_kind kind)
+{
+    if (old == NULL || old->kind == SCRIPT_APP_DEPLOYED) {
+        return kind == SCRIPT_APP_DEPLOYED;
+    }
+    return kind != SCRIPT_APP_DEPLOYED &&
+           (old->state == APP_FAILED || old->kind == SCRIPT_APP_FALLBACK);
+}
+
+/* Replies with the error of the app, or nil. A load that a shutdown interrupts has not failed. */
+static void on_reload_done(void *ctx, enum err err, const char *message, struct bytes results)
+{
+    (void)message;
+    struct script_host *host = ctx;
+    request_complete(host, host->manager->load_request, host->shutting_down ? ERR_SHUTDOWN : err,
+                     NULL, slice_copy(view_get(view_at(results, 0), "error")));
+}
+
+static int on_loaded(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    bool completed = request_result(L) == 1;
+    const char *error = completed ? lua_tostring(L, -1) : NULL;
+    lua_pushboolean(L, completed && error == NULL);
+    if (error == NULL) {
+        return 1;
+    }
+    const struct app *app = app_find(get_host(L), lua_tostring(L, 1));
+    push_error(L, error, app != NULL ? app->uncaught.traceback : NULL);
+    return 2;
+}
+
+/* load(name, spec) -> true | false, failure?. Reloads one app, or stops a deployed app if spec is
+ * nil. Without a failure, false means that the host is busy; it notifies the manager afterward. */
+static int host_load(lua_State *L)
+{
+    struct script_host *host = get_host(L);
+    struct script_app spec = {.name = luaL_checkstring(L, 1), .kind = SCRIPT_APP_DEPLOYED};
+    struct script_reload reload = {
+        .apps = &spec, .only = spec.name, .done = on_reload_done, .ctx = host};
+    if (!lua_isnoneornil(L, 2)) {
+        read_spec(L, &spec, &reload.force);
+        reload.apps_count = 1;
+    }
+    task_require_waitable(L);
+    struct app *old = app_find(host, spec.name);
+    if (is_busy(host) || !can_replace(old, spec.kind)) {
+        lua_pushboolean(L, false);
+        return 1;
+    }
+    if (old != NULL) {
+        app_set_uncaught(old, NULL, NULL);
+    }
+    host->manager->load_request = request_begin(L);
+    host->reload = reload_new(&reload); /* reload_step() starts it outside this task. */
+    return request_await(L, UINT64_MAX, on_loaded);
+}
+
+/* ---- notifications --------------------------------------------------------------------------- */
+
+static int on_woken(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    task_wake_reason(L);
+    return 0;
+}
+
+/* wait(revision, ms?): waits until state().revision differs from the argument */
+static int host_wait(lua_State *L)
+{
+    struct manager *m = get_host(L)->manager;
+    uint64_t until_us = api_opt_deadline_us(L, 2);
+    if ((uint64_t)luaL_checkinteger(L, 1) != m->revision) {
+        return 0;
+    }
+    task_enqueue_waiter(task_require_waitable(L), &m->waiters);
+    return task_wait(L, until_us, on_woken, 0);
+}
+
+/* notify(): ends all calls of wait() */
+static int host_notify(lua_State *L)
+{
+    manager_notify(get_host(L));
+    return 0;
+}
+
+/* mark_caught_up(): records that the deployed apps have had a chance to register their routes */
+static int host_mark_caught_up(lua_State *L)
+{
+    get_host(L)->manager->caught_up = true;
+    return 0;
+}
+
+/* set_problem(code, subject, cause | nil): reports or clears a health problem of the node */
+static int host_set_problem(lua_State *L)
+{
+    const char *name = luaL_checkstring(L, 1), *subject = luaL_checkstring(L, 2);
+    const char *cause = luaL_optstring(L, 3, NULL);
+    struct problems *reports = &thread_app(L)->reports;
+    for (enum problem_code code = 0; code < PROBLEM_COUNT; code++) {
+        if (strcmp(problem_kinds[code].code, name) == 0) {
+            problems_remove(reports, code, subject);
+            if (cause != NULL) {
+                problems_add(reports, code, subject, "%s", cause);
+            }
+            return 0;
+        }
+    }
+    return luaL_argerror(L, 1, "unknown problem code");
+}
+
+int api_apps_open(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"app", host_app},
+        {"configured", host_configured},
+        {"copy", host_copy},
+        {"load", host_load},
+        {"mark_caught_up", host_mark_caught_up},
+        {"notify", host_notify},
+        {"set_problem", host_set_problem},
+        {"state", host_state},
+        {"wait", host_wait},
+        {NULL, NULL},
+    };
+    luaL_newlib(L, functions);
+    set_text(L, "SAVED_APPS_DIR", SCRIPT_SAVED_APPS_DIR);
+    return 1;
+}

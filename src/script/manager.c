@@ -1,0 +1,82 @@
+#include "script/manager.h"
+
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "lua/embed.h"
+#include "script/tasks/task.h"
+
+void script_host_start_manager(struct script_host *host, const struct script_manager *options)
+{
+    static const char path[] = "moonkeeper/apps/manager.lua";
+    const struct script_app spec = {.name = "(manager)",
+                                    .kind = SCRIPT_APP_MANAGER,
+                                    .path = path,
+                                    .source = (const char *)embed_find(path).data,
+                                    .lua_path = ""};
+    struct manager *m = NEW(struct manager);
+    app_specs_init(&m->configured, options->apps, options->apps_count);
+    m->deployed_apps = options->deployed_apps;
+    m->suspended = options->suspended;
+    TAILQ_INIT(&m->waiters);
+    struct errmsg errmsg;
+    enum err e = app_new(host, &spec, APP_LIVE, &m->app, &errmsg);
+    ASSERT(e == ERR_OK);
+    host->manager = m;
+}
+
+bool script_host_runs_deployed_apps(const struct script_host *host)
+{
+    return host->manager != NULL && host->manager->deployed_apps;
+}
+
+void manager_notify(struct script_host *host)
+{
+    struct manager *m = host->manager;
+    if (m == NULL) {
+        return;
+    }
+    m->revision++;
+    struct task *task;
+    while ((task = TAILQ_FIRST(&m->waiters)) != NULL) {
+        task_wake(task, WAKE_CALL);
+    }
+}
+
+void manager_on_deployment(struct script_host *host)
+{
+    if (host->manager != NULL) {
+        host->manager->deployments++;
+        manager_notify(host);
+    }
+}
+
+void manager_on_reload(struct script_host *host, const struct reload *reload)
+{
+    struct manager *m = host->manager;
+    if (m != NULL) {
+        app_specs_close(&m->configured);
+        app_specs_init(&m->configured, reload->apps.at, reload->apps.count);
+        m->suspended = reload->suspend;
+        m->reloads++;
+        m->restarts += reload->force;
+    }
+}
+
+bool manager_is_catching_up(const struct script_host *host)
+{
+    const struct manager *m = host->manager;
+    return m != NULL && m->deployments > 0 && !m->caught_up;
+}
+
+void manager_close(struct script_host *host)
+{
+    struct manager *m = host->manager;
+    if (m != NULL) {
+        app_free(m->app);
+        app_specs_close(&m->configured);
+        free(m);
+        host->manager = NULL;
+    }
+}

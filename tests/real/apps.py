@@ -1,0 +1,130 @@
+#!/usr/bin/env python3
+"""Tests `moonkeeper apps` on real nodes. tests/scenarios/apps.lua covers the rollout protocol."""
+import contextlib
+import json
+import os
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import secured  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
+from msgpack_rpc import RpcError  # noqa: E402
+
+TIMEOUT = 60
+SERVER = """
+local mk = require "moonkeeper"
+local greeting = require "lib.greeting"
+mk.http.route("GET", "/hello", function() return { body = greeting .. mk.config.get("name", "") } end)
+"""
+
+
+class Apps(unittest.TestCase):
+    def create(self, **options):
+        self.cluster = Cluster(BINARY, **options)
+        self.node = self.cluster.nodes[0]
+        self.script = self.write("app/init.lua", SERVER)
+        self.write("app/lib/greeting.lua", "return 'hello '")
+
+    def start(self):
+        self.enterContext(self.cluster).wait_settled(TIMEOUT)
+
+    def write(self, name, text):
+        path = os.path.join(self.cluster.directory, name)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w") as f:
+            f.write(text)
+        return path
+
+    def cli(self, *args, code=0):
+        done = moonkeeper(*args, "--timeout", "30s", env={"MOONKEEPER_DATA_DIR": self.node.data}, timeout=180)
+        self.assertEqual(done.returncode, code, done.stdout + done.stderr)
+        return done
+
+    def deploy(self, source, *flags, code=0):
+        """A deployment that must fail gets a long trial, which ends with the failure."""
+        return self.cli("apps", "deploy", "app", source, "--trial", "2m" if code else "0", *flags, code=code)
+
+    def expect_hello(self, text):
+        wait_until(self.node.status, TIMEOUT, "the node")
+        wait_until(lambda: self.node.http_request("GET", "/hello") == (200, text), TIMEOUT, text)
+
+    def test_versions_are_deployed_rolled_back_and_removed(self):
+        self.create(n=1)
+        self.start()
+        self.assertIn("is not deployed", self.cli("apps", "history", "app", code=1).stderr)
+        secret = self.write("secret", "swordfish\n")
+        config = self.write("config.lua", f'return {{ name = {{ from_file = "{secret}" }} }}')
+        self.assertIn("version 1 is deployed", self.deploy(self.script, "--config", config).stdout)
+        self.expect_hello("hello swordfish")
+        backup = os.path.join(self.cluster.directory, "backup")
+        self.cli("backup", backup)
+        with open(backup, "rb") as f:
+            contents = f.read()
+        self.assertEqual((b"lib.greeting" in contents, b"swordfish" in contents), (True, False))
+
+        self.write("secret", "marlin")
+        self.cli("reload")
+        self.expect_hello("hello marlin")
+        self.write("app/lib/greeting.lua", "return 'hi '")
+        self.deploy(os.path.dirname(self.script))
+        self.expect_hello("hi marlin")
+        self.assertRegex(self.cli("apps", "list").stdout, r"app +n1 +deployed +2 +[0-9a-f]{8} +running")
+        self.cli("apps", "rollback", "app")
+        self.expect_hello("hello marlin")
+        history = json.loads(self.cli("apps", "history", "app", "-o", "json").stdout)
+        self.assertEqual([version["state"] for version in history], ["current", "accepted"])
+        self.cli("apps", "remove", "app")
+        self.assertEqual(self.node.status(TIMEOUT)["apps"], [])
+
+    def test_broken_versions_exit_with_the_reason(self):
+        self.create(n=1)
+        self.start()
+        self.deploy(self.script)
+        crash = f'mk.task.spawn(mk.exec.run, {{ "sh", "-c", "kill -9 {self.node.node_pid()}" }})'
+        for source, reason in (
+                ("return function() mk.kv.sett() end", r"cannot deploy.*init.lua:5: unknown field mk.kv.sett"),
+                ("--" + "x" * 600000, "the limit is 524288"),
+                ("mk.while_leader('w', function() error 'oops' end)", r"(?s)init.lua:5: oops.*traceback.*version 1"),
+                (crash, r"(?s)n1: the node crashed.*rolled back to version 1")):
+            self.write("app/init.lua", SERVER + source)
+            self.assertRegex(self.deploy(self.script, code=1).stderr, reason)
+            self.expect_hello("hello ")
+
+    def test_nodes_with_different_apps(self):
+        self.create(n=2)
+        self.cluster.set_apps(f'{{ name = "app", script = "{self.script}" }}')
+        with open(self.cluster.nodes[1].config) as f:
+            self.write("n2.lua", f.read().replace("apps =", "deployed_apps = false, apps ="))
+        self.start()
+        self.assertIn("same name", self.deploy(self.script, code=1).stderr)
+        jobs = self.write("jobs.lua", 'return { jobs = { { name = "j", schedule = "@daily", argv = { "true" } } } }')
+        self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")
+        self.assertIn("00:00", self.cli("cron", "simulate", "--config", jobs).stdout)
+
+        def output(*args):
+            return moonkeeper(*args, env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout
+        wait_until(lambda: "@daily" in output("cron", "list"), TIMEOUT, "n1 to lead and schedule the job")
+        wait_until(lambda: "disabled" in output("apps", "list"), TIMEOUT, "n2 to be listed")
+        self.assertNotIn("differs", output("status"))
+        self.write("app/lib/greeting.lua", "return 'hi '")
+        self.cli("reload")
+        wait_until(lambda: '"app" differs between nodes' in output("status"), TIMEOUT, "the difference")
+        self.write("app/init.lua", SERVER + "return function() mk.kv.sett() end")
+        self.assertRegex(self.cli("reload", "--all", code=1).stderr, r"(?s)mk.kv.sett.*n\d was not reloaded")
+
+    def test_only_administrators_can_read_or_change_apps(self):
+        with secured.secured_cluster(n=1) as self.cluster:
+            self.node = self.cluster.nodes[0]
+            self.deploy(self.write("empty.lua", ""))
+            token = secured.users(self.node, "add", "user", "--observe", "--programs", "--write", "",
+                                  "--command", "", "--command", "mk.apps", "--query", "mk.apps")
+            with contextlib.closing(secured.rpc(self.node, token)) as client:
+                for method, name in (("query", "history"), ("query", "bundle"), ("propose", "remove")):
+                    with self.assertRaisesRegex(RpcError, 'permission "admin"'):
+                        client.call(method, "mk.apps", name, {"name": "app"}, timeout=TIMEOUT)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,239 @@
+-- Deployment through the log, and the app manager's handling of failed and missing apps.
+local t = require "moonkeeper.test"
+
+local DIRECTORY = "tests/scenarios/scripts/deployed"
+local SCRIPT = DIRECTORY .. "/init.lua"
+
+local function start(options)
+  t.requires "sim"
+  local c = t.cluster(options or { n = 3 })
+  c:allow_errors()
+  c:start()
+  c:wait_leader(10000)
+  return c
+end
+
+local function wait(c, message, condition)
+  return c:run_until(function() return condition() or c:run_for(100) end, 50000, message)
+end
+
+local function deploy(c, config, trial_ms)
+  return c:deploy("app", DIRECTORY, { config = config, trial_ms = trial_ms or 500 })
+end
+
+local function label_of(node)
+  local response = node:http("GET", "/label")
+  return response and response.status == 200 and response.body or nil
+end
+
+-- Waits until every running node serves the label, or none if it is nil.
+local function expect_label(c, label)
+  for _, node in ipairs(c:nodes()) do
+    wait(c, ("%s should serve %s"):format(node, label), function()
+      return not node:alive() or label_of(node) == label
+    end)
+  end
+end
+
+local function history(c) return t.ok(c:query("mk.apps", "history", { name = "app" })) end
+
+local function has_problem(node, code)
+  for _, problem in ipairs((node:status() or { problems = {} }).problems) do
+    if problem.code == code then return true end
+  end
+  return false
+end
+
+local function follower(c) return c:node(c:wait_leader().id % 3 + 1) end
+
+-- Returns the events that mark each start of the app with this label.
+local function starts(c, label)
+  local found = {}
+  for _, event in ipairs(c:events { name = "deployed.started" }) do
+    if event.payload.label == label then found[#found + 1] = event end
+  end
+  return found
+end
+
+-- Deploys the label "one" and runs the cluster until all nodes have "two" on trial.
+local function begin_trial(c)
+  t.eq(deploy(c, { label = "one" }), 1)
+  t.eq(c:deploy("app", DIRECTORY, { config = { label = "two" }, wait = false }), 2)
+  wait(c, "the trial should begin", function() return history(c).rollout.phase == "trial" end)
+end
+
+local function expect_failure(pattern, version, err)
+  t.eq(version, nil)
+  t.ok(err.message:find(pattern), err.message)
+end
+
+local function local_app(config)
+  return { scripts = { { script = SCRIPT, name = "app", config = config } } }
+end
+
+t.describe("a deployment", function()
+  t.it("switches one node at a time, the leader last", function()
+    local c <close> = start()
+    t.eq(c:deploy("app", SCRIPT, { config = { label = "one" }, trial_ms = 500 }), 1)
+    local events = starts(c, "one")
+    t.eq({ #events, events[3].node }, { 3, c:leader().id })
+    t.ok(events[2].time_ms - events[1].time_ms >= 450 and events[3].time_ms - events[2].time_ms >= 450)
+    t.eq(deploy(c, { label = "one" }), 1, "identical contents do not create a version")
+  end)
+
+  t.it("reaches offline and new nodes, which skip superseded versions", function()
+    local c <close> = start { n = 3, spares = 1, snapshot = { entries = 10, keep_entries = 0 } }
+    local offline = follower(c)
+    c:stop(offline.id)
+    t.eq(deploy(c, { label = "one" }), 1)
+    t.eq(deploy(c, { label = "two" }), 2)
+    t.ok(c:restart(offline.id))
+    t.ok(c:add(4))
+    expect_label(c, "two")
+    t.eq(#starts(c, "one"), 2)
+  end)
+
+  t.it("finishes if the leader dies before its turn", function()
+    local c <close> = start()
+    t.ok(c:deploy("app", DIRECTORY, { config = { label = "one" }, trial_ms = 1000, wait = false }))
+    c:crash(c:leader().id, { host = true })
+    t.eq(c:wait_rollout "app", 1)
+    expect_label(c, "one")
+  end)
+
+  t.it("keeps ten versions, including those that work", function()
+    local c <close> = start { n = 1 }
+    deploy(c, { label = "one" }, 0)
+    deploy(c, { label = "two" }, 0)
+    for _ = 1, 10 do deploy(c, { fault = "load" }) end
+    t.eq(#history(c).versions, 10)
+    expect_failure("did not pass", c:rollback("app", 12))
+    t.eq(c:rollback "app", { version = 1 })
+    expect_label(c, "one")
+    t.ok(c:remove_app "app")
+    expect_label(c, nil)
+  end)
+
+  t.it("survives a failing child process and leaves unchanged workers running", function()
+    local c <close> = start()
+    c:program("steady", {})
+    c:program("failing", { run_ms = 10, code = 1 })
+    local config = { workers = { { name = "steady", argv = { "steady" } } } }
+    t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 1000 }), 1)
+    config.workers[2] = { name = "failing", argv = { "failing" } }
+    t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 3000 }), 2)
+    t.ok(#c:programs "failing" > 0)
+    t.eq(#c:programs "steady", 1)
+  end)
+
+  t.it("conflicts with a local app of the same name", function()
+    local c <close> = start { n = 1, scripts = local_app({ label = "local" }).scripts }
+    expect_failure("same name", deploy(c, { label = "one" }))
+    expect_label(c, "local")
+    t.ok(c:reload(1, { scripts = { "bundled:etcd" } }))
+    t.eq(deploy(c, { label = "one" }), 2)
+    t.ok(c:reload(1, local_app {})[1].error:find "same name")
+    expect_label(c, "one")
+  end)
+end)
+
+t.describe("a rollback", function()
+  for _, case in ipairs {
+    { "load", "cannot start.*traceback.*app/lib/faults.lua" }, { "leader", "leader work failed.*traceback" },
+    { "spin", "CPU time limit" }, { "on_reload", "task failed" },
+  } do
+    t.it("follows the fault " .. case[1], function()
+      local c <close> = start { n = 3, limits = { script_budget_ms = 20 } }
+      t.eq(deploy(c, { label = "one" }), 1)
+      expect_failure(case[2], deploy(c, { label = "two", fault = case[1] }))
+      expect_label(c, "one")
+      t.ok(case[1] == "leader" or #starts(c, "two") <= 1, "only the first node ran the version")
+    end)
+  end
+
+  t.it("follows a crash of all nodes, which do not start the version again", function()
+    local c <close> = start()
+    begin_trial(c)
+    for id = 1, 3 do c:crash(id, { host = true }) end
+    c:start()
+    expect_failure("crashed", c:wait_rollout "app")
+    expect_label(c, "one")
+    t.eq(#starts(c, "two"), 3)
+  end)
+
+  t.it("follows a node that hangs", function()
+    local c <close> = start()
+    begin_trial(c)
+    local hung = c:leader().id
+    c:pause(hung)
+    c:run_for(30000)
+    c:resume(hung)
+    expect_failure("n" .. hung .. ": the node stopped responding", c:wait_rollout "app")
+    expect_label(c, "one")
+  end)
+
+  t.it("cancels a rollout, during which other deployments are rejected", function()
+    local c <close> = start()
+    begin_trial(c)
+    expect_failure("is being rolled out", deploy(c, { label = "three" }))
+    t.eq(c:rollback "app", { version = 1, canceled = 2 })
+    expect_label(c, "one")
+  end)
+
+  t.it("has time to commit when an accepted version crashes the node", function()
+    local c <close> = start { n = 1 }
+    deploy(c, { label = "one" })
+    deploy(c, { label = "two" })
+    wait(c, "the node should delay its apps", function()
+      if label_of(c:node(1)) == "two" then c:crash(1, { auto_restart = true }) end
+      return has_problem(c:node(1), "app_crash_loop")
+    end)
+    local count = #starts(c, "two")
+    t.ok(c:rollback "app")
+    expect_label(c, "one")
+    t.eq(#starts(c, "two"), count)
+  end)
+end)
+
+t.describe("a local app", function()
+  t.it("is retried with backoff if its main chunk fails", function()
+    local c <close> = start { n = 1, scripts = local_app({ label = "one", fault = "needs_file" }).scripts }
+    c:run_for(20000)
+    t.eq(#c:events { name = "error" }, 5)
+    t.ok(c:node(1):eval [[mk.fs.write("ready", "")]])
+    expect_label(c, "one")
+  end)
+
+  t.it("falls back to its last good copy after a restart", function()
+    local c <close> = start { n = 1, scripts = local_app({ label = "one" }).scripts }
+    c:run_for(1000)
+    t.eq(c:reload(1, local_app { fault = "load" })[1].outcome, "failed")
+    c:crash(1, { host = true })
+    c:start()
+    expect_label(c, "one")
+    wait(c, "the node should report it", function() return has_problem(c:node(1), "app_fallback") end)
+    t.eq(c:reload(1, local_app { label = "two" })[1].outcome, "reloaded")
+    wait(c, "the problem should clear", function() return not has_problem(c:node(1), "app_fallback") end)
+  end)
+end)
+
+t.describe("a leader without an app", function()
+  t.it("transfers leadership to a voter with more apps, but not during a rollout", function()
+    local c <close> = start()
+    local leader, other = c:leader(), follower(c)
+    t.ok(c:deploy("etcd", "bundled:etcd", { trial_ms = 12000, wait = false }))
+    t.ok(other:reload(local_app {}))
+    t.eq(c:wait_rollout "etcd", 1)
+    t.eq(c:leader().id, leader.id)
+    wait(c, "leadership should move", function() return c:leader() == other end)
+  end)
+
+  t.it("remains the leader unless another voter runs a strict superset", function()
+    local c <close> = start()
+    local leader, term = c:leader(), c:leader():term()
+    t.ok(leader:reload { scripts = { { script = SCRIPT, name = "other" } } })
+    t.ok(follower(c):reload(local_app {}))
+    c:run_for(20000)
+    t.eq(leader:term(), term)
+  end)
+end)

@@ -1,0 +1,24 @@
+local mk = require "moonkeeper"
+
+local faults = {}
+
+function faults.load() error "cannot start" end
+
+function faults.leader()
+  mk.while_leader("work", function()
+    mk.task.sleep(300)
+    error "leader work failed"
+  end)
+end
+
+function faults.spin() mk.task.spawn(function() while true do end end) end
+
+-- Raises an error and then rejects any reload.
+function faults.on_reload()
+  mk.on_reload(error)
+  mk.task.spawn(error, "task failed")
+end
+
+function faults.needs_file() assert(mk.fs.read "ready") end
+
+return faults
