@@ -411,10 +411,7 @@ function Watch:next(ms)
     elseif is_read == nil then
       local event, is_change = core.call_atomic(pop, self)
       if not event then
-        self.is_waiting = true
-        local is_ready = wait_ready(self, until_ms)
-        self.is_waiting = false
-        if not is_ready then
+        if not wait_ready(self, until_ms) then
           return nil, core.error("timeout", "timed out waiting for a change")
         end
       elseif not is_change then
@@ -431,15 +428,31 @@ function Watch:next(ms)
   return nil, self.failure or nil
 end
 
+-- Returns true if the next event can come only from the queue.
+local function is_following(watch)
+  return not (watch.closed or watch.failure or watch.lost or watch.must_list or watch.listed
+    or watch.history or watch.history_index or needs_authorization(watch))
+end
+
+local function is_idle(watch)
+  local change = watch.queue[watch.queue.first]
+  watch.ready:clear()
+  return is_following(watch) and (not change or change.index == dispatch_index)
+end
+
+-- Waits until next() has work to do, without decoding an event.
+function Watch:wait()
+  while core.call_atomic(is_idle, self) do wait_ready(self) end
+end
+
 -- Returns the first index whose changes the reader may not have received, or nil if it is unknown.
 local function first_unread_index(watch)
-  if not watch.is_waiting or watch.closed or watch.lost or watch.failure then return nil end
+  if not is_following(watch) then return nil end
   local change = watch.queue[watch.queue.first]
   return change and change.index or follower.queued_until
 end
 
--- Returns a log index up to which next() has returned every change. Returns nil unless another task
--- is waiting in next().
+-- Returns a log index up to which next() has returned every change, or nil while catching up.
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then return nil end

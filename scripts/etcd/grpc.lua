@@ -31,7 +31,7 @@ end
 
 local function status_of(err, req)
   if err.grpc_code == 7 and not req.user then
-    err = req.headers.authorization and INVALID_TOKEN or messages.NO_USER
+    err = req.has_token and INVALID_TOKEN or messages.NO_USER
   end
   return { ["grpc-status"] = err.grpc_code, ["grpc-message"] = err.message:gsub("%c", " ") }
 end
@@ -42,7 +42,9 @@ local function open_stream(method, req)
     local function receive_request()
       local bytes = req.body or receive()
       req.body = nil
-      return bytes and decode(method.input, bytes)
+      if not bytes then return nil end
+      transport.check_stream_request(bytes)
+      return decode(method.input, bytes)
     end
     local err = transport.run_stream(method, req, receive_request, send, frame)
     response.trailers = err and status_of(err, req)
@@ -60,6 +62,7 @@ end
 ---@param method etcd.Method
 function grpc.serve(method, req)
   req.format, req.requires_leader = "protobuf", req.headers.hasleader == "true"
+  req.has_token = req.headers.authorization ~= nil
   local response, err = messages.try(respond, method, req)
   return response or { headers = status_of(err, req) }
 end

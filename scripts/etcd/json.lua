@@ -137,6 +137,7 @@ local function answer_each(method, requests, req)
 end
 
 local function open_stream(method, requests, req)
+  transport.check_stream_request(req.body)
   method.check(requests[1])
   return function(send)
     local position = 0

@@ -3,6 +3,7 @@
 -- `req` is the route's request, to which the protocol adds `format` (for moonkeeper.protobuf) and
 -- `requires_leader`. A `frame` function takes the size of an encoded message and returns the text
 -- that precedes and follows it.
+local capacity = require "etcd.capacity"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -10,6 +11,7 @@ local protobuf = require "moonkeeper.protobuf"
 local transport = {}
 
 local STALL_MS = 30000 -- time for which a client that does not read may hold a large response
+local STREAM_REQUEST_BYTES_MAX = 4096
 local LEADER_POLL_MS = 500
 local LEADERLESS_POLLS_MAX = 6 -- long enough for an ordinary election
 
@@ -25,11 +27,10 @@ function transport.encode(req, type_name, response, frame)
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
   if type(encoded) == "string" then return prefix .. encoded .. suffix end
-  local first = encoded:read()
-  if #encoded == 0 then return prefix .. first .. suffix end
+  local chunk = prefix .. encoded:read()
+  if #encoded == 0 then return chunk .. suffix end
   return function(send)
     local _ <close> = encoded
-    local chunk = prefix .. first
     while chunk ~= "" do
       local _, err = mk.task.with_timeout(STALL_MS, send, #encoded == 0 and chunk .. suffix or chunk)
       if err then error("cannot send a large response: " .. err.message, 0) end
@@ -92,6 +93,14 @@ function Stream:send(response)
   self:write(response)
 end
 
+local function run_handler(method, stream)
+  capacity.check(stream.req.user)
+  local _ <close> = capacity.claim(stream.req.user, capacity.STREAM)
+  mk.task.scope(method.stream or function()
+    for request in stream.receive do stream:send(method.each(request, stream.req)) end
+  end, stream)
+end
+
 local function require_leader()
   local polls = 0
   while polls < LEADERLESS_POLLS_MAX do
@@ -101,14 +110,17 @@ local function require_leader()
   messages.raise { code = "not_leader" }
 end
 
-local function run_handler(method, stream)
-  local monitor = stream.req.requires_leader and mk.task.spawn(require_leader)
-  if method.each then
-    for request in stream.receive do stream:send(method.each(request, stream.req)) end
-  else
-    method.stream(stream)
-  end
-  if monitor then monitor:cancel() end
+local function run_with_leader(method, stream)
+  mk.task.scope(function()
+    local monitor = mk.task.spawn(require_leader)
+    run_handler(method, stream)
+    monitor:cancel()
+  end)
+end
+
+--- Raises an error if a request is too large to be retained for the lifetime of a stream.
+function transport.check_stream_request(encoded)
+  if #encoded > STREAM_REQUEST_BYTES_MAX then messages.raise { code = "too_large" } end
 end
 
 --- Runs a streaming method. Returns the gRPC error that ended it, if any.
@@ -117,7 +129,8 @@ function transport.run_stream(method, req, receive, send, frame)
     req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
     mutex = setmetatable({ slot = mk.task.channel(1) }, Mutex),
   }, Stream)
-  return (select(2, messages.try(mk.task.scope, run_handler, method, stream)))
+  req.headers = nil -- They can be larger than the rest of the stream's state.
+  return (select(2, messages.try(req.requires_leader and run_with_leader or run_handler, method, stream)))
 end
 
 return transport

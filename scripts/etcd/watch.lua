@@ -2,7 +2,7 @@
 --
 -- The stream's main task handles requests in order. Each watch has a task that sends its events, and
 -- one more task reports progress. Tasks hold the stream's lock while they send or change the session.
-local core = require "moonkeeper.core"
+local capacity = require "etcd.capacity"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -10,7 +10,7 @@ local range = require "etcd.range"
 
 local watch = {}
 
-local WATCHES_MAX = 8192 -- per node
+local REVISIONS_PER_TURN = 64 -- sent by one watch before the others on its stream
 local FRAGMENT_BYTES = 1 << 20
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- unanswered requests per stream
@@ -23,7 +23,9 @@ local EVENT_TYPES = { set = 0, delete = 1 } -- also the numbers of the filters t
 ---@field next_id integer
 ---@field revision integer Highest revision sent. Clients resume from a progress report, so it must
 ---  not be lower.
----@field progress_requests table Channel of the revisions at which progress was requested.
+---@field is_half_closed? boolean Whether the client has sent its last request.
+---@field progress_interval_ms integer
+---@field progress_requests? table Channel of the revisions at which progress was requested.
 
 ---@class etcd.Watcher
 ---@field id integer
@@ -33,32 +35,7 @@ local EVENT_TYPES = { set = 0, delete = 1 } -- also the numbers of the filters t
 ---@field created integer Revision at which the watch was created.
 ---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
----@field is_sending? boolean Whether the task holds changes that it has not sent.
 ---@field is_quiet boolean Whether no event was sent in this progress interval.
-
--- ---- limits --------------------------------------------------------------------------------------
-
-local total, totals_by_user = 0, {}
-
-local function count_watch(user, change)
-  total = total + change
-  if user then
-    local count = (totals_by_user[user] or 0) + change
-    totals_by_user[user] = count > 0 and count or nil
-  end
-end
-
-local Slot = { __close = function(slot) core.call_atomic(count_watch, slot.user, -1) end }
-
--- As with other resources, a user may hold only as many watches as remain free.
-local function check_capacity(user)
-  if (totals_by_user[user] or 0) >= WATCHES_MAX - total then messages.raise { code = "busy" } end
-end
-
-local function take_slot(user)
-  core.call_atomic(count_watch, user, 1)
-  return setmetatable({ user = user }, Slot)
-end
 
 -- ---- events --------------------------------------------------------------------------------------
 
@@ -88,34 +65,49 @@ end
 
 local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
 
--- Sends the events of one revision, starting with `change`. All changes of a log entry are available
--- together. Returns the first change of a later revision if one was read.
-local function send_revision(session, watcher, change)
-  local stream, revision = session.stream, change.index
-  local _ <close> = stream:lock()
-  local events <close> = protobuf.list(stream.req.format, "WatchResponse", "events")
-  local is_complete, is_started
-  local function flush(is_fragment)
-    is_started = true
-    session.revision, watcher.is_quiet = math.max(session.revision, revision), false
-    stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
-      fragment = is_fragment }
+-- Adds the next change to a list of events if it matches. Returns the change's revision and whether
+-- it is the last of that revision. Returns nil after a gap, and nil and an error if there is none.
+local function add_next_event(watcher, events)
+  local change, err = watcher.changes:next(0)
+  if not change or change.type == "gap" then return nil, err end
+  if matches(watcher, change) then
+    messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
   end
-  if not is_open(session, watcher) then return nil end
-  repeat
-    if matches(watcher, change) then
-      if watcher.request.fragment and #events >= FRAGMENT_BYTES then flush(true) end
-      messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
+  return change.index, change.last
+end
+
+-- Sends the events of the next revision, which are available together. Returns true, or fails as
+-- add_next_event does.
+local function send_revision(session, watcher, events)
+  local is_fragmented = false
+  while true do
+    local revision, is_last_or_err = add_next_event(watcher, events)
+    if not revision and is_fragmented then messages.fail(14, "cannot finish a fragmented response") end
+    if not revision then return nil, is_last_or_err end
+    local is_last = is_last_or_err
+    local is_fragment = not is_last and watcher.request.fragment and #events >= FRAGMENT_BYTES
+    is_fragmented = is_fragmented or is_fragment
+    if is_fragment or is_last and (#events > 0 or is_fragmented) then
+      session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+      session.stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
+        fragment = is_fragment }
     end
-    local err
-    change, err = watcher.changes:next(0)
-    is_complete = change and change.type ~= "gap" or err and err.code == "timeout"
-  until not change or change.type == "gap" or change.index ~= revision
-  if is_started and not is_complete then messages.fail(14, "cannot finish a fragmented response") end
-  if not is_complete then return change end
-  if #events > 0 then flush(false) end
-  watcher.next_revision = revision + 1
-  return change
+    if is_last then
+      watcher.next_revision = revision + 1
+      return true
+    end
+  end
+end
+
+-- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
+local function send_available(session, watcher)
+  local _ <close> = session.stream:lock()
+  local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
+  for _ = 1, REVISIONS_PER_TURN do
+    local is_sent, err = send_revision(session, watcher, events)
+    if not is_sent then return err and err.code == "timeout" and #events == 0, err end
+  end
+  return true
 end
 
 local function close_watcher(session, watcher, response)
@@ -132,23 +124,18 @@ local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
   watcher.changes = changes
-  local change, err
   while true do
-    if not change then
-      watcher.is_sending = false
-      change, err = changes:next()
-      watcher.is_sending = true
-    end
-    if not change or change.type == "gap" then return err end
-    watcher.next_revision = change.index
-    change = send_revision(session, watcher, change)
+    changes:wait()
+    local is_intact, err = send_available(session, watcher)
+    if not is_intact then return err and err.code ~= "timeout" and err end
+    if not err then mk.task.sleep(0) end -- More is available, but other tasks may need the lock.
   end
 end
 
 -- A gap usually means that the client reads slowly, so the watch resumes from the history. A second
 -- gap at the same revision means that the history no longer has it.
 local function run_watcher(session, watcher)
-  local _ <close> = take_slot(session.stream.req.user)
+  local _ <close> = capacity.claim(session.stream.req.user, capacity.WATCH)
   if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
     return close_watcher(session, watcher, { compact_revision = watcher.compacted })
   end
@@ -169,9 +156,7 @@ end
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
   local revision = watcher.changes and watcher.changes:progress()
-  if revision and not watcher.is_sending then
-    watcher.next_revision = math.max(watcher.next_revision, revision + 1)
-  end
+  watcher.next_revision = math.max(watcher.next_revision, (revision or 0) + 1)
   return watcher.next_revision - 1
 end
 
@@ -199,16 +184,22 @@ local function report_quiet_watchers(session)
   end
 end
 
-local function report_progress(session, interval_ms)
-  local due_ms = mk.time.now_ms() + interval_ms
-  while true do
+local function report_progress(session)
+  local due_ms = mk.time.now_ms() + session.progress_interval_ms
+  repeat
     local target = session.progress_requests:recv(math.max(0, due_ms - mk.time.now_ms()))
     while target and not try_report_stream(session, target) do mk.task.sleep(PROGRESS_RETRY_MS) end
     if mk.time.now_ms() >= due_ms then
       report_quiet_watchers(session)
-      due_ms = mk.time.now_ms() + interval_ms
+      due_ms = mk.time.now_ms() + session.progress_interval_ms
     end
-  end
+  until session.is_half_closed and not target and not next(session.watchers)
+end
+
+local function start_reporting(session)
+  if session.progress_requests then return end
+  session.progress_requests = mk.task.channel(PROGRESS_REQUESTS_MAX)
+  mk.task.spawn(report_progress, session)
 end
 
 -- ---- requests ------------------------------------------------------------------------------------
@@ -238,8 +229,11 @@ local function new_watcher(session, request)
     messages.fail(3, "mvcc: watcher range is empty")
   end
   local compacted = start ~= 0 and range.compact_revision() or 0
-  check_capacity(session.stream.req.user)
-  for _, filter in ipairs(request.filters or {}) do excluded[filter] = true end
+  capacity.check(session.stream.req.user)
+  for _, filter in ipairs(request.filters or {}) do
+    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then excluded[filter] = true end
+  end
+  request.filters = nil
   return { id = choose_id(session, request.watch_id or 0), request = request, excluded = excluded,
     created = now, compacted = compacted, next_revision = start > 0 and start or now + 1, is_quiet = true }
 end
@@ -256,6 +250,7 @@ local function create(session, request)
   session.watchers[watcher.id] = watcher
   stream:write { header = messages.header(watcher.created), watch_id = watcher.id, created = true }
   mk.task.spawn(run_watcher, session, watcher)
+  if request.progress_notify then start_reporting(session) end
 end
 
 local function handle_request(session, request)
@@ -265,6 +260,7 @@ local function handle_request(session, request)
     local watcher = session.watchers[request.cancel_request.watch_id or 0]
     if watcher then close_watcher(session, watcher, {}) end
   elseif request.progress_request then
+    start_reporting(session)
     session.progress_requests:send(mk.raft.status().last_applied)
   end
 end
@@ -274,16 +270,13 @@ function watch.check(request)
   authorize(request.create_request or messages.fail(3, "expected a create_request"))
 end
 
---- Serves a stream until the client has sent its last request and all watches have ended.
+--- Handles the requests of a stream. Its watches continue after the last request.
 ---@param stream etcd.Stream
 function watch.serve(stream, progress_interval_ms)
   local session = { stream = stream, watchers = {}, next_id = 0, revision = 0,
-    progress_requests = mk.task.channel(PROGRESS_REQUESTS_MAX) }
-  local reporter = mk.task.spawn(report_progress, session, progress_interval_ms)
-  mk.task.scope(function()
-    for request in stream.receive do handle_request(session, request) end
-  end)
-  reporter:cancel()
+    progress_interval_ms = progress_interval_ms }
+  for request in stream.receive do handle_request(session, request) end
+  session.is_half_closed = true
 end
 
 return watch

@@ -81,8 +81,8 @@ class SingleNode(GrpcTest):
 
     def test_transaction_nesting_is_bounded(self):
         request, accepted = delimited(2, delimited(2, delimited(1, b"nested"))), []
-        for depth in range(1, 20001):
-            if depth < 16 or depth == 20000:
+        for depth in range(1, 10001):
+            if depth < 16 or depth == 10000:
                 try:
                     self.send_raw(METHODS["Txn"][0], prefixed(request))
                     accepted.append(depth)
@@ -160,6 +160,15 @@ class SingleNode(GrpcTest):
         slow.channel.extend_window(call.stream.number, WINDOW_MAX - 100)
         for revision in written:
             self.assertEqual([event["kv"]["mod_revision"] for event in call.receive()["events"]], [revision] * 128)
+
+    def test_blocked_watches_share_a_large_change(self):
+        call = self.client.open("Watch")
+        for _ in range(70):  # One copy for each would exceed the script's memory limit.
+            call.send(create_request={"key": b"shared"}).receive()
+        call.send(progress_request={}).receive()
+        self.put(b"shared", b"x" * 1000000)
+        for _ in range(70):
+            self.assertIn("events", call.receive())
 
     def test_large_revision_is_fragmented_on_request(self):
         keys = {"key": b"f/", "range_end": b"f0"}

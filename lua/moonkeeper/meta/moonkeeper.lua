@@ -442,8 +442,11 @@ local Watch = {}
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err
 function Watch:next(ms) end
--- Returns a log index up to which `next` has returned every change. Returns nil unless another task
--- is waiting in `next`.
+-- Waits until an event may be available or the watch has ended, without consuming an event.
+---@async
+function Watch:wait() end
+-- Returns a log index up to which `next` has returned every change, or nil while the watch is
+-- catching up. No call of `next` may be in progress.
 ---@async
 ---@return integer? index
 function Watch:progress() end

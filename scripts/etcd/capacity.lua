@@ -1,0 +1,36 @@
+-- Limits the number of open streams and watches, so that they cannot exhaust the script's memory.
+local core = require "moonkeeper.core"
+local messages = require "etcd.messages"
+
+local capacity = {}
+
+local UNITS_MAX = 8192 -- A unit is about 4 KiB.
+capacity.WATCH, capacity.STREAM = 1, 3
+
+local total, totals_by_user = 0, {}
+
+local function add_units(user, units)
+  total = total + units
+  if user then
+    local held = (totals_by_user[user] or 0) + units
+    totals_by_user[user] = held > 0 and held or nil
+  end
+end
+
+local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user, -claim.units) end }
+
+--- Raises an error if the user is at its limit. As with other resources, a user may hold only as
+--- much as remains free.
+---@param user string? nil for clients that need no token.
+function capacity.check(user)
+  if (totals_by_user[user] or 0) >= UNITS_MAX - total then messages.raise { code = "busy" } end
+end
+
+--- Returns a claim, which must be assigned to a <close> variable.
+function capacity.claim(user, units)
+  local claim = setmetatable({ user = user, units = units }, Claim)
+  core.call_atomic(add_units, user, units)
+  return claim
+end
+
+return capacity
