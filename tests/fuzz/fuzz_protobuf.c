@@ -1,10 +1,10 @@
 /* Fuzzes the conversion between Protocol Buffers and Lua tables. The first three bytes select the
  * service, the method and its request or response. An accepted message must survive a round trip
  * and have a valid JSON encoding. */
+#include <jansson.h>
 #include <lauxlib.h>
 
 #include "base/assert.h"
-#include "lua/json.h"
 #include "script/protobuf/decode.h"
 #include "script/protobuf/encode.h"
 
@@ -24,9 +24,9 @@ static const ProtobufCMessageDescriptor *select_type(const uint8_t *selector)
 static void check_encodings(lua_State *L, const ProtobufCMessageDescriptor *type)
 {
     struct protobuf_encoder wire = {0}, before = {.is_json = true}, after = {.is_json = true};
-    struct buffer parsed = {0};
     protobuf_encode(L, &before, type);
-    ASSERT(json_to_msgpack(buffer_bytes(&before.out), &parsed, NULL) != ERR_INVALID);
+    json_t *parsed = json_loadb((const char *)before.out.data, before.out.size, 0, NULL);
+    ASSERT(parsed != NULL);
     protobuf_encode(L, &wire, type);
     ASSERT(protobuf_decode(L, type, buffer_bytes(&wire.out)) == ERR_OK);
     protobuf_encode(L, &after, type);
@@ -34,7 +34,7 @@ static void check_encodings(lua_State *L, const ProtobufCMessageDescriptor *type
     protobuf_encoder_close(&wire);
     protobuf_encoder_close(&before);
     protobuf_encoder_close(&after);
-    buffer_close(&parsed);
+    json_decref(parsed);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
