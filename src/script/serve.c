@@ -15,6 +15,8 @@
 #include "wire/http_reply.h"
 
 enum { STATUS_MIN = 100, STATUS_MAX = 599 };
+/* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
+enum { DISCONNECT_GRACE_US = 10000000 };
 
 /* ---- routes ---------------------------------------------------------------------------------- */
 
@@ -377,7 +379,7 @@ void serve_process_events(struct script_host *host, struct stream_events *items)
         if (s != NULL && item->kind == STREAM_DISCONNECTED) {
             close_stream(s);
             task_cancel(s->task, ERR_CANCELED, "client disconnected",
-                        task_unwind_deadline(s->task));
+                        task_unwind_deadline(s->task) + DISCONNECT_GRACE_US);
         } else if (s != NULL) {
             ASSERT(item->bytes <= s->unread_bytes);
             s->unread_bytes -= item->bytes;
