@@ -23,6 +23,10 @@ struct transport_port {
     /* Queues a frame on a separate low-priority queue. Returns false if the link is down or the
      * queue is full. If NULL, send() is used instead. */
     bool (*send_low_priority)(void *ctx, uint64_t peer, struct slice frame);
+    /* Returns true if frames for peer are waiting for bandwidth. Optional. */
+    bool (*is_congested)(void *ctx, uint64_t peer);
+    /* Queues a small frame ahead of the waiting ones. Required if is_congested is set. */
+    void (*send_urgent)(void *ctx, uint64_t peer, struct slice frame);
     /* Replaces the set of peers to maintain connections to. */
     void (*set_peers)(void *ctx, const struct transport_peer *peers, uint32_t peers_count);
     /* Returns the ping round-trip time in µs, or 0 if unknown. Optional. */
@@ -48,6 +52,11 @@ static inline bool transport_send_low_priority(const struct transport_port *t, u
     }
     t->send(t->ctx, peer, frame);
     return true;
+}
+
+static inline bool transport_is_congested(const struct transport_port *t, uint64_t peer)
+{
+    return t->is_congested != NULL && t->is_congested(t->ctx, peer);
 }
 
 static inline bool transport_find_error(const struct transport_port *t, uint64_t peer,

@@ -48,6 +48,22 @@ class ThreeHosts(unittest.TestCase):
         self.hosts.wait_settled()
         self.assert_all_have("color", "blue")
 
+    def test_large_value_on_slow_links_causes_no_election(self):
+        """The follower forwards the value and the leader replicates it. Each transmission takes
+        longer than the election timeout."""
+        leader = self.start("election_ms = { 2500, 2600 },")
+        follower = self.hosts.others(leader)[0]
+        self.write(follower, "color", "blue")
+        for host, rate in (follower, "2mbit"), (leader, "4mbit"):
+            done = host.run(["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "50ms"])
+            if done.returncode != 0:
+                self.skipTest(f"cannot limit the bandwidth: {done.stderr}")
+        offsets = [len(host.log_text()) for host in self.hosts.nodes]
+        done = follower.run(["sh", "-c", 'yes | head -c 900000 | "$0" kv put large - --timeout 50s', self.hosts.binary])
+        self.assertEqual(done.returncode, 0, done.stderr)
+        for host, offset in zip(self.hosts.nodes, offsets):
+            self.assertNotIn("leader lost", host.log_text()[offset:])
+
     def test_crashed_leader_is_replaced_and_catches_up(self):
         leader = self.start()
         self.write(leader, "color", "red")

@@ -7,8 +7,16 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 
-enum { READS_PER_EVENT = 4, FRAMES_PER_WRITE = 64 };
+#define FRAGMENT_FLAG (UINT32_C(1) << 31)
+
+enum {
+    READS_PER_EVENT = 4,
+    FRAGMENT_READS_PER_EVENT = 16, /* Fragments are only copied, which takes little time. */
+    FRAMES_PER_WRITE = 64,
+    TLS_WRITE_BYTES = 16 * 1024, /* Once data is encrypted, an urgent frame cannot overtake it. */
+};
 
 /* ---- receiving ---- */
 
@@ -19,39 +27,67 @@ static uint32_t decode_length(const uint8_t head[FRAME_HEAD_BYTES])
     return be32toh(value);
 }
 
-static bool deliver(struct frame_reader *r, frame_callback *on_frame, void *ctx)
+/* Returns the frame that the next payload bytes belong to. */
+static struct partial_frame *current_frame(struct frame_reader *r)
 {
-    struct slice frame = slice_of_take(r->blob);
-    r->blob = NULL;
+    return r->whole.blob != NULL ? &r->whole : &r->fragmented;
+}
+
+static bool deliver(struct partial_frame *p, frame_callback *on_frame, void *ctx)
+{
+    struct slice frame = slice_of_take(p->blob);
+    *p = (struct partial_frame){0};
     bool keep_reading = on_frame(ctx, frame);
     slice_close(&frame);
     return keep_reading;
 }
 
-/* Starts a frame once its header is complete. */
+static enum err begin_fragment(struct frame_reader *r, uint32_t remaining)
+{
+    struct partial_frame *p = &r->fragmented;
+    if (p->blob == NULL && remaining > FRAME_FRAGMENT_BYTES) {
+        p->blob = blob_new(remaining);
+    }
+    if (p->blob == NULL || remaining != p->blob->size - p->filled) {
+        return ERR_INVALID;
+    }
+    r->wanted = min_u64(remaining, FRAME_FRAGMENT_BYTES);
+    return ERR_OK;
+}
+
+/* Starts a frame or fragment once its header is complete. */
 static enum err begin_frame(struct frame_reader *r, size_t frame_bytes_max,
                             frame_callback *on_frame, void *ctx)
 {
-    uint32_t size = decode_length(r->head);
+    uint32_t prefix = decode_length(r->head), size = prefix & ~FRAGMENT_FLAG;
     r->head_size = 0;
     if (size > frame_bytes_max) {
         return ERR_TOO_LARGE;
     }
+    if ((prefix & FRAGMENT_FLAG) != 0) {
+        return begin_fragment(r, size);
+    }
     if (size == 0) {
         return on_frame(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELED;
     }
-    r->blob = blob_new(size);
-    r->filled = 0;
+    r->whole.blob = blob_new(size);
+    r->wanted = size;
     return ERR_OK;
+}
+
+static void count_payload(struct frame_reader *r, size_t size)
+{
+    current_frame(r)->filled += size;
+    r->wanted -= size;
 }
 
 /* Copies bytes from *in into the current frame. */
 static void fill_frame(struct frame_reader *r, struct bytes *in)
 {
-    size_t wanted = r->blob->size - r->filled;
-    size_t size = in->size < wanted ? in->size : wanted;
-    memcpy(r->blob->data + r->filled, in->data, size);
-    r->filled += size;
+    struct partial_frame *p = current_frame(r);
+    size_t size = min_u64(in->size, r->wanted);
+    memcpy(p->blob->data + p->filled, in->data, size);
+    count_payload(r, size);
     in->data += size;
     in->size -= size;
 }
@@ -60,12 +96,13 @@ static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes
                      frame_callback *on_frame, void *ctx)
 {
     for (;;) {
-        if (r->blob != NULL) {
+        struct partial_frame *p = current_frame(r);
+        if (p->blob != NULL) {
             fill_frame(r, &in);
-            if (r->filled < r->blob->size) {
+            if (r->wanted > 0) {
                 return ERR_OK;
             }
-            if (!deliver(r, on_frame, ctx)) {
+            if (p->filled == p->blob->size && !deliver(p, on_frame, ctx)) {
                 return ERR_CANCELED;
             }
         }
@@ -86,11 +123,12 @@ static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes
 /* Reads the rest of a partial frame directly into its blob, and any further bytes into scratch. */
 static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scratch, size_t *direct)
 {
-    *direct = r->blob == NULL ? 0 : r->blob->size - r->filled;
+    struct partial_frame *p = current_frame(r);
+    *direct = p->blob == NULL ? 0 : r->wanted;
     if (*direct == 0) {
         return stream_read_some(s, scratch, FRAME_SCRATCH_BYTES);
     }
-    struct iovec parts[] = {{.iov_base = r->blob->data + r->filled, .iov_len = *direct},
+    struct iovec parts[] = {{.iov_base = p->blob->data + p->filled, .iov_len = *direct},
                             {.iov_base = scratch, .iov_len = FRAME_SCRATCH_BYTES}};
     return stream_read(s, parts, 2);
 }
@@ -98,7 +136,8 @@ static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scra
 enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
                               size_t frame_bytes_max, frame_callback *on_frame, void *ctx)
 {
-    for (int i = 0; i < READS_PER_EVENT; i++) {
+    for (int i = 0; i < (r->fragmented.blob != NULL ? FRAGMENT_READS_PER_EVENT : READS_PER_EVENT);
+         i++) {
         size_t direct;
         ssize_t got = read_into(r, s, scratch, &direct);
         if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
@@ -109,7 +148,7 @@ enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t 
         }
         size_t size = (size_t)got;
         size_t placed = size < direct ? size : direct;
-        r->filled += placed;
+        count_payload(r, placed);
         enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, on_frame, ctx);
         if (e != ERR_OK || size < direct + FRAME_SCRATCH_BYTES) {
             return e;
@@ -120,7 +159,8 @@ enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t 
 
 void frame_reader_close(struct frame_reader *r)
 {
-    blob_unref(r->blob);
+    blob_unref(r->whole.blob);
+    blob_unref(r->fragmented.blob);
     *r = (struct frame_reader){0};
 }
 
@@ -131,7 +171,7 @@ struct frame_queued {
     struct slice frame;
 };
 
-static struct frame_queued *queued_at(struct frame_queue *q, uint32_t i)
+static struct frame_queued *queued_at(const struct frame_queue *q, uint32_t i)
 {
     return &q->ring[(q->first + i) & (q->capacity - 1)];
 }
@@ -149,17 +189,64 @@ static void grow(struct frame_queue *q)
     q->first = 0;
 }
 
-void frame_queue_push(struct frame_queue *q, struct slice frame)
+static void insert(struct frame_queue *q, uint32_t position, struct slice payload, uint32_t prefix)
 {
-    ASSERT(frame.size <= UINT32_MAX);
     if (q->count == q->capacity) {
         grow(q);
     }
-    struct frame_queued *item = queued_at(q, q->count++);
-    uint32_t size = htobe32((uint32_t)frame.size);
-    memcpy(item->head, &size, sizeof size);
-    item->frame = slice_ref(frame);
-    q->bytes += FRAME_HEAD_BYTES + frame.size;
+    if (position < q->count) { /* Urgent frames are near the front, so move the items before. */
+        q->first = (q->first - 1) & (q->capacity - 1);
+        for (uint32_t i = 0; i < position; i++) {
+            *queued_at(q, i) = *queued_at(q, i + 1);
+        }
+    }
+    q->count++;
+    struct frame_queued *item = queued_at(q, position);
+    prefix = htobe32(prefix);
+    memcpy(item->head, &prefix, sizeof prefix);
+    item->frame = slice_ref(payload);
+    q->bytes += FRAME_HEAD_BYTES + payload.size;
+}
+
+void frame_queue_push(struct frame_queue *q, struct slice frame)
+{
+    ASSERT(frame.size < FRAGMENT_FLAG);
+    insert(q, q->count, frame, (uint32_t)frame.size);
+}
+
+void frame_queue_push_fragments(struct frame_queue *q, struct slice frame)
+{
+    ASSERT(frame.size < FRAGMENT_FLAG);
+    if (frame.size <= FRAME_FRAGMENT_BYTES) {
+        frame_queue_push(q, frame);
+        return;
+    }
+    while (frame.size > 0) {
+        struct slice fragment = frame;
+        fragment.size = min_u64(frame.size, FRAME_FRAGMENT_BYTES);
+        insert(q, q->count, fragment, FRAGMENT_FLAG | (uint32_t)frame.size);
+        frame.data += fragment.size;
+        frame.size -= fragment.size;
+    }
+}
+
+void frame_queue_push_urgent(struct frame_queue *q, struct slice frame)
+{
+    ASSERT(frame.size <= FRAME_FRAGMENT_BYTES);
+    if (q->fixed == 0 && q->sent_bytes > 0) {
+        q->fixed = 1;
+    }
+    insert(q, q->fixed++, frame, (uint32_t)frame.size);
+}
+
+uint32_t frame_queue_count_frames(const struct frame_queue *q)
+{
+    uint32_t frames = 0;
+    for (uint32_t i = 0; i < q->count; i++) {
+        const struct frame_queued *item = queued_at(q, i);
+        frames += (decode_length(item->head) & ~FRAGMENT_FLAG) == item->frame.size;
+    }
+    return frames;
 }
 
 /* Adds an iovec for base, omitting the *skip bytes already sent. */
@@ -175,11 +262,24 @@ static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t
     return 1;
 }
 
-static int build_iov(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE])
+/* Selects the items for one TLS write, which must be retried with the same bytes if it blocks.
+ * Returns their number. */
+static uint32_t fix_tls_items(struct frame_queue *q)
+{
+    uint32_t items = 0;
+    for (size_t size = 0; items < q->count && size < q->sent_bytes + TLS_WRITE_BYTES; items++) {
+        size += FRAME_HEAD_BYTES + queued_at(q, items)->frame.size;
+    }
+    q->fixed = items > q->fixed ? items : q->fixed;
+    return items;
+}
+
+static int build_iov(struct frame_queue *q, uint32_t items,
+                     struct iovec parts[2 * FRAMES_PER_WRITE])
 {
     int count = 0;
     size_t skip = q->sent_bytes;
-    for (uint32_t i = 0; i < q->count && i < FRAMES_PER_WRITE; i++) {
+    for (uint32_t i = 0; i < items && i < FRAMES_PER_WRITE; i++) {
         const struct frame_queued *item = queued_at(q, i);
         count += add_part(&parts[count], item->head, FRAME_HEAD_BYTES, &skip);
         count += add_part(&parts[count], item->frame.data, item->frame.size, &skip);
@@ -202,6 +302,7 @@ static void advance(struct frame_queue *q, size_t written)
         slice_close(&item->frame);
         q->first = (q->first + 1) & (q->capacity - 1);
         q->count--;
+        q->fixed -= q->fixed > 0;
     }
 }
 
@@ -210,7 +311,7 @@ void frame_queue_move(struct frame_queue *from, struct frame_queue *to)
     ASSERT(from->count > 0);
     ASSERT(from->sent_bytes == 0);
     struct slice frame = slice_ref(queued_at(from, 0)->frame);
-    frame_queue_push(to, frame);
+    frame_queue_push_fragments(to, frame);
     advance(from, FRAME_HEAD_BYTES + frame.size);
     slice_close(&frame);
 }
@@ -219,7 +320,8 @@ enum err frame_queue_send(struct frame_queue *q, struct stream *s)
 {
     while (q->count > 0) {
         struct iovec parts[2 * FRAMES_PER_WRITE];
-        ssize_t written = stream_write(s, parts, build_iov(q, parts));
+        uint32_t items = s->tls != NULL ? fix_tls_items(q) : q->count;
+        ssize_t written = stream_write(s, parts, build_iov(q, items, parts));
         if (written < 0) {
             return errno == EAGAIN || errno == EINTR ? ERR_BUSY : ERR_UNREACHABLE;
         }

@@ -1,4 +1,8 @@
-/* Stream framing with a four-byte big-endian length prefix. An empty frame is a ping or pong. */
+/* Stream framing with a four-byte big-endian length prefix. An empty frame is a ping or pong.
+ *
+ * A large frame can be sent in fragments, between which other, unfragmented frames may appear. The
+ * prefix of a fragment has its highest bit set and holds the number of bytes that remain of the
+ * frame. Every fragment but the last carries FRAME_FRAGMENT_BYTES. */
 #ifndef MK_NET_PEER_FRAMES_H
 #define MK_NET_PEER_FRAMES_H
 
@@ -11,15 +15,21 @@
 #include "net/stream.h"
 
 enum { FRAME_HEAD_BYTES = 4, FRAME_SCRATCH_BYTES = 64 * 1024 };
+enum { FRAME_FRAGMENT_BYTES = 8192 - FRAME_HEAD_BYTES }; /* Two fragments fill a TLS record. */
 
 /* ---- receiving ---- */
+
+struct partial_frame {
+    struct blob *blob; /* NULL if no frame is in progress */
+    size_t filled;
+};
 
 /* Zero-initialize before use. Holds no memory between frames. */
 struct frame_reader {
     uint8_t head[FRAME_HEAD_BYTES];
     uint32_t head_size;
-    struct blob *blob; /* partial frame, or NULL */
-    size_t filled;
+    struct partial_frame whole, fragmented;
+    size_t wanted; /* payload bytes before the next prefix */
 };
 
 /* Receives a borrowed frame, empty for a ping. Returns false to stop reading. Must not free the
@@ -29,7 +39,7 @@ typedef bool frame_callback(void *ctx, struct slice frame);
 /* Reads a bounded amount of data and delivers each complete frame in its own blob. scratch holds
  * FRAME_SCRATCH_BYTES and may be shared within a thread. Check stream_has_more() afterward for
  * buffered data. Errors: UNREACHABLE on EOF or failure; TOO_LARGE above frame_bytes_max (checked
- * before allocating); CANCELED if the callback returned false. */
+ * before allocating); INVALID for an inconsistent fragment; CANCELED if the callback returned false. */
 enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
                               size_t frame_bytes_max, frame_callback *on_frame, void *ctx);
 /* Like frame_reader_receive(), for a descriptor without TLS. */
@@ -50,14 +60,21 @@ struct frame_queue {
     struct frame_queued *ring;
     uint32_t capacity; /* power of two */
     uint32_t first;
-    uint32_t count;
+    uint32_t count;    /* frames and fragments */
+    uint32_t fixed;    /* leading items that an urgent frame must not overtake */
     size_t sent_bytes; /* bytes sent of the first frame, including its header */
     size_t bytes;      /* total unsent bytes, including headers */
 };
 
 /* Takes its own reference. An empty slice is a ping. */
 void frame_queue_push(struct frame_queue *q, struct slice frame);
-/* Moves the first frame, which must be entirely unsent, to the end of another queue. */
+/* Like frame_queue_push(), but splits a large frame so that urgent frames can interrupt it. */
+void frame_queue_push_fragments(struct frame_queue *q, struct slice frame);
+/* Queues a frame as early as possible, but after other urgent frames. */
+void frame_queue_push_urgent(struct frame_queue *q, struct slice frame);
+/* Returns the number of frames that have not been sent completely. */
+uint32_t frame_queue_count_frames(const struct frame_queue *q);
+/* Moves the first frame, which must be whole and unsent, to another queue as fragments. */
 void frame_queue_move(struct frame_queue *from, struct frame_queue *to);
 /* Writes as many frames as possible with vectored I/O. Errors: BUSY if the write would block;
  * UNREACHABLE. */

@@ -16,10 +16,13 @@ enum {
      * that a backlog of entries cannot block them. */
     SMALL_FRAME_BYTES = 4096,
     SMALL_RESERVE_BYTES = 256 * 1024,
-    /* Low-priority frames: queue limit, kernel send buffer low-water mark, and batch size. */
+    /* Low-priority frames: queue limit and batch size. */
     LOW_PRIORITY_BYTES_MAX = 4 << 20,
-    LOW_PRIORITY_UNSENT_BYTES = 64 * 1024,
     LOW_PRIORITY_BATCH_BYTES = 16 * 1024,
+    /* Low-water mark for unsent data in the kernel, which urgent frames cannot overtake. */
+    KERNEL_UNSENT_BYTES = 16 * 1024,
+    /* Limit on waiting urgent frames. It is reached only if the peer has stopped reading. */
+    URGENT_FRAMES_MAX = 1024,
     UNREACHABLE_WARN_US = 2000000,
     /* After an address change, the link stays open for this long so that the member at the previous
      * address can help commit the change. */
@@ -60,7 +63,7 @@ static void disconnect(struct link_out *o)
         o->readable = o->writable = NULL;
     }
     stream_close(&o->stream);
-    o->stats.dropped_frames += o->queue.count + o->low_priority.count;
+    o->stats.dropped_frames += frame_queue_count_frames(&o->queue) + o->low_priority.count;
     frame_queue_close(&o->queue);
     frame_queue_close(&o->low_priority);
     frame_reader_close(&o->reader);
@@ -202,7 +205,7 @@ static void connect_next(struct link_out *o)
     o->stream.fd = fd;
     o->state = LINK_CONNECTING;
     socket_set_user_timeout(fd, o->links->options.dead_after_ms);
-    socket_set_notsent_lowat(fd, LOW_PRIORITY_UNSENT_BYTES);
+    socket_set_notsent_lowat(fd, KERNEL_UNSENT_BYTES);
     o->readable = links_event(o->links, fd, EV_READ | EV_PERSIST, on_readable, o);
     o->writable = links_event(o->links, fd, EV_WRITE, on_writable, o);
     event_add(o->writable, NULL);
@@ -516,6 +519,8 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
         fail_link(o, errno == ETIMEDOUT ? "silent" : "closed by peer");
     } else if (e == ERR_TOO_LARGE) {
         fail_link(o, "oversized frame");
+    } else if (e == ERR_INVALID) {
+        fail_link(o, "malformed frame");
     }
 }
 
@@ -555,7 +560,7 @@ static void check_liveness(struct link_out *o)
     }
     if (o->ping_us == 0) {
         o->ping_us = now_us;
-        frame_queue_push(&o->queue, (struct slice){0});
+        frame_queue_push_urgent(&o->queue, (struct slice){0});
         mark_dirty(o);
     }
     loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
@@ -608,7 +613,7 @@ static bool has_capacity(const struct link_out *o, size_t size_bytes)
     return o->queue.count == 0 || o->queue.bytes + size_bytes <= limit;
 }
 
-void link_out_send(struct link_out *o, struct slice frame)
+void link_out_send(struct link_out *o, struct slice frame, bool urgent)
 {
     ASSERT(frame.size > 0);
     ASSERT(frame.size <= o->links->options.frame_bytes_max);
@@ -616,7 +621,11 @@ void link_out_send(struct link_out *o, struct slice frame)
         o->stats.dropped_frames++;
         return;
     }
-    frame_queue_push(&o->queue, frame);
+    if (urgent && o->queue.fixed < URGENT_FRAMES_MAX) {
+        frame_queue_push_urgent(&o->queue, frame);
+    } else {
+        frame_queue_push_fragments(&o->queue, frame);
+    }
     o->stats.sent_frames++;
     o->stats.sent_bytes += frame.size;
     mark_dirty(o);

@@ -67,8 +67,22 @@ static void send_frame(void *ctx, uint64_t peer, struct slice frame)
     struct links *l = ctx;
     struct link_out *o = links_find(l, peer);
     if (o != NULL) {
-        link_out_send(o, frame);
+        link_out_send(o, frame, false);
     }
+}
+
+static void send_urgent(void *ctx, uint64_t peer, struct slice frame)
+{
+    struct link_out *o = links_find(ctx, peer);
+    if (o != NULL) {
+        link_out_send(o, frame, true);
+    }
+}
+
+static bool is_congested(void *ctx, uint64_t peer)
+{
+    const struct link_out *o = links_find(ctx, peer);
+    return o != NULL && o->blocked;
 }
 
 static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
@@ -168,6 +182,8 @@ struct transport_port links_transport(struct links *l)
     return (struct transport_port){.ctx = l,
                                    .send = send_frame,
                                    .send_low_priority = send_low_priority,
+                                   .is_congested = is_congested,
+                                   .send_urgent = send_urgent,
                                    .set_peers = set_peers,
                                    .round_trip_us = round_trip_us,
                                    .duplicate = find_duplicate,

@@ -94,7 +94,7 @@ void link_out_set_address(struct link_out *o, const char *address);
 void link_out_retry_now(struct link_out *o);
 /* Dials or pings the peer's address to find out which process is listening there. */
 void link_out_probe(struct link_out *o);
-void link_out_send(struct link_out *o, struct slice frame);
+void link_out_send(struct link_out *o, struct slice frame, bool urgent);
 /* Returns false if the frame was dropped. */
 bool link_out_send_low_priority(struct link_out *o, struct slice frame);
 /* Writes queued frames at the end of a round. */

@@ -35,7 +35,13 @@ static struct peer_link *stream_link(struct snapshot_stream *s)
     return (struct peer_link *)((char *)s - offsetof(struct peer_link, stream));
 }
 
-/* ---- Stopping a transfer --------------------------------------------------------------------- */
+/* Returns true if unacknowledged chunks may still be waiting for bandwidth. Retransmitting them
+ * would only lengthen the queue. */
+static bool has_queued_chunks(const struct node *n, struct snapshot_stream *s)
+{
+    return s->next_bytes > s->stored_bytes &&
+           transport_is_congested(n->ports.transport, stream_link(s)->id);
+}
 
 /* ---- chunks --------------------------------------------------------------------------------- */
 
@@ -240,7 +246,8 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
     }
     if (reply->offset_bytes > s->stored_bytes) {
         advance_stream(n, s, reply->offset_bytes);
-    } else if (reply->sent_us >= s->moved_us && s->next_bytes > s->stored_bytes) {
+    } else if (reply->sent_us >= s->moved_us && s->next_bytes > s->stored_bytes &&
+               !has_queued_chunks(n, s)) {
         rewind_stream(n, s, reply->offset_bytes);
     }
     fill_window(n, s);
@@ -252,7 +259,7 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
 static void on_timeout(struct node *n, struct snapshot_stream *s)
 {
     struct peer_link *o = stream_link(s);
-    if (!o->up || s->releasing) {
+    if (!o->up || s->releasing || has_queued_chunks(n, s)) {
         s->due_us = node_now(n) + reply_timeout_us(n);
     } else if (s->held == NULL) {
         start_transfer(n, s);

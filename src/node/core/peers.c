@@ -374,6 +374,21 @@ static void hold_append(struct node *n, struct peer_link *o, const struct raft_m
     drain_held_appends(n, o);
 }
 
+static void send_urgent(struct node *n, const struct raft_message *m)
+{
+    buffer_clear(&n->scratch);
+    raft_message_encode(m, NULL, (struct bytes){0}, &n->scratch);
+    struct slice frame = slice_copy(buffer_bytes(&n->scratch));
+    n->ports.transport->send_urgent(n->ports.transport->ctx, m->to, frame);
+    slice_close(&frame);
+}
+
+/* Returns true for the small messages that leases and elections depend on. */
+static bool is_urgent(enum raft_message_type type)
+{
+    return type != RAFT_MESSAGE_APPEND && type != RAFT_MESSAGE_INSTALL_SNAPSHOT;
+}
+
 /* A heartbeat overtakes any queued appends, so its prev is set to the position that precedes them.
  * Otherwise the follower would reject the heartbeat and trigger a retransmission. */
 static void send_heartbeat(struct node *n, const struct raft_message *m)
@@ -388,11 +403,19 @@ static void send_heartbeat(struct node *n, const struct raft_message *m)
         }
     }
     encode_and_send(n, &heartbeat, NULL);
+    /* The heartbeat above stays in order so that it can detect lost appends. On a congested link, a
+     * copy that matches every log goes ahead to renew the lease. */
+    if (transport_is_congested(n->ports.transport, m->to)) {
+        heartbeat.append.prev = (struct raft_pos){0};
+        send_urgent(n, &heartbeat);
+    }
 }
 
 void peers_send(struct node *n, const struct raft_message *m)
 {
-    if (m->type != RAFT_MESSAGE_APPEND) {
+    if (is_urgent(m->type) && transport_is_congested(n->ports.transport, m->to)) {
+        send_urgent(n, m);
+    } else if (m->type != RAFT_MESSAGE_APPEND) {
         encode_and_send(n, m, NULL);
     } else if (m->append.count == 0) {
         send_heartbeat(n, m);

@@ -484,7 +484,8 @@ void proposals_tick(struct node *n, uint64_t now_us)
         const struct pending *first = pending_find(p, x->session, x->seq);
         pending_expire(n, x, timeout_error(n, first));
     }
-    if (!node_is_leader(n)) {
+    /* On a congested link, overdue commands may not even have left this node. */
+    if (!node_is_leader(n) && !transport_is_congested(n->ports.transport, n->leader)) {
         requeue_overdue(n, now_us);
     }
     if (!TAILQ_EMPTY(&p->queued)) {

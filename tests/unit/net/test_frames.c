@@ -77,9 +77,57 @@ static void send_all_sizes(struct stream *from, struct stream *to)
     assert_int_equal(q.count, 0);
     assert_memory_equal(t.sizes, sizes, sizeof sizes);
     assert_int_equal(t.sum, sum);
-    assert_null(r.blob); /* No buffer is held between frames. */
+    assert_null(r.whole.blob); /* No buffer is held between frames. */
     frame_queue_close(&q);
     frame_reader_close(&r);
+}
+
+/* Checks that urgent frames overtake a frame whose transmission has already blocked. */
+static void interrupt_large_frame(struct stream *from, struct stream *to)
+{
+    static const size_t sizes[] = {1, 2, FRAME_MAX, 3};
+    struct frame_queue whole = {0}, q = {0};
+    struct frame_reader r = {0};
+    struct received t = {0};
+    uint32_t sum = 0;
+    assert_int_equal(setsockopt(from->fd, SOL_SOCKET, SO_SNDBUF, &(int){50000}, sizeof(int)), 0);
+    push(&whole, FRAME_MAX, 1, &sum);
+    frame_queue_move(&whole, &q);
+    push(&q, 3, 2, &sum);
+    assert_int_equal(frame_queue_send(&q, from), ERR_BUSY);
+    for (size_t size = 1; size <= 2; size++) {
+        struct slice urgent = slice_copy(bytes_of("ab", size));
+        sum += byte_sum(urgent.data, size);
+        frame_queue_push_urgent(&q, urgent);
+        slice_close(&urgent);
+    }
+    assert_int_equal(frame_queue_count_frames(&q), 4);
+    while (t.count < 4) {
+        assert_int_not_equal(frame_queue_send(&q, from), ERR_UNREACHABLE);
+        assert_int_equal(frame_reader_receive(&r, to, scratch, FRAME_MAX, on_frame, &t), ERR_OK);
+    }
+    assert_memory_equal(t.sizes, sizes, sizeof sizes);
+    assert_int_equal(t.sum, sum);
+    frame_queue_close(&whole);
+    frame_queue_close(&q);
+    frame_reader_close(&r);
+}
+
+static void inconsistent_fragment_is_rejected(void **state)
+{
+    (void)state;
+    int fds[2];
+    make_pair(fds);
+    static const uint8_t first[FRAME_HEAD_BYTES + FRAME_FRAGMENT_BYTES] = {0x80, 0, 0x20, 0};
+    for (int i = 0; i < 2; i++) { /* The repetition would overflow the frame. */
+        assert_int_equal(write(fds[0], first, sizeof first), sizeof first);
+    }
+    struct frame_reader r = {0};
+    struct received t = {0};
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t), ERR_INVALID);
+    frame_reader_close(&r);
+    close(fds[0]);
+    close(fds[1]);
 }
 
 static void frames_of_all_sizes_arrive_intact_and_in_order(void **state)
@@ -89,6 +137,7 @@ static void frames_of_all_sizes_arrive_intact_and_in_order(void **state)
     make_pair(fds);
     struct stream from = {.fd = fds[0]}, to = {.fd = fds[1]};
     send_all_sizes(&from, &to);
+    interrupt_large_frame(&from, &to);
     stream_close(&from);
     stream_close(&to);
 }
@@ -112,6 +161,7 @@ static void frames_arrive_intact_over_tls(void **state)
         e = tls_stream_handshake(to.tls, NULL) != ERR_OK ? ERR_BUSY : e;
     }
     send_all_sizes(&from, &to);
+    interrupt_large_frame(&from, &to);
     stream_close(&from);
     stream_close(&to);
     tls_free(tls);
@@ -150,7 +200,7 @@ static void oversized_frame_is_rejected_at_header(void **state)
     send_raw(fds[0], "\xff\xff\xff\xff", 4);
     assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t),
                      ERR_TOO_LARGE);
-    assert_null(r.blob);
+    assert_null(r.whole.blob);
     assert_int_equal(t.count, 0);
     frame_reader_close(&r);
 
@@ -236,6 +286,7 @@ int main(void)
         cmocka_unit_test(frames_of_all_sizes_arrive_intact_and_in_order),
         cmocka_unit_test(frames_arrive_intact_over_tls),
         cmocka_unit_test(frames_arrive_byte_by_byte),
+        cmocka_unit_test(inconsistent_fragment_is_rejected),
         cmocka_unit_test(oversized_frame_is_rejected_at_header),
         cmocka_unit_test(eof_inside_frame_closes_stream),
         cmocka_unit_test(callback_can_stop_reading),

@@ -738,6 +738,7 @@ static void slow_peer_queue_reserves_space_for_small_frames(void **state)
     /* Queued frames arrive when the peer resumes reading. */
     struct buffer in = {0};
     uint64_t expected = stats_of(1, 2).sent_bytes + 4 * stats_of(1, 2).sent_frames;
+    expected += 4 * s.sent_frames * (sizeof large / FRAME_FRAGMENT_BYTES); /* Extra prefixes. */
     run_until(loop, !is_closed(d.fd, &in) && in.size == expected);
     assert_memory_equal(in.data + in.size - 9, "heartbeat", 9);
     buffer_close(&in);
