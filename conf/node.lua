@@ -75,6 +75,9 @@ return {
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 
+  -- A leader whose disk stalls keeps leading for this long and then transfers leadership.
+  disk_timeout_ms = 10000,
+
   -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an
   -- election as soon as a guardian reports that the leader has exited. They should normally stay
   -- enabled.

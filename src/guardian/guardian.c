@@ -33,8 +33,7 @@ enum {
     REAP_TIMEOUT_US = 2000000, /* Killed children normally exit within microseconds. */
     EXIT_PROOF_RETRY_US = 5000000,
     FLUSH_TIMEOUT_US = 100000,
-    LEASE_WAIT_MAX_US = 500000, /* A later exit proof would not speed up failover. */
-    FDS_FIXED = 3,              /* signals, wake, alarm */
+    FDS_FIXED = 3, /* signals, wake, alarm */
     /* A limit of 0 does not stop dumps to a core_pattern pipe, but 1 does. */
     NO_CORE = 1,
 };
@@ -50,9 +49,9 @@ struct guardian {
     pid_t node;   /* 0 if not running. */
     bool stopped; /* Stopped by a signal such as SIGSTOP. */
     uint64_t started_us;
-    uint64_t start_due_us; /* Time of the next restart. */
-    uint64_t delay_us;     /* Current backoff. */
-    uint8_t incarnation[16];
+    uint64_t start_due_us;                 /* Time of the next restart. */
+    uint64_t delay_us;                     /* Current backoff. */
+    uint8_t seed[EXIT_PROOF_SECRET_BYTES]; /* Source of the running node's exit proof. */
 
     struct exit_notices *notices;
     struct cleanups cleanups;
@@ -105,10 +104,12 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
 
 static void start_node(struct guardian *g)
 {
-    if (getrandom(g->incarnation, sizeof g->incarnation, 0) != sizeof g->incarnation) {
+    if (getrandom(g->seed, sizeof g->seed, 0) != sizeof g->seed) {
         abort(); /* Cannot happen: getrandom() blocks until it is seeded. */
     }
-    page_prepare(g->page, g->incarnation);
+    uint8_t secret[EXIT_PROOF_SECRET_BYTES];
+    exit_proof_derive_secret(g->seed, EXIT_PROOF_DELEGATED_MAX_US, secret);
+    page_prepare(g->page, secret);
     g->peers_seen = 0;
     g->ready_notified = false;
     g->killed_for_hang = false;
@@ -235,19 +236,6 @@ static bool kill_orphans(struct guardian *g)
     }
 }
 
-/* Waits for delegated leases to expire. Returns false if that would take too long. */
-static bool wait_for_delegated_leases(const struct guardian *g)
-{
-    uint64_t until_us = atomic_load(&g->page->delegated_until_us), now = now_us();
-    if (until_us > now + LEASE_WAIT_MAX_US) {
-        return false;
-    }
-    if (until_us > now) {
-        poll(NULL, 0, (int)((until_us - now) / 1000) + 1);
-    }
-    return true;
-}
-
 static void reveal(struct guardian *g, const struct exit_proof *proof)
 {
     exit_notices_send(g->notices, proof, now_us(), EXIT_PROOF_RETRY_US);
@@ -262,13 +250,8 @@ static void send_exit_proof(struct guardian *g)
                                    "will wait for the election timeout");
         return;
     }
-    if (!wait_for_delegated_leases(g)) {
-        log_info(g->options->log, "not sending exit proof: clients still hold delegated leases; "
-                                  "peers will wait for the election timeout");
-        return;
-    }
     struct exit_proof proof = {.id = g->page->node_id};
-    memcpy(proof.secret, g->incarnation, sizeof proof.secret);
+    exit_proof_derive_secret(g->seed, guardian_delegated_us(g->page, now_us()), proof.secret);
     reveal(g, &proof);
 }
 

@@ -1,11 +1,11 @@
 #include "node/node.h"
 
-#include <sha2.h>
 #include <string.h>
 
 #include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
+#include "wire/exit_proof.h"
 
 /* ---- the turn ------------------------------------------------------------------------------- */
 
@@ -94,6 +94,7 @@ void node_turn(struct node *n, const struct raft_event *event)
     }
 
     persist(n, event, &fx);
+    delegated_lease_save_inherited(n);
     if (fx.promise != NULL) {
         guardian_page_write_promise(n->ports.page, fx.promise);
     }
@@ -134,8 +135,13 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
         .now_us = node_now(n),
         .persisted = {.last = {.index = last.index, .term = last.term}, .write_seq = write_seq},
     };
+    disk_stall_record_write(n, event.now_us);
     node_turn(n, &event);
     log_cache_trim(&n->log, event.persisted.last);
+    if (n->proposals.blocked) { /* The write queue may have been full. */
+        n->proposals.blocked = false;
+        node_request_round(n);
+    }
     if (!STAILQ_EMPTY(&n->snapshot_take.waiters)) {
         node_request_round(n); /* A snapshot may be waiting for this write. */
     }
@@ -143,10 +149,7 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 
 static void hash_exit_proof(struct raft_exit_proof *proof)
 {
-    SHA2_CTX sha;
-    SHA256Init(&sha);
-    SHA256Update(&sha, proof->secret, sizeof proof->secret);
-    SHA256Final(proof->incarnation.hash, &sha);
+    proof->delegated_us = exit_proof_resolve_secret(proof->secret, proof->incarnation.hash);
 }
 
 void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
@@ -386,6 +389,8 @@ static const struct {
     {cluster_version_deadline, cluster_version_tick},
     {skip_deadline, skip_tick},
     {disk_full_deadline, disk_full_tick},
+    {disk_stall_deadline, disk_stall_tick},
+    {hook_events_deadline, hook_events_tick},
 };
 enum { TIMERS = sizeof timers / sizeof timers[0] };
 

@@ -40,6 +40,7 @@
 #include "node/node.h"
 #include "node/requests/delegated_lease.h"
 #include "node/requests/disk_full.h"
+#include "node/requests/disk_stall.h"
 #include "node/requests/kv_history.h"
 #include "node/requests/kv_ranges.h"
 #include "node/requests/proposals.h"
@@ -93,6 +94,7 @@ struct node {
     struct reconcile reconcile;
     struct machine_timers machine_timers;
     struct disk_full disk_full;
+    struct disk_stall disk_stall;
     struct cluster_version cluster_version;
     struct quota quota;
     struct stuck stuck;

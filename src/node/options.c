@@ -26,6 +26,7 @@ static struct raft_options make_raft_options(const struct config *c)
         .append_bytes_max = 1 << 20,
         .uncommitted_bytes_max = 64 << 20,
         .transfer_timeout_us = min_us,
+        .disk_timeout_us = c->disk_timeout_ms * MS,
         .prevote = c->prevote,
         .check_quorum = c->check_quorum,
         .fast_failover = c->fast_failover,

@@ -1,4 +1,5 @@
 /* Elections: §5.2, §5.4.1; pre-vote and disruption: thesis §9.6 and §4.2.3. */
+#include "base/min.h"
 #include "raft/raft_internal.h"
 
 /* ---- Election timer -------------------------------------------------------------------------- */
@@ -26,6 +27,7 @@ static void schedule_campaign(struct raft *r, uint64_t due_us)
 
 void election_reset_timer(struct raft *r)
 {
+    r->is_due_early = false;
     schedule_campaign(
         r, r->now_us + rng_range(&r->rng, r->options.election_min_us, r->options.election_max_us));
 }
@@ -57,6 +59,7 @@ void election_schedule_staggered(struct raft *r)
         bool has_priority = peer->id > r->options.self && peer->id != r->exit_proof.node_id;
         wait_us += peer->voter && has_priority ? STAGGER_US : 0;
     }
+    r->is_due_early = true;
     schedule_campaign(r, r->now_us + wait_us);
 }
 
@@ -149,7 +152,7 @@ static bool is_election_lost(const struct raft *r)
 static void request_votes(struct raft *r, bool prevote)
 {
     for (uint32_t i = 0; i < r->peers_count; i++) {
-        if (!r->peers[i].voter) {
+        if (!r->peers[i].voter || r->peers[i].granted) {
             continue;
         }
         struct raft_message *m = outbox_send(r, RAFT_MESSAGE_VOTE, r->peers[i].id);
@@ -161,6 +164,55 @@ static void request_votes(struct raft *r, bool prevote)
             .transfer_from = r->transfer_campaign ? r->transfer_from : 0,
             .exit_proof = r->exit_proof,
         };
+    }
+}
+
+/* Returns true if there can be no leader to disrupt, because it has exited or the cluster is new.
+ * The duration of such an election must not depend on the election timeout. */
+static bool is_election_urgent(const struct raft *r)
+{
+    return r->exit_proof.node_id != 0 || r->trail.last == 0;
+}
+
+/* In an urgent election, requests are repeated with exponential backoff, because a voter may still
+ * be starting, connecting or waiting for a promise to expire. */
+enum { RESEND_MIN_US = 20000, RESEND_MAX_US = 320000 };
+
+static void schedule_resend(struct raft *r, uint64_t interval_us)
+{
+    r->resend_interval_us = min_u64(interval_us, RESEND_MAX_US);
+    r->resend_due_us = is_election_urgent(r) ? r->now_us + r->resend_interval_us : UINT64_MAX;
+}
+
+uint64_t election_deadline(const struct raft *r)
+{
+    bool campaigning = r->role == RAFT_PRE_CANDIDATE || r->role == RAFT_CANDIDATE;
+    return campaigning ? min_u64(r->election_due_us, r->resend_due_us) : r->election_due_us;
+}
+
+void election_tick(struct raft *r)
+{
+    if (r->now_us < election_deadline(r)) {
+        return;
+    }
+    bool is_vote_pending = r->durable_term != r->term || r->durable_vote != r->vote;
+    if (r->now_us < r->election_due_us) {
+        request_votes(r, r->role == RAFT_PRE_CANDIDATE);
+        schedule_resend(r, 2 * r->resend_interval_us);
+    } else if (is_vote_pending && r->leader == 0) {
+        election_reset_timer(r); /* Another campaign would wait for the same disk. */
+    } else {
+        election_timeout(r);
+    }
+}
+
+/* The other voters' disks may be just as slow, in which case a fixed timeout would end every
+ * election before the votes arrive. */
+void election_allow_for_disk(struct raft *r, uint64_t took_us)
+{
+    uint64_t due_us = r->now_us + 2 * min_u64(took_us, r->options.disk_timeout_us);
+    if (r->leader == 0 && r->vote != 0 && due_us > r->election_due_us) {
+        r->election_due_us = due_us;
     }
 }
 
@@ -186,6 +238,7 @@ void election_campaign(struct raft *r, bool prevote)
     note->election_started.prevote = prevote;
     note->election_started.votes_needed = membership_voters(r) / 2 + 1;
     request_votes(r, prevote);
+    schedule_resend(r, RESEND_MIN_US);
 }
 
 static void on_election_won(struct raft *r)
@@ -197,12 +250,11 @@ static void on_election_won(struct raft *r)
     }
 }
 
-/* Retries a lost election with exponential backoff. After an exit proof, a split vote is still
- * possible and there is no need to wait for a full timeout. */
+/* Retries a lost urgent election with exponential backoff instead of after a full timeout. */
 static void schedule_retry(struct raft *r)
 {
     enum { SPREAD_US = 10000, DOUBLINGS_MAX = 4 };
-    if (r->role != RAFT_CANDIDATE || r->exit_proof.node_id == 0 || !is_election_lost(r)) {
+    if (r->role != RAFT_CANDIDATE || !is_election_urgent(r) || !is_election_lost(r)) {
         return;
     }
     uint32_t doublings = r->attempt < DOUBLINGS_MAX ? r->attempt : DOUBLINGS_MAX;
@@ -228,6 +280,7 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
     raft_peer(r, m->from)->granted = true;
     if (!prevote) {
         cluster_time_on_vote(r, m->cluster_time_us);
+        lease_observe_delegation(r, m->delegated_us);
     }
     bool own_vote = prevote || (r->durable_term == r->term && r->durable_vote == r->options.self);
     if (own_vote && majority_granted(r)) {
@@ -318,7 +371,7 @@ static void receive_prevote(struct raft *r, const struct raft_message *m)
         reply->term = m->term; /* A granted pre-vote echoes the requested term. */
         if (should_yield(r, m)) {
             raft_become_follower(r, r->term, RAFT_STEP_DOWN_REQUESTED);
-        } else if (is_campaign_staggered(r)) {
+        } else if (is_campaign_staggered(r) && r->is_due_early) {
             election_reset_timer(r); /* A candidate with a slow disk needs more than STAGGER_US. */
         }
     } else if (is_campaign_staggered(r) && !is_log_up_to_date(r, m->vote.last)) {
@@ -352,8 +405,10 @@ static void receive_request(struct raft *r, const struct raft_message *m)
         reject_vote(r, m->from);
         return;
     }
+    if (r->vote == 0) { /* Repeated requests must not postpone this node's campaign forever. */
+        election_reset_timer(r);
+    }
     r->vote = m->from;
-    election_reset_timer(r);
     struct raft_message *reply = outbox_send_grant(r, m->from);
     reply->vote_reply = (struct raft_vote_reply){.granted = true};
     reply->cluster_time_us = cluster_time_for_candidate(r, m->vote.last);

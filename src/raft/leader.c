@@ -1,6 +1,7 @@
 /* Leader side of AppendEntries (Figure 2, §5.3, §5.4.2), with pipelining (thesis §10.2.1). */
 #include <stddef.h>
 
+#include "base/min.h"
 #include "raft/raft_internal.h"
 
 /* ---- sending ------------------------------------------------------------------------------- */
@@ -232,7 +233,9 @@ static enum err check_proposal(const struct raft *r, uint64_t size_bytes)
     if (size_bytes > r->options.uncommitted_bytes_max) {
         return ERR_TOO_LARGE;
     }
-    uint64_t uncommitted_bytes = trail_bytes(&r->trail, r->commit_index + 1, r->trail.last + 1);
+    /* Followers can commit without this node's disk, so the write queue needs the same limit. */
+    raft_index settled = min_u64(r->commit_index, r->durable_index);
+    uint64_t uncommitted_bytes = trail_bytes(&r->trail, settled + 1, r->trail.last + 1);
     if (r->lead.transfer_target != 0 ||
         uncommitted_bytes + size_bytes > r->options.uncommitted_bytes_max) {
         return ERR_BUSY;
@@ -327,12 +330,13 @@ static bool check_quorum(struct raft *r)
     return true;
 }
 
-/* Returns the deadline of the oldest pending write. A leader with a stalled disk steps down so that
- * the cluster can make progress. */
+/* Returns the deadline of the oldest pending write. Stepping down is the last resort, after the
+ * node has failed to transfer leadership. */
 static uint64_t disk_due_us(const struct raft *r)
 {
     const struct write *oldest = writes_oldest(&r->writes);
-    return oldest == NULL ? UINT64_MAX : oldest->requested_us + raft_stall_timeout_us(&r->options);
+    uint64_t limit_us = 2 * r->options.disk_timeout_us;
+    return oldest == NULL || limit_us == 0 ? UINT64_MAX : oldest->requested_us + limit_us;
 }
 
 void leader_timeout(struct raft *r)

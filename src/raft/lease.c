@@ -1,6 +1,7 @@
 /* Promises and leases (thesis §6.4.1, with the promise made explicit; see ARCHITECTURE.md). */
 #include <string.h>
 
+#include "base/min.h"
 #include "raft/raft_internal.h"
 
 /* ---- Follower promises ----------------------------------------------------------------------- */
@@ -34,6 +35,26 @@ void lease_void_promise(struct raft *r)
     outbox_note(r, RAFT_NOTE_PROMISE_VOIDED);
 }
 
+/* ---- Delegated leases ------------------------------------------------------------------------ */
+
+/* The holder of a delegated lease outlives the leader. A majority has promises that cover the
+ * lease, and a node learns the remaining time from whatever ends its promise early: an exit proof
+ * or a message from a later leader. Votes report the time, so every later leader learns it too.
+ *
+ * The delegating node expresses the duration in terms of the fastest permitted clock. Counting it
+ * down on any clock is therefore safe, and passing it on needs no further allowance for drift. */
+void lease_observe_delegation(struct raft *r, uint64_t delegated_us)
+{
+    if (delegated_us > 0 && r->now_us + delegated_us > r->delegated_until_us) {
+        r->delegated_until_us = r->now_us + delegated_us;
+    }
+}
+
+uint64_t raft_delegated_until(const struct raft *r)
+{
+    return r->delegated_until_us;
+}
+
 /* ---- Exit proofs ----------------------------------------------------------------------------- */
 
 static bool is_incarnation_known(const struct raft_incarnation *incarnation)
@@ -60,8 +81,15 @@ bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation
 
 void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 {
+    if (c->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {
+        r->exit_proof = *c; /* This node has restarted and may have the only electable log. */
+        return;
+    }
     if (!r->options.fast_failover || !matches_promise(r, c)) {
         return;
+    }
+    if (r->promise.until_us > r->now_us) { /* A late proof overstates the remaining time. */
+        lease_observe_delegation(r, min_u64(c->delegated_us, r->promise.until_us - r->now_us));
     }
     lease_void_promise(r);
     r->exit_proof = *c;
@@ -76,17 +104,16 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 
 /* ---- Leader lease ---------------------------------------------------------------------------- */
 
-/* Returns the lease duration, reduced for the worst-case drift of both clocks. */
-static uint64_t effective_lease_us(const struct raft *r)
+uint64_t raft_effective_lease_us(const struct raft_options *o)
 {
-    uint64_t keep_permille = 1000 - 2 * (uint64_t)r->options.drift_permille;
-    return r->options.lease_us * keep_permille / 1000;
+    uint64_t keep_permille = 1000 - 2 * (uint64_t)o->drift_permille;
+    return o->lease_us * keep_permille / 1000;
 }
 
 uint64_t lease_until(const struct raft *r)
 {
     uint64_t sent_us = leader_quorum_ack_us(r);
-    return sent_us == 0 ? 0 : sent_us + effective_lease_us(r);
+    return sent_us == 0 ? 0 : sent_us + raft_effective_lease_us(&r->options);
 }
 
 /* Work started under the lease may still be running, so the former leader must not vote for another

@@ -42,6 +42,7 @@ struct raft *raft_new(const struct raft_options *options, const struct raft_boot
     r->cluster_time.resume_us = boot->cluster_time_us;
     r->promise = boot->promise;
     r->quiet_until_us = boot->quiet_until_us;
+    r->delegated_until_us = boot->delegated_until_us;
 
     r->installing.last = boot->incoming;
     r->installing.received_bytes = r->installing.stored_bytes = boot->incoming_bytes;
@@ -281,7 +282,7 @@ bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
         m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT ? m->install_snapshot.last.index : 0;
     return m->term <= r->term + AHEAD_MAX && m->term <= RAFT_PLAUSIBLE_MAX &&
            cluster_time_is_plausible(r, m->cluster_time_us) && lease_us <= LEASE_MAX_US &&
-           snapshot <= INDEX_MAX;
+           m->delegated_us <= RAFT_DELEGATED_MAX_US && snapshot <= INDEX_MAX;
 }
 
 static void receive_message(struct raft *r, const struct raft_event *event)
@@ -336,6 +337,9 @@ static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos las
             ASSERT(done.last.index == last.index);
             ASSERT(done.last.term == last.term);
         }
+        if (done.term != r->durable_term || done.vote != r->durable_vote) {
+            election_allow_for_disk(r, r->now_us - done.requested_us);
+        }
         r->durable_term = done.term;
         r->durable_vote = done.vote;
         if (done.hi > r->durable_index + 1) {
@@ -376,8 +380,8 @@ static void on_timeout(struct raft *r)
 {
     if (r->role == RAFT_LEADER) {
         leader_timeout(r);
-    } else if (r->now_us >= r->election_due_us) {
-        election_timeout(r);
+    } else {
+        election_tick(r);
     }
 }
 
@@ -502,7 +506,7 @@ void raft_step(struct raft *r, const struct raft_event *event, struct raft_effec
 
 uint64_t raft_deadline(const struct raft *r)
 {
-    return r->role == RAFT_LEADER ? leader_deadline(r) : r->election_due_us;
+    return r->role == RAFT_LEADER ? leader_deadline(r) : election_deadline(r);
 }
 
 /* ---- Accessors ------------------------------------------------------------------------------- */
@@ -544,7 +548,7 @@ void raft_status(const struct raft *r, struct raft_status *out)
     out->lease_until_us = raft_lease_until(r);
     out->promise = r->promise;
     out->noop_index = is_leader ? r->lead.noop_index : 0;
-    out->transferring = is_leader && r->lead.transfer_target != 0;
+    out->transferring = raft_is_transferring(r);
     out->members = raft_current_members(r);
     out->peers_count = r->peers_count;
     for (uint32_t i = 0; i < r->peers_count; i++) {
@@ -565,6 +569,17 @@ raft_term raft_current_term(const struct raft *r)
 raft_id raft_leader(const struct raft *r)
 {
     return r->leader;
+}
+
+bool raft_is_transferring(const struct raft *r)
+{
+    return r->role == RAFT_LEADER && r->lead.transfer_target != 0;
+}
+
+uint64_t raft_write_pending_since(const struct raft *r)
+{
+    const struct write *oldest = writes_oldest(&r->writes);
+    return oldest != NULL ? oldest->requested_us : UINT64_MAX;
 }
 
 raft_index raft_last_index(const struct raft *r)

@@ -65,18 +65,22 @@ struct raft_members {
     struct raft_member at[RAFT_MEMBERS_MAX];
 };
 
-/* SHA-256 of a process's 128-bit secret, or all zeros if unknown. */
+/* SHA-256 of a process's random secret, or all zeros if unknown. */
 struct raft_incarnation {
     uint8_t hash[32];
 };
 
 /* Proof that a process has exited: its secret, revealed by the guardian. Only the secret is
- * transmitted; the receiver computes the hash. */
+ * transmitted; the receiver derives the other fields from it. */
 struct raft_exit_proof {
     raft_id node_id; /* 0: none */
     uint8_t secret[16];
     struct raft_incarnation incarnation;
+    uint64_t delegated_us; /* Remaining duration of the leases that the process delegated. */
 };
+
+/* Maximum remaining duration of a delegated lease; see raft_delegated_until(). */
+enum { RAFT_DELEGATED_MAX_US = 5000000 };
 
 /* ---- Options and initialization -------------------------------------------------------------- */
 
@@ -94,10 +98,14 @@ struct raft_options {
     uint32_t window_entries, window_bytes;
     /* Maximum size of one append. */
     uint32_t append_entries_max, append_bytes_max;
-    /* Proposals beyond this limit fail with ERR_BUSY. */
+    /* Limit on entries that are uncommitted or not yet durable on the leader. Proposals beyond it
+     * fail with ERR_BUSY. */
     uint32_t uncommitted_bytes_max;
     /* Timeout for a leadership transfer. */
     uint64_t transfer_timeout_us;
+    /* Duration of a write after which the node should transfer leadership. The core steps down if
+     * it is still the leader after twice this time. 0 disables both. */
+    uint64_t disk_timeout_us;
     /* Maximum time to wait for an append that can carry a new commit index. 0 notifies followers
      * immediately. */
     uint64_t commit_delay_us;
@@ -112,6 +120,9 @@ static inline uint64_t raft_stall_timeout_us(const struct raft_options *o)
 {
     return 2 * o->election_min_us;
 }
+
+/* Returns the duration of the leader lease, reduced for the worst-case drift of both clocks. */
+uint64_t raft_effective_lease_us(const struct raft_options *o);
 
 /* Promise not to grant a vote or pre-vote to any node but the leader before until_us. The node
  * preserves the promise across restarts and passes it to raft_new(). */
@@ -134,7 +145,8 @@ struct raft_boot {
     /* No votes or pre-votes are granted before this time, because a new guardian has no record of
      * earlier promises. 0 for a new data directory. */
     uint64_t quiet_until_us;
-    uint64_t cluster_time_us; /* Highest cluster time on disk. */
+    uint64_t delegated_until_us; /* Includes the leases that this node delegated. */
+    uint64_t cluster_time_us;    /* Highest cluster time on disk. */
     /* Partially received snapshot to resume at incoming_bytes, or {0,0}. */
     struct raft_pos incoming;
     uint64_t incoming_bytes;
@@ -241,6 +253,7 @@ struct raft_message {
     raft_id to;
     raft_term term;
     uint64_t cluster_time_us; /* Sender's cluster time; see cluster_time.c. */
+    uint64_t delegated_us;    /* Time remaining until the sender's raft_delegated_until(). */
     union {
         struct raft_append append;
         struct raft_append_reply append_reply;
@@ -527,6 +540,13 @@ uint64_t raft_cluster_time_us(const struct raft *r, uint64_t now_us);
 bool raft_has_lease(const struct raft *r, uint64_t now_us);
 /* Returns the expiration of the leader lease, or 0 if there is none. */
 uint64_t raft_lease_until(const struct raft *r);
+/* Returns the time until which a lease delegated by an exited leader may be valid. A leader must
+ * not start or delegate leader-only work earlier. The node saves the value before the promise. */
+uint64_t raft_delegated_until(const struct raft *r);
+/* Returns true if this node is the leader and a transfer is in progress. */
+bool raft_is_transferring(const struct raft *r);
+/* Returns the time when the oldest pending write was requested, or UINT64_MAX if there is none. */
+uint64_t raft_write_pending_since(const struct raft *r);
 
 /* Asserts the core's invariants. The simulator calls this after every step. */
 void raft_check(const struct raft *r);

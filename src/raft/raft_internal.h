@@ -82,10 +82,14 @@ struct raft {
 
     struct raft_promise promise;
     uint64_t quiet_until_us;
-    struct raft_pos vote_floor; /* See RAFT_EVENT_VOTE_FLOOR. */
+    uint64_t delegated_until_us; /* See lease.c. Never decreases. */
+    struct raft_pos vote_floor;  /* See RAFT_EVENT_VOTE_FLOOR. */
 
     /* Election state. */
     uint64_t election_due_us;
+    bool is_due_early;      /* election_due_us is a staggered start, not a full timeout. */
+    uint64_t resend_due_us; /* Candidate: when to repeat its vote requests, or UINT64_MAX. */
+    uint64_t resend_interval_us;
     uint32_t attempt; /* Campaigns since the last known leader. */
     bool transfer_campaign;
     raft_id transfer_from;
@@ -176,6 +180,12 @@ void election_schedule(struct raft *r, uint64_t wait_us);
 /* Returns true if the vote floor prevents this node from campaigning. */
 bool election_below_floor(const struct raft *r);
 void election_set_floor(struct raft *r, struct raft_pos floor);
+/* Returns the time of the next election_tick(). */
+uint64_t election_deadline(const struct raft *r);
+/* Runs the timers of a node that is not the leader. */
+void election_tick(struct raft *r);
+/* Extends the current election after a write of the term or vote that took took_us. */
+void election_allow_for_disk(struct raft *r, uint64_t took_us);
 /* Handles expiration of the election timer. */
 void election_timeout(struct raft *r);
 /* Starts a pre-vote or an election. */
@@ -195,6 +205,8 @@ void lease_promise(struct raft *r, raft_id leader, uint64_t lease_us,
                    const struct raft_incarnation *incarnation);
 void lease_void_promise(struct raft *r);
 void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c);
+/* Records that a delegated lease may remain valid for delegated_us. */
+void lease_observe_delegation(struct raft *r, uint64_t delegated_us);
 /* Returns true if sender matches the exit proof that triggered the current election. */
 bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender);
 /* Returns the lease expiration, assuming worst-case clock drift. */

@@ -57,6 +57,7 @@ struct cluster_options cluster_defaults(uint64_t seed)
                 .append_bytes_max = 256 << 10,
                 .uncommitted_bytes_max = 4 << 20,
                 .transfer_timeout_us = 150 * MS,
+                .disk_timeout_us = 300 * MS,
                 .prevote = true,
                 .check_quorum = true,
                 .fast_failover = true,

@@ -9,7 +9,8 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* Array length of each message. The common fields are type, from, to, term and cluster_time_us. */
+/* Array length of each message. The common fields are type, from, to, term and cluster_time_us.
+ * They are followed by delegated_us, which is not counted here, only if it is nonzero. */
 enum {
     COMMON_FIELDS = 5,
     APPEND_FIELDS = COMMON_FIELDS + 7,
@@ -21,7 +22,7 @@ enum {
     INSTALL_SNAPSHOT_REPLY_FIELDS = COMMON_FIELDS + 6,
 };
 
-/* Covers the array header, 13 integers of up to 9 bytes, and 51 bytes for an exit proof. */
+/* Covers the array header, 14 integers of up to 9 bytes, and 51 bytes for an exit proof. */
 enum { MESSAGE_HEAD_BYTES_MAX = 192, ENTRY_HEAD_BYTES_MAX = 9 + 5 };
 
 size_t raft_message_overhead_bytes(const struct raft_message *m)
@@ -40,12 +41,15 @@ static void write_pos(struct buffer *out, struct raft_pos pos)
 
 static void write_common(struct buffer *out, const struct raft_message *m, uint32_t fields)
 {
-    write_array(out, fields);
+    write_array(out, fields + (m->delegated_us != 0));
     write_u64(out, (uint64_t)m->type + RAFT_WIRE_TYPE_BASE);
     write_u64(out, m->from);
     write_u64(out, m->to);
     write_u64(out, m->term);
     write_u64(out, m->cluster_time_us);
+    if (m->delegated_us != 0) {
+        write_u64(out, m->delegated_us);
+    }
 }
 
 static void write_append(struct buffer *out, const struct raft_append *a,
@@ -310,13 +314,18 @@ static void read_common(struct reader *r, struct raft_message *m)
         return;
     }
     m->type = (enum raft_message_type)(type - RAFT_WIRE_TYPE_BASE);
-    if (fields != field_count(m->type)) {
+    bool has_delegation = fields == field_count(m->type) + 1;
+    if (fields != field_count(m->type) && !has_delegation) {
         reader_fail(r, ERR_INVALID);
     }
     m->from = read_u64(r);
     m->to = read_u64(r);
     m->term = read_u64(r);
     m->cluster_time_us = read_u64(r);
+    m->delegated_us = has_delegation ? read_u64(r) : 0;
+    if (has_delegation && m->delegated_us == 0) {
+        reader_fail(r, ERR_INVALID);
+    }
 }
 
 static void read_fields(struct reader *r, struct raft_decoded *out)

@@ -112,6 +112,7 @@ static void set_options(struct raft_options *o, const struct words *w)
     *o = (struct raft_options){
         .election_min_us = get_number(w, "election", 150000),
         .election_max_us = 2 * get_number(w, "election", 150000),
+        .disk_timeout_us = 150000,
         .heartbeat_us = get_number(w, "heartbeat", 50000),
         .lease_us = get_number(w, "lease", 150000),
         .drift_permille = 100,
@@ -308,6 +309,7 @@ static void run_simple(struct cluster *c, const struct words *w)
         uint64_t life = get_number(w, "life", c->nodes[dead].life);
         event.type = RAFT_EVENT_EXIT_PROOF;
         event.exit_proof.node_id = dead;
+        event.exit_proof.delegated_us = get_number(w, "delegated", 0);
         event.exit_proof.incarnation = cluster_incarnation(dead, life);
     }
     cluster_step(c, operand(w, 1), &event, NULL);

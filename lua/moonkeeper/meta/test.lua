@@ -91,6 +91,7 @@ function t.fail(message) end
 ---@field seed integer? Default: the test's seed.
 ---@field election_ms integer[]? Default: { 1000, 1200 }.
 ---@field heartbeat_ms integer? Default: 100.
+---@field disk_timeout_ms integer? Default: 10000.
 ---@field network "lan"|"cloud"|"wan"|nil Latency preset, with mean round trips of 0.3, 2 and 30 ms.
 ---@field latency_ms number[]? One-way latency range, which overrides `network`. Default: { 1, 3 }.
 ---@field loss number? Probability per frame. Default: 0.

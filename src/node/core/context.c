@@ -27,12 +27,15 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
     membership_to_raft(&n->members.stack[0].members, &boot.members);
     struct guardian_page *page = n->ports.page;
     bool known = guardian_page_read_promise(page, &boot.promise);
-    if ((page->guardian_is_new && !recovered->fresh) || !known) {
+    /* A promise is acknowledged only after the leader's term is durable. */
+    bool may_have_promised = !recovered->fresh && recovered->term > 0;
+    if ((page->guardian_is_new && may_have_promised) || !known) {
         /* Earlier promises are unknown, so wait until the longest possible one has expired. */
         uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
         page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
     }
     boot.quiet_until_us = page->quiet_until_us;
+    boot.delegated_until_us = page->delegated_until_us;
     n->raft = raft_new(&options, &boot);
 }
 

@@ -15,6 +15,7 @@ struct hook_events {
     uint64_t lease_until_us; /* Last value published to scripts. */
     raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
     raft_index ready_index;
+    raft_term work_term;     /* Term in which leader_ready was emitted. */
     bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
     struct buffer fields;    /* scratch */
     struct script_view view; /* scratch */
@@ -22,7 +23,13 @@ struct hook_events {
 };
 
 void hook_events_note(struct node *n, const struct raft_note *note);
+/* Records that this leader has applied its no-op. The leader_ready event follows as soon as the
+ * leases that earlier leaders delegated have expired. */
 void hook_events_leader_ready(struct node *n, raft_index index);
+/* Returns true if this node may start or delegate leader-only work while it holds the lease. */
+bool hook_events_can_work(const struct node *n);
+uint64_t hook_events_deadline(const struct node *n);
+void hook_events_tick(struct node *n, uint64_t now_us);
 /* Emits an event to hooks and the observer. fields is a MessagePack map. */
 void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields);
 /* Emits a snapshot event. kind is "created", "sent" or "installed". */

@@ -1,25 +1,35 @@
-/* Implements the "lead" method. No other node can become leader while a delegated lease is valid:
+/* Implements the "lead" method. No other node starts leader-only work while a delegated lease is
+ * valid:
  *
  *   - It ends before the leader lease, allowing for a margin and clock drift.
  *   - A leadership transfer waits until it is released or expires.
- *   - The guardian delays the exit proof until it expires.
+ *   - The exit proof states its remaining time, which later leaders wait out (raft/lease.c).
  *
- * Delegated leases are local to the node and do not survive a restart. */
+ * Delegated leases are local to the node and cannot be renewed after a restart. */
+#include "base/min.h"
 #include "node/node_internal.h"
+#include "wire/exit_proof.h"
 #include "wire/writer.h"
 
-enum {
-    MARGIN_US = 10000,         /* Time allowed for killing the holder's processes. */
-    DRIFT_DIVISOR = 10,        /* A holder's clock may run up to 10% slow. */
-    DURATION_US_MAX = 5000000, /* Cap, regardless of the leader lease. */
-};
+enum { MARGIN_US = 10000 }; /* Time allowed for killing the holder's processes. */
 
-static uint64_t compute_expiration(const struct node *n)
+_Static_assert((int)RAFT_DELEGATED_MAX_US == (int)EXIT_PROOF_DELEGATED_MAX_US,
+               "an exit proof must be able to state any delegated time");
+
+/* Extends a lease as far as the leader lease allows. Returns the duration for the holder, or 0. The
+ * recorded expiration assumes that the holder has the slowest clock and this node the fastest. */
+static uint64_t extend_lease(const struct node *n, struct delegated_lease *lease, uint64_t holder)
 {
     uint64_t until_us = raft_lease_until(n->raft), now_us = node_now(n);
-    uint64_t limit_us = now_us + DURATION_US_MAX;
-    until_us = until_us < limit_us ? until_us : limit_us;
-    return until_us > now_us + MARGIN_US ? until_us - MARGIN_US : 0;
+    if (until_us <= now_us + MARGIN_US) {
+        return 0;
+    }
+    uint64_t fast = 1000 + n->options.raft.drift_permille;
+    uint64_t slow = 1000 - n->options.raft.drift_permille;
+    uint64_t duration_us = min_u64(until_us - now_us, RAFT_DELEGATED_MAX_US * slow / fast);
+    lease->holder = holder;
+    lease->until_us = max_u64(lease->until_us, now_us + duration_us * fast / slow);
+    return duration_us - MARGIN_US;
 }
 
 uint64_t delegated_lease_until(const struct node *n)
@@ -35,6 +45,19 @@ uint64_t delegated_lease_until(const struct node *n)
 bool delegated_lease_is_active(const struct node *n)
 {
     return delegated_lease_until(n) > node_now(n);
+}
+
+static void save_expiration(struct node *n)
+{
+    n->ports.page->delegated_until_us =
+        max_u64(delegated_lease_until(n), raft_delegated_until(n->raft));
+}
+
+void delegated_lease_save_inherited(struct node *n)
+{
+    if (raft_delegated_until(n->raft) > n->ports.page->delegated_until_us) {
+        save_expiration(n);
+    }
 }
 
 /* Returns the holder's slot or a free slot, or NULL if the table is full. */
@@ -72,14 +95,14 @@ static void write_reply(struct node *n, uint64_t duration_us, struct buffer *res
     write_text(result, "token");
     write_u64(result, duration_us > 0 ? n->hook_events.ready_index : 0);
     write_text(result, "duration_us");
-    write_u64(result, duration_us - duration_us / DRIFT_DIVISOR);
+    write_u64(result, duration_us);
 }
 
 static bool can_delegate(const struct node *n, const struct delegated_lease *lease, uint64_t holder)
 {
     bool is_renewal = lease->holder == holder && lease->until_us > node_now(n);
-    return node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft) &&
-           !n->failed && (is_renewal || !n->transfer.active);
+    return hook_events_can_work(n) && !raft_is_transferring(n->raft) &&
+           (is_renewal || !n->transfer.active);
 }
 
 enum err delegated_lease_request(struct node *n, uint64_t holder, bool done, struct buffer *result)
@@ -88,15 +111,14 @@ enum err delegated_lease_request(struct node *n, uint64_t holder, bool done, str
     if (lease == NULL) {
         return ERR_BUSY;
     }
-    uint64_t until_us = !done && can_delegate(n, lease, holder) ? compute_expiration(n) : 0;
-    uint64_t now_us = node_now(n);
-    if (until_us > now_us) {
-        *lease = (struct delegated_lease){.holder = holder, .until_us = until_us};
+    uint64_t duration_us = 0;
+    if (!done && can_delegate(n, lease, holder)) {
+        duration_us = extend_lease(n, lease, holder);
     } else if (done && lease->holder == holder) {
         lease->until_us = 0;
     }
-    atomic_store(&n->ports.page->delegated_until_us, delegated_lease_until(n));
-    write_reply(n, until_us > now_us ? until_us - now_us : 0, result);
+    save_expiration(n);
+    write_reply(n, duration_us, result);
     if (done) {
         transfer_resume_if_idle(n);
     }

@@ -20,6 +20,8 @@ struct delegated_leases {
 /* Renews a holder's lease, or releases it if done is set, and writes the reply. Errors: BUSY (too
  * many holders). */
 enum err delegated_lease_request(struct node *n, uint64_t holder, bool done, struct buffer *result);
+/* Saves raft_delegated_until() in the guardian page, so that it survives a restart. */
+void delegated_lease_save_inherited(struct node *n);
 bool delegated_lease_is_active(const struct node *n);
 uint64_t delegated_lease_until(const struct node *n);
 

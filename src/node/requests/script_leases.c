@@ -1,8 +1,10 @@
 #include <sha2.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "machine/kv.h"
 #include "node/node_internal.h"
+#include "wire/exit_proof.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
 
@@ -16,7 +18,12 @@ enum {
 
 static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_STRING_LENGTH])
 {
-    return SHA256Data(secret, SECRET_BYTES, out);
+    uint8_t hash[SHA256_DIGEST_LENGTH];
+    exit_proof_resolve_secret(secret, hash);
+    for (size_t i = 0; i < sizeof hash; i++) {
+        snprintf(out + 2 * i, 3, "%02x", hash[i]);
+    }
+    return out;
 }
 
 /* ---- release -------------------------------------------------------------------------------- */

@@ -7,7 +7,7 @@ const struct event_kind event_kinds[] = {
     {"leader_elected", STATE_LEADER, "leader_id, addr, is_self",
      "a leader was elected; fires on each node when it learns the result"},
     {"leader_ready", STATE_LEADING, "index, token",
-     "this node is the leader and has committed and applied its first entry"},
+     "this node is the leader, has applied its first entry and may start leader-only work"},
     {"leader_lost", STATE_LEADER, "last_leader_id, reason",
      "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term or "
      "stepped_down"},

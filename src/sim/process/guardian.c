@@ -4,6 +4,7 @@
 
 #include "base/assert.h"
 #include "sim/process/internal.h"
+#include "wire/exit_proof.h"
 
 /* Retry period for exit proofs, and the uptime after which the restart backoff resets. */
 enum { EXIT_PROOF_RETRY_US = 5000000, STEADY_US = 5000000 };
@@ -16,7 +17,8 @@ static void new_incarnation(struct sim_process *p)
     p->page.guardian_is_new = p->page.starts == 0 && !p->skip_promise_wait;
     p->skip_promise_wait = false;
     p->page.starts++;
-    sim_process_entropy(p, p->page.incarnation, sizeof p->page.incarnation);
+    sim_process_entropy(p, p->exit_proof_seed, sizeof p->exit_proof_seed);
+    exit_proof_derive_secret(p->exit_proof_seed, EXIT_PROOF_DELEGATED_MAX_US, p->page.incarnation);
     p->page.ready = false;
 }
 
@@ -90,15 +92,13 @@ static void on_reaped(void *ctx, uint64_t generation)
     if (generation != p->guardian_generation || !p->guardian) {
         return;
     }
-    if (atomic_load(&p->page.delegated_until_us) > sim_clock_now_us(sim_process_clock(p))) {
-        return; /* a delegated lease is still active */
-    }
     reveal(p, p->last_exit_proof);
 }
 
 static void prepare_exit_proof(struct sim_process *p)
 {
-    memcpy(p->last_exit_proof, p->page.incarnation, sizeof p->last_exit_proof);
+    uint64_t delegated_us = guardian_delegated_us(&p->page, sim_clock_now_us(sim_process_clock(p)));
+    exit_proof_derive_secret(p->exit_proof_seed, delegated_us, p->last_exit_proof);
     p->has_exit_proof = true;
 }
 

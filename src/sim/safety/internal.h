@@ -105,6 +105,8 @@ struct safety {
     uint64_t elapsed_us;         /* highest cluster time seen on any node */
     int64_t min_lead_us;         /* minimum lead of cluster time over the fastest allowed clock */
     uint64_t work_token;         /* highest fencing token used by a leader-only task */
+    uint64_t delegated_until_us; /* world time at which the last delegated lease expires */
+    uint32_t delegator; /* host + 1 of the process that delegated it; 0 after that host restarts */
     struct raft_decoded decoded; /* scratch */
     struct raft_status status;   /* scratch */
     struct singleton_model singleton;

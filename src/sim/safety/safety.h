@@ -21,6 +21,7 @@
  *   Commit hooks: see each entry once per run, in order, except for reported gaps.
  *   Leader-only tasks: never run after tasks of a newer leader have started.
  *   Singletons: a holder's code, processes and cleanup finish before the next holder starts.
+ *   Delegated leases: expire before another process starts or delegates leader-only work.
  *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_SAFETY_H
 #define MK_SIM_SAFETY_SAFETY_H
@@ -91,6 +92,10 @@ void safety_fail(struct safety *s, uint32_t host, const char *rule, const char *
 
 /* Discards the durability state and obligations of a host whose disk was wiped. */
 void safety_reset_disk(struct safety *s, uint32_t host);
+
+/* Records a lease that host delegated in reply to a request made at sent_us in world time. */
+void safety_record_delegation(struct safety *s, uint32_t host, uint64_t sent_us,
+                              uint64_t duration_us);
 
 /* Disables lease checks after clocks have exceeded the drift bound. */
 void safety_disable_lease_checks(struct safety *s);

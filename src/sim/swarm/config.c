@@ -17,6 +17,7 @@ static void randomize_raft(struct rng *rng, struct raft_options *raft)
     raft->heartbeat_us = raft->election_min_us / rng_range(rng, 2, 6);
     raft->lease_us = raft->election_min_us * rng_range(rng, 50, 101) / 100;
     raft->transfer_timeout_us = raft->election_min_us;
+    raft->disk_timeout_us = raft->election_min_us * PICK(rng, 1, 3, 10);
     raft->window_entries = (uint32_t)PICK(rng, 4, 64, 1024);
     raft->window_bytes = (uint32_t)PICK(rng, 2000, 64 << 10, 1 << 20);
     raft->append_entries_max = (uint32_t)PICK(rng, 1, 16, 256);

@@ -1,5 +1,5 @@
-/* Tests leases that the leader delegates to external processes. No other node may become leader
- * before a delegated lease expires. */
+/* Tests leases that the leader delegates to external processes. No other node may start leader-only
+ * work before a delegated lease expires. */
 #include <inttypes.h>
 #include <stdlib.h>
 
@@ -71,27 +71,92 @@ static void lease_holders_are_limited(void **ctx)
     rig_end(c);
 }
 
-static void exit_proof_waits_for_delegated_leases(void **ctx)
+/* Starts a cluster whose leases are much longer than elections and restarts. */
+static struct cluster *start_with_long_leases(uint32_t nodes)
+{
+    struct cluster_options o = cluster_defaults(1);
+    o.nodes = nodes;
+    o.raft.lease_us = o.raft.election_min_us = 4 * SECOND;
+    o.raft.election_max_us = 5 * SECOND;
+    return rig_start_with(&o);
+}
+
+/* Returns the time when a leader first delegates a lease to another holder. */
+static uint64_t await_delegation(struct cluster *c)
+{
+    struct reply a;
+    for (int i = 0; i < 1000; i++) {
+        if (cluster_leader(c) != CLUSTER_NO_HOST &&
+            request_lease(c, cluster_leader(c), "[2]", &a) > 0) {
+            return world_now_us(cluster_world(c));
+        }
+        assert_true(cluster_run(c, 10 * MS));
+    }
+    fail_msg("no lease was delegated");
+    return 0;
+}
+
+/* Crashes the leader and checks that it is replaced long before the election timeout. */
+static void crash_leader(struct cluster *c)
+{
+    sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
+    assert_true(cluster_run(c, 500 * MS));
+    assert_int_not_equal(cluster_leader(c), CLUSTER_NO_HOST);
+}
+
+static void delegated_lease_delays_work_but_not_the_election(void **ctx)
 {
     (void)ctx;
-    for (int round = 0; round < 2; round++) {
-        struct cluster *c = rig_start(3);
-        uint32_t leader = cluster_leader(c);
+    for (uint32_t nodes = 1; nodes <= 3; nodes++) {
+        struct cluster *c = start_with_long_leases(nodes);
         struct reply a;
-        uint64_t until_us = request_lease(c, leader, "[1]", &a);
-        if (round == 1) {
-            request_lease(c, leader, "[1,\"done\"]", &a);
-        }
-        sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
-        uint64_t other_us = await_new_leader(c, leader);
-        if (round == 0) {
-            assert_true(other_us > until_us);
-        } else {
-            assert_true(other_us <
-                        until_us); /* Otherwise the first half of this test is vacuous. */
-        }
+        uint64_t until_us = request_lease(c, cluster_leader(c), "[1]", &a);
+        crash_leader(c);
+        assert_in_range(await_delegation(c), until_us, until_us + SECOND);
         rig_end(c);
     }
+}
+
+static void released_lease_does_not_delay_work(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_long_leases(3);
+    struct reply a;
+    uint64_t until_us = request_lease(c, cluster_leader(c), "[1]", &a);
+    request_lease(c, cluster_leader(c), "[1,\"done\"]", &a);
+    crash_leader(c);
+    assert_true(await_delegation(c) < until_us);
+    rig_end(c);
+}
+
+static void delegated_time_survives_successive_leaders(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_long_leases(5);
+    struct reply a;
+    uint64_t until_us = request_lease(c, cluster_leader(c), "[1]", &a);
+    crash_leader(c);
+    assert_int_equal(rig_call(c, cluster_leader(c), "transfer", "[null,1000]").err, ERR_OK);
+    assert_true(cluster_run(c, 100 * MS));
+    crash_leader(c);
+    assert_in_range(await_delegation(c), until_us, until_us + SECOND);
+    rig_end(c);
+}
+
+static void delegated_time_survives_restarts(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_long_leases(3);
+    struct reply a;
+    uint32_t first = cluster_leader(c);
+    uint64_t until_us = request_lease(c, first, "[1]", &a);
+    crash_leader(c);
+    sim_process_terminate(cluster_host(c, first), SIM_END_GUARDIAN);
+    uint32_t follower = 3 - first - cluster_leader(c);
+    sim_process_terminate(cluster_host(c, follower), SIM_END_CRASH);
+    crash_leader(c);
+    assert_in_range(await_delegation(c), until_us, until_us + SECOND);
+    rig_end(c);
 }
 
 static void transfer_waits_for_lease_holders(void **ctx)
@@ -182,7 +247,10 @@ int main(void)
         cmocka_unit_test(leader_with_expired_lease_is_not_reported_as_leader),
         cmocka_unit_test(only_leader_delegates_leases),
         cmocka_unit_test(lease_holders_are_limited),
-        cmocka_unit_test(exit_proof_waits_for_delegated_leases),
+        cmocka_unit_test(delegated_lease_delays_work_but_not_the_election),
+        cmocka_unit_test(released_lease_does_not_delay_work),
+        cmocka_unit_test(delegated_time_survives_successive_leaders),
+        cmocka_unit_test(delegated_time_survives_restarts),
         cmocka_unit_test(transfer_waits_for_lease_holders),
         cmocka_unit_test(transfer_does_not_wait_for_departed_holder),
         cmocka_unit_test(failed_transfer_keeps_delegated_leases),

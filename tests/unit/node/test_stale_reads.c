@@ -122,7 +122,7 @@ static void stale_entries_are_not_sent_to_a_follower(void **ctx)
     struct cluster *c = start(3, NULL);
     uint32_t leader = cluster_leader(c), away = (leader + 1) % 3;
     sim_process_terminate(cluster_host(c, away), SIM_END_GUARDIAN);
-    cluster_transfer(c, leader, CLUSTER_NO_HOST);
+    cluster_transfer(c, leader, 3 - leader - away);
     assert_true(cluster_run(c, SECOND));
     leader = 3 - leader - away;
     assert_int_equal(cluster_leader(c), leader);

@@ -897,6 +897,7 @@ static struct raft_options random_options(struct world *w)
     uint64_t min_us = rng_range(&w->rng, 50000, 300000);
     return (struct raft_options){
         .election_min_us = min_us,
+        .disk_timeout_us = min_us,
         .election_max_us = min_us + rng_range(&w->rng, min_us / 2, 2 * min_us),
         .heartbeat_us = min_us / rng_range(&w->rng, 3, 10),
         .lease_us = rng_chance(&w->rng, 0.8) ? min_us * rng_range(&w->rng, 5, 11) / 10 : 0,

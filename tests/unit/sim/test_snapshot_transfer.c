@@ -154,11 +154,12 @@ static void transfer_resumes_after_crash_at_any_chunk(void **state)
     restart_at_each_chunk(SIM_END_CRASH, WASTED_BYTES);
 }
 
-/* Up to 1 MiB of unsynced data may be lost. */
+/* A window of four chunks and 1 MiB of unsynced data may be lost. One more chunk is needed to
+ * discover the loss. */
 static void transfer_resumes_after_power_loss_at_any_chunk(void **state)
 {
     (void)state;
-    restart_at_each_chunk(SIM_END_HOST, 4 * CHUNK_BYTES + (1 << 20));
+    restart_at_each_chunk(SIM_END_HOST, (4 + 1) * CHUNK_BYTES + (1 << 20));
 }
 
 /* The new leader has the same snapshot, so the received chunks are reused. */
