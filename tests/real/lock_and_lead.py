@@ -442,7 +442,7 @@ class LeadTest(WorkerTest):
             self.leader = self.cluster.wait_leader()
         return found
 
-    def test_no_new_leader_before_the_lease_expires(self):
+    def test_no_new_holder_before_the_lease_expires(self):
         """Neither an exit proof nor a leadership transfer may cut the lease short."""
         def kill():
             self.leader.kill()
@@ -454,24 +454,22 @@ class LeadTest(WorkerTest):
         for fault in kill, transfer, kill, transfer, kill:
             self.leader = self.cluster.wait_leader()
             wait_until(lambda: all(node.status() for node in self.cluster.nodes), 10, "all nodes")
-            clients = [Client(self.endpoint(node), 5) for node in self.others()]
             holder = Client(self.endpoint(self.leader), 5)
             expiry = wait_until(lambda: self.request_lease(holder), 10, "a leader that is ready")
             term = holder.call("status")["term"]
             fault()
 
-            def sees_new_leader(client):  # or the same node in a later term
-                status = client.call("status")
-                return status["term"] > term and status["leader"]
-            deadline = time.monotonic() + 20
-            while not any(sees_new_leader(client) for client in clients):
-                self.assertLess(time.monotonic(), deadline, "no new leader")
-            seen = time.monotonic()
-            print(f"\n    {fault.__name__}: new leader {(seen - expiry) * 1000:.1f} ms after lease expiry", end="",
-                  file=sys.stderr)
-            self.assertGreater(seen, expiry)
-            for client in [*clients, holder]:
-                client.close()
+            wait_until(lambda: any(self.delegates_after(node, term) for node in self.cluster.nodes), 20, "a new holder")
+            self.assertGreater(time.monotonic(), expiry)
+            holder.close()
+
+    def delegates_after(self, node, term):
+        """Returns whether the node delegates its lease in a later term."""
+        try:
+            with contextlib.closing(Client(self.endpoint(node), 5)) as client:
+                return client.call("status")["term"] > term and client.call("lead", 7)["is_leader"]
+        except OSError:
+            return False
 
     @staticmethod
     def request_lease(client):
@@ -488,6 +486,19 @@ class LeadTest(WorkerTest):
         while codes[-1:] != [0]:
             self.assertLess(len(codes), 5, codes)
             codes.append(self.spawn("lead", "--", "sleep", "3", endpoints=self.endpoint(self.cluster.wait_leader())).wait(30))
+
+    def test_command_survives_a_pause_of_half_the_lease(self):
+        with Cluster(BINARY, extra="election_ms = { 5000, 6000 },") as cluster:
+            leader = cluster.wait_leader()
+            holder = self.spawn("lead", "--", "sh", "-c", "echo; read line; sleep 0.5", endpoints=self.endpoint(leader),
+                                stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            holder.stdout.readline()
+            node = leader.node_pid()
+            os.kill(node, signal.SIGSTOP)
+            time.sleep(2.1)
+            os.kill(node, signal.SIGCONT)
+            holder.communicate(timeout=30)
+            self.assertEqual(holder.returncode, 0)
 
     def check_stopped(self, token):
         """Checks that the worker and then its orphaned child stopped gracefully before the next

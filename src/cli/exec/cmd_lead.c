@@ -14,7 +14,7 @@
 
 enum {
     STOP_MS = 5000,
-    POLL_US = 50000,     /* poll interval while waiting */
+    POLL_US = 50000,     /* interval between requests */
     RELEASE_US = 500000, /* release timeout; an unreleased lease expires */
     NAME_BYTES = 128,
 };
@@ -48,8 +48,9 @@ static enum err request_lease(struct lead *l, bool done, uint64_t deadline_us, b
     if (*leads) {
         uint64_t for_us = view_u64(reply, "duration_us");
         h->token = token;
-        h->until_us = sent_us + for_us;
-        h->next_us = sent_us + for_us / 4;
+        /* A delayed reply understates the lease, and the node never shortens an earlier grant. */
+        h->until_us = max_u64(h->until_us, sent_us + for_us);
+        h->next_us = sent_us + min_u64(for_us / 4, POLL_US);
         h->state = view_bool(reply, "transferring") ? SUPERVISE_ENDING : SUPERVISE_HELD;
         l->term = view_u64(reply, "term");
     }
@@ -77,6 +78,10 @@ static void renew(struct supervision *h)
 
 static enum err not_leader_error(const struct lead *l, struct errmsg *errmsg)
 {
+    if (strcmp(l->leader, l->node) == 0) {
+        return err_format(errmsg, ERR_NOT_LEADER,
+                          "%s is the leader but cannot delegate its lease now", l->node);
+    }
     return l->leader[0] != 0
                ? err_format(errmsg, ERR_NOT_LEADER, "%s is not the leader; the leader is %s",
                             l->node, l->leader)
@@ -92,6 +97,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
     enum err e = request_lease(l, false, request_deadline_us, &leads, errmsg);
     while (!leads || h->state != SUPERVISE_HELD) {
         h->token = 0;
+        h->until_us = 0;
         uint64_t now_us = retry_now_us();
         if (e != ERR_OK && !retry_is_transient(e)) {
             return e;
@@ -145,7 +151,7 @@ int cmd_lead(struct cli *cli, int argc, char **argv)
             "token in MOONKEEPER_FENCE. Exits with the status of COMMAND (128 + signal if "
             "killed),\n"
             "3 if --wait expires, or 7 if leadership is lost. In that case COMMAND and all its\n"
-            "descendants are terminated before another node can become leader.\n\n"
+            "descendants are terminated before another node starts leader-only work.\n\n"
             "Without COMMAND, print the token and wait for EOF on stdin. If stdin is /dev/null\n"
             "or closed, as in a background job, wait for a signal or for the parent to exit.",
         .flags = flags,
@@ -162,6 +168,7 @@ int cmd_lead(struct cli *cli, int argc, char **argv)
     l.hold = (struct supervision){.cli = cli,
                                   .loss_message = "lost the leadership",
                                   .wake_fd = -1,
+                                  .uses_whole_lease = true,
                                   .stop_us = STOP_MS * UINT64_C(1000),
                                   .acquire = acquire,
                                   .renew = renew,

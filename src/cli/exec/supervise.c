@@ -135,7 +135,7 @@ static void schedule_stop(struct run *r)
     uint64_t now_us = retry_now_us();
     uint64_t held_us = h->until_us > now_us ? h->until_us - now_us : 0;
     r->stop_at_us = h->until_us;
-    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service) {
+    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service && !h->uses_whole_lease) {
         r->stop_at_us -= min_u64(h->stop_us, held_us / 3);
     }
 }

@@ -29,6 +29,8 @@ struct supervision {
     /* Service mode: the command runs in its own process group, is restarted if it leaves children
      * behind (os/process/supervisor.h), and gets no SIGTERM before the deadline. */
     bool is_service;
+    /* The lease is too short to reserve part of it for a graceful stop. */
+    bool uses_whole_lease;
     int wake_fd; /* triggers a renewal when readable; -1: none */
     /* If this process is killed, the supervisor runs this cleanup command after the child exits.
      * May be NULL. */
