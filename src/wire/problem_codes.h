@@ -39,3 +39,12 @@ PROBLEM(SUBSCRIPTION_LAG, "subscription_lag", WARNING,
 PROBLEM(SUBSCRIPTION_FULL, "subscription_full", WARNING,
         "the backlog of a subscription is at least 80% full or has dropped changes",
         "Check its application, raise max_bytes, or run moonkeeper subscriptions delete")
+
+/* ---- timing ---- */
+
+PROBLEM(SLOW_NETWORK, "slow_network", WARNING,
+        "round trips to a voter use more than half of the margin that the timeouts leave",
+        "Check the network, or raise election_ms on all nodes")
+PROBLEM(SLOW_DISK, "slow_disk", WARNING,
+        "disk syncs take more than half of the margin that the timeouts leave",
+        "Move data_dir to a faster disk, or raise election_ms on all nodes")

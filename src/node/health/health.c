@@ -1,4 +1,5 @@
 #include "node/health/backlogs.h"
+#include "node/health/margins.h"
 #include "node/node_internal.h"
 #include "wire/problem.h"
 
@@ -20,6 +21,7 @@ static void check_driver(struct node *n, struct problems *out)
  * its cause. Checks for causes precede checks for their symptoms. */
 static void (*const checks[])(struct node *n, struct problems *out) = {
     check_driver,
+    margins_check_health,
     check_apps,
     backlogs_check_health,
     script_leases_check_health,
