@@ -77,6 +77,18 @@ static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
     return d->links_transport.send_low_priority(d->links_transport.ctx, peer, frame);
 }
 
+static bool is_congested(void *ctx, uint64_t peer)
+{
+    struct daemon *d = ctx;
+    return transport_is_congested(&d->links_transport, peer);
+}
+
+static void send_urgent(void *ctx, uint64_t peer, struct slice frame)
+{
+    struct daemon *d = ctx;
+    d->links_transport.send_urgent(d->links_transport.ctx, peer, frame);
+}
+
 static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t count)
 {
     struct daemon *d = ctx;
@@ -383,6 +395,8 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     d->transport = (struct transport_port){.ctx = d,
                                            .send = transport_send,
                                            .send_low_priority = send_low_priority,
+                                           .is_congested = is_congested,
+                                           .send_urgent = send_urgent,
                                            .set_peers = transport_set_peers,
                                            .round_trip_us = transport_round_trip,
                                            .duplicate = transport_duplicate,

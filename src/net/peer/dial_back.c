@@ -68,13 +68,13 @@ void dial_back_connected(struct link_out *o, const struct raft_incarnation *inca
     }
 }
 
-void dial_back_ping_replied(struct link_out *o)
+void dial_back_ping_replied(struct link_out *o, uint64_t sent_us)
 {
     struct link_in *i, *next;
     for (i = TAILQ_FIRST(&o->links->inbound); i != NULL; i = next) {
         next = TAILQ_NEXT(i, entry);
         if (i->state == LINK_IN_VERIFYING && i->peer.node_id == o->peer &&
-            i->received_us <= o->ping_us) {
+            i->received_us <= sent_us) {
             /* Report the duplicate only if it connects again, because this may be a delayed hello
              * from a process that has exited. */
             o->dial_back.duplicate = i->peer.incarnation;

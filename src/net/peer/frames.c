@@ -15,7 +15,6 @@ enum {
     READS_PER_EVENT = 4,
     FRAGMENT_READS_PER_EVENT = 16, /* Fragments are only copied, which takes little time. */
     FRAMES_PER_WRITE = 64,
-    TLS_WRITE_BYTES = 16 * 1024, /* Once data is encrypted, an urgent frame cannot overtake it. */
 };
 
 /* ---- receiving ---- */
@@ -189,19 +188,12 @@ static void grow(struct frame_queue *q)
     q->first = 0;
 }
 
-static void insert(struct frame_queue *q, uint32_t position, struct slice payload, uint32_t prefix)
+static void push_item(struct frame_queue *q, struct slice payload, uint32_t prefix)
 {
     if (q->count == q->capacity) {
         grow(q);
     }
-    if (position < q->count) { /* Urgent frames are near the front, so move the items before. */
-        q->first = (q->first - 1) & (q->capacity - 1);
-        for (uint32_t i = 0; i < position; i++) {
-            *queued_at(q, i) = *queued_at(q, i + 1);
-        }
-    }
-    q->count++;
-    struct frame_queued *item = queued_at(q, position);
+    struct frame_queued *item = queued_at(q, q->count++);
     prefix = htobe32(prefix);
     memcpy(item->head, &prefix, sizeof prefix);
     item->frame = slice_ref(payload);
@@ -211,7 +203,7 @@ static void insert(struct frame_queue *q, uint32_t position, struct slice payloa
 void frame_queue_push(struct frame_queue *q, struct slice frame)
 {
     ASSERT(frame.size < FRAGMENT_FLAG);
-    insert(q, q->count, frame, (uint32_t)frame.size);
+    push_item(q, frame, (uint32_t)frame.size);
 }
 
 void frame_queue_push_fragments(struct frame_queue *q, struct slice frame)
@@ -224,19 +216,10 @@ void frame_queue_push_fragments(struct frame_queue *q, struct slice frame)
     while (frame.size > 0) {
         struct slice fragment = frame;
         fragment.size = min_u64(frame.size, FRAME_FRAGMENT_BYTES);
-        insert(q, q->count, fragment, FRAGMENT_FLAG | (uint32_t)frame.size);
+        push_item(q, fragment, FRAGMENT_FLAG | (uint32_t)frame.size);
         frame.data += fragment.size;
         frame.size -= fragment.size;
     }
-}
-
-void frame_queue_push_urgent(struct frame_queue *q, struct slice frame)
-{
-    ASSERT(frame.size <= FRAME_FRAGMENT_BYTES);
-    if (q->fixed == 0 && q->sent_bytes > 0) {
-        q->fixed = 1;
-    }
-    insert(q, q->fixed++, frame, (uint32_t)frame.size);
 }
 
 uint32_t frame_queue_count_frames(const struct frame_queue *q)
@@ -262,24 +245,11 @@ static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t
     return 1;
 }
 
-/* Selects the items for one TLS write, which must be retried with the same bytes if it blocks.
- * Returns their number. */
-static uint32_t fix_tls_items(struct frame_queue *q)
-{
-    uint32_t items = 0;
-    for (size_t size = 0; items < q->count && size < q->sent_bytes + TLS_WRITE_BYTES; items++) {
-        size += FRAME_HEAD_BYTES + queued_at(q, items)->frame.size;
-    }
-    q->fixed = items > q->fixed ? items : q->fixed;
-    return items;
-}
-
-static int build_iov(struct frame_queue *q, uint32_t items,
-                     struct iovec parts[2 * FRAMES_PER_WRITE])
+static int build_iov(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE])
 {
     int count = 0;
     size_t skip = q->sent_bytes;
-    for (uint32_t i = 0; i < items && i < FRAMES_PER_WRITE; i++) {
+    for (uint32_t i = 0; i < q->count && i < FRAMES_PER_WRITE; i++) {
         const struct frame_queued *item = queued_at(q, i);
         count += add_part(&parts[count], item->head, FRAME_HEAD_BYTES, &skip);
         count += add_part(&parts[count], item->frame.data, item->frame.size, &skip);
@@ -302,26 +272,29 @@ static void advance(struct frame_queue *q, size_t written)
         slice_close(&item->frame);
         q->first = (q->first + 1) & (q->capacity - 1);
         q->count--;
-        q->fixed -= q->fixed > 0;
     }
 }
 
-void frame_queue_move(struct frame_queue *from, struct frame_queue *to)
+size_t frame_queue_move(struct frame_queue *from, struct frame_queue *to)
 {
     ASSERT(from->count > 0);
     ASSERT(from->sent_bytes == 0);
-    struct slice frame = slice_ref(queued_at(from, 0)->frame);
-    frame_queue_push_fragments(to, frame);
-    advance(from, FRAME_HEAD_BYTES + frame.size);
-    slice_close(&frame);
+    const struct frame_queued *item = queued_at(from, 0);
+    size_t size = FRAME_HEAD_BYTES + item->frame.size;
+    if (item->frame.size > FRAME_FRAGMENT_BYTES) {
+        frame_queue_push_fragments(to, item->frame);
+    } else {
+        push_item(to, item->frame, decode_length(item->head));
+    }
+    advance(from, size);
+    return size;
 }
 
 enum err frame_queue_send(struct frame_queue *q, struct stream *s)
 {
     while (q->count > 0) {
         struct iovec parts[2 * FRAMES_PER_WRITE];
-        uint32_t items = s->tls != NULL ? fix_tls_items(q) : q->count;
-        ssize_t written = stream_write(s, parts, build_iov(q, items, parts));
+        ssize_t written = stream_write(s, parts, build_iov(q, parts));
         if (written < 0) {
             return errno == EAGAIN || errno == EINTR ? ERR_BUSY : ERR_UNREACHABLE;
         }

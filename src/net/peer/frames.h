@@ -15,7 +15,7 @@
 #include "net/stream.h"
 
 enum { FRAME_HEAD_BYTES = 4, FRAME_SCRATCH_BYTES = 64 * 1024 };
-enum { FRAME_FRAGMENT_BYTES = 8192 - FRAME_HEAD_BYTES }; /* Two fragments fill a TLS record. */
+enum { FRAME_FRAGMENT_BYTES = 8192 - FRAME_HEAD_BYTES };
 
 /* ---- receiving ---- */
 
@@ -61,7 +61,6 @@ struct frame_queue {
     uint32_t capacity; /* power of two */
     uint32_t first;
     uint32_t count;    /* frames and fragments */
-    uint32_t fixed;    /* leading items that an urgent frame must not overtake */
     size_t sent_bytes; /* bytes sent of the first frame, including its header */
     size_t bytes;      /* total unsent bytes, including headers */
 };
@@ -70,12 +69,11 @@ struct frame_queue {
 void frame_queue_push(struct frame_queue *q, struct slice frame);
 /* Like frame_queue_push(), but splits a large frame so that urgent frames can interrupt it. */
 void frame_queue_push_fragments(struct frame_queue *q, struct slice frame);
-/* Queues a frame as early as possible, but after other urgent frames. */
-void frame_queue_push_urgent(struct frame_queue *q, struct slice frame);
 /* Returns the number of frames that have not been sent completely. */
 uint32_t frame_queue_count_frames(const struct frame_queue *q);
-/* Moves the first frame, which must be whole and unsent, to another queue as fragments. */
-void frame_queue_move(struct frame_queue *from, struct frame_queue *to);
+/* Moves the first frame or fragment, which must be entirely unsent, to the end of another queue,
+ * splitting it if it is large. Returns its size including the prefix. */
+size_t frame_queue_move(struct frame_queue *from, struct frame_queue *to);
 /* Writes as many frames as possible with vectored I/O. Errors: BUSY if the write would block;
  * UNREACHABLE. */
 enum err frame_queue_send(struct frame_queue *q, struct stream *s);

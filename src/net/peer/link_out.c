@@ -20,9 +20,7 @@ enum {
     LOW_PRIORITY_BYTES_MAX = 4 << 20,
     LOW_PRIORITY_BATCH_BYTES = 16 * 1024,
     /* Low-water mark for unsent data in the kernel, which urgent frames cannot overtake. */
-    KERNEL_UNSENT_BYTES = 16 * 1024,
-    /* Limit on waiting urgent frames. It is reached only if the peer has stopped reading. */
-    URGENT_FRAMES_MAX = 1024,
+    KERNEL_UNSENT_BYTES = 64 * 1024,
     UNREACHABLE_WARN_US = 2000000,
     /* After an address change, the link stays open for this long so that the member at the previous
      * address can help commit the change. */
@@ -42,6 +40,7 @@ struct link_out *link_out_new(struct links *l, const struct transport_peer *peer
     o->name = alloc_string(peer->name);
     o->address = alloc_string(dial_map_address(l->options.dial, peer->name, peer->address));
     o->stream.fd = -1;
+    window_init(&o->window);
     o->state = LINK_WAITING;
     o->timer = loop_timer_new(l->loop, on_timer, o);
     loop_timer_set(o->timer, 0);
@@ -63,12 +62,14 @@ static void disconnect(struct link_out *o)
         o->readable = o->writable = NULL;
     }
     stream_close(&o->stream);
-    o->stats.dropped_frames += frame_queue_count_frames(&o->queue) + o->low_priority.count;
+    o->stats.dropped_frames += frame_queue_count_frames(&o->queue) +
+                               frame_queue_count_frames(&o->backlog) + o->low_priority.count;
     frame_queue_close(&o->queue);
+    frame_queue_close(&o->backlog);
     frame_queue_close(&o->low_priority);
     frame_reader_close(&o->reader);
     o->blocked = false;
-    o->ping_us = 0;
+    window_init(&o->window);
     o->redial_us = 0;
     o->state = LINK_WAITING;
 }
@@ -246,22 +247,52 @@ static void dial(struct link_out *o)
 
 /* ---- handshake ------------------------------------------------------------------------------- */
 
-/* Moves a batch of low-priority frames to the empty main queue. A new Raft frame then waits behind
+static void mark_dirty(struct link_out *o)
+{
+    if (!o->dirty && !o->blocked) {
+        o->dirty = true;
+        TAILQ_INSERT_TAIL(&o->links->dirty, o, dirty_entry);
+        loop_schedule(o->links->loop, LOOP_FLUSH);
+    }
+}
+
+static void queue_ping(struct link_out *o)
+{
+    window_record_ping(&o->window, links_now_us(o->links));
+    frame_queue_push(&o->queue, (struct slice){0});
+}
+
+/* Moves as much of the backlog to the write queue as the window allows. */
+static void admit_backlog(struct link_out *o)
+{
+    for (;;) {
+        if (window_needs_ping(&o->window)) {
+            queue_ping(o);
+        }
+        if (o->backlog.count == 0 || !window_is_open(&o->window)) {
+            return;
+        }
+        o->window.sent_bytes += frame_queue_move(&o->backlog, &o->queue);
+    }
+}
+
+/* Moves a batch of low-priority frames to the empty backlog. A new Raft frame then waits behind
  * at most the low-water mark, one batch and one frame. Batching preserves throughput when loop
  * rounds are long. */
 static void promote_low_priority(struct link_out *o)
 {
-    if (o->low_priority.count == 0 || o->state != LINK_UP) {
+    if (o->low_priority.count == 0 || o->backlog.count > 0 || o->state != LINK_UP) {
         return;
     }
     do {
-        frame_queue_move(&o->low_priority, &o->queue);
-    } while (o->low_priority.count > 0 && o->queue.bytes < LOW_PRIORITY_BATCH_BYTES);
+        frame_queue_move(&o->low_priority, &o->backlog);
+    } while (o->low_priority.count > 0 && o->backlog.bytes < LOW_PRIORITY_BATCH_BYTES);
     event_add(o->writable, NULL);
 }
 
 static void write_queue(struct link_out *o)
 {
+    admit_backlog(o);
     switch (frame_queue_send(&o->queue, &o->stream)) {
     case ERR_OK:
         o->blocked = false;
@@ -427,16 +458,19 @@ static void mark_up(struct link_out *o)
 
 static void handle_pong(struct link_out *o)
 {
-    if (o->ping_us == 0) {
+    if (o->window.pings_count == 0) {
         return;
     }
-    dial_back_ping_replied(o);
-    uint64_t took_us = links_now_us(o->links) - o->ping_us;
+    uint64_t now_us = links_now_us(o->links);
+    uint64_t sent_us = window_record_pong(&o->window, now_us), took_us = now_us - sent_us;
+    dial_back_ping_replied(o, sent_us);
     uint64_t *smoothed = &o->stats.round_trip_us;
     *smoothed = *smoothed == 0
                     ? took_us
                     : (*smoothed * (ROUND_TRIP_WEIGHT - 1) + took_us) / ROUND_TRIP_WEIGHT;
-    o->ping_us = 0;
+    if (o->backlog.count > 0) {
+        mark_dirty(o);
+    }
 }
 
 /* Handles the reply of an authenticated peer. Returns false if the connection was closed. */
@@ -537,15 +571,6 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
-static void mark_dirty(struct link_out *o)
-{
-    if (!o->dirty && !o->blocked) {
-        o->dirty = true;
-        TAILQ_INSERT_TAIL(&o->links->dirty, o, dirty_entry);
-        loop_schedule(o->links->loop, LOOP_FLUSH);
-    }
-}
-
 static void check_liveness(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
@@ -554,13 +579,13 @@ static void check_liveness(struct link_out *o)
         redial(o);
         return;
     }
-    if (o->ping_us != 0 && now_us - o->ping_us >= (uint64_t)options->dead_after_ms * 1000) {
+    if (o->window.pings_count > 0 &&
+        now_us - o->window.pings[0].sent_us >= (uint64_t)options->dead_after_ms * 1000) {
         fail_link(o, "silent");
         return;
     }
-    if (o->ping_us == 0) {
-        o->ping_us = now_us;
-        frame_queue_push_urgent(&o->queue, (struct slice){0});
+    if (o->window.pings_count == 0) {
+        queue_ping(o);
         mark_dirty(o);
     }
     loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
@@ -610,22 +635,20 @@ static bool has_capacity(const struct link_out *o, size_t size_bytes)
     if (size_bytes <= SMALL_FRAME_BYTES) {
         limit += SMALL_RESERVE_BYTES;
     }
-    return o->queue.count == 0 || o->queue.bytes + size_bytes <= limit;
+    size_t queued_bytes = o->queue.bytes + o->backlog.bytes;
+    return queued_bytes == 0 || queued_bytes + size_bytes <= limit;
 }
 
 void link_out_send(struct link_out *o, struct slice frame, bool urgent)
 {
+    ASSERT(!urgent || frame.size <= SMALL_FRAME_BYTES);
     ASSERT(frame.size > 0);
     ASSERT(frame.size <= o->links->options.frame_bytes_max);
     if (o->state != LINK_UP || !has_capacity(o, frame.size)) {
         o->stats.dropped_frames++;
         return;
     }
-    if (urgent && o->queue.fixed < URGENT_FRAMES_MAX) {
-        frame_queue_push_urgent(&o->queue, frame);
-    } else {
-        frame_queue_push_fragments(&o->queue, frame);
-    }
+    frame_queue_push_fragments(urgent ? &o->queue : &o->backlog, frame);
     o->stats.sent_frames++;
     o->stats.sent_bytes += frame.size;
     mark_dirty(o);

@@ -82,7 +82,7 @@ static void send_urgent(void *ctx, uint64_t peer, struct slice frame)
 static bool is_congested(void *ctx, uint64_t peer)
 {
     const struct link_out *o = links_find(ctx, peer);
-    return o != NULL && o->blocked;
+    return o != NULL && o->backlog.count > 0 && !window_is_open(&o->window);
 }
 
 static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
@@ -305,6 +305,6 @@ bool links_peer_stats(const struct links *l, uint64_t peer, struct links_peer_st
     }
     *out = o->stats;
     out->up = o->state == LINK_UP;
-    out->queued_bytes = (uint32_t)o->queue.bytes;
+    out->queued_bytes = (uint32_t)(o->queue.bytes + o->backlog.bytes);
     return true;
 }

@@ -11,6 +11,7 @@
 #include "net/listener.h"
 #include "net/peer/frames.h"
 #include "net/peer/links.h"
+#include "net/peer/window.h"
 #include "net/resolver.h"
 
 /* ---- authentication (link_auth.c) ---- */
@@ -71,14 +72,15 @@ struct link_out {
     struct address_list candidates; /* Resolved addresses for the current series of attempts. */
     struct loop_timer *timer;       /* backoff, handshake timeout or ping, depending on state */
     struct frame_reader reader;
-    struct frame_queue queue;
-    struct frame_queue low_priority; /* sent only when queue is empty */
+    struct frame_queue queue;        /* admitted by the window, or urgent */
+    struct frame_queue backlog;      /* waiting for the window */
+    struct frame_queue low_priority; /* sent only when the backlog is empty */
+    struct window window;
     uint32_t backoff_us;
     uint64_t down_since_us; /* start of the current outage, or 0 */
     struct errmsg error;    /* latest failure */
     bool outage_logged;
     uint64_t up_us;
-    uint64_t ping_us; /* send time of the outstanding ping, or 0 */
     struct log_limit warnings;
     uint64_t redial_us; /* When to reconnect to the new address; 0 if the address is unchanged. */
     struct dial_back dial_back;
@@ -148,7 +150,7 @@ enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errms
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);
 /* Handles a ping reply by closing the connections that were already on hold when the ping was
  * sent. */
-void dial_back_ping_replied(struct link_out *o);
+void dial_back_ping_replied(struct link_out *o, uint64_t sent_us);
 /* Describes a recently rejected duplicate, or returns NULL. Borrowed until the next event. */
 const char *dial_back_report(const struct link_out *o);
 

@@ -20,11 +20,8 @@ static void check_driver(struct node *n, struct problems *out)
 /* Each check derives problems from the current state of a subsystem, so a problem disappears with
  * its cause. Checks for causes precede checks for their symptoms. */
 static void (*const checks[])(struct node *n, struct problems *out) = {
-    check_driver,
-    margins_check_health,
-    check_apps,
-    backlogs_check_health,
-    script_leases_check_health,
+    check_driver,          margins_check_health,       check_apps,
+    backlogs_check_health, script_leases_check_health,
 };
 
 void node_check_health(struct node *n, struct problems *out)

@@ -711,6 +711,32 @@ static void responsive_peer_stays_connected_and_reports_rtt(void **state)
     assert_true(stats_of(1, 2).round_trip_us < 20000);
 }
 
+struct slow_reader {
+    int fd;
+    struct frame_reader reader;
+    uint64_t frames, bytes;
+};
+
+static bool on_slow_frame(void *ctx, struct slice frame)
+{
+    struct slow_reader *r = ctx;
+    r->frames += frame.size > 0;
+    r->bytes += frame.size;
+    if (frame.size == 0) {
+        send_raw(r->fd, "\0\0\0\0", 4);
+    }
+    return true;
+}
+
+/* Reads the available frames, answers pings, and returns the total number of other frames. */
+static uint64_t read_frames(struct slow_reader *r)
+{
+    static uint8_t scratch[FRAME_SCRATCH_BYTES];
+    assert_int_equal(frame_reader_read(&r->reader, r->fd, scratch, 1 << 20, on_slow_frame, r),
+                     ERR_OK);
+    return r->frames;
+}
+
 static void slow_peer_queue_reserves_space_for_small_frames(void **state)
 {
     (void)state;
@@ -736,12 +762,10 @@ static void slow_peer_queue_reserves_space_for_small_frames(void **state)
     }
     assert_int_equal(stats_of(1, 2).dropped_frames, dropped);
     /* Queued frames arrive when the peer resumes reading. */
-    struct buffer in = {0};
-    uint64_t expected = stats_of(1, 2).sent_bytes + 4 * stats_of(1, 2).sent_frames;
-    expected += 4 * s.sent_frames * (sizeof large / FRAME_FRAGMENT_BYTES); /* Extra prefixes. */
-    run_until(loop, !is_closed(d.fd, &in) && in.size == expected);
-    assert_memory_equal(in.data + in.size - 9, "heartbeat", 9);
-    buffer_close(&in);
+    struct slow_reader r = {.fd = d.fd};
+    run_until(loop, read_frames(&r) == stats_of(1, 2).sent_frames);
+    assert_int_equal(r.bytes, stats_of(1, 2).sent_bytes);
+    frame_reader_close(&r.reader);
     close_dummy(&d);
 }
 
