@@ -86,6 +86,7 @@ mk.http.route("GET", "/version", function()
 end, { permission = "public" })
 
 mk.http.route("GET", "/health", function()
-  local is_healthy = mk.raft.read_index(1000) ~= nil
+  local health = mk.health.status()
+  local is_healthy = health ~= nil and health.ready
   return json.response(is_healthy and 200 or 503, { health = tostring(is_healthy) })
 end, { permission = "public" })

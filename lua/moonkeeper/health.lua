@@ -69,4 +69,7 @@ function health.monitor(check, opts)
   return self
 end
 
+-- Returns { ready, has_leader, is_stale, problems }, or nil and an error.
+function health.status() return core.request("health") end
+
 return health

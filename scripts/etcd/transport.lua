@@ -13,7 +13,6 @@ local transport = {}
 local STALL_MS = 30000 -- time for which a client that does not read may hold a large response
 local STREAM_REQUEST_BYTES_MAX = 4096
 local LEADER_POLL_MS = 500
-local LEADERLESS_POLLS_MAX = 6 -- long enough for an ordinary election
 
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
@@ -101,12 +100,19 @@ local function run_handler(method, stream)
   end, stream)
 end
 
-local function require_leader()
-  local polls = 0
-  while polls < LEADERLESS_POLLS_MAX do
-    mk.task.sleep(LEADER_POLL_MS)
-    polls = mk.raft.status().leader_id and 0 or polls + 1
+local cached_health, next_poll_ms = nil, 0 -- shared, so that many streams cause only one request
+
+local function is_stale()
+  if mk.time.now_ms() >= next_poll_ms then
+    if mk.time.now_ms() >= next_poll_ms + LEADER_POLL_MS then cached_health = nil end -- too old to share
+    next_poll_ms = mk.time.now_ms() + LEADER_POLL_MS
+    cached_health = mk.health.status()
   end
+  return cached_health and cached_health.is_stale
+end
+
+local function require_leader()
+  repeat mk.task.sleep(LEADER_POLL_MS) until is_stale()
   messages.raise { code = "not_leader" }
 end
 

@@ -12,7 +12,8 @@ local function record(settings, keys, event)
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
     local trimmed, err = mk.kv.get(keys.trimmed)
     local number = event.details.index or event.term
-    if trimmed and number <= (event.details.index and trimmed.index or trimmed.term) then return end
+    local is_trimmed = trimmed and number <= (event.details.index and trimmed.index or trimmed.term)
+    if is_trimmed and event.event ~= "health_change" then return end -- Health changes are never replayed.
     if trimmed or not err then
       local _, reason = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
       if not reason or reason.code == "conflict" then return end
@@ -21,9 +22,8 @@ local function record(settings, keys, event)
   end
 end
 
--- Delivers quorum_lost directly, because it cannot be committed without a quorum. Retries until the
--- receiver accepts it (returns true), or until it rejects it permanently or a leader can take over
--- (returns false).
+-- Delivers an urgent event without committing it first. Retries until the receiver accepts it
+-- (returns true), or until it rejects it permanently or this node is ready again (returns false).
 local function deliver_directly(settings, event)
   local pause_ms = settings.retry_ms
   while true do
@@ -32,7 +32,8 @@ local function deliver_directly(settings, event)
     local wait_ms = math.max(pause_ms, after_ms or 0)
     mk.log.warn("notify: delivery failed", { id = event.id, reason = reason, retry_in_ms = wait_ms })
     mk.task.sleep(wait_ms)
-    if (mk.raft.status().leader_id or "") ~= "" then return false end
+    local health = mk.health.status()
+    if health and health.ready then return false end
     pause_ms = math.min(pause_ms * 2, settings.retry_max_ms)
   end
 end
@@ -43,17 +44,18 @@ function collector.start(settings, keys)
   local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
   for _, name in ipairs(settings.events) do
     local replay = name == "leader_elected" or name == "term_change" or nil
-    -- The regular queue can be blocked waiting for a quorum.
-    local channel = name == "quorum_lost" and urgent or queue
-    mk.on(name, function(ev) channel:send(events.describe(ev)) end, { name = "notify", replay = replay })
+    mk.on(name, function(ev)
+      local channel = events.is_urgent(ev) and urgent or queue -- The queue can be waiting for a quorum.
+      channel:send(events.describe(ev))
+    end, { name = "notify", replay = replay })
   end
   mk.task.spawn(function()
-    local sent_ms = -settings.window_ms
+    local next_ms = {} -- Each type of event is delivered directly at most once per window.
     while true do
       local event = urgent:recv()
-      local is_due = mk.time.now_ms() - sent_ms >= settings.window_ms -- at most once per window
-      if is_due and deliver_directly(settings, event) then
-        sent_ms, event.state, event.finished_ms = mk.time.now_ms(), "accepted", mk.time.wall_ms()
+      if mk.time.now_ms() >= (next_ms[event.event] or 0) and deliver_directly(settings, event) then
+        next_ms[event.event] = mk.time.now_ms() + settings.window_ms
+        event.state, event.finished_ms = "accepted", mk.time.wall_ms()
       end
       queue:send(event)
     end

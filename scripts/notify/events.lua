@@ -6,16 +6,17 @@ local me = mk.info().id
 local events = {}
 
 events.kinds = { "leader_elected", "term_change", "quorum_lost", "quorum_regained", "member_added",
-  "member_promoted", "member_removed" }
+  "member_promoted", "member_removed", "health_change" }
 
 local function term_id(ev) return ev.term end
 local function index_id(ev) return ev.index end
 local function local_id(ev) return ("%d-%s-%d"):format(ev.term, me, ev.time_ms) end
+local function health_id(ev) return local_id(ev) .. "-" .. ev.seq end
 
 -- Every node that observes an event derives the same ID.
 local ids = { leader_elected = term_id, term_change = term_id, quorum_lost = local_id,
   quorum_regained = local_id, member_added = index_id, member_promoted = index_id,
-  member_removed = index_id }
+  member_removed = index_id, health_change = health_id }
 
 local texts = {
   leader_elected = function(ev) return ("%s elected leader in term %d"):format(ev.leader_id, ev.term) end,
@@ -27,9 +28,20 @@ local texts = {
   member_added = function(ev) return ("%s was added"):format(ev.id) end,
   member_promoted = function(ev) return ("%s was promoted to voter"):format(ev.id) end,
   member_removed = function(ev) return ("%s was removed"):format(ev.id) end,
+  health_change = function(ev)
+    return ("%s: %s: %s"):format(me, ev.resolved and "resolved" or ev.severity, ev.cause)
+  end,
 }
 
-local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
+local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", "code", "severity",
+  "subject", "cause", "remedy", "resolved" }
+
+-- Returns true if the event indicates that this node may be unable to commit it. The lack of a
+-- leader is already covered by quorum_lost.
+function events.is_urgent(ev)
+  if ev.name ~= "health_change" then return ev.name == "quorum_lost" end
+  return ev.severity == "critical" and not ev.resolved and ev.code ~= "no_quorum" and ev.code ~= "no_leader"
+end
 
 -- Returns true if two nodes reported the same change to an application's problem at about the same
 -- time, as all nodes do for a failing job.

@@ -246,6 +246,26 @@ static void reject_stream(struct stream *s, const struct node_reply *reply)
     free_stream(s);
 }
 
+/* Reports an error in a final event, or as the response if the stream has not begun. */
+static void fail_stream(struct stream *s, const struct node_reply *reply)
+{
+    if (!s->begun) {
+        reject_stream(s, reply);
+        return;
+    }
+    struct buffer error = {0}, event = {0};
+    write_map(&error, 2);
+    write_text_field(&error, "code", err_name(reply->err));
+    write_text_field(&error, "message", reply->message);
+    buffer_add_format(&event, "event: error\n");
+    add_data(&event, buffer_bytes(&error));
+    s->pending = true; /* Prevents the write callbacks from starting another request. */
+    (void)http_stream_write(s->call, buffer_bytes(&event));
+    buffer_close(&error);
+    buffer_close(&event);
+    end_stream(s);
+}
+
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     static const struct node_reply full = {.err = ERR_BUSY,
@@ -259,6 +279,9 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         free_stream(s);
     } else if (s->begun && (s->disconnected || is_rejected)) {
         end_stream(s);
+    } else if (!is_rejected && node_stale_reason(s->owner->node) != NULL) {
+        fail_stream(s, &(struct node_reply){.err = ERR_NOT_LEADER,
+                                            .message = node_stale_reason(s->owner->node)});
     } else if (is_rejected || (!s->begun && !http_can_stream(s->call))) {
         reject_stream(s, is_rejected ? reply : &full);
     } else {
@@ -361,7 +384,7 @@ static void on_poll_reply(void *ctx, const struct node_reply *reply)
     d->pending = false;
     if (d->closed) {
         free(d);
-    } else if (reply->err != ERR_OK) { /* The node is shutting down or overloaded. */
+    } else if (reply->err != ERR_OK) { /* The node is shutting down, stale or overloaded. */
         loop_timer_set(d->timer, RETRY_US);
     } else {
         dispatch_changes(d, reply->result);

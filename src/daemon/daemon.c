@@ -27,6 +27,7 @@
 #include "os/disk_thread.h"
 #include "os/loop.h"
 #include "os/memory_limit.h"
+#include "os/pause_detector.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
 
@@ -57,6 +58,7 @@ struct daemon {
     struct daemon_reload *reload;
     struct daemon_control *control; /* NULL outside tests */
 
+    struct pause_detector pauses;
     struct loop_timer *load_timer; /* bounds the wait for scripts to load */
     bool loaded;                   /* load completion was reported to the guardian */
     unsigned sigterm_count;
@@ -657,6 +659,7 @@ static void announce_ready(struct daemon *d)
     char peer[ADDRESS_TEXT_MAX], client[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
     enum { TIMEOUT_US = 5000000 };
     atomic_store(&d->host->page->ready, true);
+    pause_detector_init(&d->pauses, d->loop, d->log);
     d->load_timer = loop_timer_new(d->loop, on_load_timeout, d);
     loop_timer_set(d->load_timer, TIMEOUT_US);
     loop_wake(d->loop); /* there may be no script to wait for */
@@ -688,6 +691,7 @@ static void close_all(struct daemon *d)
     daemon_keys_close(&d->keys);
     daemon_scripts_close(d->scripts);
     posix_fs_close(d->fs);
+    pause_detector_close(&d->pauses);
     loop_timer_free(d->load_timer);
     loop_free(d->loop);
 }

@@ -16,6 +16,7 @@
 #include "lua/json.h"
 #include "net/http/server.h"
 #include "wire/http_origin.h"
+#include "wire/problem.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -149,39 +150,26 @@ static void get_alive(struct daemon_http *h, struct http_call *call,
     daemon_http_text(call, 200, "ok\n");
 }
 
-/* Appends a line for each application that is not running. */
-static void append_app_errors(const struct script_host *scripts, struct buffer *out)
-{
-    struct slice owned = script_host_apps(scripts);
-    struct bytes apps = slice_bytes(owned);
-    for (uint32_t i = 0; i < view_count(apps); i++) {
-        char name[64], state[16], error[1024];
-        struct bytes app = view_at(apps, i);
-        view_text(app, "app", name, sizeof name);
-        view_text(app, "state", state, sizeof state);
-        view_text(app, "error", error, sizeof error);
-        if (strcmp(state, "running") != 0) {
-            buffer_add_format(out, "application \"%s\" %s%s%s\n", name,
-                              error[0] != 0 ? "failed" : "is starting", error[0] != 0 ? ": " : "",
-                              error);
-        }
-    }
-    slice_close(&owned);
-}
-
-/* Appends the reason the node is not ready, if any. */
+/* Appends a line for each problem that prevents the node from being ready. */
 static void append_unready_reason(const struct daemon_http *h, struct buffer *out)
 {
-    const char *error = node_health_error(h->node);
-    if (error != NULL) {
-        buffer_add_format(out, "%s\n", error);
-    } else if (raft_leader(node_raft(h->node)) == 0) {
-        buffer_add_format(out, "no leader is known\n");
-    } else if (!node_has_caught_up(h->node)) {
-        buffer_add_format(out, "node is catching up after startup\n");
-    } else if (h->scripts != NULL) {
-        append_app_errors(h->scripts, out);
+    struct problems problems = {0};
+    node_check_health(h->node, &problems);
+    for (uint32_t i = 0; i < problems.count; i++) {
+        if (problems.at[i].severity == SEVERITY_CRITICAL) {
+            buffer_add_format(out, "%s\n", problems.at[i].cause);
+        }
     }
+    problems_close(&problems);
+}
+
+static bool is_ready(const struct daemon_http *h)
+{
+    struct problems problems = {0};
+    node_check_health(h->node, &problems);
+    bool ready = problems_find_critical(&problems) == NULL;
+    problems_close(&problems);
+    return ready;
 }
 
 /* Readiness is public, but the reason requires the "observe" permission. */
@@ -220,12 +208,15 @@ static void get_follower(struct daemon_http *h, struct http_call *call,
     if (!daemon_http_number(call, request, "lag", &lag_max)) {
         return;
     }
-    bool follows = raft_role(raft) == RAFT_FOLLOWER && raft_leader(raft) != 0 &&
-                   node_quarantine(h->node) == NULL;
-    daemon_http_text(call, follows && lag <= lag_max ? 200 : 503,
-                     !follows         ? "not a follower\n"
-                     : lag <= lag_max ? "follower\n"
-                                      : "too far behind\n");
+    if (raft_role(raft) != RAFT_FOLLOWER || raft_leader(raft) == 0) {
+        daemon_http_text(call, 503, "not a follower\n");
+    } else if (!is_ready(h)) {
+        daemon_http_text(call, 503, "not ready\n");
+    } else if (lag > lag_max) {
+        daemon_http_text(call, 503, "too far behind\n");
+    } else {
+        daemon_http_text(call, 200, "follower\n");
+    }
 }
 
 static void get_status(struct daemon_http *h, struct http_call *call,

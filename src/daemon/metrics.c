@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "wire/problem.h"
 #include "wire/view.h"
 
 static void gauge(struct metrics *m, const char *name, const char *help, double value)
@@ -81,8 +82,8 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     gauge(m, "raft_is_leader", "1 on the leader.",
           raft_role(node_raft(node)) == RAFT_LEADER ? 1 : 0);
     gauge(m, "raft_term", "Current term.", number(s, "term"));
-    counter(m, "raft_commit_index", "Last committed entry.", number(s, "commit_index"));
-    counter(m, "raft_applied_index", "Last applied entry.", number(s, "last_applied"));
+    gauge(m, "raft_commit_index", "Last committed entry.", number(s, "commit_index"));
+    gauge(m, "raft_applied_index", "Last applied entry.", number(s, "last_applied"));
     gauge(m, "stuck_entry", "Index of the entry that this node cannot apply, or 0.",
           number(view_get(s, "stuck"), "index"));
     gauge(m, "quarantined", "1 if this node is quarantined; status reports the reason.",
@@ -104,6 +105,38 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     peer_metrics(m, view_get(s, "peers"));
     peer_up_metrics(m, view_get(s, "peers"));
     message_metrics(m, node);
+}
+
+/* ---- health --------------------------------------------------------------------------------- */
+
+static void problem_metrics(struct metrics *m, struct node *node)
+{
+    struct problems problems = {0};
+    node_check_health(node, &problems);
+    gauge(m, "ready", "1 if this node has no critical problem.",
+          problems_find_critical(&problems) == NULL);
+    metrics_family(m, "health_problem", METRICS_GAUGE,
+                   "1 for each current problem, by code, severity and subject.");
+    for (uint32_t i = 0; i < problems.count; i++) {
+        const struct problem *p = &problems.at[i];
+        const struct metrics_label labels[] = {{"code", problem_kinds[p->code].code},
+                                               {"severity", severity_name(p->severity)},
+                                               {"subject", p->subject}};
+        metrics_sample(m, labels, 3, 1);
+    }
+    problems_close(&problems);
+}
+
+static void stall_metrics(struct metrics *m, struct bytes stalls)
+{
+    gauge(m, "disk_stall_seconds", "Time for which the oldest pending sync has been waiting.",
+          number(stalls, "disk_us") / 1e6);
+    gauge(m, "raft_commit_stall_seconds", "Time for which an entry has remained uncommitted.",
+          number(stalls, "commit_us") / 1e6);
+    gauge(m, "raft_apply_stall_seconds", "Time for which a committed entry has remained unapplied.",
+          number(stalls, "apply_us") / 1e6);
+    gauge(m, "scripts_stall_seconds", "Time for which the script thread has been blocked.",
+          number(stalls, "scripts_us") / 1e6);
 }
 
 /* ---- disk ----------------------------------------------------------------------------------- */
@@ -277,6 +310,8 @@ void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct m
     struct buffer status = {0};
     node_status(sources->node, &status);
     raft_metrics(page, buffer_bytes(&status), sources->node);
+    problem_metrics(page, sources->node);
+    stall_metrics(page, view_get(buffer_bytes(&status), "stalls"));
     disk_metrics(page, buffer_bytes(&status), sources->fs);
     subscription_metrics(page, view_get(buffer_bytes(&status), "subscriptions"));
     process_metrics(page, sources);

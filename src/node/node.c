@@ -209,6 +209,7 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
         return true; /* Intended for a previous data directory. */
     }
     quarantine_record_contact(n);
+    health_on_frame(n, peer);
     switch (peer_frame_classify(slice_bytes(frame))) {
     case PEER_FRAME_RAFT:
         return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
@@ -391,6 +392,7 @@ static const struct {
     {disk_full_deadline, disk_full_tick},
     {disk_stall_deadline, disk_stall_tick},
     {hook_events_deadline, hook_events_tick},
+    {health_deadline, health_tick},
 };
 enum { TIMERS = sizeof timers / sizeof timers[0] };
 
@@ -430,6 +432,7 @@ static void check_leader_change(struct node *n)
     n->view_stale = true;
     proposals_leader_changed(n);
     reads_leader_changed(n);
+    reads_set_stale(n, health_stale_reason(n));
     transfer_leader_changed(n);
     snapshot_send_leader_changed(n);
     reconcile_schedule(n);
@@ -461,7 +464,6 @@ void node_round_end(struct node *n)
     store_cork(n->store, false);
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
-    quota_log_warnings(n);
     catch_up_round(n);
     quarantine_review(n);
     stuck_round(n);

@@ -49,8 +49,6 @@ struct node_ports {
     void (*flush)(void *ctx);
     /* Asks the driver to call node_shutdown() on behalf of a script. Optional. */
     void (*want_shutdown)(void *ctx);
-    /* Adds the driver's own problems to the result of node_check_health(). Optional. */
-    void (*check_health)(void *ctx, struct problems *out);
     /* Reports a fatal error; the process must exit. Called at most once, and never during a
      * turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);
@@ -216,6 +214,8 @@ struct node_caller {
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
     const struct user *user;
+    /* A script cannot move to another node, so its reads keep waiting while this node is stale. */
+    bool is_script;
 };
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);
@@ -314,10 +314,9 @@ const char *node_stuck_reason(const struct node *n);
  * or NULL if the node is not quarantined. The message is valid until the next event. The driver
  * must not run scripts on a quarantined node. */
 const char *node_quarantine(const struct node *n);
-/* Returns the reason why this node is unhealthy (not joined, quarantined, stuck or out of disk
- * space), or NULL if it is healthy. Both /readyz and `moonkeeper status` use this definition. The
- * string is valid until the next event. */
-const char *node_health_error(struct node *n);
+/* Explains why this node has stopped following the log, or returns NULL if it has not. The driver
+ * must end its clients' watches, because they would miss changes. The string is static. */
+const char *node_stale_reason(const struct node *n);
 /* Adds this node's current problems (wire/problem.h) to out, which the caller must close. */
 void node_check_health(struct node *n, struct problems *out);
 /* Describes which nodes have diverged, or returns NULL if all states match. */

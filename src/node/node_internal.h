@@ -30,6 +30,7 @@
 #include "node/events/hook_events.h"
 #include "node/events/presence.h"
 #include "node/events/script_messages.h"
+#include "node/health/health.h"
 #include "node/membership/bootstrap.h"
 #include "node/membership/change.h"
 #include "node/membership/member_list.h"
@@ -106,6 +107,7 @@ struct node {
     struct node_shutdown_state shutdown;
     struct leader_contact leader_contact;
     struct catch_up catch_up;
+    struct health health;
     struct users users;
     struct kv_history history;
     struct kv_ranges ranges;

@@ -300,6 +300,7 @@ void node_set_script_host(struct node *n, struct script_host *host)
 void node_start(struct node *n)
 {
     n->started = true;
+    n->health.sample_us = node_now(n) + health_interval_us(n);
     guardian_page_write_identity(n);
     guardian_page_write_peers(n);
     peers_sync_members(n);
@@ -340,6 +341,7 @@ void node_free(struct node *n)
     raft_free(n->raft);
     log_cache_close(&n->log);
     members_close(n);
+    problems_close(&n->health.problems);
     raft_decoded_close(&n->decoded);
     buffer_close(&n->scratch);
     buffer_close(&n->bodies);

@@ -373,6 +373,20 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     return err;
 }
 
+static enum err fs_check_writable(void *ctx, const char *name, struct errmsg *errmsg)
+{
+    const struct posix_fs *fs = ctx;
+    struct buffer path = {0};
+    buffer_add_format(&path, "%s/%s", fs->path, name);
+    const char *text = buffer_text(&path);
+    int number = faccessat(AT_FDCWD, text, W_OK, AT_EACCESS) == 0 ? 0 : errno;
+    if (number != 0) {
+        err_format(errmsg, ERR_IO, "cannot write to %s: %s", text, strerror(number));
+    }
+    buffer_close(&path);
+    return err_from_errno(number);
+}
+
 static const char *fs_path(void *ctx)
 {
     const struct posix_fs *fs = ctx;
@@ -394,6 +408,7 @@ static const struct fs_vtable vtable = {
     .make_dir = fs_make_dir,
     .sync_dir = fs_sync_dir,
     .list = fs_list,
+    .check_writable = fs_check_writable,
     .path = fs_path,
 };
 

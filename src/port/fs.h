@@ -52,6 +52,9 @@ struct fs_vtable {
     /* Calls each(arg, name) for every entry in dir, in ascending order. */
     enum err (*list)(void *ctx, const char *dir, void (*each)(void *arg, const char *name),
                      void *arg);
+    /* Checks that a file or directory is writable. Unlike the other functions, this one resolves the
+     * path of the data directory again, so it fails after a move or an unmount. Optional. */
+    enum err (*check_writable)(void *ctx, const char *name, struct errmsg *errmsg);
     /* Returns the data directory path, for use in messages. */
     const char *(*path)(void *ctx);
 };

@@ -236,9 +236,14 @@ void app_check_health(const struct app *app, struct problems *out)
     /* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
     enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
     const char *name = app->name;
+    /* A faulty deployment reaches every node, so it must not take them out of service. */
+    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL;
     if (app->failure != NULL) {
-        problems_add(out, PROBLEM_APP_FAILED, name, "application \"%s\" failed: %s", name,
-                     app->failure);
+        struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,
+                                               "application \"%s\" failed: %s", name, app->failure);
+        problem->severity = affects_readiness ? SEVERITY_CRITICAL : SEVERITY_ERROR;
+    } else if (app->state == APP_STARTING && affects_readiness) {
+        problems_add(out, PROBLEM_APP_STARTING, name, "application \"%s\" is starting", name);
     } else if (app->last_error[0] != 0 &&
                host_now_us(app->host) - app->last_error_us < ERROR_SHOWN_US) {
         problems_add(out, PROBLEM_SCRIPT_ERROR, name,

@@ -612,13 +612,20 @@ uint64_t script_host_run(struct script_host *host)
     if (host_now_us(host) < host->busy_until_us) {
         return host->busy_until_us;
     }
+    atomic_store_explicit(&host->current_run, ++host->runs, memory_order_relaxed);
     drain_inbox(host);
     run_rounds(host);
     if (host->shutting_down && shutdown_hooks_done(host)) {
         atomic_store(&host->shutdown_finished, true);
     }
     publish(host);
+    atomic_store_explicit(&host->current_run, 0, memory_order_relaxed);
     return next_run(host);
+}
+
+uint64_t script_host_current_run(const struct script_host *host)
+{
+    return atomic_load_explicit(&host->current_run, memory_order_relaxed);
 }
 
 bool script_host_shutdown_finished(const struct script_host *host)
@@ -663,5 +670,9 @@ void script_host_check_health(struct script_host *host, struct problems *out)
 {
     pthread_mutex_lock(&host->publish_lock);
     problems_add_all(out, &host->published_problems);
+    bool can_expire = problems_find(&host->published_problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
     pthread_mutex_unlock(&host->publish_lock);
+    if (can_expire && host->options.wake != NULL) { /* An idle host would not update the list. */
+        host->options.wake(host->options.ctx);
+    }
 }

@@ -155,6 +155,8 @@ struct script_host {
         *recent[SCRIPT_RECENT]; /* ring buffer for hooks registered late by a main chunk */
     uint64_t recent_count;      /* total number of events recorded */
     uint64_t task_ids;
+    uint64_t runs;
+    _Atomic uint64_t current_run; /* see script_host_current_run() */
 
     /* Preemption state; see preempt.h. running and tick are shared with a signal handler on the
      * same thread. */

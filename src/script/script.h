@@ -264,6 +264,8 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX]);
 /* Drains the inbox, fires timers and runs ready tasks. Returns the time of the next run in
  * microseconds: no later than now if work remains, or UINT64_MAX if the host is idle. */
 uint64_t script_host_run(struct script_host *host);
+/* Returns the sequence number of the run in progress, or 0 between runs. [any thread] */
+uint64_t script_host_current_run(const struct script_host *host);
 
 /* ---- node to host -------------------------------------------------------------------------- */
 

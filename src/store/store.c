@@ -417,7 +417,8 @@ void store_poll(struct store *s)
 bool store_idle(const struct store *s)
 {
     return s->waiting.count == 0 && s->batch.next == s->batch.list.count && !s->batch.running &&
-           !s->maintenance.running && s->reads_running == 0 && snapshots_idle(s);
+           !s->maintenance.running && !s->status.probing && s->reads_running == 0 &&
+           snapshots_idle(s);
 }
 
 void store_status(const struct store *s, struct store_status *out)

@@ -158,6 +158,12 @@ bool store_accepts_entries(const struct store *s);
 /* Retries deferred work and checks for free space. Call it about once per second. */
 void store_poll(struct store *s);
 
+/* Starts checking that the data directory exists and is writable, unless a probe is running. If the
+ * log has been idle since the previous probe, the probe also writes and syncs one byte. */
+void store_probe(struct store *s);
+/* Returns the error that the last completed probe found, or NULL. */
+const char *store_probe_error(const struct store *s);
+
 /* Returns true if no operations are queued or running. */
 bool store_idle(const struct store *s);
 
@@ -216,6 +222,8 @@ struct store_status {
     uint64_t segments;      /* Excludes spares. */
     uint64_t spares;        /* ready for use */
     uint64_t log_bytes;     /* Size of the uncompacted log. */
+    uint64_t probes;        /* Probes completed since startup. */
+    bool probing;
     bool full;
     bool failed;
 };

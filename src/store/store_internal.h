@@ -2,6 +2,7 @@
  *
  *   store.c             write queues and group commit
  *   open.c              opening and closing
+ *   probe.c             checks of the data directory
  *   snapshot/files.c    snapshot pinning and removal
  *   snapshot/save.c     saving a snapshot
  *   snapshot/send.c     reading chunks
@@ -64,6 +65,15 @@ struct maintenance_job {
     struct store *store;
     bool running;
     struct outcome outcome;
+};
+
+struct probe_job {
+    struct executor_job job;
+    struct store *store;
+    uint64_t batches; /* status.batches when the probe started. */
+    bool syncs;       /* The log has been idle since the previous probe. */
+    struct outcome outcome;
+    struct errmsg error; /* Event loop only: result of the last completed probe. */
 };
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
@@ -148,6 +158,7 @@ struct store {
     struct write_list waiting;
     struct batch_job batch;
     struct maintenance_job maintenance;
+    struct probe_job probe;
     struct snapshots snapshots;
     uint64_t reads_running;
     uint64_t last_seq;  /* Last queued write. */

@@ -75,7 +75,8 @@ struct problem *problems_find(const struct problems *list, enum problem_code cod
                               const char *subject)
 {
     for (uint32_t i = 0; i < list->count; i++) {
-        if (list->at[i].code == code && strcmp(list->at[i].subject, subject) == 0) {
+        if (list->at[i].code == code &&
+            (subject == NULL || strcmp(list->at[i].subject, subject) == 0)) {
             return &list->at[i];
         }
     }

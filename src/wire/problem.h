@@ -37,6 +37,7 @@ struct problem {
     char *subject; /* Affected peer, app or job; empty for the node itself. */
     char *cause;
     char *remedy;
+    uint64_t age_us; /* Maintained only by the monitor that announces changes. */
 };
 
 /* A zeroed list is empty. Adding or removing a problem invalidates pointers into the list. */
@@ -54,7 +55,7 @@ void problem_set_remedy(struct problem *problem, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 /* Appends copies of all problems in from. */
 void problems_add_all(struct problems *list, const struct problems *from);
-/* Returns the problem with this code and subject, or NULL. */
+/* Returns the problem with this code and subject, or NULL. A NULL subject matches any subject. */
 struct problem *problems_find(const struct problems *list, enum problem_code code,
                               const char *subject);
 /* Removes the problem with this code and subject, if there is one. */

@@ -612,8 +612,8 @@ class Wiped(unittest.TestCase):
         wait_until(lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""), 10, "the recovery hint")
         done = moonkeeper("status", *endpoint)
         self.assertEqual(done.returncode, ERROR)
-        self.assertIn(f"{wiped.name} is unhealthy: ", done.stdout)
-        self.assertIn(f"{wiped.name} has not joined a cluster", done.stdout)
+        self.assertIn(f"{wiped.name} is unreachable: ", done.stdout)
+        self.assertIn(f"{wiped.name}: node has not joined a cluster", done.stdout)
 
 
 class OlderCopy(unittest.TestCase):
@@ -665,7 +665,7 @@ class NoQuorum(unittest.TestCase):
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
             self.assertIn("there is no leader", done.stdout)
-            self.assertIn("n1 has not joined a cluster", done.stdout)
+            self.assertIn("n1: node has not joined a cluster", done.stdout)
             self.assertIn("waiting for n2", done.stdout)
             for other in cluster.nodes[1:]:
                 other.start()
@@ -682,7 +682,7 @@ class NoQuorum(unittest.TestCase):
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
             self.assertIn("1 of 3 nodes reachable", done.stdout)
-            self.assertRegex(done.stdout, "try: starting nodes until 2 are reachable, .*moonkeeper recover")
+            wait_until(lambda: "moonkeeper recover" in moonkeeper("status", *endpoint).stdout, 30, "the recovery hint")
             hung = [node.guardian_pid(), node.node_pid()]
             for pid in hung:
                 os.kill(pid, signal.SIGSTOP)

@@ -92,9 +92,10 @@ class ThreeHosts(unittest.TestCase):
         skewed.start(years_ahead=1)
         self.hosts.wait_settled()
         for host in self.hosts.nodes:
-            self.assertRegex(host.moonkeeper("status").stdout,
-                             r"(?m)^n2: clock is 3155\d+ s ahead of the other nodes")
-            self.assertEqual(host.moonkeeper("status").stdout.count("clock is"), 1)
+            def only_n2_is_reported():
+                lines = re.findall(r"(?m)^.*clock is.*$", host.moonkeeper("status").stdout)
+                return len(lines) == 1 and re.match(r"n2: clock is 3155\d+ s ahead of the other nodes", lines[0])
+            wait_until(only_n2_is_reported, 30, "the clock warning")
 
     def test_node_started_by_root_runs_as_the_data_owner(self):
         for host in self.hosts.nodes:

@@ -212,13 +212,13 @@ class FailedScripts(unittest.TestCase):
         wait_until(lambda: "failed" in get(node, "/readyz")[1], 10, "the failure")
         status, text = get(node, "/readyz")
         self.assertEqual(status, 503)
-        self.assertRegex(text, r'^application "app" failed: \S*app.lua:2: attempt to perform arithmetic')
+        self.assertRegex(text, r'(?m)^application "app" failed: \S*app.lua:2: attempt to perform arithmetic')
         self.assertEqual(get(node, "/livez")[0], 200)
         self.assertIn("app.lua:2:", get(node, "/status")[1])
         self.assertIn('moonkeeper_app_failed{app="app"} 1\n', get(node, "/metrics")[1])
-        for subcommand in ("status", "hooks"):
+        for subcommand, exit_code in ("status", 1), ("hooks", 0):
             done = self.cli(node, subcommand)
-            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertEqual(done.returncode, exit_code, done.stderr)
             self.assertRegex(done.stdout, r'n1: application "app" failed: \S*app.lua:2:')
 
     def test_identical_failures_are_merged(self):
@@ -236,8 +236,9 @@ class FailedScripts(unittest.TestCase):
         self.assertRegex(self.cli(node, "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
     def test_failure_after_a_yield_is_reported(self):
-        node = self.start("local mk = require 'moonkeeper'\nmk.task.sleep(300)\nerror('later')\n")
+        node = self.start("local mk = require 'moonkeeper'\nmk.kv.watch('go', { from = 1 }):next()\nerror('later')\n")
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness after the first yield")
+        self.cli(node, "kv", "put", "go", "1")
         wait_until(lambda: "app.lua:3: later" in get(node, "/readyz")[1], 10, "the failure")
 
     def test_killed_script_is_reported(self):

@@ -3,6 +3,7 @@
 
 With --test-poison TEXT, a command that contains TEXT kills or hangs the applying process."""
 import os
+import re
 import subprocess
 import sys
 import urllib.error
@@ -83,7 +84,7 @@ def test_skip_when_all_nodes_are_stuck(binary):
         except urllib.error.HTTPError as e:
             assert e.code == 503 and str(entry["index"]) in e.read().decode()
         report = command(c, "status", "-o", "table")
-        assert report.returncode != 0 and f"{leader.name} is stuck" in report.stdout, report
+        assert report.returncode != 0 and re.search(f"{leader.name}[, n0-9]*: node is stuck", report.stdout), report
 
         invalid = command(c, "log", "skip", str(entry["index"] - 1))
         assert invalid.returncode != 0 and "is already applied" in invalid.stderr, invalid

@@ -68,7 +68,7 @@ class Quota(unittest.TestCase):
         self.cluster.wait_leader()
         quota = json.loads(self.cli("quota", "show", "-o", "json"))
         self.assertEqual(quota["limit_bytes"], 1 << 40)
-        self.assertIn("Add memory", quota["warnings"][0])
+        self.assertIn("Add memory", self.cli("status"))
 
     def test_removing_a_user_revokes_its_leases(self):
         for permissions in ("--write", "a/"), ("--admin",):

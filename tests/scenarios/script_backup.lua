@@ -18,6 +18,13 @@ end
 
 local function last(c) return t.ok(c:wait_leader(10 * MINUTE):eval "return (mk.kv.get 'backup/last')") end
 
+-- Returns the cause of the script's health problem, if any. The simulated clocks may also be reported.
+local function reported(c)
+  for _, problem in ipairs(c:wait_leader():status().problems) do
+    if problem.code ~= "clock_skew" then return problem.cause end
+  end
+end
+
 t.describe("the backup script", function()
   t.it("takes a backup on the leader at each scheduled time", function(mode)
     local c <close> = cluster(mode, { keep = 3 })
@@ -63,12 +70,12 @@ t.describe("the backup script", function()
     local count = #c:programs "sh"
     t.ge(count, 3)
     t.le(count, 6)
-    local alert = c:wait_leader():status().problems[1].cause
+    local alert = reported(c)
     t.match(alert, "no backup since 2024%-01%-01T.*: moonkeeper backup failed %(1%): no space$")
     c:program("sh", { run_ms = 10, stdout = FILE })
     c:run_for(20 * MINUTE)
     t.eq(last(c).file, FILE)
-    t.eq(#c:wait_leader():status().problems, 0)
+    t.eq(reported(c), nil)
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("resumes its schedule after the leader's clock was ahead", function(mode)

@@ -157,6 +157,24 @@ t.describe("a cron run", function()
     t.gt(metric(c, old, 'cron_last_success_timestamp_seconds{app="cron",name="a"}'), 0)
   end, OPTIONS)
 
+  t.it("that fails triggers one notification, and so does its recovery", function()
+    local c <close> = t.cluster { n = 3, scripts = {
+      { script = "bundled:cron", config = { jobs = { job "a" } } },
+      { script = "bundled:notify", config = { argv = { "page" }, events = { "health_change" } } },
+    } }
+    c:program("page", { run_ms = 10 })
+    c:start()
+    c:run_for(5000)
+    local before = #c:programs "page"
+    for i, code in ipairs { 1, 0, 1 } do
+      c:program("a", { run_ms = 10, code = code })
+      request(c, "a")
+      c:run_for(5000)
+      transfer(c)
+      t.eq(#c:programs "page", before + i)
+    end
+  end, OPTIONS)
+
   t.it("that no leader would start is reported", function()
     local c <close> = start("cron", { jobs = { job "a" } }, {})
     local follower = unload_leader(c)

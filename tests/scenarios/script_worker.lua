@@ -162,8 +162,9 @@ t.describe("worker", function()
     t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not suspended")
     t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
     c:run_until(function()
-      local alert = c:wait_leader():status().problems[1]
-      return alert and alert.cause:find "worker poison is suspended"
+      for _, problem in ipairs(c:wait_leader():status().problems) do
+        if problem.cause:find "worker poison is suspended" then return true end
+      end
     end, 2000, "a status alert")
     c:transfer()
     t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")

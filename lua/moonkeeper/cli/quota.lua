@@ -19,13 +19,20 @@ local function print_quota(quota)
     local percent = ("%.0f%%"):format(100 * quota.used_bytes / quota.limit_bytes)
     local row = { format_size(quota.limit_bytes), format_size(quota.used_bytes), percent }
     cli.table("QUOTA|USED|USE%", { row })
-    for _, warning in ipairs(quota.warnings) do cli.note("warning: " .. warning) end
   else
     cli.print(cli.output == "json" and quota or quota.limit_bytes)
   end
 end
 
-local function show() print_quota(cli.call("status").state.quota) end
+local function show()
+  local status = cli.call "status"
+  print_quota(status.state.quota)
+  for _, problem in ipairs(status.problems) do
+    if problem.code == "quota_low" or problem.code == "memory_low" then
+      cli.note(("warning: %s. %s"):format(problem.cause, problem.remedy))
+    end
+  end
+end
 
 local function set(args)
   local bytes = parse_size(args[1])

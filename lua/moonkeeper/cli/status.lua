@@ -7,89 +7,41 @@ local survey = require "moonkeeper.cli.survey"
 local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
 
-local CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 10000, 1000
+local LAG_WARNING_ENTRIES = 1000
+local SETTLE_ATTEMPTS, SETTLE_DELAY_MS = 10, 100
+local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 
 -- ---- collection ----------------------------------------------------------------------------------
 
+local function has_problem(cluster, matches)
+  for _, status in ipairs(cluster.statuses) do
+    for _, problem in ipairs(status.problems) do
+      if matches(problem) then return true end
+    end
+  end
+  return false
+end
+
+local function is_transient(problem) return TRANSIENT_PROBLEMS[problem.code] end
+local function is_failure(problem) return problem.severity ~= "warning" end
+
+-- The members learn the result of an election at different times. Waits briefly for the slower ones.
+local function collect_settled()
+  local cluster = survey.collect()
+  for _ = 1, SETTLE_ATTEMPTS do
+    local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
+    if not (is_complete and has_problem(cluster, is_transient)) then break end
+    cli.sleep(SETTLE_DELAY_MS)
+    cluster = survey.collect()
+  end
+  return cluster
+end
+
 local function find_peer(status, id)
   for _, peer in ipairs(status.peers) do
     if peer.id == id then return peer end
-  end
-end
-
--- ---- warnings ------------------------------------------------------------------------------------
-
--- Warns if too few voters have disk space to commit a command.
-local function print_writes_blocked(nodes)
-  local voters, full = 0, 0
-  for _, node in ipairs(nodes) do
-    if node.voter then voters = voters + 1 end
-    if node.voter and node.status and node.status.disk.full then full = full + 1 end
-  end
-  if full > 0 and voters - full <= voters // 2 then
-    cli.alert("bad", "writes are blocked: the disks of %d of %d voters are full", full, voters)
-  end
-end
-
--- Warns about wall clocks far from the median. Skew affects only timestamps and cron schedules.
-local function print_clock_skew(nodes)
-  local offsets_ms = {}
-  for _, node in ipairs(nodes) do offsets_ms[#offsets_ms + 1] = node.clock_offset_ms end
-  table.sort(offsets_ms)
-  local median_ms = offsets_ms[#offsets_ms // 2 + 1]
-  for _, node in ipairs(nodes) do
-    local skew_ms = node.status and node.clock_offset_ms - median_ms or 0
-    if math.abs(skew_ms) > CLOCK_SKEW_MAX_MS then
-      cli.alert("warn", "%s: clock is %d s %s the other nodes; synchronize it (timedatectl), because cron "
-        .. "schedules use the leader's time", node.id, math.abs(skew_ms) // 1000,
-        skew_ms > 0 and "ahead of" or "behind")
-    end
-  end
-end
-
-local function print_node_problems(status)
-  local id, quota = status.id, status.state.quota
-  if status.wait_reason then cli.alert("warn", "%s has not joined a cluster: %s", id, status.wait_reason) end
-  if status.disk.full then
-    cli.alert("bad", "%s: disk is full; the node rejects commands and avoids leadership until space is freed",
-      id)
-  end
-  if status.quarantine then cli.alert("bad", "%s is quarantined: %s", id, status.quarantine.message) end
-  for _, peer in ipairs(status.peers) do
-    if peer.duplicate then cli.alert("warn", "%s rejected a clone: %s", id, peer.duplicate) end
-  end
-  for _, warning in ipairs(quota and quota.warnings or {}) do cli.alert("warn", "%s: %s", id, warning) end
-  if status.stuck then cli.alert("bad", "%s is stuck: %s", id, status.stuck.message) end
-end
-
-local function print_problems(cluster)
-  if cluster.contacted.diverged then cli.alert("bad", "%s", cluster.contacted.diverged.message) end
-  print_writes_blocked(cluster.nodes)
-  print_clock_skew(cluster.nodes)
-  for _, node in ipairs(cluster.nodes) do
-    local peer = find_peer(cluster.leader or cluster.contacted, node.id)
-    if peer and peer.error then cli.alert("bad", "%s is unhealthy: %s", node.id, peer.error) end
-    if node.status then print_node_problems(node.status) end
-  end
-  problems.print(cluster.statuses)
-  inventory.print_differences(cluster)
-end
-
-local function print_unreachable_hints(cluster)
-  local quorum = cluster.contacted.quorum
-  if #cluster.statuses < quorum then
-    cli.printf("  try: starting nodes until %d are reachable, and running moonkeeper status on another host "
-      .. "in case this one is partitioned. Only if a majority is permanently lost: moonkeeper recover",
-      quorum)
-  end
-  for _, node in ipairs(cluster.nodes) do
-    if cluster.leader and not node.status then
-      cli.printf("  try: starting %s and checking its log. If its host has a new address, use "
-        .. "moonkeeper members update. If its host or disk is permanently lost: "
-        .. "moonkeeper members replace %s", node.id, node.id)
-    end
   end
 end
 
@@ -159,8 +111,8 @@ function printers.table(cluster)
   print_singletons(cluster.statuses)
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
-  print_problems(cluster)
-  if not contacted.wait_reason then print_unreachable_hints(cluster) end
+  problems.print(cluster.statuses)
+  inventory.print_differences(cluster)
 end
 
 function printers.json(cluster)
@@ -179,17 +131,15 @@ function printers.simple(cluster)
 end
 
 local function run()
-  local cluster = survey.collect()
+  local cluster = collect_settled()
   printers[cli.output](cluster)
   if not cluster.leader then cli.exit(cli.EXIT_NO_LEADER) end
-  for _, node in ipairs(cluster.nodes) do
-    if not node.status or node.status.health_error then cli.exit(cli.EXIT_ERROR) end
-  end
+  if #cluster.statuses < #cluster.nodes or has_problem(cluster, is_failure) then cli.exit(cli.EXIT_ERROR) end
 end
 
 return {
   synopsis = "status", run = run,
   about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by any "
-    .. "problems. Exits with status 3 if there is no leader, or with status 1 if a member is unreachable, "
-    .. "waiting to join, quarantined, stuck or out of disk space.",
+    .. "problems. Exits with status 3 if there is no leader, or with status 1 if a member is unreachable "
+    .. "or has a problem other than a warning. See moonkeeper help problems.",
 }

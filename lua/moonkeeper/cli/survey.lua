@@ -17,7 +17,6 @@ end
 local function new_node(member, status)
   return {
     id = member.id, client = member.client, voter = member.voter, status = status,
-    clock_offset_ms = status and status.wall_ms - cli.now_ms(),
   }
 end
 

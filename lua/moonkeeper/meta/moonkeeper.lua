@@ -1133,6 +1133,17 @@ function Monitor:wake() end
 ---@return mk.Monitor
 function mk.health.monitor(check, opts) end
 
+---@class mk.HealthStatus
+---@field ready boolean true if there is no critical problem, as in `/readyz`
+---@field has_leader boolean true if the node can exchange messages with a leader
+---@field is_stale boolean true if the node has been unable to follow the log for a few seconds
+---@field problems table[]? list of `{ code, severity, subject, cause, remedy }`; absent in a task that runs as a user without the `observe` permission
+
+-- Returns the health of this node.
+---@async
+---@return mk.HealthStatus? status, mk.Error? err
+function mk.health.status() end
+
 -- Reloading scripts -------------------------------------------------------------------------------
 
 -- Registers fn to run when the script is reloaded. Its result must be serializable and becomes

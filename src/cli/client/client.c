@@ -22,8 +22,6 @@
 
 enum {
     DEFAULT_PORT = 7117,
-    CONNECT_MAX_US = 2000000,
-    RETRY_DELAY_US = 50000,
     ROTATION_WAIT_US = 2000000,
     REPLY_GRACE_US = 500000, /* extra time for the node's own timeout reply to arrive */
 };
@@ -110,28 +108,32 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
     return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
 }
 
+enum err client_send(struct rpc_client *client, const char *method, struct bytes params,
+                     uint64_t timeout_us, struct buffer *out, struct errmsg *errmsg)
+{
+    struct rpc_outcome outcome = {0};
+    enum err e =
+        rpc_client_call(client, method, params, timeout_us + REPLY_GRACE_US, &outcome, errmsg);
+    if (e != ERR_OK) {
+        return copy_error_message(e, &outcome, errmsg);
+    }
+    buffer_add_bytes(out, outcome.result);
+    return ERR_OK;
+}
+
 enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
                      struct bytes params, uint64_t timeout_us, struct buffer *out,
                      struct errmsg *errmsg)
 {
     struct rpc_client *client = NULL;
-    struct rpc_outcome outcome = {0};
     enum err e =
-        client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), -1, &client, errmsg);
-    if (e != ERR_OK) {
-        return e;
-    }
-    e = rpc_client_call(client, method, params, timeout_us + REPLY_GRACE_US, &outcome, errmsg);
-    if (e == ERR_OK) {
-        buffer_add_bytes(out, outcome.result);
-    } else {
-        copy_error_message(e, &outcome, errmsg);
-    }
+        client_open(cli, endpoint, min_u64(timeout_us, CLIENT_CONNECT_US_MAX), -1, &client, errmsg);
+    e = e != ERR_OK ? e : client_send(client, method, params, timeout_us, out, errmsg);
     rpc_client_close(client);
     return e;
 }
 
-/* ---- endpoint failover ----------------------------------------------------------------------- */
+/* ---- endpoints and errors -------------------------------------------------------------------- */
 
 static const char *hint_for_error(const struct cli *cli, enum err e, const char *method)
 {
@@ -195,72 +197,6 @@ int client_check_endpoints(const struct cli *cli)
         }
     } while (*rest != 0);
     return EXIT_OK;
-}
-
-/* Proposals are idempotent because they carry a request ID. */
-static bool is_idempotent(const char *method)
-{
-    return strcmp(method, "propose") == 0 || strcmp(method, "query") == 0 ||
-           strcmp(method, "status") == 0 || strcmp(method, "members") == 0;
-}
-
-/* Returns true if the request can safely be sent to the next endpoint. Errors that may affect the
- * whole cluster (no leader, full disk, stuck) fail over only until the deadline, and never for
- * "snapshot", which targets a specific node. */
-static bool can_fail_over(enum err e, const char *method, uint64_t deadline_us)
-{
-    bool is_unavailable =
-        e == ERR_NOT_LEADER || e == ERR_NO_SPACE || e == ERR_BUSY || e == ERR_STUCK;
-    bool is_gone = e == ERR_UNREACHABLE || e == ERR_SHUTDOWN ||
-                   (e == ERR_OUTCOME_UNKNOWN && is_idempotent(method));
-    return is_gone ||
-           (is_unavailable && strcmp(method, "snapshot") != 0 && retry_now_us() < deadline_us);
-}
-
-/* Tries the endpoints in order. Sets *lost to OUTCOME_UNKNOWN if a node failed before replying, or
- * SHUTDOWN if a node was shutting down. */
-static enum err try_endpoints(const struct cli *cli, const char *method, struct bytes params,
-                              uint64_t deadline_us, struct buffer *out, enum err *lost,
-                              struct errmsg *errmsg)
-{
-    credentials_reload_token();
-    const char *rest = credentials_endpoints(cli);
-    struct errmsg last_errmsg = {""};
-    enum err e = ERR_UNREACHABLE, last = ERR_UNREACHABLE;
-    unsigned tried = 0;
-    char address[ADDRESS_TEXT_MAX];
-    while (can_fail_over(last, method, deadline_us) && *rest != 0 &&
-           client_next_endpoint(&rest, address)) {
-        last = client_call(cli, address, method, params, cli->timeout_ms * 1000, out, &last_errmsg);
-        if (last == ERR_OUTCOME_UNKNOWN || (last == ERR_SHUTDOWN && *lost == ERR_OK)) {
-            *lost = last;
-        }
-        if (tried++ == 0 || last != ERR_UNREACHABLE) {
-            e = last;
-            *errmsg = last_errmsg;
-        }
-    }
-    return e;
-}
-
-/* Retries after ERR_BUSY, which has no side effects, and after a lost reply, because a crashed node
- * usually restarts quickly. */
-enum err client_try(const struct cli *cli, const char *method, struct bytes params,
-                    struct buffer *out, struct errmsg *errmsg)
-{
-    uint64_t deadline_us = retry_now_us() + cli->timeout_ms * 1000;
-    enum err lost = ERR_OK;
-    enum err e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
-    if (e == ERR_DENIED &&
-        credentials_has_token_file()) { /* the token may have been rotated meanwhile */
-        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
-    }
-    while ((e == ERR_BUSY || (lost != ERR_OK && is_idempotent(method) && retry_is_transient(e))) &&
-           retry_now_us() + RETRY_DELAY_US < deadline_us) {
-        usleep(RETRY_DELAY_US);
-        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
-    }
-    return lost != ERR_OK && retry_is_transient(e) ? lost : e;
 }
 
 int client_report_error(const struct cli *cli, const char *method, enum err e,

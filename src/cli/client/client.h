@@ -9,6 +9,8 @@
 
 #define CLIENT_DEFAULT_ENDPOINT "127.0.0.1:7117"
 
+enum { CLIENT_CONNECT_US_MAX = 2000000 };
+
 struct rpc_client;
 
 /* Parses HOST:PORT or a Unix socket path. Errors: INVALID. */
@@ -22,13 +24,16 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
 enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
                      struct bytes params, uint64_t timeout_us, struct buffer *out,
                      struct errmsg *errmsg);
+/* Like client_call(), but uses an open connection. */
+enum err client_send(struct rpc_client *client, const char *method, struct bytes params,
+                     uint64_t timeout_us, struct buffer *out, struct errmsg *errmsg);
 
 /* Removes the first endpoint from the comma-separated list *rest. Returns false if the list is
  * empty. */
 bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
 /* Validates --endpoints and reports any error. Returns the exit code. */
 int client_check_endpoints(const struct cli *cli);
-/* Sends a request to the first reachable endpoint and reports failures on stderr. Returns the exit
+/* Sends a request to an endpoint that can serve it (see failover.c) and reports failures on stderr. Returns the exit
  * code. */
 int client_request(const struct cli *cli, const char *method, struct bytes params,
                    struct buffer *out);

@@ -106,6 +106,15 @@ static void call_members(const struct call *c, struct params *p)
     reply_buffer(c, &out);
 }
 
+static void call_health(const struct call *c, struct params *p)
+{
+    (void)p;
+    const struct user *u = c->caller->user;
+    struct buffer out = {0};
+    health_write(c->n, u == NULL || user_has_permission(u, "observe", (struct bytes){0}), &out);
+    reply_buffer(c, &out);
+}
+
 static void call_hooks(const struct call *c, struct params *p)
 {
     (void)p;
@@ -715,6 +724,9 @@ const struct node_method node_methods[] = {
      call_changes, 0},
     {"status", "observe", "[member id]", "a map",
      "return the status of this node or the given member", call_status, METHOD_DIAGNOSTIC},
+    {"health", "any", "", "{ready, has_leader, is_stale, problems}",
+     "return the health of this node. problems requires the observe permission", call_health,
+     METHOD_DIAGNOSTIC},
     {"members", "any", "", "[{id, peer, client, http, voter}, ...]", "list the cluster members",
      call_members, METHOD_DIAGNOSTIC},
     {"members_add", "admin", "id, peer address, [timeout_ms]", "the members",

@@ -96,6 +96,7 @@ static const struct {
     {"members", roster_receive},                 /* See roster_write(). */
     {"disk_full", on_disk_full},                 /* [] */
     {"disk_available", on_disk_available},       /* [] */
+    {"health", health_on_report},                /* See health/links.c. */
     {"online", presence_on_update},              /* [term, number, members] */
     {"state_diverged", hash_check_on_result},    /* See hash_check.h. */
     {"message", script_messages_receive},        /* [topic, payload] */

@@ -106,7 +106,8 @@ static void dispatch_method(struct node *n, const struct script_request *request
         script_leases_propose_remotely(n, params, reply_to_script, c);
     } else {
         node_call_from(n, bytes_of_string(request->method), params,
-                       &(struct node_caller){.reply = reply_to_script, .ctx = c, .user = user});
+                       &(struct node_caller){
+                           .reply = reply_to_script, .ctx = c, .user = user, .is_script = true});
     }
 }
 

@@ -116,29 +116,21 @@ static void put_wait_reason(struct node *n, struct buffer *out)
     }
 }
 
-const char *node_health_error(struct node *n)
+static void put_stalls(const struct node *n, struct buffer *out)
 {
-    const char *error = node_wait_reason(n);
-    error = error != NULL ? error : node_quarantine(n);
-    error = error != NULL ? error : node_stuck_reason(n);
-    return error == NULL && node_disk_is_full(n) ? "the disk is full" : error;
-}
-
-static void put_health_error(struct node *n, struct buffer *out)
-{
-    const char *error = node_health_error(n);
-    write_text(out, "health_error");
-    if (error != NULL) {
-        write_text(out, error);
-    } else {
-        write_nil(out);
-    }
+    write_text(out, "stalls");
+    write_map(out, 4);
+    write_u64_field(out, "disk_us", health_disk_stall_us(n));
+    write_u64_field(out, "commit_us", n->health.commit.duration_us);
+    write_u64_field(out, "apply_us", n->health.apply.duration_us);
+    write_u64_field(out, "scripts_us", n->health.scripts.duration_us);
 }
 
 static void put_health(struct node *n, struct buffer *out)
 {
     struct problems problems = {0};
     node_check_health(n, &problems);
+    write_bool_field(out, "ready", problems_find_critical(&problems) == NULL);
     write_text(out, "problems");
     problems_write(&problems, out);
     problems_close(&problems);
@@ -266,7 +258,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 33);
+    write_map(out, 34);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -293,7 +285,7 @@ void node_status(struct node *n, struct buffer *out)
     put_state(n, out);
     write_u64_field(out, "cluster_version", n->cluster_version.current);
     put_wait_reason(n, out);
-    put_health_error(n, out);
+    put_stalls(n, out);
     put_health(n, out);
     put_stuck(n, out);
     write_text(out, "quarantine");

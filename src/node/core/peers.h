@@ -7,6 +7,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "node/apply/snapshots.h"
+#include "node/health/health.h"
 #include "raft/raft.h"
 #include "store/store.h"
 #include "wire/membership.h"
@@ -38,6 +39,7 @@ struct peer_link {
     bool reading;
     struct store_read read;
     struct snapshot_stream stream;
+    struct peer_health health;
 };
 
 /* The members in the log and those in the roster can be disjoint. */

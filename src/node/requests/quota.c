@@ -86,55 +86,24 @@ static bool exceeds_memory(const struct node *n)
     return n->options.memory_bytes != 0 && required_memory_bytes(n) > n->options.memory_bytes;
 }
 
-static const char *format_usage_warning(const struct node *n, struct errmsg *out)
+void quota_check_health(struct node *n, struct problems *out)
 {
-    double used = (double)state_charged_bytes(n->state) / (double)n->quota.limits.limit_bytes;
-    err_format(out, ERR_QUOTA_EXCEEDED,
-               "the state uses %.0f%% of its quota. Delete data or run: moonkeeper quota set SIZE",
-               100 * used);
-    return out->text;
-}
-
-static const char *format_memory_warning(const struct node *n, struct errmsg *out)
-{
-    err_format(out, ERR_QUOTA_EXCEEDED,
-               "the state quota requires up to %" PRIu64
-               " MiB of memory, but this node has %" PRIu64 " MiB. Add memory or lower the quota",
-               required_memory_bytes(n) >> 20, n->options.memory_bytes >> 20);
-    return out->text;
-}
-
-void quota_log_warnings(struct node *n)
-{
-    struct quota *q = &n->quota;
-    struct errmsg text;
-    if (!is_nearly_full(n)) {
-        q->usage_logged = false;
-    } else if (!q->usage_logged && log_limit_allows(&q->usage_log, node_now(n))) {
-        q->usage_logged = true;
-        log_warn(n->ports.log, format_usage_warning(n, &text),
-                 log_u64("limit_bytes", q->limits.limit_bytes));
+    if (is_nearly_full(n)) {
+        double used = (double)state_charged_bytes(n->state) / (double)n->quota.limits.limit_bytes;
+        problems_add(out, PROBLEM_QUOTA_LOW, "", "the state uses %.0f%% of its quota", 100 * used);
     }
-    if (!q->memory_logged && exceeds_memory(n)) {
-        q->memory_logged = true;
-        log_warn(n->ports.log, format_memory_warning(n, &text),
-                 log_u64("limit_bytes", q->limits.limit_bytes));
+    if (exceeds_memory(n)) {
+        problems_add(out, PROBLEM_MEMORY_LOW, "",
+                     "the state quota requires up to %" PRIu64
+                     " MiB of memory, but this node has %" PRIu64 " MiB",
+                     required_memory_bytes(n) >> 20, n->options.memory_bytes >> 20);
     }
 }
 
 void quota_write_status(const struct node *n, struct buffer *out)
 {
-    struct errmsg text;
-    write_map(out, 4);
+    write_map(out, 3);
     write_u64_field(out, "limit_bytes", n->quota.limits.limit_bytes);
     write_u64_field(out, "reserve_limit_bytes", n->quota.limits.reserve_limit_bytes);
     write_u64_field(out, "used_bytes", state_charged_bytes(n->state));
-    write_text(out, "warnings");
-    write_array(out, (uint32_t)is_nearly_full(n) + (uint32_t)exceeds_memory(n));
-    if (is_nearly_full(n)) {
-        write_text(out, format_usage_warning(n, &text));
-    }
-    if (exceeds_memory(n)) {
-        write_text(out, format_memory_warning(n, &text));
-    }
 }

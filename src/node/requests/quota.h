@@ -8,10 +8,10 @@
 #ifndef MK_NODE_REQUESTS_QUOTA_H
 #define MK_NODE_REQUESTS_QUOTA_H
 
-#include "base/log_limit.h"
 #include "machine/machine.h"
 
 struct node;
+struct problems;
 
 /* These values affect the outcome of commands, so they must be the same on all nodes. */
 enum {
@@ -23,9 +23,6 @@ enum {
 
 struct quota {
     struct machine_quota limits; /* copy of the replicated record */
-    bool usage_logged;           /* the current usage warning has been logged */
-    bool memory_logged;          /* likewise for the memory warning */
-    struct log_limit usage_log;
 };
 
 /* Reads the quota from the state. Call it whenever the state has been created or replaced. */
@@ -33,9 +30,8 @@ void quota_load(struct node *n);
 /* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only supported command is ["set", {bytes}].
  * Errors: INVALID. */
 enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg);
-/* Logs the warnings that have become active since the last call. */
-void quota_log_warnings(struct node *n);
-/* Appends the map {limit_bytes, reserve_limit_bytes, used_bytes, warnings}. */
+void quota_check_health(struct node *n, struct problems *out);
+/* Appends the map {limit_bytes, reserve_limit_bytes, used_bytes}. */
 void quota_write_status(const struct node *n, struct buffer *out);
 
 #endif

@@ -208,6 +208,10 @@ static enum err check_admission(struct node *n, const struct read_request *q)
     if (n->stuck.at != 0 && q->kind != READ_INDEX && q->level != READ_LOCAL) {
         return ERR_STUCK; /* The read index would never be applied. */
     }
+    if (n->reads.stale_reason != NULL && !q->caller.is_script &&
+        (q->awaits_change || q->long_poll)) {
+        return ERR_NOT_LEADER;
+    }
     return has_capacity(n, q) ? ERR_OK : ERR_BUSY;
 }
 
@@ -233,9 +237,11 @@ void reads_add(struct node *n, const struct read_request *q)
     struct reads *r = &n->reads;
     enum err err = check_admission(n, q);
     if (err != ERR_OK) {
-        node_reply_later(
-            n, q->caller.reply, q->caller.ctx,
-            &(struct node_reply){.err = err, .message = err == ERR_STUCK ? n->stuck.text : NULL});
+        const char *message = err == ERR_STUCK        ? n->stuck.text
+                              : err == ERR_NOT_LEADER ? r->stale_reason
+                                                      : NULL;
+        node_reply_later(n, q->caller.reply, q->caller.ctx,
+                         &(struct node_reply){.err = err, .message = message});
         return;
     }
     uint64_t now_us = node_now(n);
@@ -674,7 +680,7 @@ static void serve_lanes(struct node *n)
     }
 }
 
-/* Cancels the read if its caller has disconnected or no longer has the required permission. */
+/* Cancels the read if its caller has disconnected, should use another node, or has lost permission. */
 static void review(struct node *n, struct pending_read *x)
 {
     bool awaits_write =
@@ -682,6 +688,9 @@ static void review(struct node *n, struct pending_read *x)
     if (is_disconnected(x) ||
         (awaits_write && x->caller.is_closing != NULL && x->caller.is_closing(x->caller.ctx))) {
         complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+    } else if (awaits_write && n->reads.stale_reason != NULL && !x->caller.is_script) {
+        complete_read(
+            n, x, &(struct node_reply){.err = ERR_NOT_LEADER, .message = n->reads.stale_reason});
     } else if (x->query.size > 0 && x->users_version != node_users_generation(n)) {
         struct errmsg errmsg = {""};
         struct machine_query query;
@@ -711,6 +720,14 @@ void node_review_reads(struct node *n)
     if (n->reads.count > 0) {
         n->reads.unreviewed = n->reads.count;
         node_request_round(n);
+    }
+}
+
+void reads_set_stale(struct node *n, const char *reason)
+{
+    n->reads.stale_reason = reason;
+    if (reason != NULL) {
+        node_review_reads(n);
     }
 }
 

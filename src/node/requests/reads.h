@@ -64,6 +64,7 @@ struct reads {
     TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
     TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
     uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
+    const char *stale_reason;       /* See reads_set_stale(). */
     uint32_t unreviewed; /* Number of reads at the front of `all` that need to be reviewed. */
 };
 
@@ -88,6 +89,9 @@ void reads_on_result(struct node *n, const struct raft_read_result *result);
 void reads_leader_changed(struct node *n);
 /* Fails reads that are waiting for future entries. Called during shutdown. */
 void reads_fail_blocked(struct node *n);
+/* While reason is not NULL, client reads that wait for a future write fail with ERR_NOT_LEADER and
+ * this static message. */
+void reads_set_stale(struct node *n, const char *reason);
 /* Serves reads that are ready. Returns true if more are ready. */
 bool reads_serve(struct node *n);
 void reads_tick(struct node *n, uint64_t now_us);

@@ -39,6 +39,8 @@ const struct event_kind event_kinds[] = {
      "the leader regained contact with a member; fires on all nodes"},
     {"node_offline", STATE_ONLINE, "id, addr, last_seen_ms",
      "the leader lost contact with a member; fires on all nodes"},
+    {"health_change", STATE_NONE, "code, severity, subject, cause, remedy, resolved",
+     "a health problem on this node appeared, changed its severity or was resolved"},
     {"message", STATE_NONE, "from, topic, payload", "a message sent with mk.cluster.send arrived"},
     {"config_change", STATE_NONE, "app, keys",
      "a reload changed an application's configuration; keys lists the changed settings"},

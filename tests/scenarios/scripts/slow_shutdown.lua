@@ -2,8 +2,11 @@
 -- leader work starts.
 local mk = require "moonkeeper"
 
+-- The delays differ because a transfer to a node that exits at the same moment must time out.
+local DELAYS_MS = { n1 = 1000, n2 = 1200, n3 = 1500 }
+
 mk.on("shutdown", function()
-  local end_ms = mk.time.now_ms() + (mk.info().id == "n3" and 1500 or 1000)
+  local end_ms = mk.time.now_ms() + DELAYS_MS[mk.info().id]
   while mk.time.now_ms() < end_ms do
     mk.kv.set("left", mk.info().id)
     mk.task.sleep(1)

@@ -327,6 +327,15 @@ static void failed_node_accepts_no_new_work(void **ctx)
     rig_end(c);
 }
 
+static void deferred_write_is_retried_on_an_idle_node(void **state)
+{
+    (void)state;
+    struct cluster *c = rig_start(1);
+    sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_WRITE, 1, ERR_BUSY);
+    assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -339,6 +348,7 @@ int main(void)
         cmocka_unit_test(full_follower_disk_does_not_block_commits),
         cmocka_unit_test(disk_failure_completes_pending_calls_and_exits),
         cmocka_unit_test(failed_node_accepts_no_new_work),
+        cmocka_unit_test(deferred_write_is_retried_on_an_idle_node),
     };
     return cmocka_run_group_tests_name("node/disk_faults", tests, NULL, NULL);
 }

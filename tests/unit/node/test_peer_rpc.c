@@ -10,6 +10,16 @@ static struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
+/* Starts three nodes and stops their health reports, which would count as RPC frames. */
+static struct cluster *start(void)
+{
+    struct cluster *c = rig_start(3);
+    for (uint32_t host = 0; host < 3; host++) {
+        node_of(c, host)->health.sample_us = UINT64_MAX;
+    }
+    return c;
+}
+
 /* Returns the number of RPC frames sent from one node to another. */
 static uint64_t rpc_frames_sent(struct cluster *c, uint32_t from, uint32_t to)
 {
@@ -31,7 +41,7 @@ static void receive(struct node *n, raft_id from, const char *text)
 static void leader_requests_travel_one_hop(void **ctx)
 {
     (void)ctx;
-    struct cluster *c = rig_start(3);
+    struct cluster *c = start();
     uint32_t leader = cluster_leader(c), receiver = (leader + 1) % 3, requester = (leader + 2) % 3;
     static const char *const requests[] = {
         "[0,1,\"read_index\",[1000,\"linearizable\"]]",
@@ -60,7 +70,7 @@ static void leader_requests_travel_one_hop(void **ctx)
 static void follower_drops_forwarded_command(void **ctx)
 {
     (void)ctx;
-    struct cluster *c = rig_start(3);
+    struct cluster *c = start();
     uint32_t leader = cluster_leader(c), receiver = (leader + 1) % 3, requester = (leader + 2) % 3;
     struct node *n = node_of(c, receiver);
     struct buffer entry = {0}, frame = {0};
@@ -93,7 +103,7 @@ static void follower_reads_share_one_read_index_request(void **ctx)
 {
     (void)ctx;
     enum { READS = 1000 };
-    struct cluster *c = rig_start(3);
+    struct cluster *c = start();
     uint32_t leader = cluster_leader(c), receiver = (leader + 1) % 3;
     static struct reply a[READS];
     const char *get = "[\"kv\",\"get\",{\"key\":\"k\"},{\"timeout_ms\":9000}]";

@@ -1,0 +1,82 @@
+/* The health of a node. Private to src/node.
+ *
+ *   health.c    computes the list of problems
+ *   progress.c  measures how long the disk, the log and the script thread have been stalled
+ *   links.c     exchanges reports with the peers to test both directions of each link
+ *   monitor.c   takes the samples and announces changes
+ *
+ * Durations advance by one interval per sample instead of following the clock, so a pause of this
+ * process is not mistaken for a failure of its disk or its peers. */
+#ifndef MK_NODE_HEALTH_HEALTH_H
+#define MK_NODE_HEALTH_HEALTH_H
+
+#include "raft/raft.h"
+#include "wire/problem.h"
+
+struct node;
+
+/* Measures how long an activity has been waiting at the same position. */
+struct stall {
+    bool waiting;
+    uint64_t position;
+    uint64_t duration_us;
+};
+
+struct peer_health {
+    bool heard;      /* A frame has arrived since the last sample. */
+    bool is_unheard; /* Since the last sample, the peer has reported receiving nothing. */
+    uint64_t inbound_silence_us;  /* Time without a frame from the peer. */
+    uint64_t outbound_silence_us; /* Time for which the peer has reported receiving nothing. */
+    /* Contents of the peer's last report. */
+    bool has_report;
+    bool disk_failing;
+    raft_index commit_index;
+    double clock_offset_ms; /* The peer's wall clock minus this node's. */
+};
+
+struct health {
+    uint64_t sample_us; /* Time of the next sample. */
+    uint64_t samples;
+    struct stall write, probe, commit, apply, scripts, election;
+    struct problems problems; /* Result of the last sample. */
+};
+
+/* ---- health.c ---- */
+
+/* Writes the reply of the "health" method. */
+void health_write(struct node *n, bool with_problems, struct buffer *out);
+
+/* ---- progress.c ---- */
+
+void health_sample_progress(struct node *n);
+uint64_t health_disk_stall_us(const struct node *n);
+/* Returns true if the disk is stalled or unwritable. */
+bool health_is_disk_failing(const struct node *n);
+/* Explains why the node has stopped following the log, or returns NULL if it has not. */
+const char *health_stale_reason(struct node *n);
+void health_check_disk(struct node *n, struct problems *out);
+void health_check_log(struct node *n, struct problems *out);
+void health_check_scripts(struct node *n, struct problems *out);
+
+/* ---- links.c ---- */
+
+/* Returns the duration of silence after which a link counts as failed. */
+uint64_t health_link_timeout_us(const struct node *n);
+/* Updates the silence of each link and sends a report to each peer. */
+void health_sample_links(struct node *n);
+void health_on_frame(struct node *n, raft_id from);
+void health_on_report(struct node *n, raft_id from, struct bytes params);
+/* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */
+bool health_has_leader(struct node *n);
+void health_check_links(struct node *n, struct problems *out);
+void health_check_quorum(struct node *n, struct problems *out);
+void health_check_clock(struct node *n, struct problems *out);
+
+/* ---- monitor.c ---- */
+
+/* Returns the time between samples. */
+uint64_t health_interval_us(const struct node *n);
+void health_tick(struct node *n, uint64_t now_us);
+uint64_t health_deadline(const struct node *n);
+
+#endif

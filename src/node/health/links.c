@@ -1,0 +1,215 @@
+/* With every sample, a node sends a report to each peer:
+ *
+ *   notify  health [heard, disk_failing, commit_index, wall_ms]
+ *
+ * Any frame proves that the inbound direction works. The peer's heard flag proves the same for the
+ * outbound direction. Raft alone cannot test the links between followers, which carry no messages
+ * until an election needs them. */
+#include <math.h>
+
+#include "base/min.h"
+#include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
+
+uint64_t health_link_timeout_us(const struct node *n)
+{
+    return max_u64(SILENT_SAMPLES_MAX * health_interval_us(n), 2 * n->options.raft.election_max_us);
+}
+
+static void send_report(struct node *n, const struct peer_link *link)
+{
+    struct buffer params = {0};
+    write_array(&params, 4);
+    write_bool(&params, link->health.heard);
+    write_bool(&params, health_is_disk_failing(n));
+    write_u64(&params, n->commit_index);
+    write_i64(&params, node_wall_ms(n));
+    peer_rpc_notify(n, link->id, "health", buffer_bytes(&params));
+    buffer_close(&params);
+}
+
+void health_sample_links(struct node *n)
+{
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        struct peer_link *link = n->peers.links[i];
+        if (link->up) {
+            send_report(n, link);
+        }
+        struct peer_health *peer = &link->health;
+        peer->inbound_silence_us += peer->heard ? 0 : health_interval_us(n);
+        peer->outbound_silence_us += peer->is_unheard ? health_interval_us(n) : 0;
+        peer->heard = peer->is_unheard = false;
+    }
+}
+
+void health_on_frame(struct node *n, raft_id from)
+{
+    struct peer_link *link = peers_find(n, from);
+    if (link != NULL) {
+        link->health.heard = true;
+        link->health.inbound_silence_us = 0;
+    }
+}
+
+void health_on_report(struct node *n, raft_id from, struct bytes params)
+{
+    struct peer_link *link = peers_find(n, from);
+    if (link == NULL) {
+        return;
+    }
+    struct peer_health peer = link->health;
+    struct reader r = reader_of(params);
+    read_array_of(&r, 4);
+    peer.has_report = true;
+    peer.is_unheard = !read_bool(&r);
+    peer.outbound_silence_us = peer.is_unheard ? peer.outbound_silence_us : 0;
+    peer.disk_failing = read_bool(&r);
+    peer.commit_index = read_u64(&r);
+    peer.clock_offset_ms = (double)read_i64(&r) - (double)node_wall_ms(n);
+    if (reader_end(&r) == ERR_OK) {
+        link->health = peer;
+    } else {
+        node_log_dropped_frame(n, from, "malformed health report", ERR_INVALID);
+    }
+}
+
+/* ---- links ---------------------------------------------------------------------------------- */
+
+static bool has_failed(const struct node *n, const struct peer_link *link)
+{
+    return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us) >=
+           health_link_timeout_us(n);
+}
+
+static void check_link(struct node *n, const struct peer_link *link, struct problems *out)
+{
+    struct transport_error error;
+    bool is_down = transport_find_error(n->ports.transport, link->id, &error);
+    if (!is_down && !has_failed(n, link)) {
+        return;
+    }
+    bool is_silent = link->health.inbound_silence_us >= health_link_timeout_us(n);
+    const char *symptom =
+        is_silent ? "no messages arrive from it" : "it does not receive this node's messages";
+    const char *name = members_name(n, link->id);
+    struct problem *problem =
+        problems_add(out, PROBLEM_PEER_UNREACHABLE, name, "%s is unreachable: %s", name,
+                     is_down ? error.reason : symptom);
+    if (!has_failed(n, link)) {
+        problem->severity = SEVERITY_WARNING;
+    } else if (link->id == raft_leader(n->raft)) {
+        problem->severity = SEVERITY_CRITICAL;
+    }
+}
+
+/* A node that is out of service expects its links to fail. Reporting those failures would suggest
+ * replacing healthy members or recovering a cluster that still has a quorum. */
+static bool is_in_service(const struct node *n)
+{
+    return n->cluster_id != 0 && node_quarantine(n) == NULL;
+}
+
+void health_check_links(struct node *n, struct problems *out)
+{
+    const struct transport_port *t = n->ports.transport;
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count && is_in_service(n); i++) {
+        const struct peer_link *link = peers_find(n, members->at[i].id);
+        if (link == NULL) {
+            continue;
+        }
+        check_link(n, link, out);
+        const char *clone = t->duplicate != NULL ? t->duplicate(t->ctx, link->id) : NULL;
+        if (clone != NULL) {
+            problems_add(out, PROBLEM_PEER_CLONED, members->at[i].name, "rejected a clone: %s",
+                         clone);
+        }
+    }
+}
+
+/* ---- quorum --------------------------------------------------------------------------------- */
+
+/* The counts include this node. */
+struct voters {
+    unsigned total, reachable;
+    unsigned unwritable; /* Reachable, but with a full or failing disk. */
+};
+
+static struct voters count_voters(struct node *n)
+{
+    struct voters v = {0};
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        if (!members->at[i].voter) {
+            continue;
+        }
+        const struct peer_link *link = peers_find(n, members->at[i].id);
+        v.total++;
+        if (members->at[i].id == n->id) {
+            v.reachable++;
+            v.unwritable += disk_full_locally(n) || health_is_disk_failing(n);
+        } else if (link != NULL && !has_failed(n, link)) {
+            v.reachable++;
+            v.unwritable += node_now(n) < link->full_until_us || link->health.disk_failing;
+        }
+    }
+    return v;
+}
+
+bool health_has_leader(struct node *n)
+{
+    if (node_is_leader(n)) {
+        struct voters v = count_voters(n);
+        return v.reachable > v.total / 2;
+    }
+    const struct peer_link *link = peers_find(n, raft_leader(n->raft));
+    return raft_leader(n->raft) != 0 && link != NULL && !has_failed(n, link);
+}
+
+void health_check_quorum(struct node *n, struct problems *out)
+{
+    if (!is_in_service(n)) {
+        return;
+    }
+    struct voters v = count_voters(n);
+    if (v.total > 0 && v.reachable <= v.total / 2 && !health_has_leader(n)) {
+        problems_add(out, PROBLEM_NO_QUORUM, "",
+                     "no leader is available: only %u of %u voters can be reached", v.reachable,
+                     v.total);
+    } else if (raft_leader(n->raft) == 0) {
+        problems_add(out, PROBLEM_NO_LEADER, "", "no leader is known");
+    }
+    /* The leader may be able to reach voters that a follower cannot. */
+    unsigned available = node_is_leader(n) ? v.reachable : v.total;
+    if (v.unwritable > 0 && available - v.unwritable <= v.total / 2) {
+        problems_add(out, PROBLEM_WRITES_BLOCKED, "",
+                     "writes are blocked: the disks of %u of %u voters are full or failing",
+                     v.unwritable, v.total);
+    }
+}
+
+/* ---- clocks --------------------------------------------------------------------------------- */
+
+void health_check_clock(struct node *n, struct problems *out)
+{
+    unsigned peers = 0, skewed = 0;
+    double offset_ms = 0;
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        const struct peer_link *link = n->peers.links[i];
+        if (!link->health.has_report || has_failed(n, link)) {
+            continue;
+        }
+        peers++;
+        if (fabs(link->health.clock_offset_ms) > CLOCK_SKEW_MS_MAX) {
+            skewed++;
+            offset_ms = link->health.clock_offset_ms;
+        }
+    }
+    if (skewed > peers / 2) {
+        problems_add(out, PROBLEM_CLOCK_SKEW, "", "clock is %.0f s %s the other nodes",
+                     fabs(offset_ms) / 1000, offset_ms < 0 ? "ahead of" : "behind");
+    }
+}

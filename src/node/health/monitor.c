@@ -1,0 +1,98 @@
+#include "base/min.h"
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+enum { INTERVAL_US_MIN = 500000, HEARTBEATS_PER_SAMPLE = 5 };
+
+uint64_t health_interval_us(const struct node *n)
+{
+    return max_u64(INTERVAL_US_MIN, HEARTBEATS_PER_SAMPLE * n->options.raft.heartbeat_us);
+}
+
+/* Problems that accompany a routine start or election are announced only if they persist. */
+static bool is_announced(const struct node *n, const struct problem *p)
+{
+    switch (p->code) {
+    case PROBLEM_PEER_UNREACHABLE:
+        return p->severity != SEVERITY_WARNING;
+    case PROBLEM_NOT_JOINED:
+    case PROBLEM_NO_LEADER:
+    case PROBLEM_CATCHING_UP:
+    case PROBLEM_APP_STARTING:
+        return p->age_us >= health_link_timeout_us(n);
+    default:
+        return true;
+    }
+}
+
+static void log_change(const struct node *n, const struct problem *p, bool resolved)
+{
+    const char *code = problem_kinds[p->code].code;
+    if (p->code == PROBLEM_APP_FAILED || p->code == PROBLEM_RELOAD_FAILED ||
+        p->code == PROBLEM_SCRIPT_ERROR) {
+        return; /* The script host logs these errors with their tracebacks. */
+    }
+    if (resolved) {
+        log_info(n->ports.log, "health problem resolved", log_text("code", code),
+                 log_text("subject", p->subject));
+    } else {
+        log_warn(n->ports.log, "health problem", log_text("code", code),
+                 log_text("severity", severity_name(p->severity)), log_text("cause", p->cause),
+                 log_text("remedy", p->remedy));
+    }
+}
+
+static void announce(struct node *n, const struct problem *p, bool resolved)
+{
+    log_change(n, p, resolved);
+    struct buffer fields = {0};
+    write_map(&fields, PROBLEM_FIELDS + 1);
+    problem_write_fields(p, &fields);
+    write_bool_field(&fields, "resolved", resolved);
+    hook_events_emit(n, "health_change", raft_current_term(n->raft), buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
+static void announce_changes(struct node *n)
+{
+    struct problems *previous = &n->health.problems, current = {0};
+    node_check_health(n, &current);
+    for (uint32_t i = 0; i < current.count; i++) {
+        struct problem *p = &current.at[i];
+        const struct problem *old = problems_find(previous, p->code, p->subject);
+        p->age_us = old != NULL ? old->age_us + health_interval_us(n) : 0;
+        bool is_new = old == NULL || !is_announced(n, old) || old->severity != p->severity;
+        if (is_new && is_announced(n, p)) {
+            announce(n, p, false);
+        }
+    }
+    for (uint32_t i = 0; i < previous->count; i++) {
+        const struct problem *old = &previous->at[i];
+        const struct problem *p = problems_find(&current, old->code, old->subject);
+        if (is_announced(n, old) && (p == NULL || !is_announced(n, p))) {
+            announce(n, old, true);
+        }
+    }
+    problems_close(previous);
+    *previous = current;
+}
+
+void health_tick(struct node *n, uint64_t now_us)
+{
+    if (now_us < health_deadline(n)) {
+        return;
+    }
+    n->health.sample_us = now_us + health_interval_us(n);
+    n->health.samples++;
+    health_sample_progress(n);
+    health_sample_links(n);
+    reads_set_stale(n, health_stale_reason(n));
+    if (n->shutdown.stage == SHUTDOWN_NONE) {
+        announce_changes(n);
+    }
+}
+
+uint64_t health_deadline(const struct node *n)
+{
+    return n->started && !n->failed ? n->health.sample_us : UINT64_MAX;
+}

@@ -1,0 +1,141 @@
+#include <inttypes.h>
+
+#include "base/min.h"
+#include "node/node_internal.h"
+
+enum {
+    STALL_US_MAX = 7000000, /* Tolerates the stalls of up to 5 s that occur on network storage. */
+    LEADERLESS_US_MIN = 2000000,
+    SAMPLES_PER_PROBE = 4,
+};
+
+static void update_stall(const struct node *n, struct stall *s, bool waiting, uint64_t position)
+{
+    bool continues = waiting && s->waiting && position == s->position;
+    *s = (struct stall){.waiting = waiting,
+                        .position = position,
+                        .duration_us = continues ? s->duration_us + health_interval_us(n) : 0};
+}
+
+struct backlog {
+    raft_index done, available;
+};
+
+/* Follows one entry until it is done, so that slow progress through a growing backlog also counts
+ * as a stall. */
+static void update_backlog(const struct node *n, struct stall *s, struct backlog b)
+{
+    raft_index awaited = b.done < s->position ? min_u64(s->position, b.available) : b.available;
+    update_stall(n, s, b.done < awaited, awaited);
+}
+
+static void sample_disk(struct node *n)
+{
+    struct health *h = &n->health;
+    if (h->samples % SAMPLES_PER_PROBE == 0) {
+        store_probe(n->store);
+    }
+    struct store_status disk;
+    store_status(n->store, &disk);
+    update_stall(n, &h->write, disk.queued_writes > 0 && !disk.full, disk.batches);
+    update_stall(n, &h->probe, disk.probing, disk.probes + disk.batches);
+    if (!disk.full) { /* A full disk is polled by disk_full_tick(). */
+        store_poll(n->store);
+    }
+}
+
+static void sample_log(struct node *n)
+{
+    struct health *h = &n->health;
+    raft_id leader = raft_leader(n->raft);
+    /* A follower that cannot append entries does not advance its own commit index. */
+    const struct peer_link *link = peers_find(n, leader);
+    raft_index committed = max_u64(n->commit_index, link != NULL ? link->health.commit_index : 0);
+    raft_index last = leader != 0 ? node_last_pos(n).index : 0;
+    update_backlog(n, &h->commit, (struct backlog){.done = committed, .available = last});
+    update_backlog(n, &h->apply,
+                   (struct backlog){.done = n->apply.last_applied, .available = committed});
+    update_stall(n, &h->election, leader == 0, n->counters.leader_changes);
+}
+
+void health_sample_progress(struct node *n)
+{
+    sample_disk(n);
+    sample_log(n);
+    uint64_t run = n->scripts != NULL ? script_host_current_run(n->scripts) : 0;
+    update_stall(n, &n->health.scripts, run != 0, run);
+}
+
+uint64_t health_disk_stall_us(const struct node *n)
+{
+    return max_u64(n->health.write.duration_us, n->health.probe.duration_us);
+}
+
+bool health_is_disk_failing(const struct node *n)
+{
+    return health_disk_stall_us(n) >= STALL_US_MAX || store_probe_error(n->store) != NULL;
+}
+
+static bool is_apply_stalled(const struct node *n)
+{
+    const struct stall *s = &n->health.apply;
+    return s->duration_us >= STALL_US_MAX && n->apply.last_applied < s->position &&
+           n->stuck.at == 0;
+}
+
+const char *health_stale_reason(struct node *n)
+{
+    uint64_t grace_us = max_u64(LEADERLESS_US_MIN, 2 * n->options.raft.election_max_us);
+    const struct stall *election = &n->health.election;
+    bool is_overdue =
+        election->duration_us >= grace_us && election->position == n->counters.leader_changes;
+    if (raft_leader(n->raft) == 0 ? is_overdue : !health_has_leader(n)) {
+        return "cannot wait for changes: this node has no leader; use another node";
+    }
+    return is_apply_stalled(n)
+               ? "cannot wait for changes: this node has fallen behind the leader; use another node"
+               : NULL;
+}
+
+void health_check_disk(struct node *n, struct problems *out)
+{
+    if (store_probe_error(n->store) != NULL) {
+        problems_add(out, PROBLEM_DISK_UNWRITABLE, "", "%s", store_probe_error(n->store));
+    }
+    if (disk_full_locally(n)) {
+        problems_add(out, PROBLEM_DISK_FULL, "",
+                     "disk is full; the node rejects commands and avoids leadership");
+    }
+    if (health_disk_stall_us(n) >= STALL_US_MAX) {
+        problems_add(out, PROBLEM_DISK_STALLED, "",
+                     "disk has not completed a write for %" PRIu64 " s",
+                     health_disk_stall_us(n) / 1000000);
+    }
+}
+
+void health_check_log(struct node *n, struct problems *out)
+{
+    const struct stall *commit = &n->health.commit, *apply = &n->health.apply;
+    if (commit->duration_us >= STALL_US_MAX && n->commit_index < commit->position) {
+        problems_add(out, PROBLEM_COMMIT_STALLED, "",
+                     "entry %" PRIu64 " has not been committed after %" PRIu64 " s",
+                     commit->position, commit->duration_us / 1000000);
+    }
+    if (is_apply_stalled(n)) {
+        problems_add(out, PROBLEM_APPLY_STALLED, "",
+                     "committed entry %" PRIu64 " has not been applied after %" PRIu64 " s",
+                     apply->position, apply->duration_us / 1000000);
+    }
+    if (raft_leader(n->raft) != 0 && !node_has_caught_up(n)) {
+        problems_add(out, PROBLEM_CATCHING_UP, "", "node is catching up after startup");
+    }
+}
+
+void health_check_scripts(struct node *n, struct problems *out)
+{
+    uint64_t blocked_us = n->health.scripts.duration_us;
+    if (blocked_us >= STALL_US_MAX) {
+        problems_add(out, PROBLEM_SCRIPTS_BLOCKED, "",
+                     "script thread has been blocked for %" PRIu64 " s", blocked_us / 1000000);
+    }
+}
