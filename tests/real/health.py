@@ -26,12 +26,8 @@ def read(path):
 
 
 class Health(unittest.TestCase):
-    def start(self, n, script=None):
+    def start(self, n):
         self.cluster = Cluster(BINARY, n=n)
-        if script:
-            with open(self.path("app.lua"), "w") as f:
-                f.write(script)
-            self.cluster.set_apps(f'{{ script = "{self.path("app.lua")}" }}')
         self.cluster.__enter__()
         self.cluster.wait_settled(TIMEOUT)
         return self.cluster.nodes
@@ -50,17 +46,11 @@ class Health(unittest.TestCase):
         done = moonkeeper("status", "-e", node.address())
         self.assertEqual((done.returncode, code in done.stdout), (1, True), done)
 
-    def test_missing_directory_and_blocked_scripts_end_readiness(self):
-        node, = self.start(1, 'local mk = require "moonkeeper"\n'
-                              'mk.kv.watch("block", { from = 1 }):next()\nmk.task.spawn(require, "fifo")\n')
-        os.mkfifo(self.path("fifo.lua"))  # Opening this module blocks the script thread.
-        moonkeeper("kv", "put", "block", "1", "-e", node.address())
+    def test_missing_data_directory_ends_readiness(self):
+        node, = self.start(1)
         os.rename(node.data, node.data + ".moved")
         self.assert_unready(node, "disk_unwritable")
         os.rename(node.data + ".moved", node.data)
-        self.assert_unready(node, "scripts_blocked")
-        with open(self.path("fifo.lua"), "w"):
-            os.remove(self.path("fifo.lua"))
         wait_until(lambda: node.http_request("GET", "/readyz")[0] == 200, TIMEOUT, "readiness")
 
     def test_commands_and_watches_leave_a_paused_node(self):

@@ -74,6 +74,9 @@ end
 t.describe("a deployment", function()
   t.it("switches one node at a time, the leader last", function()
     local c <close> = start()
+    wait(c, "all members should be online", function()
+      return #c:events { name = "node_online", node = c:wait_leader().id } == 3
+    end)
     t.eq(c:deploy("app", SCRIPT, { config = { label = "one" }, trial_ms = 500 }), 1)
     local events = starts(c, "one")
     t.eq({ #events, events[3].node }, { 3, c:leader().id })

@@ -252,6 +252,7 @@ t.describe("worker", function()
       c:allow_errors "config"
       c:start()
       c:wait_leader()
+      c:run_until(function() return c:node(1):status().apps[1].state ~= "starting" end, 2000)
       local app = c:node(1):status().apps[1]
       t.eq(app.state, "failed")
       return app.error
