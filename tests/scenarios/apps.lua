@@ -10,6 +10,7 @@ local function start(options)
   c:allow_errors()
   c:start()
   c:wait_leader(10000)
+  c:run_for(1000) -- A node whose links are not up yet would be treated as offline.
   return c
 end
 
