@@ -170,8 +170,14 @@ local function hold(self, lease, token)
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
   self.current, lease.is_standby = held, false
   on_change(self)
+  local raised, traceback
+  local function save_traceback(err)
+    raised, traceback = err, debug.traceback(nil, 2)
+    return err
+  end
   local returned, err, stop_error = pcall(lease.run, lease, task.scope, function()
-    self.fn(held)
+    local ok, fn_error = xpcall(self.fn, save_traceback, held)
+    if not ok then error(fn_error, 0) end
     task.event():wait() -- Keeps the function's processes and timers running.
   end)
   self.current = nil
@@ -179,6 +185,7 @@ local function hold(self, lease, token)
   if returned then
     core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })
   else
+    core.report_error("singleton " .. self.name, err, err == raised and traceback or nil)
     back_off(self, err, core.now_ms() - started_ms)
   end
   publish()

@@ -145,6 +145,7 @@ t.describe("a rollback", function()
   for _, case in ipairs {
     { "load", "cannot start.*traceback.*app/lib/faults.lua" }, { "leader", "leader work failed.*traceback" },
     { "spin", "CPU time limit" }, { "on_reload", "task failed" },
+    { "singleton", "singleton work failed.*traceback.*faults.lua" },
   } do
     t.it("follows the fault " .. case[1], function()
       local c <close> = start { n = 3, limits = { script_budget_ms = 20 } }

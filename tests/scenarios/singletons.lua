@@ -159,6 +159,7 @@ t.describe("singleton", function()
 
   t.it("moves after a reload and backs off after errors", function()
     local c <close> = start_service { options = { prefer = { "n1" } } }
+    c:allow_errors "service error"
     set(c, "broken/n1", true)
     t.ok(c:reload(1, { force = true }))
     c:run_for(20000)

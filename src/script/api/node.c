@@ -445,6 +445,17 @@ static int core_log(lua_State *L)
     return 0;
 }
 
+/* report_error(where, err, traceback?): reports a script's error as uncaught. For library code that
+ * catches the errors of a callback in order to retry it. */
+static int core_report_error(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    const char *where = luaL_checkstring(L, 1), *traceback = luaL_optstring(L, 3, NULL);
+    luaL_checkany(L, 2);
+    report_error(app, app->host->current, where, report_text(L, 2), traceback, app->errors + 1);
+    return 0;
+}
+
 /* ---- registration ---------------------------------------------------------------------------- */
 
 void api_prepare(lua_State *L, struct bytes config)
@@ -488,6 +499,7 @@ void api_node_add(lua_State *L)
         {"on_end", core_on_end},
         {"saved", core_saved},
         {"log", core_log},
+        {"report_error", core_report_error},
         {"array", core_array},
         {NULL, NULL},
     };

@@ -11,6 +11,8 @@ function faults.leader()
   end)
 end
 
+function faults.singleton() mk.singleton("work", function() error "singleton work failed" end) end
+
 function faults.spin() mk.task.spawn(function() while true do end end) end
 
 -- Raises an error and then rejects any reload.
