@@ -30,6 +30,7 @@ struct job {
     bool writes;
     char path[FILES_PATH_MAX + 1];
     struct slice data;
+    int mode;
 };
 
 struct script_files {
@@ -143,19 +144,24 @@ static void make_dirs(const struct script_files *f, char *full_path)
     }
 }
 
-/* Copies the owner and mode of the file being replaced. */
-static void copy_ownership(int descriptor, const char *full_path)
+/* Applies the requested mode, or that of the replaced file, whose owner is kept. old may be NULL. */
+static enum err set_permissions(int descriptor, const struct stat *old, int mode)
 {
-    struct stat info;
-    if (stat(full_path, &info) == 0) {
-        int ignored = fchown(descriptor, info.st_uid, info.st_gid);
+    if (old != NULL) {
+        int ignored = fchown(descriptor, old->st_uid, old->st_gid);
         (void)ignored; /* On failure, the node's user remains the owner. */
-        fchmod(descriptor, info.st_mode & 07777);
     }
+    if (mode != FILES_MODE_DEFAULT) {
+        return fchmod(descriptor, (mode_t)mode) == 0 ? ERR_OK : err_from_errno(errno);
+    }
+    if (old != NULL) {
+        fchmod(descriptor, old->st_mode & 07777);
+    }
+    return ERR_OK;
 }
 
 static enum err write_file(const struct script_files *f, const char *path, char full_path[PATH_MAX],
-                           struct bytes data)
+                           struct bytes data, int mode)
 {
     char temp_path[PATH_MAX + sizeof temp_prefix + 16];
     if (path[0] != '/' && strncmp(full_path, f->dir, strlen(f->dir)) == 0) {
@@ -164,13 +170,17 @@ static enum err write_file(const struct script_files *f, const char *path, char 
     int dir_size = (int)(strrchr(full_path, '/') - full_path);
     snprintf(temp_path, sizeof temp_path, "%.*s/%s%016" PRIx64, dir_size, full_path, temp_prefix,
              entropy_u64(system_entropy()));
+    struct stat old;
+    bool exists = stat(full_path, &old) == 0;
+    /* Another user must not be able to open the file before it has its final mode. */
+    mode_t initial_mode = exists || mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
     int descriptor =
-        open(temp_path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, FILE_MODE);
+        open(temp_path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, initial_mode);
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    copy_ownership(descriptor, full_path);
-    enum err e = write_all(descriptor, data);
+    enum err e = set_permissions(descriptor, exists ? &old : NULL, mode);
+    e = e != ERR_OK ? e : write_all(descriptor, data);
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
@@ -231,7 +241,7 @@ static void execute_job(const struct script_files *f, struct job *job)
     if (!resolve_path(f, job->path, full_path)) {
         e = err_format(&errmsg, ERR_TOO_LARGE, "the path is too long");
     } else if (job->writes) {
-        e = write_file(f, job->path, full_path, slice_bytes(job->data));
+        e = write_file(f, job->path, full_path, slice_bytes(job->data), job->mode);
     } else {
         e = read_file(full_path, &content, &errmsg);
     }
@@ -271,7 +281,7 @@ static bool start(struct script_files *f)
 }
 
 static void submit(struct script_files *f, uint64_t call, const char *path, bool writes,
-                   struct bytes data)
+                   struct bytes data, int mode)
 {
     if (f->stopped) {
         return;
@@ -279,6 +289,7 @@ static void submit(struct script_files *f, uint64_t call, const char *path, bool
     struct job *job = NEW(struct job);
     job->call = call;
     job->writes = writes;
+    job->mode = mode;
     snprintf(job->path, sizeof job->path, "%s", path);
     job->data = slice_copy(data);
     if (!start(f) || !queue_push(&f->jobs, job)) {
@@ -290,12 +301,12 @@ static void submit(struct script_files *f, uint64_t call, const char *path, bool
 
 static void read_call(void *ctx, uint64_t call, const char *path)
 {
-    submit(ctx, call, path, false, (struct bytes){0});
+    submit(ctx, call, path, false, (struct bytes){0}, FILES_MODE_DEFAULT);
 }
 
-static void write_call(void *ctx, uint64_t call, const char *path, struct bytes data)
+static void write_call(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
 {
-    submit(ctx, call, path, true, data);
+    submit(ctx, call, path, true, data, mode);
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */

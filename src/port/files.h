@@ -15,7 +15,7 @@
 
 #include "base/bytes.h"
 
-enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024 };
+enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024, FILES_MODE_DEFAULT = -1 };
 
 struct files_port {
     void *ctx;
@@ -23,9 +23,10 @@ struct files_port {
      * IO. */
     void (*read)(void *ctx, uint64_t call, const char *path);
     /* Atomically replaces the file and replies with nil once it is durable. data is borrowed. Names
-     * starting with ".mk-new-" are reserved. Errors: NOT_FOUND (parent of an absolute path),
+     * starting with ".mk-new-" are reserved. mode is the exact permission bits;
+     * FILES_MODE_DEFAULT preserves those of an existing file. Errors: NOT_FOUND (parent of an absolute path),
      * NO_SPACE, IO. */
-    void (*write)(void *ctx, uint64_t call, const char *path, struct bytes data);
+    void (*write)(void *ctx, uint64_t call, const char *path, struct bytes data, int mode);
 };
 
 #endif

@@ -77,12 +77,12 @@ static void read_file(void *ctx, uint64_t call, const char *path)
     (void)path;
 }
 
-static void write_file(void *ctx, uint64_t call, const char *path, struct bytes data)
+static void write_file(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
 {
     (void)ctx;
     (void)call;
     (void)path;
-    (void)data;
+    (void)data, (void)mode;
 }
 
 /* Processes never start, so the read, write and wait operations are not needed. */

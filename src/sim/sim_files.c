@@ -177,8 +177,9 @@ static void port_read(void *ctx, uint64_t call, const char *path)
     executor_submit(&f->executor.port, &add_job(f, call, path)->job);
 }
 
-static void port_write(void *ctx, uint64_t call, const char *path, struct bytes data)
+static void port_write(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
 {
+    (void)mode; /* The simulated disk has no permissions. */
     struct sim_files *f = ctx;
     struct job *job = add_job(f, call, path);
     job->writes = true;

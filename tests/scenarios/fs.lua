@@ -71,6 +71,17 @@ t.describe("mk.fs", function()
     t.match(tostring(err), "only to the log disk")
   end, { modes = { "sim" } })
 
+  t.it("extra arguments and invalid modes are rejected", function(mode)
+    local c <close> = t.cluster { n = 1, mode = mode }
+    c:start()
+    for _, extra in ipairs { "'0600'", "{}, 1", "{ mod = '600' }", "{ mode = 600 }", "{ mode = '4755' }",
+      "{ mode = '680' }" } do
+      t.err("rejected", c:node(1):eval("return mk.fs.write('a', 'x', " .. extra .. ")"))
+    end
+    t.err("rejected", c:node(1):eval "return mk.fs.read('a', 'rb')")
+    t.ok(c:node(1):eval "return mk.fs.write('a', 'x', { mode = '0600' })")
+  end, { modes = { "sim" } })
+
   t.it("invalid paths and oversized files are rejected", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()

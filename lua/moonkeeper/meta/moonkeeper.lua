@@ -1019,12 +1019,15 @@ mk.fs = {}
 ---@param path string must not contain "." or ".." components
 ---@return string? data, mk.Error? err not_found, too_large, io
 function mk.fs.read(path) end
--- Creates or replaces a file. For a relative path, also creates missing directories.
+-- Creates or replaces a file. For a relative path, also creates missing directories. `opts.mode`
+-- sets the permissions as an octal string, such as "0600". By default, an existing file keeps its
+-- permissions, and a new file gets 0644 minus the umask.
 ---@async
 ---@param path string
 ---@param data string
+---@param opts { mode: string? }?
 ---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
-function mk.fs.write(path, data) end
+function mk.fs.write(path, data, opts) end
 
 -- Logging and metrics -----------------------------------------------------------------------------
 

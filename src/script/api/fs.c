@@ -1,5 +1,6 @@
 /* moonkeeper.core: file access. */
 #include <lauxlib.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "port/files.h"
@@ -42,6 +43,23 @@ static const char *check_path(lua_State *L, int index)
     }
 }
 
+/* Returns the mode option. It is a string because Lua has no octal numbers: 0600 means 600.
+ * Stack: [-0, +0 or +1]. Raises: invalid options. */
+static int check_mode(lua_State *L, int index)
+{
+    static const char *const known[] = {"mode", NULL};
+    api_check_options(L, index, known);
+    if (lua_isnoneornil(L, index) || lua_getfield(L, index, "mode") == LUA_TNIL) {
+        return FILES_MODE_DEFAULT;
+    }
+    size_t size = 0;
+    const char *text = lua_type(L, -1) == LUA_TSTRING ? lua_tolstring(L, -1, &size) : "";
+    bool is_valid =
+        (size == 3 || (size == 4 && text[0] == '0')) && strspn(text, "01234567") == size;
+    luaL_argcheck(L, is_valid, index, "mode must be a string of octal digits, such as \"0600\"");
+    return (int)strtol(text, NULL, 8);
+}
+
 static int on_read(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
@@ -64,6 +82,7 @@ static int on_written(lua_State *L, int status, lua_KContext ctx)
 static int fs_read(lua_State *L)
 {
     const char *path = check_path(L, 1);
+    luaL_argcheck(L, lua_gettop(L) == 1, 2, "too many arguments");
     const struct files_port *port = get_files_port(L);
     task_require_waitable(L);
     uint64_t call = request_begin(L);
@@ -74,12 +93,14 @@ static int fs_read(lua_State *L)
     return request_await(L, UINT64_MAX, on_read);
 }
 
-/* fs.write(path, data) -> true | nil, err */
+/* fs.write(path, data, {mode}?) -> true | nil, err */
 static int fs_write(lua_State *L)
 {
     size_t size;
     const char *path = check_path(L, 1);
     const char *data = luaL_checklstring(L, 2, &size);
+    luaL_argcheck(L, lua_gettop(L) <= 3, 4, "too many arguments");
+    int mode = check_mode(L, 3);
     const struct files_port *port = get_files_port(L);
     task_require_waitable(L);
     if (size > FILES_BYTES_MAX) {
@@ -89,7 +110,7 @@ static int fs_write(lua_State *L)
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    port->write(port->ctx, call, path, bytes_of(data, size));
+    port->write(port->ctx, call, path, bytes_of(data, size), mode);
     return request_await(L, UINT64_MAX, on_written);
 }
 

@@ -104,7 +104,7 @@ static void expect_read(struct fixture *f, const char *path, enum err err, const
 static void expect_write(struct fixture *f, const char *path, const char *text, enum err err,
                          const char *message)
 {
-    port(f)->write(port(f)->ctx, ++f->calls, path, bytes_of_string(text));
+    port(f)->write(port(f)->ctx, ++f->calls, path, bytes_of_string(text), FILES_MODE_DEFAULT);
     expect(f, err, message);
 }
 
@@ -164,6 +164,19 @@ static void overwrite_preserves_mode_and_symlink(void **state)
     assert_int_equal(system(command), 0);
 }
 
+static void mode_applies_to_new_and_existing_files(void **state)
+{
+    static const int modes[] = {0600, 0777, 0400};
+    struct fixture *f = *state;
+    for (size_t i = 0; i < sizeof modes / sizeof modes[0]; i++) {
+        struct stat info;
+        port(f)->write(port(f)->ctx, ++f->calls, temp_path(f, "a"), bytes_of_string("x"), modes[i]);
+        expect(f, ERR_OK, NULL);
+        assert_int_equal(stat(temp_path(f, "a"), &info), 0);
+        assert_int_equal(info.st_mode & 07777, modes[i]);
+    }
+}
+
 /* Nodes in different containers can share a directory and have the same PID. */
 static void temporary_files_of_other_nodes_are_preserved(void **state)
 {
@@ -201,7 +214,7 @@ static void calls_run_asynchronously_in_order(void **state)
     for (int i = 0; i < 20; i++) {
         char text[16];
         snprintf(text, sizeof text, "%d", i);
-        port(f)->write(port(f)->ctx, ++f->calls, "n", bytes_of_string(text));
+        port(f)->write(port(f)->ctx, ++f->calls, "n", bytes_of_string(text), FILES_MODE_DEFAULT);
         port(f)->read(port(f)->ctx, ++f->calls, "n");
     }
     for (int i = 0; i < 20; i++) {
@@ -227,6 +240,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(file_contents_round_trip, set_up, tear_down),
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(mode_applies_to_new_and_existing_files, set_up, tear_down),
         cmocka_unit_test_setup_teardown(temporary_files_of_other_nodes_are_preserved, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(stale_temporary_files_are_removed, set_up, tear_down),

@@ -9,9 +9,10 @@ static inline void fake_files_read(void *ctx, uint64_t call, const char *path)
     (void)path;
     script_host_reply(((struct fixture *)ctx)->host, call, ERR_NOT_FOUND, NULL, (struct slice){0});
 }
-static inline void fake_files_write(void *ctx, uint64_t call, const char *path, struct bytes data)
+static inline void fake_files_write(void *ctx, uint64_t call, const char *path, struct bytes data,
+                                    int mode)
 {
-    (void)path, (void)data;
+    (void)path, (void)data, (void)mode;
     script_host_reply(((struct fixture *)ctx)->host, call, ERR_OK, NULL, (struct slice){0});
 }
 
