@@ -22,7 +22,7 @@ function timer.every(ms, fn)
   end
   if type(fn) ~= "function" then error("every(ms, fn): fn must be a function", 2) end
   return setmetatable({
-    task = core.spawn_in_scope(function()
+    task = core.spawn_timer(function()
       local at = core.now_ms()
       while true do
         local now = core.now_ms()
@@ -42,7 +42,7 @@ function timer.after(ms, fn)
   end
   if type(fn) ~= "function" then error("after(ms, fn): fn must be a function", 2) end
   return setmetatable({
-    task = core.spawn_in_scope(function()
+    task = core.spawn_timer(function()
       core.sleep(ms)
       call(fn)
     end),

@@ -16,6 +16,11 @@ uint64_t log_dropped_count(const struct log *log)
     return log != NULL && log->lost != NULL ? log->lost(log->sink) : 0;
 }
 
+const char *log_level_name(enum log_level level)
+{
+    return level_names[level];
+}
+
 bool log_level_parse(const char *text, enum log_level *out)
 {
     for (unsigned i = 0; i <= LOG_LEVEL_OFF; i++) {

@@ -55,7 +55,7 @@ static inline struct log_field log_bool(const char *key, bool value)
 }
 
 struct log {
-    enum log_level level;
+    _Atomic enum log_level level; /* Can change while other threads are logging. */
     enum log_format format;
     /* Returns Unix time in milliseconds. Must be thread-safe. */
     int64_t (*wall_ms)(void *clock);
@@ -71,6 +71,7 @@ struct log {
 
 /* Returns the number of dropped lines, or 0 if log is NULL. */
 uint64_t log_dropped_count(const struct log *log);
+const char *log_level_name(enum log_level level);
 /* These return false if the name is unknown. */
 bool log_level_parse(const char *text, enum log_level *out);
 bool log_format_parse(const char *text, enum log_format *out);

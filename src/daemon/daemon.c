@@ -35,7 +35,7 @@ struct daemon {
     const struct config *config;
     const struct daemon_source *source;
     const struct daemon_test *test;
-    const struct log *log;
+    struct log *log;
     const struct guardian_host *host;
     struct addresses addresses;
     struct descriptors descriptors;
@@ -697,8 +697,7 @@ static void close_all(struct daemon *d)
 }
 
 int daemon_run(const struct config *config, const struct daemon_source *source,
-               const struct daemon_test *test, const struct log *log,
-               const struct guardian_host *host)
+               const struct daemon_test *test, struct log *log, const struct guardian_host *host)
 {
     /* Only one thread allocates heavily, so per-thread arenas would waste memory. */
     mallopt(M_ARENA_MAX, 1);

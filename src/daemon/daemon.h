@@ -29,7 +29,6 @@ struct daemon_source {
 /* Runs the node until SIGTERM, a shutdown request from a script or a fatal error. config must have
  * passed config_check(). Returns the exit status. */
 int daemon_run(const struct config *config, const struct daemon_source *source,
-               const struct daemon_test *test, const struct log *log,
-               const struct guardian_host *host);
+               const struct daemon_test *test, struct log *log, const struct guardian_host *host);
 
 #endif

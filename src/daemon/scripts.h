@@ -14,7 +14,7 @@ struct daemon_scripts_options {
     const struct config *config;
     const struct clock_port *clock;
     struct loop *loop;
-    const struct log *log;
+    struct log *log;
     struct guardian_page *page;
     bool suspended;                      /* Load no applications until the next reload. */
     const struct address *http_override; /* for tests: daemon_test.http; NULL: none */

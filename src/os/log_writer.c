@@ -157,9 +157,13 @@ static void report_dropped(struct log_writer *w)
     if (gap == 0) {
         return;
     }
-    struct log log = *w->log;
-    log.level = LOG_LEVEL_WARN;
-    log.write = write_or_queue;
+    const struct log log = {.level = LOG_LEVEL_WARN,
+                            .format = w->log->format,
+                            .wall_ms = w->log->wall_ms,
+                            .clock = w->log->clock,
+                            .write = write_or_queue,
+                            .sink = w->log->sink,
+                            .node = w->log->node};
     w->gap = 0;
     log_warn(&log, "log lines dropped: reader too slow", log_u64("dropped", gap));
     if (w->gap > 0) { /* The warning itself was dropped. */

@@ -13,6 +13,7 @@
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/bundled.h"
+#include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/report.h"
@@ -256,6 +257,7 @@ void app_check_health(const struct app *app, struct problems *out)
                      " is still running: %s",
                      name, app->generation, app->reload_error);
     }
+    dead_tasks_check_health(app, out);
     problems_add_all(out, &app->reports);
 }
 
@@ -278,6 +280,7 @@ void app_free(struct app *app)
     slice_close(&app->singletons);
     free(app->traceback);
     free(app->reload_error);
+    dead_tasks_close(app);
     problems_close(&app->reports);
     free(app);
 }

@@ -82,7 +82,8 @@ static void write_file(void *ctx, uint64_t call, const char *path, struct bytes 
     (void)ctx;
     (void)call;
     (void)path;
-    (void)data, (void)mode;
+    (void)data;
+    (void)mode;
 }
 
 /* Processes never start, so the read, write and wait operations are not needed. */
@@ -164,7 +165,7 @@ enum err script_check_app(const struct script_check *check, struct script_check_
 {
     struct dry_run r = {.check = check, .now_us = 1};
     const struct clock_port clock = {.ctx = &r, .now_us = now_us, .wall_ms = wall_ms};
-    const struct log log = {.clock = &r, .wall_ms = wall_ms, .write = drop_line};
+    struct log log = {.clock = &r, .wall_ms = wall_ms, .write = drop_line};
     const struct script_options options = {
         .clock = &clock,
         .entropy = check->entropy,

@@ -103,6 +103,8 @@ struct app {
     struct slice singletons;       /* MessagePack array for the node status, or empty */
     char last_error[256];          /* last reported error, including its location */
     uint64_t last_error_us;
+    struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
+    uint32_t dead_tasks_count;
     char *reload_error; /* error from the last reload, or NULL */
     uint64_t serial;    /* unique in this host */
     uint64_t load_seq;  /* last event sequence number at load time */
@@ -157,6 +159,7 @@ struct script_host {
     uint64_t task_ids;
     uint64_t runs;
     _Atomic uint64_t current_run; /* see script_host_current_run() */
+    struct log_history *log_history;
 
     /* Preemption state; see preempt.h. running and tick are shared with a signal handler on the
      * same thread. */

@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "script/debug/log_history.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "wire/writer.h"
@@ -144,6 +145,20 @@ size_t report_fields(const struct app *app, const struct task *task,
     return count;
 }
 
+void report_log(const struct app *app, enum log_level level, struct bytes message,
+                const struct log_field *fields, size_t fields_count)
+{
+    const struct script_host *host = app->host;
+    const struct log_record record = {.app = app->name,
+                                      .time_ms = clock_wall_ms(host->options.clock),
+                                      .level = level,
+                                      .message = message,
+                                      .fields = fields,
+                                      .fields_count = fields_count};
+    log_history_add(host->log_history, &record);
+    log_write(host->options.log, level, message, fields, fields_count);
+}
+
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,
                   const char *traceback, uint64_t count)
 {
@@ -162,7 +177,7 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         fields[fields_count++] = log_text("where", where);
         fields[fields_count++] = log_text("err", message);
         fields[fields_count++] = log_text("traceback", traceback != NULL ? traceback : "");
-        log_write(log, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
+        report_log(app, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
     }
     if (strncmp(where, "hook error/", strlen("hook error/")) == 0) {
         return; /* prevent an error hook from triggering itself */

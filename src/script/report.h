@@ -37,6 +37,11 @@ enum { REPORT_FIELDS_MAX = 4 };
 size_t report_fields(const struct app *app, const struct task *task,
                      struct log_field out[REPORT_FIELDS_MAX]);
 
+/* Writes a line to the node's log and to the history that `moonkeeper apps logs` reads. The caller
+ * checks that the log exists and accepts the level. */
+void report_log(const struct app *app, enum log_level level, struct bytes message,
+                const struct log_field *fields, size_t fields_count);
+
 /* Logs and counts an uncaught error, and emits an "error" event unless an error hook caused it.
  * task and traceback may be NULL. count is the number of errors so far from the same source. */
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,

@@ -120,7 +120,7 @@ struct script_options {
     const struct process_port *processes; /* uses script_host_reply(); NULL disables mk.exec */
     const struct http_port *http;         /* NULL disables mk.http requests */
     const struct files_port *files;       /* NULL disables mk.fs */
-    const struct log *log;
+    struct log *log;                      /* The log_level method changes its level. */
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
      * modules. */
     bool simulated;
@@ -274,6 +274,9 @@ enum {
     /* Maximum payload or reply size. Limited to one snapshot chunk to avoid delaying heartbeats. */
     SCRIPT_MESSAGE_BYTES_MAX = 256 * 1024,
 };
+
+/* Prefix of the call topics that the host itself handles; see debug/inspect.h. */
+#define SCRIPT_INSPECT_PREFIX "moonkeeper.inspect."
 
 /* An event for mk.on hooks. */
 struct script_event {

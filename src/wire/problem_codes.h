@@ -93,7 +93,11 @@ PROBLEM(APP_MANAGER_FAILED, "app_manager_failed", ERROR,
         "the node's app manager raised an unexpected error and is retrying",
         "Restart the node, and report the error as a bug")
 PROBLEM(SCRIPT_ERROR, "script_error", WARNING, "a hook or task recently raised an uncaught error",
-        "See the traceback in the node's log")
+        "Run moonkeeper apps logs to see the traceback")
+PROBLEM(
+    TASK_DIED, "task_died", ERROR,
+    "a background task ended with an uncaught error and has not been started again",
+    "See moonkeeper apps logs. Deploy a fix, or restart the apps with moonkeeper reload --force")
 PROBLEM(CLEANUP_FAILED, "cleanup_failed", ERROR,
         "an `mk.exec.defer` command failed after a node crash within the last 10 minutes",
         "Undo the effect manually, because another node may now hold the lease")

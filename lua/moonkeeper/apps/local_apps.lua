@@ -19,7 +19,7 @@ local function read_saved_copy(name)
 end
 
 local function write_saved_copy(name, copy)
-  assert(core.fs.write(host.SAVED_APPS_DIR .. name, (core.msgpack.encode(copy))))
+  assert(core.fs.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(copy), { mode = "0600" }))
 end
 
 -- Adds and removes records. Saved copies are read only at startup, so an app that is added later

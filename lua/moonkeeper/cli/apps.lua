@@ -1,10 +1,15 @@
 -- moonkeeper apps: deploys apps through the log and inspects them. The actions are in apps/.
 local deploy = require "moonkeeper.cli.apps.deploy"
 local inventory = require "moonkeeper.cli.apps.inventory"
+local log_level = require "moonkeeper.cli.apps.log_level"
+local logs = require "moonkeeper.cli.apps.logs"
+local tasks = require "moonkeeper.cli.apps.tasks"
 local versions = require "moonkeeper.cli.apps.versions"
 
+local NODE_FLAG = { "node", "ID", "member to contact (default: all members)" }
+
 return {
-  synopsis = "apps deploy|list|history|rollback|remove ...",
+  synopsis = "apps deploy|list|history|rollback|remove|tasks|logs|log-level ...",
   about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
     .. "runs it, including nodes that join later, and backups contain it.",
   {
@@ -51,5 +56,30 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     summary = "stop an app and delete its versions",
     about = "Stop a deployed app on all nodes and delete all of its versions. Its data and state machines "
       .. "remain.",
+  },
+  {
+    name = "tasks", arguments = "[NAME]", max = 1, run = tasks, flags = { NODE_FLAG },
+    summary = "list tasks and timers with their tracebacks",
+    about = "List the tasks and timers of the apps on all nodes. ORIGIN is the line that created a task, "
+      .. "WAIT is the call that blocks it, and DUE is the time until it wakes up by itself, if known. "
+      .. "Requires the admin permission.",
+  },
+  {
+    name = "logs", arguments = "[NAME]", max = 1, run = logs,
+    summary = "show recent output of scripts and their programs",
+    about = "Show the recent output of apps and their child processes on all nodes, ordered by the nodes' "
+      .. "clocks. Each node keeps 2 MiB in memory. With -o json, print one object per line. Requires the "
+      .. "admin permission.",
+    flags = {
+      { "follow", nil, "keep printing new lines", "f" },
+      { "lines", "N", "number of recent lines (default: 100)", "n" },
+      NODE_FLAG,
+    },
+  },
+  {
+    name = "log-level", arguments = "[LEVEL]", max = 1, run = log_level, flags = { NODE_FLAG },
+    summary = "show or change the log level of running nodes",
+    about = "Show the log level of each node, or set it to debug, info, warn, error or off. The level "
+      .. "applies to the node and its apps until the node restarts. Requires the admin permission.",
   },
 }

@@ -477,7 +477,8 @@ function Watch:close() end
 ---@field retry_max_ms integer? Maximum retry delay. Default: 30000.
 
 mk.kv = {}
--- Returns the value, version and full record of a key, or nil if the key does not exist.
+-- Returns the value, version and full record of a key, or nil if the key does not exist. A failed
+-- read returns nil and an error, so check the second result before treating nil as a missing key.
 ---@async
 ---@param key string
 ---@param opts mk.KvReadOptions?

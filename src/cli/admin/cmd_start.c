@@ -106,7 +106,9 @@ static void open_log(struct start *s)
         .clock = s->clock.ctx,
         .node = s->config.id,
     };
-    log_level_parse(s->config.log_level, &s->log.level);
+    enum log_level level = LOG_LEVEL_INFO;
+    log_level_parse(s->config.log_level, &level);
+    s->log.level = level;
     if (s->config.log_format != NULL) {
         log_format_parse(s->config.log_format, &s->log.format);
     } else {

@@ -689,6 +689,12 @@ static void call_snapshot(const struct call *c, struct params *p)
     snapshot_take_request(c->n, timeout_us, c->caller->reply, c->caller->ctx);
 }
 
+static void call_inspect(const struct call *c, struct params *p)
+{
+    (void)p;
+    script_messages_inspect(c->n, c->method->name, c->params, c->caller->reply, c->caller->ctx);
+}
+
 /* ---- Method table ---------------------------------------------------------------------------- */
 
 #define OPTIONS_OF_PROPOSE                                                          \
@@ -777,6 +783,16 @@ const struct node_method node_methods[] = {
      "skip a log entry that no node can apply", call_log_skip, METHOD_LEADER_ONLY},
     {"hooks", "observe", "", "[{app, event, name, state, ...}, ...]",
      "list the hooks registered on this node", call_hooks, METHOD_DIAGNOSTIC},
+    {"app_tasks", "admin", "member id, app, [after]", "{tasks, more}",
+     "list the tasks of an app whose IDs are greater than `after`", call_inspect,
+     METHOD_DIAGNOSTIC | METHOD_POLLED},
+    {"app_logs", "admin", "member id, [app], [tail], [epoch], [after]",
+     "{lines, epoch, next, more, gap}",
+     "return the last `tail` lines of script output. To continue, pass epoch and next",
+     call_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
+    {"log_level", "admin", "member id, [level]", "the level",
+     "return a member's log level, or change it until the node restarts", call_inspect,
+     METHOD_DIAGNOSTIC},
     {0},
 };
 
@@ -822,7 +838,8 @@ static enum err authorize_call(const struct call *c, struct errmsg *errmsg)
 static void log_admin_request(const struct call *c, struct params p)
 {
     const struct node_method *m = c->method;
-    if (c->caller->user == NULL || m->permission == NULL || strcmp(m->permission, "admin") != 0) {
+    if (c->caller->user == NULL || m->permission == NULL || strcmp(m->permission, "admin") != 0 ||
+        (m->flags & METHOD_POLLED) != 0) {
         return;
     }
     bool names_member = strncmp(m->name, "members_", strlen("members_")) == 0;

@@ -16,6 +16,8 @@ enum {
     METHOD_LEADER_ONLY = 1,
     /* Available on a quarantined node. */
     METHOD_DIAGNOSTIC = 2,
+    /* Read-only and polled by clients, so it is not logged even if it requires "admin". */
+    METHOD_POLLED = 4,
 };
 
 struct node_method {

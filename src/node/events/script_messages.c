@@ -1,6 +1,7 @@
 /* Implements mk.cluster messaging. Messages go to `message` hooks; calls go to a handler and
  * receive exactly one reply or error. Both share the peer links with Raft at a lower priority.
  * Excess messages are dropped and counted. */
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -13,6 +14,7 @@
 enum {
     CALLS_MAX = 1024, /* Pending incoming calls from all nodes. */
     DEFAULT_TIMEOUT_MS = 5000,
+    INSPECT_TIMEOUT_MS = 4000, /* Shorter than a client's default timeout. */
     TIMEOUT_MS_MAX = 600000,
     MESSAGE_BYTES_MAX = SCRIPT_MESSAGE_BYTES_MAX,
 };
@@ -308,6 +310,28 @@ void script_messages_call(struct node *n, struct bytes params, node_reply_fn rep
         reply_error(n, reply, ctx, err, "the send queue for the target node is full");
     }
     buffer_close(&encoded);
+}
+
+void script_messages_inspect(struct node *n, const char *method, struct bytes params,
+                             node_reply_fn reply, void *ctx)
+{
+    struct reader r = reader_of(params);
+    read_array(&r);
+    struct bytes member = read_str_or_bin(&r, MEMBER_NAME_MAX);
+    if (r.err != ERR_OK) {
+        reply_error(n, reply, ctx, ERR_INVALID, "the first parameter must be a member ID");
+        return;
+    }
+    char topic[SCRIPT_TOPIC_MAX];
+    snprintf(topic, sizeof topic, SCRIPT_INSPECT_PREFIX "%s", method);
+    struct buffer call = {0};
+    write_array(&call, 4);
+    write_str(&call, member);
+    write_text(&call, topic);
+    write_raw(&call, params);
+    write_u64(&call, INSPECT_TIMEOUT_MS);
+    script_messages_call(n, buffer_bytes(&call), reply, ctx);
+    buffer_close(&call);
 }
 
 void script_messages_send(struct node *n, struct bytes params, node_reply_fn reply, void *ctx)

@@ -36,4 +36,8 @@ void script_messages_receive(struct node *n, raft_id from, struct bytes params);
 void script_messages_tick(struct node *n, uint64_t now_us);
 uint64_t script_messages_deadline(const struct node *n);
 
+/* Passes an RPC method to the script host of the member named by its first parameter. */
+void script_messages_inspect(struct node *n, const char *method, struct bytes params,
+                             node_reply_fn reply, void *ctx);
+
 #endif

@@ -441,7 +441,7 @@ static int core_log(lua_State *L)
     }
     memcpy(fields + count, builtin.at, builtin.count * sizeof *builtin.at);
     count += builtin.count;
-    log_write(log, (enum log_level)level, bytes_of(message, size), fields, count);
+    report_log(app, (enum log_level)level, bytes_of(message, size), fields, count);
     return 0;
 }
 

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "script/api/api.h"
+#include "script/debug/dead_tasks.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/task.h"
@@ -95,6 +96,15 @@ static int core_spawn_in_scope(lua_State *L)
     struct task *parent = task_scope(get_spawn_parent(L));
     spawn(L, parent, inherited_label(parent));
     return mark_as_work(L);
+}
+
+/* spawn_timer(fn) -> Task. Like spawn_in_scope, for the task behind an mk.timer. */
+static int core_spawn_timer(lua_State *L)
+{
+    core_spawn_in_scope(L);
+    struct task *task = lua_touserdata(L, -1);
+    task->is_timer = true;
+    return 1;
 }
 
 static int spawn_lasting(lua_State *L, const struct task *creator)
@@ -392,6 +402,7 @@ static int task_join(lua_State *L)
     struct task *task = check_task(L, 1);
     if (task->state == TASK_ENDED) {
         task_check_canceled(L);
+        dead_tasks_on_join(task);
         return push_outcome(L, task);
     }
     uint64_t until_us = api_opt_deadline_us(L, 2);
@@ -569,6 +580,7 @@ void api_task_add(lua_State *L)
         {"spawn_work", core_spawn_work},
         {"spawn_named", core_spawn_named},
         {"spawn_in_scope", core_spawn_in_scope},
+        {"spawn_timer", core_spawn_timer},
         {"spawn_daemon", core_spawn_daemon},
         {"spawn_shared", core_spawn_shared},
         {"spawn_scope", core_spawn_scope},

@@ -9,6 +9,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/app.h"
+#include "script/debug/inspect.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -92,6 +93,9 @@ struct handler *handler_add(lua_State *L, const char *topic)
     struct app *app = thread_app(L);
     struct handler *other = find_active_handler(app->host, topic),
                    *old = find_app_handler(app, topic);
+    if (inspect_owns_topic(topic)) {
+        luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
+    }
     if (other != NULL && strcmp(other->app->name, app->name) != 0) {
         luaL_error(L, "application '%s' already handles topic '%s' on this node", other->app->name,
                    topic);
@@ -276,10 +280,23 @@ static int spawn_handler_task(lua_State *L)
     return 0;
 }
 
+static void run_inspection(struct call *call)
+{
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    enum err err = inspect_call(call->host, &call->request, &result, &errmsg);
+    send_reply(call, err, errmsg.text, buffer_bytes(&result));
+    buffer_close(&result);
+}
+
 static void start_call(struct script_host *host, struct call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);
     call->host = host;
+    if (inspect_owns_topic(call->request.topic)) {
+        run_inspection(call);
+        return;
+    }
     if (handler == NULL) {
         send_reply(call, ERR_NOT_FOUND, "target node has no handler for this topic",
                    (struct bytes){0});

@@ -7,6 +7,8 @@
 
 #include "base/assert.h"
 #include "base/text.h"
+#include "script/debug/dead_tasks.h"
+#include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
@@ -246,6 +248,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
     task->kind = spec->kind;
+    task->created_us = host_now_us(app->host);
     task->awaits_work =
         spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
     task->on_finish = spec->on_finish;
@@ -317,6 +320,10 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     task->app = app;
     task->L = thread;
     task->arguments = (uint32_t)arguments + 1;
+    if (spec->kind == TASK_SPAWNED) {
+        task_info_set_origin(L, task);
+        dead_tasks_on_spawn(task);
+    }
     link_task(task, spec);
     return task;
 }
@@ -353,6 +360,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     struct script_host *host = task->app->host;
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
+    task->waiting_since_us = host_now_us(host);
     task->wake = WAKE_NONE;
     if (until_us != UINT64_MAX) {
         deadline_set(&host->deadlines, &task->alarm, until_us);

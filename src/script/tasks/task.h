@@ -46,6 +46,12 @@ enum {
 
 enum { TASK_WHERE_MAX = 128 };
 
+/* A line of a script. */
+struct task_location {
+    char file[LUA_IDSIZE];
+    int line; /* 0 if unknown */
+};
+
 struct task {
     struct app *app;
     lua_State *L;
@@ -53,7 +59,10 @@ struct task {
     enum task_kind kind;
     enum task_state state;
     enum task_outcome outcome;
-    char where[TASK_WHERE_MAX]; /* label for messages, e.g. "hook leader_elected/webhook" */
+    char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
+    struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
+    uint64_t created_us;
+    bool is_timer; /* starts the callbacks of an mk.timer */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
@@ -81,6 +90,7 @@ struct task {
     bool held;   /* suspended until its staged app is activated (reload.h) */
 
     /* Waiting. */
+    uint64_t waiting_since_us;
     enum task_wake wake;
     uint64_t ticket;  /* ID of the current or last wait */
     bool woken_early; /* woken between core.ticket() and core.park() */

@@ -7,6 +7,7 @@
 
 #include "base/assert.h"
 #include "script/app.h"
+#include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/report.h"
@@ -55,6 +56,7 @@ static void propagate_failure(lua_State *L, struct task *task)
         return;
     } else if (task->outcome == TASK_WAS_KILLED) {
         if (!record_main_failure(task, task->kill_reason, NULL)) {
+            dead_tasks_add(task, task->kill_reason);
             report_error(task->app, task, task->where, task->kill_reason, NULL,
                          task->app->errors + 1);
         }
@@ -63,6 +65,7 @@ static void propagate_failure(lua_State *L, struct task *task)
         lua_getiuservalue(L, 2, TASK_UV_TRACEBACK);
         const char *traceback = lua_tostring(L, -1);
         if (!record_main_failure(task, message, traceback)) {
+            dead_tasks_add(task, message);
             report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
         }
     }
@@ -243,6 +246,7 @@ static void finalize_task(struct task *task)
     }
     cancel_children(task);
     reparent_children(task);
+    dead_tasks_on_finish(task);
     process_detach_task(task);
     struct task *parent = unlink_from_parent(task);
     TAILQ_REMOVE(&app->tasks, task, app_link);

@@ -1,0 +1,44 @@
+-- Shared code of apps tasks, apps logs and apps log-level. The contacted node relays each request to the
+-- member, so these commands also work through the local socket.
+local cli = require "moonkeeper.cli"
+
+local inspect = {}
+
+-- Returns the sorted IDs of the members that --node selects, or nil and an error.
+function inspect.try_members(flags)
+  local members, err = cli.request "members"
+  if err then return nil, err end
+  local ids = {}
+  for _, member in ipairs(members) do
+    if member.id == (flags.node or member.id) then ids[#ids + 1] = member.id end
+  end
+  table.sort(ids)
+  return ids
+end
+
+-- Like try_members(), but exits on failure.
+function inspect.members(flags)
+  local ids = cli.check(inspect.try_members(flags))
+  if flags.node and #ids == 0 then cli.invalid_flag(flags, "node", "the ID of a member") end
+  return ids
+end
+
+-- Returns the result of a method on a member, or nil and an error. Exits on errors that every member
+-- would return.
+function inspect.request(id, method, ...)
+  local result, err = cli.request(method, id, ...)
+  if err and (err.code == "denied" or err.code == "invalid") then cli.check(nil, err) end
+  return result, err
+end
+
+-- Reports that a member did not respond, and returns the exit code.
+function inspect.report(id, err)
+  cli.note(("cannot inspect %s: %s"):format(id, err.message ~= "" and err.message or err.code))
+  return 1
+end
+
+function inspect.fail_unknown_app(name)
+  cli.fail("not_found", ('no node runs an app named "%s"'):format(name), "Run moonkeeper apps list.")
+end
+
+return inspect

@@ -1,0 +1,18 @@
+-- moonkeeper apps log-level: shows or changes the log level of running nodes.
+local cli = require "moonkeeper.cli"
+local inspect = require "moonkeeper.cli.apps.inspect"
+local mk = require "moonkeeper"
+
+return function(args, flags)
+  local items, exit_code = mk.array {}, 0
+  for _, id in ipairs(inspect.members(flags)) do
+    local level, err = inspect.request(id, "log_level", args[1])
+    if err then
+      exit_code = inspect.report(id, err)
+    else
+      items[#items + 1] = { node = id, level = level }
+    end
+  end
+  cli.print_list(items, "NODE|LEVEL", function(item) return { item.node, item.level } end)
+  cli.exit(exit_code)
+end

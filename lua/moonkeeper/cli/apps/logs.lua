@@ -1,0 +1,99 @@
+-- moonkeeper apps logs: merges the recent output of apps from all nodes.
+local cli = require "moonkeeper.cli"
+local inspect = require "moonkeeper.cli.apps.inspect"
+
+local DEFAULT_LINES = 100
+local POLL_MS = 500
+local PAGES_MAX = 32 -- per member and poll; twice the size of a node's history
+
+-- Quotes text that matches the pattern or could control the terminal.
+local function quote(text, pattern)
+  return (text:find(pattern) or not utf8.len(text)) and ("%q"):format(text):gsub("\n", "n") or text
+end
+
+local function format_fields(fields)
+  local parts = {}
+  for key, value in pairs(fields) do
+    if key ~= "app" and key ~= "traceback" then
+      parts[#parts + 1] = (" %s=%s"):format(quote(key, '[%c "=]'), quote(tostring(value), '[%c "=]'))
+    end
+  end
+  table.sort(parts)
+  for frame in tostring(fields.traceback or ""):gmatch "[^\n\t]+" do
+    parts[#parts + 1] = "\n    " .. quote(frame, "%c")
+  end
+  return table.concat(parts)
+end
+
+local function print_line(line)
+  if cli.output == "json" then return cli.printf("%s", cli.to_json(line)) end
+  local message = quote(line.message, "[\0-\8\10-\31\127]")
+  if cli.output == "simple" then return cli.printf("%s", message) end
+  cli.printf("%s.%03dZ %-5s %s %s: %s%s", os.date("!%Y-%m-%dT%H:%M:%S", line.time_ms // 1000),
+    line.time_ms % 1000, line.level, line.node, line.app, message, format_fields(line.fields))
+end
+
+-- Prints the newest `count` lines, or all lines, in time order. The sort is stable.
+local function print_merged(lines, count)
+  local position = {}
+  for i, line in ipairs(lines) do position[line] = i end
+  table.sort(lines, function(a, b)
+    if a.time_ms ~= b.time_ms then return a.time_ms < b.time_ms end
+    return position[a] < position[b]
+  end)
+  for i = math.max(1, #lines - (count or #lines) + 1), #lines do print_line(lines[i]) end
+  if not io.stdout:flush() then cli.exit(1) end
+end
+
+-- Appends a member's new lines and advances its cursor. Returns an error or nil.
+local function read_member(reader, id, cursor, lines)
+  for _ = 1, PAGES_MAX do
+    local tail = not cursor.epoch and reader.tail or nil
+    local page, err = inspect.request(id, "app_logs", reader.app, tail, cursor.epoch, cursor.next)
+    if err then return err end
+    if cursor.epoch and page.epoch ~= cursor.epoch then
+      cli.note(id .. " has restarted; its last lines before the restart may be missing")
+    elseif cursor.epoch and page.gap then
+      cli.note(id .. " discarded some lines before they could be read")
+    end
+    for _, line in ipairs(cli.decode(page.lines)) do
+      line.node, lines[#lines + 1] = id, line
+    end
+    cursor.epoch, cursor.next = page.epoch, page.next
+    if not page.more then break end
+  end
+end
+
+-- Returns the new lines of all members. Reports an unreachable member once per outage.
+local function poll(reader)
+  local lines = {}
+  for _, id in ipairs(reader.members) do
+    local cursor = reader.cursors[id] or {}
+    local err = read_member(reader, id, cursor, lines)
+    if err and not cursor.is_failing then reader.exit_code = inspect.report(id, err) end
+    reader.cursors[id], cursor.is_failing = cursor, err ~= nil
+  end
+  return lines
+end
+
+local function check_app_exists(reader)
+  for _, id in ipairs(reader.members) do
+    local _, err = inspect.request(id, "app_tasks", reader.app, math.maxinteger)
+    if not err or err.code ~= "not_found" then return end
+  end
+  inspect.fail_unknown_app(reader.app)
+end
+
+return function(args, flags)
+  local reader = { app = args[1], tail = cli.integer_flag(flags, "lines") or DEFAULT_LINES,
+    members = inspect.members(flags), cursors = {}, exit_code = 0 }
+  local lines = poll(reader)
+  if reader.app and #lines == 0 and not flags.follow then check_app_exists(reader) end
+  print_merged(lines, reader.tail)
+  while flags.follow do
+    cli.sleep(POLL_MS)
+    reader.members = inspect.try_members(flags) or reader.members
+    print_merged(poll(reader))
+  end
+  cli.exit(reader.exit_code)
+end

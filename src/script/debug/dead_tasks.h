@@ -1,0 +1,21 @@
+/* Reports background tasks that ended with an uncaught error. Hooks, handlers and timers run again
+ * after an error, but nothing restarts a spawned task, so its problem does not expire with time. */
+#ifndef MK_SCRIPT_DEBUG_DEAD_TASKS_H
+#define MK_SCRIPT_DEBUG_DEAD_TASKS_H
+
+#include "script/tasks/task.h"
+
+/* Records a task's uncaught error if it is a background task. Keeps one record per origin. */
+void dead_tasks_add(const struct task *task, const char *message);
+
+/* Removes the record with the same origin as a task that has just been spawned. */
+void dead_tasks_on_spawn(const struct task *task);
+/* Removes the record of a task whose error the script has retrieved. */
+void dead_tasks_on_join(const struct task *task);
+/* Removes the records of tasks that would have stopped with this scope or canceled parent. */
+void dead_tasks_on_finish(const struct task *task);
+
+void dead_tasks_check_health(const struct app *app, struct problems *out);
+void dead_tasks_close(struct app *app);
+
+#endif

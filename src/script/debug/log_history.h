@@ -1,0 +1,42 @@
+/* Recent log lines of apps, for `moonkeeper apps logs`. Used only on the script thread.
+ *
+ * Lines are kept by app name, so they survive reloads. When the history is full, the app that uses
+ * the most memory loses its oldest line; a verbose app therefore cannot displace a quiet one. */
+#ifndef MK_SCRIPT_DEBUG_LOG_HISTORY_H
+#define MK_SCRIPT_DEBUG_LOG_HISTORY_H
+
+#include "base/log.h"
+
+enum { LOG_HISTORY_BYTES_MAX = 2 << 20 };
+
+struct log_record {
+    const char *app;
+    int64_t time_ms;
+    enum log_level level;
+    struct bytes message;
+    const struct log_field *fields;
+    size_t fields_count;
+};
+
+struct log_query {
+    const char *app; /* empty for all apps */
+    uint64_t after;  /* sequence number of the last line seen; lines are numbered from 1 */
+    uint64_t tail;   /* maximum number of lines, counted from the newest */
+};
+
+struct log_page {
+    uint64_t next; /* value of `after` for the next query */
+    bool has_more;
+    bool has_gap; /* matching lines after query.after have been discarded */
+};
+
+struct log_history *log_history_new(void);
+void log_history_free(struct log_history *h);
+
+/* Copies a line. Text beyond 16 KiB per line is replaced with a marker. */
+void log_history_add(struct log_history *h, const struct log_record *record);
+/* Appends an array of {time_ms, level, app, message, fields}, oldest first, of about 128 KiB at most. */
+struct log_page log_history_read(const struct log_history *h, const struct log_query *query,
+                                 struct buffer *out);
+
+#endif

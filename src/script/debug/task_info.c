@@ -1,0 +1,180 @@
+#include "script/debug/task_info.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "wire/writer.h"
+
+enum { FRAMES_MAX = 40, US_PER_MS = 1000 };
+
+static const char library_prefix[] = "@moonkeeper/";
+
+/* The result of walking a task's stack from the innermost frame to the outermost. */
+struct stack_summary {
+    struct buffer traceback;
+    uint32_t frames;
+    char call[TASK_WHERE_MAX];    /* library function that the script is calling */
+    struct task_location current; /* innermost line of the script */
+    struct task_location entry;   /* definition of its outermost function */
+};
+
+static bool is_library_frame(const lua_Debug *frame)
+{
+    return strncmp(frame->source, library_prefix, sizeof library_prefix - 1) == 0;
+}
+
+static bool is_script_frame(const lua_Debug *frame)
+{
+    return frame->what[0] != 'C' && !is_library_frame(frame);
+}
+
+static void set_location(const lua_Debug *frame, int line, struct task_location *out)
+{
+    memcpy(out->file, frame->short_src, sizeof out->file);
+    out->line = line > 0 ? line : 1;
+}
+
+void task_info_set_origin(lua_State *L, struct task *task)
+{
+    lua_Debug frame;
+    for (int level = 1; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
+        lua_getinfo(L, "Sl", &frame);
+        if (is_script_frame(&frame)) {
+            set_location(&frame, frame.currentline, &task->origin);
+            return;
+        }
+    }
+    const struct task *creator = task->app->host->current;
+    if (creator != NULL) {
+        task->origin = creator->origin;
+    }
+}
+
+/* Formats a library function as "MODULE.NAME". */
+static void format_call(const lua_Debug *frame, char out[TASK_WHERE_MAX])
+{
+    const char *module = strrchr(frame->source, '/') + 1;
+    const char *name = strcmp(frame->namewhat, "for iterator") == 0 ? "next" : frame->name;
+    snprintf(out, TASK_WHERE_MAX, "%.*s.%s", (int)strcspn(module, "."), module, name);
+}
+
+static void add_frame(const lua_Debug *frame, struct stack_summary *s)
+{
+    if (is_script_frame(frame)) {
+        set_location(frame, frame->linedefined, &s->entry);
+        if (s->current.line == 0) {
+            set_location(frame, frame->currentline, &s->current);
+        }
+    } else if (s->current.line == 0 && frame->name != NULL) {
+        if (is_library_frame(frame)) {
+            format_call(frame, s->call);
+        } else if (s->call[0] == 0) {
+            snprintf(s->call, sizeof s->call, "%s", frame->name);
+        }
+    }
+    if (frame->currentline > 0) {
+        buffer_add_format(&s->traceback, "%s:%d", frame->short_src, frame->currentline);
+    } else if (frame->name != NULL) {
+        buffer_add_format(&s->traceback, "[C]");
+    } else {
+        return;
+    }
+    if (frame->name != NULL) {
+        buffer_add_format(&s->traceback, ": in '%.64s'", frame->name);
+    }
+    buffer_add_u8(&s->traceback, '\n');
+}
+
+static void summarize_stack(const struct task *task, struct stack_summary *s)
+{
+    for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
+        lua_State *L =
+            depth < task->nest_count ? task->nest[task->nest_count - 1 - depth] : task->L;
+        lua_Debug frame;
+        for (int level = 0; lua_getstack(L, level, &frame); level++) {
+            if (s->frames++ == FRAMES_MAX) {
+                buffer_add_format(&s->traceback, "(further frames omitted)\n");
+                return;
+            }
+            lua_getinfo(L, "Sln", &frame);
+            add_frame(&frame, s);
+        }
+    }
+}
+
+static const char *describe_kind(const struct task *task)
+{
+    static const char *const names[] = {
+        [TASK_MAIN] = "main",         [TASK_SPAWNED] = "task", [TASK_HOOK] = "hook",
+        [TASK_LEAD] = "while_leader", [TASK_EVAL] = "eval",    [TASK_CALL] = "handler"};
+    if (task->is_timer) {
+        return "timer";
+    }
+    return task->kind == TASK_SPAWNED && !task->is_work ? "helper" : names[task->kind];
+}
+
+static const char *describe_wait(const struct task *task, const struct stack_summary *s)
+{
+    if (task->state != TASK_WAITING) {
+        return task->state == TASK_ENDING ? "process exit" : "runnable";
+    }
+    if (task->is_timer) {
+        return deadline_is_set(&task->alarm) ? "next tick" : "callback";
+    }
+    if (task->awaits_children) {
+        return "child tasks";
+    }
+    return s->call[0] != 0 ? s->call : "unknown";
+}
+
+static void put_text(struct buffer *out, const char *key, const char *text)
+{
+    write_text(out, key);
+    write_text(out, text);
+}
+
+static void put_optional(struct buffer *out, const char *key, bool is_present, uint64_t number)
+{
+    write_text(out, key);
+    if (is_present) {
+        write_u64(out, number);
+    } else {
+        write_nil(out);
+    }
+}
+
+static void put_location(struct buffer *out, const char *key, const struct task_location *location)
+{
+    char text[sizeof location->file + 16] = "";
+    if (location->line != 0) {
+        snprintf(text, sizeof text, "%s:%d", location->file, location->line);
+    }
+    put_text(out, key, text);
+}
+
+void task_info_write(const struct task *task, struct buffer *out)
+{
+    uint64_t now_us = host_now_us(task->app->host);
+    uint64_t due_us = task->alarm.at_us > now_us ? task->alarm.at_us - now_us : 0;
+    struct stack_summary stack = {0};
+    summarize_stack(task, &stack);
+    write_map(out, 13);
+    write_text(out, "id");
+    write_u64(out, task->id);
+    put_optional(out, "parent", task->parent != NULL, task->parent != NULL ? task->parent->id : 0);
+    put_text(out, "app", task->app->name);
+    put_text(out, "kind", describe_kind(task));
+    put_text(out, "label", task->where);
+    put_location(out, "origin", task->origin.line != 0 ? &task->origin : &stack.entry);
+    put_text(out, "wait", describe_wait(task, &stack));
+    put_location(out, "location", &stack.current);
+    put_text(out, "traceback", buffer_text(&stack.traceback));
+    write_text(out, "age_ms");
+    write_u64(out, (now_us - task->created_us) / US_PER_MS);
+    put_optional(out, "wait_ms", task->state == TASK_WAITING,
+                 (now_us - task->waiting_since_us) / US_PER_MS);
+    put_optional(out, "due_ms", deadline_is_set(&task->alarm), due_us / US_PER_MS);
+    write_text(out, "canceled");
+    write_bool(out, task->canceled != ERR_OK);
+    buffer_close(&stack.traceback);
+}

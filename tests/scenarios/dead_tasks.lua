@@ -1,0 +1,49 @@
+-- A background task that dies from an error is a lasting health problem.
+local t = require "moonkeeper.test"
+
+local function start(source)
+  local c = t.cluster { n = 1 }
+  c:allow_errors "boom"
+  c:start()
+  c:wait_leader()
+  t.ok(c:node(1):eval("function boom() error 'boom' end\n" .. source .. "\nreturn true"))
+  return c
+end
+
+local function find_problem(c)
+  c:run_for(2000)
+  for _, problem in ipairs(c:node(1):status().problems) do
+    if problem.code == "task_died" then return problem end
+  end
+end
+
+t.describe("task_died", function()
+  t.requires "sim"
+
+  t.it("lasts until the task is started again", function()
+    local c <close> = start "function launch(fn) mk.task.spawn(fn) end launch(boom)"
+    c:run_for(300000)
+    t.match(find_problem(c).cause, "started at eval:2 .*boom")
+    c:node(1):eval "launch(function() end)"
+    t.eq(find_problem(c), nil)
+  end, { timeout_ms = 600000 })
+
+  t.it("is cleared when the script retrieves the error", function()
+    local c <close> = start "child = mk.task.spawn(boom)"
+    t.ok(find_problem(c))
+    c:node(1):eval "child:join()"
+    t.eq(find_problem(c), nil)
+  end)
+
+  t.it("is cleared when the owner of the task is canceled", function()
+    local c <close> = start "owner = mk.task.spawn(function()\n mk.task.spawn(boom) mk.task.sleep(1e6) end)"
+    t.ok(find_problem(c))
+    c:node(1):eval "owner:cancel()"
+    t.eq(find_problem(c), nil)
+  end)
+
+  t.it("is not reported for timers or handled errors", function()
+    local c <close> = start "mk.timer.every(900, boom)\n mk.task.spawn(boom):join()"
+    t.eq(find_problem(c), nil)
+  end)
+end)
