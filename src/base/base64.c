@@ -6,8 +6,11 @@ static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 
 void base64_add(struct buffer *out, struct bytes data)
 {
+    if (data.size == 0) {
+        return;
+    }
     size_t size = (data.size + 2) / 3 * 4;
-    uint8_t *text = size > 0 ? buffer_reserve(out, size) : NULL;
+    uint8_t *text = buffer_reserve(out, size);
     out->size += size;
     for (size_t i = 0; i < data.size; i += 3) {
         size_t left = data.size - i;

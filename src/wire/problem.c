@@ -11,7 +11,7 @@
 const struct problem_kind problem_kinds[PROBLEM_COUNT] = {
 #define PROBLEM(name, code, severity, description, remedy) \
     {code, SEVERITY_##severity, description, remedy},
-#include "wire/problem_codes.h"
+#include "wire/problem_codes.def"
 #undef PROBLEM
 };
 

@@ -14,7 +14,7 @@ const char *severity_name(enum severity severity);
 
 enum problem_code {
 #define PROBLEM(name, code, severity, description, remedy) PROBLEM_##name,
-#include "wire/problem_codes.h"
+#include "wire/problem_codes.def"
 #undef PROBLEM
     PROBLEM_COUNT
 };

@@ -514,6 +514,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     }
     http_set_header(call, "Content-Type", content_type);
     if (call->request != NULL) {
+        ASSERT(call->server != NULL);
         struct bufferevent *stream = request_stream(call->request);
         /* Replace the idle timeout with TCP keepalive. */
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
@@ -733,8 +734,8 @@ void http_server_close(struct http_server *s)
     LIST_REMOVE(s, entry);
     loop_timer_free(s->pause);
     evhttp_free(s->http); /* This notifies open calls. */
-    struct http_call *call;
-    while ((call = LIST_FIRST(&s->calls)) != NULL) {
+    for (struct http_call *call = LIST_FIRST(&s->calls), *next; call != NULL; call = next) {
+        next = LIST_NEXT(call, entry);
         unlink_call(call); /* The owner still completes the call. */
     }
     http_streams_free(s->streams);

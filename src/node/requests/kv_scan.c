@@ -69,7 +69,7 @@ static void set_bounds(struct kv_scan *s)
     } else if (q->to.data != NULL) {
         set_bound(s, q->to, &s->hi);
     } else {
-        set_prefix_end(s, q->prefix);
+        set_prefix_end(s, q->prefix.data != NULL ? q->prefix : (struct bytes){0});
     }
 }
 

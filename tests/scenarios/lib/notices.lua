@@ -93,8 +93,8 @@ function notices.check(c, late_ms)
     accepted[notice.id] = accepted[notice.id] or notice.status == 200
     local at_ms, value = committed[notice.id], logged[notice.id]
     if at_ms and notice.at_ms > at_ms + late_ms and not (value and notice.token < value.token) then
-      t.fail(("%s was sent at %.3f ms (token %d), but its delivery was recorded by %.3f ms (token %d)"):format(
-        notice.id, notice.at_ms, notice.token, at_ms, value and value.token or 0))
+      t.fail(("%s was sent at %.3f ms (token %d), but its delivery was recorded by %.3f ms (token %d)")
+        :format(notice.id, notice.at_ms, notice.token, at_ms, value and value.token or 0))
     end
   end
   local count = 0

@@ -25,8 +25,8 @@ function invariants.check_exclusive(runs)
       for _, other in ipairs(running[name] or {}) do
         if (other.run.ended_ms or math.huge) > run.started_ms then
           if other.holder ~= holder then
-            t.fail(("two holders of %s ran processes concurrently:\n  %s\n  %s"):format(name, format_run(other.run),
-              format_run(run)))
+            t.fail(("two holders of %s ran processes concurrently:\n  %s\n  %s"):format(
+              name, format_run(other.run), format_run(run)))
           end
           left[#left + 1] = other
         end
