@@ -211,7 +211,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_u64_field(out, "bytes", s->bytes);
     write_u64_field(out, "age_ms", age_ms);
     write_bool_field(out, "saving", n->snapshot_take.saving);
-    write_bool_field(out, "installing", snapshot_install_busy(n));
+    write_bool_field(out, "installing", node_is_installing_snapshot(n));
     write_u64_field(out, "first_index", n->compacted_index + 1);
     write_u64_field(out, "log_bytes", disk.log_bytes); /* on disk, beyond the snapshot */
 }

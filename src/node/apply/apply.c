@@ -381,7 +381,7 @@ static bool fetch_entry(struct node *n, raft_index index, raft_term *term, struc
 bool apply_slice(struct node *n)
 {
     struct apply *a = &n->apply;
-    if (a->last_applied >= n->commit_index || a->failed || snapshot_install_busy(n)) {
+    if (a->last_applied >= n->commit_index || a->failed || node_is_installing_snapshot(n)) {
         return false;
     }
     uint64_t start_us = node_now(n);

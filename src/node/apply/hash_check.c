@@ -132,7 +132,7 @@ static struct slice sums_at(struct node *n, raft_index index)
 {
     const struct hash_check_point *p =
         &n->hash_check.points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
-    if (index == 0 || node_may_diverge_at(n, index) || snapshot_install_busy(n)) {
+    if (index == 0 || node_may_diverge_at(n, index) || node_is_installing_snapshot(n)) {
         return (struct slice){0};
     }
     if (p->index == index) {

@@ -130,7 +130,7 @@ static void request_chunk(struct node *n)
 void resync_begin(struct node *n, raft_id from)
 {
     struct resync *a = &n->resync;
-    if (a->active || quarantine_isolates(n) || snapshot_install_busy(n) ||
+    if (a->active || quarantine_isolates(n) || node_is_installing_snapshot(n) ||
         node_now(n) < a->not_before_us || a->receive.bytes.owner != NULL) {
         return;
     }

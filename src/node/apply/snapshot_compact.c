@@ -67,7 +67,7 @@ void snapshot_compact(struct node *n)
     const struct store_snapshot *s = store_snapshot(n->store);
     uint64_t keep = n->options.snapshot.keep_entries;
     if (s->last.index <= keep || s->last.index - keep <= n->compacted_index ||
-        snapshot_install_busy(n) || n->failed) {
+        node_is_installing_snapshot(n) || n->failed) {
         return;
     }
     raft_index goal = s->last.index - keep;

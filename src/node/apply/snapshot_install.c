@@ -36,11 +36,6 @@ void snapshot_install_close(struct node *n)
     store_load_close(&in->load);
 }
 
-bool snapshot_install_busy(const struct node *n)
-{
-    return n->snapshot_install.stage != INSTALL_NONE;
-}
-
 /* ---- Failure handling ------------------------------------------------------------------------ */
 
 /* Warns only about the first failure, because the leader retries indefinitely. */
@@ -309,7 +304,7 @@ static void on_chunk_stored(struct store_receive *receive)
         .now_us = node_now(n),
         .chunk_stored = {.last = last, .offset_bytes = receive->offset_bytes + receive->bytes.size},
     };
-    if (receive->err == ERR_OK && receive->end && snapshot_install_busy(n)) {
+    if (receive->err == ERR_OK && receive->end && node_is_installing_snapshot(n)) {
         /* Only one state can be built at a time. */
         store_drop_incoming(n->store);
         receive->err =

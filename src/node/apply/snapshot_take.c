@@ -79,7 +79,7 @@ static bool is_due(const struct node *n)
 
 static bool can_take_snapshot(const struct node *n)
 {
-    return !n->snapshot_take.saving && !snapshot_install_busy(n) && !n->apply.failed &&
+    return !n->snapshot_take.saving && !node_is_installing_snapshot(n) && !n->apply.failed &&
            !n->failed && n->shutdown.stage < SHUTDOWN_DRAIN &&
            n->apply.last_applied > store_snapshot(n->store)->last.index &&
            n->apply.last_applied >= n->snapshot_take.not_before_index;
@@ -186,7 +186,7 @@ void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn re
     const char *message = NULL;
     if (n->failed || n->shutdown.stage >= SHUTDOWN_DRAIN) {
         err = ERR_SHUTDOWN;
-    } else if (snapshot_install_busy(n)) {
+    } else if (node_is_installing_snapshot(n)) {
         err = ERR_BUSY;
         message = "this node is installing a snapshot from the leader";
     } else if (t->waiters_count >= WAITERS_MAX) {

@@ -152,9 +152,6 @@ void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *
 /* Replaces the state but keeps the log. Loads the received snapshot if incoming is set, otherwise
  * the local one. The log must cover the snapshot. */
 void snapshot_install_state_only(struct node *n, bool incoming);
-/* Returns true during an installation, when applying entries and taking snapshots are not
- * allowed. */
-bool snapshot_install_busy(const struct node *n);
 /* Loads the snapshot for about one millisecond. Returns true if more data is ready. */
 bool snapshot_install_slice(struct node *n);
 

@@ -115,7 +115,7 @@ void stuck_failed(struct node *n, raft_index index, const struct entry *e, const
 
 enum err stuck_request_resync(struct node *n, struct errmsg *errmsg)
 {
-    if (n->stuck.at != 0 || snapshot_install_busy(n)) {
+    if (n->stuck.at != 0 || node_is_installing_snapshot(n)) {
         return err_format(errmsg, ERR_BUSY, "this node is already waiting for a resync");
     }
     if (members_current(n)->count < 2) {
@@ -239,7 +239,7 @@ static bool can_roll_back(const struct node *n)
 
 void stuck_round(struct node *n)
 {
-    bool roll_back = n->stuck.at != 0 && can_roll_back(n) && !snapshot_install_busy(n) &&
+    bool roll_back = n->stuck.at != 0 && can_roll_back(n) && !node_is_installing_snapshot(n) &&
                      !n->failed && n->shutdown.stage == SHUTDOWN_NONE;
     if (roll_back) {
         resync_cancel(n);

@@ -74,6 +74,11 @@ bool node_is_leader(const struct node *n)
     return raft_role(n->raft) == RAFT_LEADER;
 }
 
+bool node_is_installing_snapshot(const struct node *n)
+{
+    return n->snapshot_install.stage != INSTALL_NONE;
+}
+
 void node_request_round(struct node *n)
 {
     if (n->started && !n->round_wanted && n->ports.want_round_end != NULL) {

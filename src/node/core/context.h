@@ -16,6 +16,8 @@ int64_t node_wall_ms(const struct node *n);
 /* Sets the timestamps of an entry. */
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
 bool node_is_leader(const struct node *n);
+/* While a snapshot is being installed, the node cannot apply entries or take snapshots. */
+bool node_is_installing_snapshot(const struct node *n);
 void node_request_round(struct node *n);
 /* Reports a fatal error. */
 void node_fail(struct node *n, enum err err, const char *message);

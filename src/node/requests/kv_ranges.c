@@ -168,7 +168,7 @@ static enum err charge_cursor(struct kv_ranges *r, struct kv_cursor *c, struct e
 /* Allows a cursor to outlive the current step. Errors: BUSY. */
 static enum err keep_cursor(struct node *n, struct kv_cursor *c, struct errmsg *errmsg)
 {
-    if (snapshot_install_busy(n)) {
+    if (node_is_installing_snapshot(n)) {
         return err_format(errmsg, ERR_BUSY,
                           "cannot read the range: this node is installing a snapshot. Retry later");
     }
