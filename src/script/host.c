@@ -478,8 +478,8 @@ static void write_app(struct buffer *out, const struct app *app)
     write_u64(out, app->tasks_killed);
     write_text(out, "errors");
     write_u64(out, app->errors);
-    write_text(out, "memory_bytes");
-    write_u64(out, app->memory.used_bytes);
+    /* The heap size depends on addresses and on Lua's hash seed, so it varies between runs. */
+    write_u64_field(out, "memory_bytes", app->host->options.simulated ? 0 : app->memory.used_bytes);
     write_text(out, "singletons");
     if (app->singletons.size > 0) {
         write_raw(out, slice_bytes(app->singletons));
