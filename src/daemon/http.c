@@ -455,22 +455,6 @@ static bool check_host(const struct daemon_http *h, struct http_call *call)
     return false;
 }
 
-static void add_path(void *ctx, const struct daemon_http_path *path)
-{
-    struct buffer *known = ctx;
-    buffer_add_format(known, "%s%s", known->size > 0 ? ", " : "", path->path);
-}
-
-static void reject_path(struct http_call *call)
-{
-    struct buffer known = {0};
-    struct errmsg errmsg;
-    daemon_http_list(add_path, &known);
-    err_format(&errmsg, ERR_NOT_FOUND, "no such path; available paths: %s", buffer_text(&known));
-    http_fail(call, 404, ERR_NOT_FOUND, errmsg.text);
-    buffer_close(&known);
-}
-
 /* Rejects a request. Unauthenticated clients get 401, so that browsers prompt for the token as a
  * password. */
 static void reject(struct daemon_http *h, struct http_call *call, enum err e, const char *errmsg)
@@ -506,7 +490,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
         return;
     }
     enum err e = is_open ? ERR_OK : daemon_access_http(h->access, call, &h->user, &errmsg);
-    if (route == NULL && h->routes != NULL && (is_grpc || !daemon_http_is_kv(request))) {
+    if (route == NULL && (is_grpc || !daemon_http_is_kv(request))) {
         e = ERR_OK; /* A script may recognize the token. */
     }
     if (e == ERR_DENIED) {
@@ -526,10 +510,8 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     } else if (node_quarantine(h->node) != NULL) {
         /* Scripts are unloaded. Clients fail over after 503, but not after 404. */
         http_fail(call, 503, ERR_STUCK, "this node is unavailable; try another node");
-    } else if (h->routes != NULL) {
+    } else {
         daemon_routes_submit(h->routes, call, request, &h->user, strcmp(h->scheme, "https") == 0);
-    } else if (daemon_http_authorize(h, call, "any")) {
-        reject_path(call);
     }
 }
 

@@ -8,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/queue.h"
 #include "daemon/addresses.h"
+#include "daemon/http.h"
 #include "net/address.h"
 #include "net/http/calls.h"
 #include "node/options.h"
@@ -33,6 +34,7 @@ struct daemon_scripts {
     const struct clock_port *clock;
     struct node *node;
     struct child_env child_env;
+    struct buffer no_route_message;
     struct script_timer *timer; /* preempts long-running scripts */
     struct script_host *host;
     const char *data_dir;
@@ -205,6 +207,13 @@ bool daemon_scripts_has_saved_app(const char *data_dir, const char *name)
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
+static void add_builtin_path(void *ctx, const struct daemon_http_path *path)
+{
+    struct buffer *message = ctx;
+    buffer_add_format(message, "%s%s", message->size == 0 ? "no such path; built-in paths: " : ", ",
+                      path->path);
+}
+
 enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daemon_scripts **out,
                              struct errmsg *errmsg)
 {
@@ -232,6 +241,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .ctx = s});
     open_files(s);
     build_child_env(&s->child_env, config);
+    daemon_http_list(add_builtin_path, &s->no_route_message);
     const struct script_options options = {
         .clock = o->clock,
         .entropy = system_entropy(),
@@ -241,6 +251,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .http = http_calls_port(s->http),
         .files = script_files_port(s->files),
         .log = o->log,
+        .no_route_message = buffer_text(&s->no_route_message),
         .node = {.id = config->id,
                  .addr = config->address,
                  .version = MK_VERSION,
@@ -327,5 +338,6 @@ void daemon_scripts_close(struct daemon_scripts *s)
     }
     queue_close(&s->events);
     queue_close(&s->requests);
+    buffer_close(&s->no_route_message);
     free(s);
 }

@@ -124,7 +124,8 @@ struct script_options {
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
      * modules. */
     bool simulated;
-    struct script_node node; /* copied */
+    const char *no_route_message; /* Body of 404 responses; NULL: "no such path". */
+    struct script_node node;      /* copied */
     /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */
     const char *const *environment;
     struct script_limits limits; /* 0: the default */
@@ -485,10 +486,11 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
  * name, state, calls, errors, killed, lag, p99_us, sum_us, buckets, dropped}. buckets is a call
  * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
-/* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation, reload_error, tasks,
- * tasks_killed, errors, memory_bytes}, at most 250 ms old. state is "starting", "running" (the main
- * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
- * reload. The caller owns the result. [any thread] */
+/* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation,
+ * reload_error, tasks, tasks_killed, errors, memory_bytes, singletons}, at most 250 ms old. state
+ * is "starting", "running" (the main chunk has blocked or returned) or "failed" (see error).
+ * reload_error describes the last failed reload. memory_bytes is 0 in simulation. The caller owns
+ * the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
 
 /* Adds the problems of all apps, at most 250 ms old, to out. [any thread] */

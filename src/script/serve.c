@@ -529,10 +529,8 @@ static void dispatch_request(struct script_host *host, struct served *s)
     } else if (s->route == NULL && is_starting(host)) {
         send_error(s, 503, err_name(ERR_BUSY), "path not found; a script is still starting");
     } else if (s->route == NULL) {
-        send_error(s, 404, "not_found",
-                   host->options.simulated ? "no script route matches this path; built-in "
-                                             "endpoints require moonkeeper test --real"
-                                           : "no such path");
+        const char *message = host->options.no_route_message;
+        send_error(s, 404, "not_found", message != NULL ? message : "no such path");
     } else if (violates_origin_policy(s->route, s)) {
         send_error(s, 403, "invalid", "cross-origin requests are not allowed");
     } else {
