@@ -313,7 +313,8 @@ class Offline(unittest.TestCase):
             lint(ERROR, needs_settings, "application a: ", "a.lua:2: unknown field mk.no_such", flags=["-c", config])
             lint(OK, needs_settings.replace("mk.no_such()", ""), "node.lua: ok\n", flags=["-c", config])
             configure("{ ulr = 'x' }")
-            lint(USAGE, needs_settings, "config: unknown key 'ulr'", "config: url is missing", flags=["-c", config])
+            lint(USAGE, needs_settings.replace("mk.no_such()", ""), "config: unknown key 'ulr'",
+                 "config: url is missing", flags=["-c", config])
         self.assert_fails(USAGE, "lint", messages=["lint -c FILE"])
 
     def test_lint_accepts_configuration_without_node_identity(self):
@@ -402,7 +403,7 @@ class Offline(unittest.TestCase):
         pages = {"help": moonkeeper("help").stdout}
         for subcommand in re.findall(r"^  ([a-z-]+)", pages["help"], re.MULTILINE):
             pages[subcommand] = moonkeeper(subcommand, "--help").stdout
-            for action in re.findall(rf"^  {subcommand} ([a-z]+)", pages[subcommand], re.MULTILINE):
+            for action in re.findall(rf"^  {subcommand} ([a-z-]+)", pages[subcommand], re.MULTILINE):
                 pages[f"{subcommand} {action}"] = moonkeeper(subcommand, action, "--help").stdout
                 self.assertIn(f"Usage: moonkeeper {subcommand} {action}", pages[f"{subcommand} {action}"])
         for page in ("kv put", "tasks submit", "cron simulate", "machines load"):

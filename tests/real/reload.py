@@ -263,7 +263,8 @@ class Reload(unittest.TestCase):
                 return []
             with open(self.output) as f:
                 return f.read().split("\n")[:-1]
-        wait_until(lambda: lines() == expected, 10, f"{expected}, not {lines()}")
+        wait_until(lambda: len(lines()) >= len(expected), 10, f"the output {expected}")
+        self.assertEqual(lines(), expected)
 
     def test_leader_tasks_never_overlap(self):
         node, expected = self.start_programs(), []

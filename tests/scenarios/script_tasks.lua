@@ -225,7 +225,7 @@ t.describe("tasks", function()
   end, { seeds = 5, modes = { "sim" }, timeout_ms = 200000 })
 
   t.it("fail when their record exceeds the command size limit", function(mode)
-    local c <close> = tasks.cluster(mode)
+    local c <close> = tasks.cluster(mode, {}, { limits = { proposal_bytes = 1 << 20 } })
     tasks.start(c)
     local by_result = tasks.submit(c, { kind = "repeated", args = ("x"):rep(1000000) })
     local by_args = tasks.submit(c, { argv = { "works" }, args = ("x"):rep((1 << 20) - 160) })

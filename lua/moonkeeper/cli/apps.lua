@@ -9,13 +9,13 @@ local versions = require "moonkeeper.cli.apps.versions"
 local NODE_FLAG = { "node", "ID", "member to contact (default: all members)" }
 
 return {
-  synopsis = "apps deploy|list|history|rollback|remove|tasks|logs|log-level ...",
+  synopsis = "apps ACTION ...",
   about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
     .. "runs it, including nodes that join later, and backups contain it.",
   {
     name = "deploy", arguments = "NAME SOURCE", min = 2, run = deploy,
     summary = "store a new version and roll it out",
-    synopsis = "apps deploy NAME FILE|DIRECTORY|bundled:NAME [--config FILE] [--trial TIME]",
+    synopsis = "apps deploy NAME FILE|DIRECTORY|bundled:NAME [OPTION...]",
     about = [[
 Check an app, store it as a new version, and switch the nodes to it one at a time. If the version fails
 to load, raises an uncaught error or crashes a node before the trial period ends, all nodes return to the

@@ -174,11 +174,13 @@ static void command_with_unknown_outcome_is_not_resubmitted(void **ctx)
 static void outcome_is_recovered_from_snapshot(void **ctx)
 {
     (void)ctx;
+    /* The session survives, but the leader stops retaining entries for the follower. */
+    const uint64_t partition_ms = TTL_MS / 2;
     struct reply count;
-    struct reply a = propose_and_catch_up_by_snapshot(add_with_key, 1000, &count);
+    struct reply a = propose_and_catch_up_by_snapshot(add_with_key, partition_ms, &count);
     assert_reply(a, "2");
     assert_reply(count, "32");
-    a = propose_and_catch_up_by_snapshot(add, 1000, &count);
+    a = propose_and_catch_up_by_snapshot(add, partition_ms, &count);
     assert_rejected(a, ERR_OUTCOME_UNKNOWN); /* Applied, but results are kept only for keys. */
     assert_reply(count, "32");
 }
