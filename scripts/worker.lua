@@ -103,7 +103,8 @@ local function run_attempt(worker, state)
     if not finished and not state.owner.is_lost() then state:refund() end
   end)
   local reason, output = run(worker, state)
-  finished, state.losses = true, 0 -- The node survived the attempt.
+  finished = true
+  state:clear_losses() -- The node survived the attempt.
   return reason, output
 end
 
@@ -111,8 +112,8 @@ local function backoff_ms(worker, count)
   return math.min(worker.restart_ms << math.min(count, 30), worker.restart_max_ms)
 end
 
--- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms or until the
--- worker's key is deleted.
+-- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until the
+-- worker's key is deleted, or until one of the nodes turns out not to have crashed.
 local function suspend(worker, state)
   local until_ms = state.suspended_until_ms -- cluster time
   if not until_ms then
@@ -126,6 +127,11 @@ local function suspend(worker, state)
     if state:fetch() == nil then
       mk.log.info("worker: resumed manually", { worker = worker.name })
       state:mark_healthy()
+      return
+    end
+    state:review_losses()
+    if state.losses < worker.give_up_after then
+      mk.log.info("worker: resumed because a node was only unreachable", { worker = worker.name })
       return
     end
     mk.task.sleep(math.min(POLL_MS, math.max(1, until_ms - mk.time.cluster_time_ms())))
@@ -152,7 +158,7 @@ local function supervise(owner, worker)
     mk.log.warn("worker: " .. reason,
       { worker = worker.name, failures = state.failures, retry_in_ms = wait_ms })
     state:record_exit(reason, output)
-    if state.failures == worker.give_up_after then
+    if worker.give_up_after > 0 and state.failures >= worker.give_up_after then
       fail_over(owner, worker, reason)
       state.failures = 0
     end

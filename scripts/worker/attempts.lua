@@ -1,8 +1,9 @@
 -- Replicated state of a worker. Each attempt is recorded before it starts, so that it counts even
--- if it crashes the node. The counters are:
+-- if it crashes the node. The fields are:
 --
 --   failures      consecutive attempts on this node that did not become healthy
 --   losses        consecutive node failures during startup
+--   suspects      process IDs, by node, of the losses that are not yet known to be crashes
 --   exits         exits on any node since the worker was last healthy
 --   exits_total   all exits
 local mk = require "moonkeeper"
@@ -27,18 +28,21 @@ end
 
 local function count(value) return math.type(value) == "integer" and value >= 0 and value or 0 end
 
--- Returns true if the previous node failed while the worker was starting. If the same process still
--- responds, it was only partitioned temporarily.
-local function was_lost(record)
-  local was_starting = record.state == "running" and count(record.failures) > 0
-  if not was_starting or record.process == probe.process then return false end
-  return (probe.ask(record.node) or {}).process ~= record.process
+-- Asks the suspects whether they have crashed. A node that answers from the same process was only
+-- paused or partitioned, so its loss no longer counts. A silent node remains a suspect.
+function Attempts:review_losses()
+  for node, process in pairs(self.suspects) do
+    local reply = node == mk.info().id and probe or probe.ask(node)
+    if reply then self.suspects[node] = nil end
+    if reply and reply.process == process then self.losses = math.max(0, self.losses - 1) end
+  end
 end
 
 -- Loads the state of a worker for a new owner; see worker.placement.
 function attempts.new(owner, prefix, worker)
   local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
-    command = fingerprint(worker), failures = 0, losses = 0, exits = 0, exits_total = 0 }, Attempts)
+    command = fingerprint(worker), failures = 0, losses = 0, exits = 0, exits_total = 0,
+    suspects = {} }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
   self.exits_total = count(record.exits_total)
@@ -46,7 +50,11 @@ function attempts.new(owner, prefix, worker)
   self.losses, self.exits = count(record.losses), count(record.exits)
   self.reason, self.output = record.reason, record.output
   if record.node == mk.info().id then self.failures = count(record.failures) end
-  if was_lost(record) then self.losses = self.losses + 1 end
+  if type(record.suspects) == "table" then self.suspects = record.suspects end
+  if record.state == "running" and count(record.failures) > 0 and record.node then
+    self.losses, self.suspects[record.node] = self.losses + 1, record.process
+  end
+  self:review_losses()
   self.suspended_until_ms = record.state == "given_up" and count(record.until_ms) or nil
   return self
 end
@@ -84,7 +92,7 @@ function Attempts:write(state, extra)
   local record = { state = state, node = mk.info().id, process = probe.process, at_ms = mk.time.wall_ms(),
     token = owner.token, term = owner.term, ticket = owner.ticket, command = self.command,
     failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
-    reason = self.reason, output = self.output }
+    reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects }
   for name, value in pairs(extra or {}) do record[name] = value end
   while true do
     local results, err = owner.write { op = "set", key = self.key, value = record, if_version = self.version }
@@ -103,8 +111,11 @@ function Attempts:begin()
   self:write "running"
 end
 
+function Attempts:clear_losses() self.losses, self.suspects = 0, {} end
+
 function Attempts:mark_healthy()
-  self.failures, self.losses, self.exits = 0, 0, 0
+  self.failures, self.exits = 0, 0
+  self:clear_losses()
   self.reason, self.output = nil, nil
 end
 

@@ -187,8 +187,33 @@ t.describe("worker", function()
     singleton.wait_for(c, "fixed")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("fails over each time the leader is paused", function()
-    local c <close> = cluster { give_up_after = 0, restart_ms = 100, restart_max_ms = 200 }
+  t.it("is resumed when a node that seemed to have crashed answers again", function()
+    local c <close> = cluster { give_up_after = 1 }
+    c:program("web")
+    c:start()
+    local paused = singleton.wait_for(c, "web").node
+    c:pause(paused)
+    c:run_for(5000)
+    t.eq(#c:programs("web"), 1)
+    c:resume(paused)
+    c:run_until(function() return #c:programs("web") == 2 end, 3000, "the next attempt")
+  end)
+
+  t.it("moves after exits that follow an attempt lost to a pause", function()
+    local c <close> = cluster { give_up_after = 1 }
+    c:program("web")
+    c:start()
+    local bad = singleton.wait_for(c, "web").node
+    c:program("web", { run_ms = 10, code = 1, node = bad })
+    c:pause(bad)
+    c:run_for(850) -- longer than the lease, but shorter than the election timeout
+    c:resume(bad)
+    singleton.wait_for(c, "web", bad)
+    t.eq(kv(c, "worker/given_up/n" .. bad).reason, "exited with code 1")
+  end)
+
+  t.it("fails over each time the leader is paused, and is not suspended", function()
+    local c <close> = cluster {}
     c:program("web")
     c:start()
     local run = singleton.wait_for(c, "web")
