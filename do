@@ -19,6 +19,7 @@ Usage: ./do COMMAND
   bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
   swarm [--seeds N]     Run randomized fault-injection simulations
+      --liveness        Check instead that delays and pauses do not interrupt work
   reference             Regenerate the reference documentation
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
   package               Build a Debian package in build/package/

@@ -9,6 +9,7 @@
 #include "base/alloc.h"
 #include "os/loop.h"
 #include "scenario/jobs.h"
+#include "sim/swarm/liveness.h"
 
 enum { LIMIT_MS = 600000, SHIFT_BLOCKS = 64, SHIFT_BYTES = 4000 };
 
@@ -89,14 +90,17 @@ static int run_job(void *ctx, uint64_t job, int pipe_end)
     FILE *trace = is_repeat ? NULL : open_trace(r, seed);
     struct buffer report = {0};
     struct swarm_result result;
-    swarm_run(
-        &(struct swarm_options){
-            .seed = seed,
-            .live = trace != NULL ? write_line : NULL,
-            .live_ctx = trace,
-            .running_cluster = &running_cluster,
-        },
-        &result, &report);
+    const struct swarm_options options = {
+        .seed = seed,
+        .live = trace != NULL ? write_line : NULL,
+        .live_ctx = trace,
+        .running_cluster = &running_cluster,
+    };
+    if (r->options->liveness) {
+        swarm_run_liveness(&options, NULL, &result, &report);
+    } else {
+        swarm_run(&options, &result, &report);
+    }
     bool written = jobs_write(pipe_end, bytes_of((const uint8_t *)&result, sizeof result)) &&
                    jobs_write(pipe_end, buffer_bytes(&report));
     if (trace != NULL) {

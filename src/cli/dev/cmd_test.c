@@ -18,7 +18,8 @@ struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
     bool list;
-    bool swarm, twice, knobs; /* twice and knobs require swarm */
+    bool swarm;
+    bool liveness, twice, knobs; /* These require swarm. */
     uint64_t seed;
     enum format format;
     struct suite_options options;
@@ -219,9 +220,9 @@ static int run_swarm(struct test *t, int count)
         return cli_usage_error(t->cli, "--swarm takes no test files");
     }
     if (o->real || o->filter != NULL || t->list || t->format_name != NULL) {
-        return cli_usage_error(t->cli,
-                               "--real, --filter, --list and --format are for test files; --swarm "
-                               "accepts --seeds, --seed, --jobs, --trace, --twice and --knobs");
+        return cli_usage_error(
+            t->cli, "--real, --filter, --list and --format are for test files; --swarm "
+                    "accepts --seeds, --seed, --jobs, --trace, --liveness, --twice and --knobs");
     }
     if (o->trace != NULL && begin_trace(t) != EXIT_OK) {
         return EXIT_USAGE;
@@ -232,6 +233,7 @@ static int run_swarm(struct test *t, int count)
                           .first_seed = o->seed != NULL ? *o->seed : 1,
                           .seeds = o->seeds > 0 ? o->seeds : seeds,
                           .jobs = o->jobs,
+                          .liveness = t->liveness,
                           .twice = t->twice,
                           .trace = o->trace,
                       },
@@ -254,6 +256,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
          &t.timeout_scale_text, NULL},
         {"format", 0, "FORMAT", "machine-readable output: tap or junit", &t.format_name, NULL},
         {"swarm", 0, NULL, "run randomized fault injection instead of test files", NULL, &t.swarm},
+        {"liveness", 0, NULL, "swarm: check that delays do not interrupt work", NULL, &t.liveness},
         {"twice", 0, NULL, "swarm: run each seed twice, and compare the traces", NULL, &t.twice},
         {"knobs", 0, NULL, "swarm: print the generated parameters", NULL, &t.knobs},
         {"list", 'l', NULL, "list tests without running them", NULL, &t.list},
@@ -290,8 +293,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     if (count == 0) {
         return cli_usage_error(cli, "test requires a file, a directory or --swarm");
     }
-    if (t.twice || t.knobs) {
-        return cli_usage_error(cli, "--twice and --knobs require --swarm");
+    if (t.liveness || t.twice || t.knobs) {
+        return cli_usage_error(cli, "--liveness, --twice and --knobs require --swarm");
     }
     return load_and_run(&t, count, argv);
 }

@@ -16,8 +16,9 @@ struct progress {
 
 static void print_rerun(const struct progress *progress, uint64_t seed)
 {
-    printf("run again: %s test --swarm --seed %" PRIu64 "%s --trace swarm-%" PRIu64 ".txt\n\n",
-           progress->cli->program, seed, progress->options->twice ? " --twice" : "", seed);
+    printf("run again: %s test --swarm%s --seed %" PRIu64 "%s --trace swarm-%" PRIu64 ".txt\n\n",
+           progress->cli->program, progress->options->liveness ? " --liveness" : "", seed,
+           progress->options->twice ? " --twice" : "", seed);
 }
 
 static void on_done(void *ctx, const struct swarm_suite *s, uint64_t seed, struct bytes report)
@@ -63,12 +64,14 @@ static void print_summary(const struct swarm_suite *s, const struct swarm_suite_
     }
     printf("; trace hash %016" PRIx64 "\n", s->trace_hash);
     printf("       %.0f s simulated, %" PRIu64 " faults, %" PRIu64 " elections, %" PRIu64
-           " configurations, %" PRIu64 " snapshots installed, %" PRIu64
-           " operations; slowest recovery %.2f s\n",
+           " configurations, %" PRIu64 " snapshots installed, %" PRIu64 " operations",
            (double)s->simulated_us / 1e6, count_faults(s), s->knobs[SWARM_ELECTIONS].times,
            s->knobs[SWARM_CONFIGS].times, s->knobs[SWARM_INSTALLS].times,
-           s->knobs[SWARM_SETS].times + s->knobs[SWARM_GETS].times,
-           (double)s->recovery_max_us / 1e6);
+           s->knobs[SWARM_SETS].times + s->knobs[SWARM_GETS].times);
+    if (!o->liveness) {
+        printf("; slowest recovery %.2f s", (double)s->recovery_max_us / 1e6);
+    }
+    printf("\n");
     fflush(stdout);
     fprintf(stderr, "swarm: %.1f s, %.1f ms per seed\n", (double)s->duration_us / 1e6,
             (double)s->duration_us / 1e3 / (double)(s->done > 0 ? s->done : 1));

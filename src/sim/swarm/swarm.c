@@ -8,7 +8,7 @@
 
 enum { MS = 1000 };
 
-/* ---- liveness phase -------------------------------------------------------------------------- */
+/* ---- recovery phase -------------------------------------------------------------------------- */
 
 /* Clears all faults and restores healthy network and disk behavior. */
 static void restore_health(struct cluster *c)
@@ -112,11 +112,11 @@ static void check_alarms(struct cluster *c)
     }
 }
 
-static void run_liveness(struct cluster *c, const struct swarm_config *d,
+static void run_recovery(struct cluster *c, const struct swarm_config *d,
                          struct swarm_result *result)
 {
     struct safety *safety = cluster_safety(c);
-    cluster_note(c, TIMELINE_WORLD, "liveness phase: fault injection stopped");
+    cluster_note(c, TIMELINE_WORLD, "recovery phase: fault injection stopped");
     restore_health(c);
     uint64_t healed_us = world_now_us(cluster_world(c));
     if (!await_commit(c, d->recovery_us)) {
@@ -222,20 +222,52 @@ static void count_clients(struct cluster *c, uint64_t *knobs)
     knobs[SWARM_LEADER_SLICES] = s->leader_slices;
 }
 
-static void collect_coverage(struct cluster *c, const struct swarm_config *d,
-                             const struct faults *faults, uint64_t *knobs)
+static void collect_coverage(struct cluster *c, const struct cluster_options *options,
+                             const uint64_t fault_counts[FAULT_COUNT], uint64_t *knobs)
 {
-    count_options(&d->cluster, knobs);
+    count_options(options, knobs);
     count_network(c, knobs);
     count_disks(c, knobs);
     count_raft(c, knobs);
     count_clients(c, knobs);
     for (uint32_t i = 0; i < FAULT_COUNT; i++) {
-        knobs[SWARM_FAULTS + i] = faults->count[i];
+        knobs[SWARM_FAULTS + i] = fault_counts[i];
     }
 }
 
 /* ---- entry point ----------------------------------------------------------------------------- */
+
+struct cluster *swarm_begin(const struct swarm_options *options,
+                            const struct cluster_options *cluster_options,
+                            struct swarm_result *result)
+{
+    *result = (struct swarm_result){0};
+    struct cluster *c = cluster_new(cluster_options);
+    if (options->running_cluster != NULL) {
+        *options->running_cluster = c;
+    }
+    return c;
+}
+
+void swarm_finish(const struct swarm_options *options, struct cluster *c,
+                  const struct cluster_options *cluster_options,
+                  const uint64_t fault_counts[FAULT_COUNT], struct swarm_result *result,
+                  struct buffer *out)
+{
+    bool no_violation = safety_violation(cluster_safety(c)) == NULL;
+    result->history_verified = no_violation && cluster_check_history(c);
+    result->ok = safety_violation(cluster_safety(c)) == NULL;
+    result->trace_hash = world_trace_hash(cluster_world(c));
+    result->simulated_us = world_now_us(cluster_world(c));
+    collect_coverage(c, cluster_options, fault_counts, result->knobs);
+    if (!result->ok) {
+        cluster_report(c, out);
+    }
+    if (options->running_cluster != NULL) {
+        *options->running_cluster = NULL;
+    }
+    cluster_free(c);
+}
 
 static void prepare(struct swarm_config *d, const struct swarm_options *options,
                     struct faults *faults, struct swarm_subscription *subscription)
@@ -265,11 +297,8 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     struct swarm_subscription subscription = {0};
     prepare(&d, options, &faults, &subscription);
 
-    struct cluster *c = cluster_new(&d.cluster);
+    struct cluster *c = swarm_begin(options, &d.cluster, result);
     subscription.cluster = c;
-    if (options->running_cluster != NULL) {
-        *options->running_cluster = c;
-    }
     swarm_script_define_programs(c, &script_rng, d.plan.unit_us);
     faults_init(&faults, c, &d.plan, rng_next(&rng));
     cluster_boot_all(c);
@@ -278,25 +307,12 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     swarm_deployments_start(&deployments, c, d.safety_us);
     bool healthy = cluster_run(c, d.safety_us);
     faults_stop(&faults);
-    *result = (struct swarm_result){.ok = true};
     if (healthy) {
-        run_liveness(c, &d, result);
+        run_recovery(c, &d, result);
         swarm_subscription_finish(&subscription, result->knobs);
         check_deployments(c, &deployments, result->knobs);
     }
-    bool no_violation = safety_violation(cluster_safety(c)) == NULL;
-    result->history_verified = no_violation && cluster_check_history(c);
-    result->ok = safety_violation(cluster_safety(c)) == NULL;
-    result->trace_hash = world_trace_hash(cluster_world(c));
-    result->simulated_us = world_now_us(cluster_world(c));
-    collect_coverage(c, &d, &faults, result->knobs);
-    if (!result->ok) {
-        cluster_report(c, out);
-    }
-    if (options->running_cluster != NULL) {
-        *options->running_cluster = NULL;
-    }
-    cluster_free(c);
+    swarm_finish(options, c, &d.cluster, faults.count, result, out);
     swarm_script_close(&script);
     swarm_subscription_close(&subscription);
 }

@@ -5,10 +5,10 @@
  * pauses, disk faults, clock drift and membership changes. The only requirement is that no
  * invariant is violated.
  *
- * The liveness phase clears all faults and starts all hosts. The cluster must elect a leader and
+ * The recovery phase clears all faults and starts all hosts. The cluster must elect a leader and
  * commit within a time limit, and all nodes with intact disks must converge.
  *
- * Finally, the client history must be linearizable. */
+ * Finally, the client history must be linearizable. See liveness.h for the other mode. */
 #ifndef MK_SIM_SWARM_SWARM_H
 #define MK_SIM_SWARM_SWARM_H
 
@@ -39,5 +39,15 @@ struct swarm_result {
 /* Runs one seed. On failure, appends a report to out. */
 void swarm_run(const struct swarm_options *options, struct swarm_result *result,
                struct buffer *out);
+
+/* Creates the cluster of a run in either mode, and clears the result. */
+struct cluster *swarm_begin(const struct swarm_options *options,
+                            const struct cluster_options *cluster_options,
+                            struct swarm_result *result);
+/* Checks the client history, completes the result, appends any failure to out, and frees c. */
+void swarm_finish(const struct swarm_options *options, struct cluster *c,
+                  const struct cluster_options *cluster_options,
+                  const uint64_t fault_counts[FAULT_COUNT], struct swarm_result *result,
+                  struct buffer *out);
 
 #endif
