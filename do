@@ -195,6 +195,10 @@ do_bench_program() {
         log "./do bench: cannot find tests/bench/$name.c or $name.py"
         exit 2
     fi
+    # A benchmark lists the servers that it needs in a "# Packages:" comment.
+    packages=$(sed -n 's/^# Packages: //p' "tests/bench/$name.py")
+    # shellcheck disable=SC2086
+    [ -z "$packages" ] || install_servers $packages
     build_benches moonkeeper bench_load
     exec python3 "tests/bench/$name.py" build-bench/moonkeeper "$@"
 }

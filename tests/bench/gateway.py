@@ -1,4 +1,5 @@
 #!/usr/bin/env python3
+# Packages: etcd-server nghttp2-client
 """Compares put and range throughput of the etcd JSON gateway and bundled:etcd.
 
 Both clusters run three nodes on loopback with data on the same disk. h2load sends HTTP/1.1

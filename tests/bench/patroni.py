@@ -1,4 +1,5 @@
 #!/usr/bin/env python3
+# Packages: etcd-server patroni postgresql python3-etcd
 """Compares PostgreSQL write downtime after a primary crash: Patroni on moonkeeper and on etcd.
 
     ./do bench patroni [--rounds 5]
