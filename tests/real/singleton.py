@@ -81,6 +81,13 @@ class Singleton(unittest.TestCase):
         return subprocess.run([BINARY, "--endpoints", node.address(), "status"], capture_output=True,
                               text=True, check=False).stdout
 
+    def replace_supervisor(self, node):
+        """Kills the supervisor of the cleanup command and waits for the node to replace it."""
+        pid = node.node_pid()
+        os.kill(next(child for child in children(pid) if not children(child)), signal.SIGKILL)
+        wait_until(lambda: "cleanup supervisor replaced" in pathlib.Path(node.log).read_text(), SECONDS,
+                   "a new supervisor")
+
     def test_cleanup_precedes_takeover_after_crash_and_shutdown(self):
         holder = self.start()
         wait_until(lambda: ["web", holder.name] in [x.split()[:2] for x in self.status_text(holder).splitlines()],
@@ -106,16 +113,20 @@ class Singleton(unittest.TestCase):
 
     def test_killed_supervisor_is_replaced_and_failures_are_reported(self):
         node = self.start(n=1, cleanups=("undo",))
-        pid = node.node_pid()
-        before = set(children(pid))
-        os.kill(next(child for child in before if not children(child)), signal.SIGKILL)
-        wait_until(lambda: set(children(pid)) - before, SECONDS, "a new supervisor")
+        self.replace_supervisor(node)
         (self.dir / "fail").touch()
-        with contextlib.closing(Client(node.address(), SECONDS)) as client:
+        with contextlib.closing(Client(f"{node.data}/client.sock", SECONDS)) as client:
             client.call("propose", "kv", "delete", {"key": "lock/singleton/web/holder"})
         wait_until(lambda: "exit status 3: output cannot undo" in str(node.status()), SECONDS, "the problem")
         (self.dir / "fail").unlink()
         self.expect_cleanup(node)
+
+    def test_replaced_supervisor_does_not_prevent_the_early_release(self):
+        node = self.start(n=1, cleanups=("undo",))
+        self.replace_supervisor(node)
+        node.kill()
+        self.expect_cleanup(node)
+        self.expect_work()
 
     def test_cleanup_runs_while_all_processes_are_stopped(self):
         node = self.start(n=1, ttl_ms=10000, cleanups=("undo",))

@@ -231,6 +231,19 @@ t.describe("early release", function()
     t.ok(is_lock_free(c, 2))
   end, SEEDS)
 
+  t.it("a lease whose nested lease has finished its cleanup is released after a crash", function()
+    local c <close> = new_cluster()
+    t.ok(c:node(1):eval [[
+      return mk.task.spawn(mk.lock.with, "a", function()
+        for _ = 1, 3 do mk.lock.with("b", function() mk.exec.defer { "undo" } end) end
+        mk.exec.run { "work" }
+      end) and true
+    ]])
+    wait_for_run(c, 1, 1000)
+    c:crash(1)
+    t.ok(is_lock_free(c, 2))
+  end, SEEDS)
+
   t.it("failed cleanup after a crash delays only its own lease", function()
     local c <close>, holder = start_service()
     make_leader(c, holder)

@@ -27,6 +27,16 @@ local function start_supervisor(lease, command)
   if command.is_due then core.process_signal(handle, "KILL") end
 end
 
+-- The guardian regards a killed supervisor as a failed command until its handle is released. Releasing it
+-- before the replacement has started would allow an early release of the lease without this command.
+local function replace_supervisor(lease, command)
+  local killed = command.handle
+  if not pcall(start_supervisor, lease, command) then return false end
+  core.process_release(killed)
+  core.log("warn", "cleanup supervisor replaced", { program = command.argv[1] })
+  return true
+end
+
 -- Reports failed attempts until the supervisor exits, and returns its exit status.
 local function wait_for_supervisor(command)
   local offset = 0
@@ -46,7 +56,7 @@ local function supervise(lease, command)
   command.registered:set()
   if not started then return command.finished:set() end
   local status = wait_for_supervisor(command)
-  while status < 0 and core.now_ms() < lease:expiry_ms() and pcall(start_supervisor, lease, command) do
+  while status < 0 and core.now_ms() < lease:expiry_ms() and replace_supervisor(lease, command) do
     status = wait_for_supervisor(command)
   end
   if status < 0 then report_failure(command, "its supervisor was killed") end
@@ -54,7 +64,12 @@ local function supervise(lease, command)
   command.failed = status ~= 0
   lease:finish() -- If the supervisor reached its deadline, the holder may not have noticed yet.
   command.finished:set()
-  lease.released:wait()
+  local outermost = lease
+  while outermost.outer do outermost = outermost.outer end
+  -- Enclosing leases remain bound to the cleanup proof, which the guardian knows only through a command.
+  if not command.failed then outermost.proof_keeper = outermost.proof_keeper or command end
+  local owner = outermost.proof_keeper == command and outermost or lease
+  owner.released:wait()
 end
 
 -- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases

@@ -474,7 +474,8 @@ static int core_signal_number(lua_State *L)
 }
 
 /* Releases an unreachable handle. exec.lua keeps a reference to every running process. */
-static int process_gc(lua_State *L)
+/* process_release(process), which is also the finalizer of a process */
+static int core_process_release(lua_State *L)
 {
     process_release(thread_app(L)->host, check_process(L));
     return 0;
@@ -483,7 +484,7 @@ static int process_gc(lua_State *L)
 void api_exec_prepare(lua_State *L)
 {
     luaL_newmetatable(L, PROCESS_TYPE);
-    lua_pushcfunction(L, process_gc);
+    lua_pushcfunction(L, core_process_release);
     lua_setfield(L, -2, "__gc");
     lua_pushliteral(L, "process");
     lua_setfield(L, -2, "__metatable");
@@ -501,6 +502,7 @@ void api_exec_add(lua_State *L)
         {"process_close_input", core_process_close_input},
         {"process_close_output", core_process_close_output},
         {"process_signal", core_process_signal},
+        {"process_release", core_process_release},
         {"process_set_deadline", core_process_hold},
         {"signal_name", core_signal_name},
         {"signal_number", core_signal_number},
