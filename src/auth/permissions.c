@@ -14,7 +14,7 @@ const struct permission_info permission_table[] = {
     {"lead", "", "transfer leadership and run leader-only commands (moonkeeper lead)"},
     {"programs", "",
      "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
-     "backup/ and their custom prefixes"},
+     "backup/, lock/singleton/ and their custom prefixes"},
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
     {"write", "PREFIX",
      "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},
@@ -102,7 +102,8 @@ static bool is_descendant(struct bytes text, struct bytes name)
 static bool match_protected(const struct user *u, struct bytes text,
                             bool (*matches)(struct bytes text, struct bytes prefix))
 {
-    static const char *const defaults[] = {"tasks", "cron/", "worker/", "notify/", "backup/"};
+    static const char *const defaults[] = {"tasks",   "cron/",   "worker/",
+                                           "notify/", "backup/", "lock/singleton/"};
     for (size_t i = 0; i < sizeof defaults / sizeof *defaults; i++) {
         if (matches(text, bytes_of_string(defaults[i]))) {
             return true;
@@ -135,7 +136,7 @@ static bool covers_key(const struct user *u, const struct permission *granted, b
         return is_protected(u, key);
     }
     if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
-        return starts_with(key, LOCKS) &&
+        return starts_with(key, LOCKS) && !(writes && is_protected(u, key)) &&
                is_descendant(bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS)),
                              granted->argument);
     }
@@ -226,14 +227,14 @@ bool user_is_read_only(const struct user *u)
 static struct permission required_permission(const struct user *u, const char *word,
                                              struct bytes argument)
 {
+    if (strcmp(word, "write") == 0 && is_protected(u, argument)) {
+        return (struct permission){.word = bytes_of_string("programs")};
+    }
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
         struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));
         const uint8_t *slash = lock.size > 0 ? memrchr(lock.data, '/', lock.size) : NULL;
         lock.size = slash != NULL ? (size_t)(slash - lock.data) : lock.size;
         return (struct permission){.word = bytes_of_string("lock"), .argument = lock};
-    }
-    if (strcmp(word, "write") == 0 && is_protected(u, argument)) {
-        return (struct permission){.word = bytes_of_string("programs")};
     }
     if (strcmp(word, "admin") == 0 || is_admin_machine(argument)) {
         return (struct permission){.word = bytes_of_string("admin")};

@@ -43,6 +43,17 @@ static void permission_matches_by_prefix(void **state)
     assert_false(has_permission("of another version", "observe", ""));
 }
 
+static void singleton_keys_require_programs(void **state)
+{
+    (void)state;
+    const char *key = "lock/singleton/vip/10.0.0.100/holder";
+    assert_false(has_permission("lock", "write", key));
+    assert_false(has_permission("lock singleton", "write", key));
+    assert_false(has_permission("write", "write", key));
+    assert_true(has_permission("programs", "write", key));
+    assert_true(has_permission("lock", "write", "lock/singletons/0001"));
+}
+
 static const char *denial_message(const struct user *user, const char *word, const char *argument)
 {
     static struct errmsg errmsg;
@@ -113,6 +124,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(permission_matches_by_prefix),
+        cmocka_unit_test(singleton_keys_require_programs),
         cmocka_unit_test(denial_names_required_permission),
         cmocka_unit_test(invalid_permission_is_reported),
         cmocka_unit_test(token_is_identified_by_its_secret),
