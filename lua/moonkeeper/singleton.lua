@@ -105,13 +105,13 @@ end
 -- Runs the health check once. Returns a description of its failure, or nil.
 local function run_check(self)
   local check = core.spawn(pcall, task.scope, self.check)
-  local returned, result = check:join(self.interval_ms)
+  local returned, result, reason = check:join(self.interval_ms)
   if not check:done() then
     core.set_expiry(check, 0)
     return "the health check timed out"
   end
   if not returned then return "the health check raised an error: " .. tostring(result) end
-  return not result and "the health check failed" or nil
+  return not result and tostring(reason or "the health check failed") or nil
 end
 
 local function monitor_health(self)
@@ -241,8 +241,9 @@ local function run(self)
   core.spawn(monitor_vacancy, self)
   if self.check then core.spawn(monitor_health, self) end
   wait_until(self, function() return is_stopped(self) or self.healthy and self.records.holder end)
-  -- When all nodes start together, this delay lets a preferred node be the first holder.
-  if self.rank > 1 then wait_until(self, is_stopped, math.min(self.interval_ms, INTERVAL_MS) // 2) end
+  -- When all nodes start together, this delay lets the best ranked node be the first holder.
+  local delay_ms = math.min(self.interval_ms, INTERVAL_MS) // 2 * (self.rank - 1)
+  if self.rank > 1 then wait_until(self, is_stopped, delay_ms // self.preferred_count) end
   while true do
     wait_until(self, should_campaign)
     if is_stopped(self) then return end
@@ -260,6 +261,9 @@ Singleton.__name = "singleton"
 
 -- Returns the argument of the singleton's function while this node is the holder, or nil.
 function Singleton:held() return self.current and self.current:valid() and self.current or nil end
+
+-- Returns true, or false and the reason for the last failed check.
+function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
 
 -- Withdraws this node, and waits until its work and cleanup have finished.
 function Singleton:stop()
@@ -299,7 +303,7 @@ return function(name, fn, opts)
   while prefer[rank] and prefer[rank] ~= node do rank = rank + 1 end
   local self = setmetatable({
     name = name, fn = fn, prefix = "lock/singleton/" .. name .. "/",
-    node = node, rank = rank, is_preferred = prefer[rank] ~= nil,
+    node = node, rank = rank, is_preferred = prefer[rank] ~= nil, preferred_count = #prefer,
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
     check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,

@@ -671,7 +671,7 @@ function mk.lock.with(name, opts, fn) end
 -- Singletons --------------------------------------------------------------------------------------
 
 ---@class mk.SingletonOptions
----@field check (async fun(): any)? Health check. False, nil, an error or a timeout counts as a failure.
+---@field check (async fun(): any, any)? Health check. False, nil, an error or a timeout counts as a failure. A second result describes the failure.
 ---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
 ---@field rise integer? Consecutive successes that make a node healthy, also at startup. Default: 2.
 ---@field fall integer? Consecutive failures that make a node unhealthy. Default: 2.
@@ -697,6 +697,9 @@ local Singleton = {}
 -- Returns the argument of the singleton's function if this node is the holder, or nil.
 ---@return mk.Held?
 function Singleton:held() end
+-- Returns true if this node passes the health check, or false and the reason.
+---@return boolean healthy, string? reason
+function Singleton:is_healthy() end
 -- Withdraws this node and waits for its work and cleanup to finish. The name can then be reused.
 ---@async
 function Singleton:stop() end
