@@ -26,6 +26,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"lead", "lead [-- COMMAND]", "run a command while a node is the leader", cmd_lead},
     {"lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock", cmd_lock},
     {"run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
+    {"announce", "announce ADDRESS INTERFACE", "announce an IP address to neighbors", cmd_announce},
     {"certificates", "certificates", "print node certificates for HTTPS clients", cmd_certificates},
     {"subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {"quota", "quota show|set ...", "show or change the state quota", cmd_lua},
