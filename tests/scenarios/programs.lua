@@ -100,17 +100,17 @@ t.describe("a process started by a deferred function in while_leader", function(
     end,
   } do
     t.it("exits before the next run starts: " .. what, function(mode)
-      local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/address.lua" },
+      local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/registration.lua" },
         election_ms = { 150, 170 }, heartbeat_ms = 50 }
-      c:program("address", { run_ms = { 1, 3 } })
-      c:http_server("http://switch.example/")
+      c:program("registry", { run_ms = { 1, 3 } })
+      c:http_server("http://registry.example/")
       c:start()
       local leader = c:wait_leader()
-      local function runs() return c:programs "address" end
-      c:run_until(function() return runs()[1] and runs()[1].ended_ms end, 5000, "the address is added")
+      local function runs() return c:programs "registry" end
+      c:run_until(function() return runs()[1] and runs()[1].ended_ms end, 5000, "the leader registers")
       local since = c:now_ms()
       fault(c, leader.id)
-      c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the address moves")
+      c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the next one registers")
       t.eq({ runs()[2].node, runs()[2].arguments, runs()[2].code }, { leader.id, "del", 0 })
       t.le(runs()[2].ended_ms, runs()[3].started_ms)
       t.lt(runs()[3].ended_ms - since, 1000)

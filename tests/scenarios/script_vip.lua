@@ -1,0 +1,263 @@
+-- bundled:vip with the default timeouts, against a model of `ip` and the kernel.
+local t = require "moonkeeper.test"
+
+t.requires "sim" -- for c:program()
+
+local OPTIONS = { seeds = 3, timeout_ms = 300000 }
+local A, B = "10.0.0.100", "2001:db8::100"
+local LATE_MS = 1100 -- The kernel removes an expired address at most this late.
+
+local function entry(address, settings)
+  settings = settings or {}
+  settings.address, settings.interface = address .. (address:find ":" and "/64" or "/24"), "eth0"
+  return settings
+end
+
+local Network = {}
+Network.__index = Network
+
+function Network:__close() self.c:close() end
+
+-- Returns the current period { node, address, from_ms, until_ms } in which a node has an address, or nil.
+function Network:find(address, node)
+  for _, period in ipairs(self.periods) do
+    if period.address == address and period.node == (node or period.node)
+      and self.c:now_ms() < period.until_ms then
+      return period
+    end
+  end
+end
+
+function Network:assign(node, address, lifetime_ms)
+  local period = self:find(address, node) or { node = node, address = address, from_ms = self.c:now_ms() }
+  if not period.until_ms then table.insert(self.periods, period) end
+  period.until_ms = self.c:now_ms() + lifetime_ms
+end
+
+function Network:run_ip(node, argv)
+  local command, result = table.concat(argv, " "), { run_ms = { 1, 3 } }
+  local address = command:match " to (%S+)$" or command:match "replace (%S+)/"
+  local period = address and self:find(address, node)
+  if self.failing[node] and command:find(self.failing[node]) then
+    result.code, result.stderr = 2, "RTNETLINK answers: Operation not permitted\n"
+  elseif command:find "link show" then
+    result.stdout = self.link_down[node] and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
+  elseif command:find "address show" then
+    result.stdout = period and "2: eth0 " .. address or ""
+  elseif command:find "address flush" and period then
+    period.until_ms = self.c:now_ms()
+  elseif command:find "address replace" then
+    self:assign(node, address, 1000 * command:match "valid_lft (%d+)" + self.late_ms)
+  end
+  return result
+end
+
+-- Returns the number of times that the address was added, after checking that no two periods overlap.
+function Network:count_periods(address)
+  local count, previous = 0, nil
+  for _, period in ipairs(self.periods) do
+    if period.address == address then
+      t.le(previous and previous.until_ms or 0, period.from_ms, "the previous holder has lost " .. address)
+      count, previous = count + 1, period
+    end
+  end
+  return count
+end
+
+-- Waits until the node has the address and has announced it.
+function Network:wait_holder(address, node, timeout_ms)
+  self.c:run_until(function()
+    local period, last = self:find(address, node), self.announced[address]
+    return period and last and last.node == node and last.at_ms >= period.from_ms
+  end, timeout_ms, ("n%d announces %s"):format(node, address))
+  self:count_periods(address)
+end
+
+function Network:problems(node)
+  local causes = {}
+  for _, problem in ipairs(t.ok(self.c:node(node):status()).problems) do
+    causes[#causes + 1] = problem.cause:gsub('^application "vip": ', "")
+  end
+  return table.concat(causes, "\n")
+end
+
+function Network:metric(node, name, address)
+  return t.ok(self.c:node(node):metrics())[
+    ('moonkeeper_script_vip_%s{app="vip",address="%s"}'):format(name, address)]
+end
+
+local function new_network(addresses)
+  local c = t.cluster { scripts = { "bundled:vip" }, config = { addresses = addresses } }
+  local net = setmetatable({ c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
+    Network)
+  c:program("ip", function(node, argv) return net:run_ip(node.id, argv) end)
+  c:program("sh", function(node, argv) net.announced[argv[4]] = { node = node.id, at_ms = c:now_ms() } end)
+  return net
+end
+
+-- Returns a network in which n1 holds A, and n2 is next.
+local function start(settings, other)
+  settings = settings or {}
+  settings.prefer = { "n1", "n2" }
+  local net = new_network { entry(A, settings), other }
+  net.c:http_server("http://service/",
+    function(node) return { status = net.sick == node.id and 503 or 200 } end)
+  net.c:program("probe", function(node) return { code = net.sick == node.id and 3 or 0, stderr = "sick" } end)
+  net.c:start()
+  net:wait_holder(A, 1, 5000)
+  net.c:run_for(1000)
+  return net, net.c
+end
+
+t.describe("vip", function()
+  for _, fault in ipairs { "crash", "stop" } do
+    t.it(("moves within 200 ms after a %s, and returns to the preferred node"):format(fault), function()
+      local net <close>, c = start()
+      t.ok(c:transfer(1))
+      c[fault](c, 1)
+      net:wait_holder(A, 2, 200)
+      c:restart(1)
+      net:wait_holder(A, 1, 5000)
+      c:run_for(1500)
+      t.eq({ net:metric(1, "held", A), net:metric(2, "held", A), net:metric(2, "assignments_total", A) },
+        { 1, 0, 1 })
+    end, OPTIONS)
+  end
+
+  for _, fault in ipairs { "pause", "isolate" } do
+    t.it("expires in the kernel before the lease if the removal fails: " .. fault, function()
+      local net <close>, c = start()
+      net.failing[1], net.late_ms = "flush", LATE_MS
+      t.ok(c:transfer(2))
+      c:run_for(math.random(1000, 1500))
+      local held = t.ok(net:find(A, 1))
+      local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL allows for clock drift.
+      c[fault](c, 1)
+      net:wait_holder(A, 2, 6000)
+      t.le(held.until_ms, guaranteed_ms)
+    end, OPTIONS)
+  end
+
+  t.it("stays through elections, a stalled disk and 2 s without a quorum", function()
+    local net <close>, c = start()
+    t.ok(c:transfer(2))
+    c:crash(2, { host = true })
+    c:run_for(4000)
+    c:restart(2)
+    c:run_for(1000)
+    t.ok(c:transfer(3))
+    c:disk(1, "stall", { ms = 6000 })
+    c:run_for(7000)
+    c:disk(1, "ok")
+    c:pause(1)
+    c:run_for(1000)
+    c:resume(1)
+    c:run_for(1000)
+    c:isolate(1)
+    c:run_for(2000)
+    c:heal()
+    c:run_for(3000)
+    t.eq(net:count_periods(A), 1)
+    t.ok(net:find(A, 1))
+  end, OPTIONS)
+
+  t.it("is withdrawn without a quorum", function()
+    local net <close>, c = start()
+    c:partition({ 1 }, { 2 }, { 3 })
+    c:run_for(8000)
+    t.eq(net:find(A), nil)
+    t.eq(net:metric(1, "held", A), 0)
+    c:heal()
+    net:wait_holder(A, 1, 10000)
+  end, OPTIONS)
+
+  for cause, check in pairs {
+    ["the HTTP check returned status 503"] = { http = "http://service/health" },
+    ["`probe` failed with exit status 3: sick"] = { argv = { "probe" } },
+  } do
+    t.it("moves when " .. cause, function()
+      local net <close>, c = start { check = check }
+      net.sick = 1
+      net:wait_holder(A, 2, 2200)
+      net.link_down[2] = true
+      net:wait_holder(A, 3, 2200)
+      c:run_for(5000)
+      t.eq(net:problems(1), ("this node cannot hold %s: %s"):format(A, cause))
+      t.match(net:problems(2), "the link of eth0 is down")
+      t.eq({ net:metric(1, "healthy", A), net:metric(3, "healthy", A) }, { 0, 1 })
+      net.link_down[3] = true
+      c:run_for(8000)
+      t.match(net:problems(3), "vip/10.0.0.100 is not running on any node")
+      net.sick = nil
+      net:wait_holder(A, 1, 2200)
+      c:run_for(1500)
+      t.eq(net:problems(1), "")
+    end, OPTIONS)
+  end
+
+  t.it("removes a stale address without a quorum", function()
+    local net <close> = new_network { entry(B) }
+    net:assign(3, B, math.huge)
+    t.ok(net.c:start(3))
+    net.c:run_until(function() return not net:find(B) end, 1000, "the removal")
+  end)
+
+  t.it("reports missing privileges and unknown preferred nodes", function()
+    local net <close> = new_network { entry(A, { prefer = { "n1", "n2", "m3" } }) }
+    local c = net.c
+    net.failing[1] = "link set"
+    c:program("sh", { code = 1, stderr = "no raw socket", run_ms = 1 })
+    c:start()
+    c:run_for(6000)
+    t.ok(net:find(A, 2))
+    t.eq(net:count_periods(A), 1)
+    t.match(net:problems(1), "cannot hold 10.0.0.100: .*Operation not permitted")
+    t.match(net:problems(2), "cannot announce 10.0.0.100: .*no raw socket")
+    t.match(net:problems(3), "prefers m3, which is not a member")
+  end)
+
+  t.it("changes one address without interrupting another", function()
+    local net <close>, c = start(nil, entry(B, { prefer = { "n2" } }))
+    local function reconfigure(other)
+      local config = { addresses = { entry(A, { prefer = { "n1", "n2" } }), other } }
+      for id = 1, 3 do
+        t.eq(t.ok(c:reload(id, { scripts = { "bundled:vip" }, config = config }))[1].outcome, "reconfigured")
+      end
+    end
+    net:wait_holder(B, 2, 1000)
+    reconfigure(entry("2001:DB8:0::0100", { prefer = { "n3" } }))
+    net:wait_holder(B, 3, 3000)
+    reconfigure(nil)
+    t.eq(net:find(B), nil)
+    c:run_for(3000)
+    t.eq(net:metric(3, "held", B), nil)
+    t.eq(net:count_periods(A), 1)
+    t.ok(net:find(A, 1))
+  end, OPTIONS)
+
+  t.it("rejects invalid settings and keeps running", function()
+    local net <close>, c = start()
+    local function expect_error(pattern, ...)
+      local config = { addresses = { ... } }
+      t.match(t.ok(c:reload(1, { scripts = { "bundled:vip" }, config = config }))[1].error or "", pattern)
+    end
+    for pattern, addresses in pairs {
+      ["is not an IP address"] = { "10.0.0/24", "10.0.0.256/24", "10.0.0.010/24", "host/24", "1::2::3/64",
+        "1:2:3:4:5:6:7/64", "2001:::1/64", "12345::1/64", "1:2:3:4::5:6:7:8/64", "fe80::1%eth0/64" },
+      ["needs a prefix length"] = { "10.0.0.1", "10.0.0.1/0", "10.0.0.1/33", "fd00::1/129", "fd00::1/" },
+      ["or reserved address"] = { "0.0.0.0/8", "127.0.0.1/8", "224.0.0.1/24", "::1/128", "ff02::1/8" },
+    } do
+      for _, address in ipairs(addresses) do
+        expect_error("addresses%[1%].address: .*" .. pattern, { address = address, interface = "eth0" })
+      end
+    end
+    expect_error("1 and 2 both have the address fd00:0:0:1::", entry "fd00:0:0:1::", entry "FD00::1:0:0:0:0")
+    expect_error("interface is missing", { address = "10.0.0.1/24" })
+    expect_error("exactly one of http and argv", entry(A, { check = {} }))
+    expect_error("exactly one of", entry(A, { check = { http = "http://a/", argv = { "b" } } }))
+    expect_error("must be a URL", entry(A, { check = { http = "localhost:80" } }))
+    expect_error("ttl_ms must be at least 4000", entry(A, { ttl_ms = 3000 }))
+    t.eq(net:count_periods(A), 1)
+    t.ok(net:find(A, 1))
+  end)
+end)
