@@ -112,7 +112,8 @@ static void on_timer(void *ctx, uint64_t arg)
 
 void swarm_deployments_configure(struct swarm_deployments *d, struct cluster_options *options)
 {
-    *d = (struct swarm_deployments){.unit_us = options->raft.election_min_us};
+    *d = (struct swarm_deployments){.unit_us = options->raft.election_min_us,
+                                    .obstacle = "the query was not answered"};
     rng_seed(&d->rng, options->seed ^ UINT64_C(0x61707073));
     d->enabled = rng_chance(&d->rng, 0.35);
     options->evals |= d->enabled; /* Nodes need a script host even without local apps. */
@@ -166,8 +167,12 @@ static void on_history(void *ctx, const struct node_reply *reply)
     struct swarm_deployments *d = ctx;
     struct bytes app = reply->err == ERR_OK ? reply->result : (struct bytes){0};
     d->querying = false;
-    if ((reply->err != ERR_OK && reply->err != ERR_NOT_FOUND) ||
-        !view_is_nil(view_get(app, "rollout")) || cluster_leader(d->cluster) == CLUSTER_NO_HOST) {
+    if (reply->err != ERR_OK && reply->err != ERR_NOT_FOUND) {
+        snprintf(d->obstacle, sizeof d->obstacle, "the query failed: %s", err_name(reply->err));
+        return;
+    }
+    if (!view_is_nil(view_get(app, "rollout")) || cluster_leader(d->cluster) == CLUSTER_NO_HOST) {
+        snprintf(d->obstacle, sizeof d->obstacle, "a rollout has not ended");
         return;
     }
     check_versions(d, view_get(app, "versions"));
@@ -176,7 +181,11 @@ static void on_history(void *ctx, const struct node_reply *reply)
     d->converged = true;
     for (uint32_t i = 0; i < cluster_nodes(d->cluster); i++) {
         struct node *n = sim_process_node(cluster_host(d->cluster, i));
-        d->converged &= n == NULL || !cluster_is_member(d->cluster, i) || runs_version(n, hash);
+        if (n != NULL && cluster_is_member(d->cluster, i) && !runs_version(n, hash)) {
+            d->converged = false;
+            snprintf(d->obstacle, sizeof d->obstacle,
+                     "n%" PRIu32 " does not run the current version", i + 1);
+        }
     }
 }
 
@@ -185,12 +194,13 @@ bool swarm_deployments_poll(struct swarm_deployments *d)
     if (!d->enabled || d->converged) {
         return true;
     }
-    uint32_t leader = cluster_leader(d->cluster);
-    if (!d->querying && leader != CLUSTER_NO_HOST) {
+    /* Vary the host, because a script's blocking queries can exhaust a very low request limit. */
+    uint32_t host = (uint32_t)rng_range(&d->rng, 0, cluster_nodes(d->cluster));
+    if (!d->querying && cluster_is_member(d->cluster, host)) {
         struct buffer params = {0};
         begin_request(&params, "history", 0);
         d->querying = true;
-        if (!call(d, leader, "query", &params, on_history)) {
+        if (!call(d, host, "query", &params, on_history)) {
             d->querying = false;
         }
     }

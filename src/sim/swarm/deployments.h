@@ -15,6 +15,7 @@ struct swarm_deployments {
     bool installed; /* the state machine is known to be installed */
     bool querying;  /* a query for the current version is pending */
     bool converged;
+    char obstacle[64];         /* reason why the latest check did not find convergence */
     uint64_t accepted, failed; /* stored versions by outcome, at the end of the run */
 };
 

@@ -145,8 +145,7 @@ static void check_deployments(struct cluster *c, struct swarm_deployments *deplo
             break;
         }
         if (advance_recovery(c) && world_now_us(cluster_world(c)) >= until_us) {
-            safety_fail(cluster_safety(c), 0, "deployments converge",
-                        "a rollout has not ended, or a member does not run the current version");
+            safety_fail(cluster_safety(c), 0, "deployments converge", "%s", deployments->obstacle);
         }
     }
     knobs[SWARM_DEPLOYMENTS] = deployments->enabled;
