@@ -13,6 +13,7 @@ local function next_command()
   return "command " .. serial
 end
 
+-- A leader retains entries for a silent follower for up to four election timeouts.
 local function check_log_bytes(c)
   c:run_until(function()
     for id = 1, c.n do
@@ -22,7 +23,7 @@ local function check_log_bytes(c)
       end
     end
     return true
-  end, 1000, "logs on disk below " .. LOG_BYTES_MAX .. " bytes")
+  end, 5000, "logs on disk below " .. LOG_BYTES_MAX .. " bytes")
 end
 
 local function submit_batch(c, sender)
