@@ -73,7 +73,7 @@ mk.config.reconcile("jobs", {
   stop = function(name) configure(name, nil) end,
 })
 
-run.start_executor()
+run.start_executor(settings.prefix)
 
 mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end

@@ -55,6 +55,19 @@ local function describe_failure(name, failure)
   }
 end
 
+-- A run that hangs does not fail, but it prevents all later runs.
+local function describe_overrun(name, state)
+  local expected_waiting = state.overlap == "kill" and 1 or 0
+  local is_blocking = as_table(state.last).state == "skipped" or as_count(state.queued) > expected_waiting
+  if type(state.running) ~= "table" or not is_blocking then return nil end
+  return {
+    severity = "warning",
+    cause = ("job %s is behind schedule because its run %s is still in progress on %s")
+      :format(name, state.running.slot, state.running.node),
+    remedy = "Stop the process if it hangs, and set timeout_ms to limit later runs",
+  }
+end
+
 -- `state` is the job's entry in Scheduler:describe() on the leader.
 local function describe_unscheduled(name, leader, state)
   if state == true then return nil end
@@ -77,6 +90,7 @@ local function check(prefix, topic, configured)
     local state = as_table(states[name])
     export(name, state)
     problems[name] = describe_failure(name, state.failure)
+    problems[name .. "/overrun"] = describe_overrun(name, state)
     problems[name .. "/scheduler"] = describe_unscheduled(name, leader, scheduled[name])
   end
   remove_stale_series(configured)

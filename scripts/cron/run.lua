@@ -9,7 +9,7 @@
 local mk = require "moonkeeper"
 
 local RETRY_MS = 250
-local REPORT_MS = 1000 -- time to store the result of a stopped process
+local REPORT_MS = 1000 -- time limit for one attempt to store a result
 local OUTPUT_BYTES = 1024
 local RENEWALS_PER_LEASE = 8
 
@@ -19,6 +19,7 @@ Run.__index = Run
 local run = {}
 
 local pending = mk.task.channel(64)
+local results_topic -- on which the leader stores the results of other nodes
 local stop_reason = "the cron application was stopped or restarted"
 
 local function expand_argv(argv, values)
@@ -28,14 +29,16 @@ local function expand_argv(argv, values)
 end
 
 -- Returns the log index of the claim, which is the attempt's fencing token, or nil if it failed. An
--- error is inconclusive, because the leadership can end between the commit and the reply.
+-- error is inconclusive, because the leadership can end between the commit and the reply. A node
+-- that cannot find out within lease_ms gives up, because its lease would block the job.
 function Run:claim()
   local ok, err = pcall(self.records.claim, self.records, self.record, self.lease.id)
   local index = self.records.version
   self.claim_error = not ok and err
   self.claim_finished:set()
   if ok then return index end
-  while true do
+  local until_ms = mk.time.now_ms() + self.options.lease_ms
+  while mk.time.now_ms() < until_ms do
     local holder, version = mk.kv.get(self.records.active_key)
     if holder ~= nil or not version then return holder == self.lease.id and version or nil end
     mk.task.sleep(RETRY_MS)
@@ -86,18 +89,33 @@ function Run:collect_result()
   return result
 end
 
+-- Stores a result, without its output if that does not fit. Returns true, or nil and an error.
+local function store_result(key, result)
+  local done, err = mk.kv.set(key, result, { timeout_ms = REPORT_MS })
+  if err and (err.code == "quota_exceeded" or err.code == "too_large") then
+    result.output = result.output and "(output not stored: " .. err.code .. ")"
+    done, err = mk.kv.set(key, result, { timeout_ms = REPORT_MS, reserve = true })
+  end
+  return done and true, err
+end
+
+-- A node with a full or hung disk cannot complete a write. Without the leader's help, it would keep
+-- the lease of a finished run, and the job would never run again.
+local function store_result_on_leader(key, result)
+  local leader = mk.raft.status().leader_id
+  return leader and leader ~= mk.info().id
+    and mk.cluster.call(leader, results_topic, { key = key, result = result }, 2 * REPORT_MS)
+end
+
 -- Tries to store the result of a claimed attempt for the leader. Returns false if a retry is needed.
-function Run:try_report(timeout_ms)
+function Run:try_report()
   if not self.token or self.is_reported then return true end
   self.result = self.result or self:collect_result()
   local key = self.records.results_prefix .. self.lease.id
-  local done, err = mk.kv.set(key, self.result, { timeout_ms = timeout_ms })
-  if err and (err.code == "quota_exceeded" or err.code == "too_large") then
-    self.result.output = self.result.output and "(output not stored: " .. err.code .. ")"
-    done, err = mk.kv.set(key, self.result, { timeout_ms = timeout_ms, reserve = true })
-  end
-  self.is_reported = done ~= nil
-  return self.is_reported or err.code == "shutdown"
+  local done, err = store_result(key, self.result)
+  if err and err.code == "shutdown" then return true end
+  self.is_reported = done or store_result_on_leader(key, self.result)
+  return self.is_reported
 end
 
 function Run:report()
@@ -108,7 +126,7 @@ end
 -- does not mistake it for a node failure.
 function Run:work()
   mk.task.defer(function()
-    if not self.lease:is_lost() then self:try_report(REPORT_MS) end
+    if not self.lease:is_lost() then self:try_report() end
   end)
   self.token = self:claim()
   if not self.token then return end
@@ -147,7 +165,9 @@ function run.start(records, record, stop_ms)
 end
 
 -- Starts the task that owns all attempts. Must be called outside mk.while_leader.
-function run.start_executor()
+function run.start_executor(prefix)
+  results_topic = prefix .. ".result"
+  mk.cluster.handle(results_topic, function(request) return (store_result(request.key, request.result)) end)
   mk.on("shutdown", function() stop_reason = mk.info().id .. " was shut down" end, { name = "cron" })
   mk.task.spawn(function()
     while true do mk.task.spawn(Run.main, (pending:recv())) end
