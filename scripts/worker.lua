@@ -80,6 +80,7 @@ local function run(worker, state)
   local process, err = mk.exec.spawn(worker.argv, { env = env, cwd = worker.cwd,
     stop_signal = worker.stop_signal, stop_ms = worker.stop_ms, tail_bytes = OUTPUT_BYTES })
   if not process then return tostring(err) end
+  state.owner.process = process
   mk.log.info("worker: started", { worker = worker.name, pid = process.pid, token = state.owner.token })
   state:write("running", { pid = process.pid })
   local status = process:wait(worker.well_after_ms)

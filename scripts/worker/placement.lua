@@ -7,6 +7,7 @@
 --   write(op)     commits one key-value operation unless the ownership has ended; see mk.kv.txn
 --   is_lost()     returns true if the ownership was lost rather than given up
 --   move(node)    gives up the ownership, which cancels the caller; returns only on failure
+--   process       most recent process of the worker, which the supervising function sets
 local mk = require "moonkeeper"
 
 local WRITE_MS = 2000
@@ -33,25 +34,37 @@ local function start_on_leader(worker, supervise)
   return function() hook:remove() end
 end
 
+-- Returns true if the worker is not running and its node cannot follow the log, for example because
+-- its disk is full. The node would keep the singleton but could not record the next attempt.
+local function is_stranded(owner)
+  if owner.process and not owner.process:wait(0) then return false end
+  return (mk.health.status() or {}).is_stale
+end
+
 -- To move, the holder fails its health check until it has lost the singleton. The checks that it
 -- must then pass give the other nodes time to take over.
 local function start_sticky(prefix, worker, supervise)
-  local grace_ms, moving = worker.stop_ms + REFUND_MS, nil
+  local grace_ms = worker.stop_ms + REFUND_MS
+  local current -- most recent ownership on this node: { held, owner, is_moving }
   local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
     local is_held = { key = held.key, created = held.token }
     local opts = { compare = { is_held }, reserve = true, timeout_ms = WRITE_MS }
-    supervise({
+    local owner = {
       token = held.token, ticket = held.key,
       write = function(op) return mk.kv.txn({ op }, opts) end,
       is_lost = function() return held.lease:is_lost() end,
       move = function()
-        moving = held
+        current.is_moving = true
         mk.task.sleep(MOVE_MS)
         return nil, "the singleton was not released in time"
       end,
-    }, worker)
+    }
+    current = { held = held, owner = owner }
+    supervise(owner, worker)
   end, {
-    check = function() return not (moving and moving:valid()) end,
+    check = function()
+      return not (current and current.held:valid() and (current.is_moving or is_stranded(current.owner)))
+    end,
     interval_ms = CHECK_MS, rise = 3, fall = 1,
     ttl_ms = mk.lease.ttl_for(worker.lease_ms, grace_ms),
     grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
