@@ -53,6 +53,7 @@ local view = {
   store = record.new_store(task_prefix, settings.kinds),
   offers = {},     -- by node: { slots, labels, kinds }
   offline_since = {}, -- by node: time at which it was reported offline or last answered a probe
+  stale = {},      -- set of the online nodes that the controller treats as offline
   probe_topic = settings.prefix .. ".probe",
   changed = mk.task.event(),
 }
@@ -67,16 +68,18 @@ mk.while_leader("tasks", function(lead)
   run_controller(lead, settings, view)
 end)
 
-mk.cluster.handle(view.probe_topic, function() return mk.raft.is_leader() end)
+mk.cluster.handle(view.probe_topic, function()
+  return { is_leader = mk.raft.is_leader(), is_stale = assert(mk.health.status()).is_stale }
+end)
 monitor.start(settings, view)
 
 mk.on("node_offline", function(ev)
-  view.offline_since[ev.id] = mk.time.now_ms()
+  view.offline_since[ev.id], view.stale[ev.id] = mk.time.now_ms(), nil
   view.changed:set()
 end, { replay = true })
 
 mk.on("node_online", function(ev)
-  view.offline_since[ev.id] = nil
+  view.offline_since[ev.id], view.stale[ev.id] = nil, nil
   view.changed:set()
 end, { replay = true })
 

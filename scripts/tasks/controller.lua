@@ -54,6 +54,7 @@ end
 -- Performs all pending work and returns the delay until the next step.
 function Controller:step()
   local survey, soonest = plan.survey(self.settings, self.view), self.settings.rebalance_ms
+  self.load = survey.load
   mk.task.checkpoint()
   for _, id in ipairs(survey.todo) do
     soonest = math.min(soonest, self:schedule(id, survey) or soonest)
@@ -63,22 +64,40 @@ function Controller:step()
   return soonest
 end
 
--- A node that was briefly unreachable several times is reported as offline for up to 30 s. It gets
--- no new tasks during that time, but it keeps its current ones as long as it answers.
-local function probe_offline_nodes(view)
-  mk.task.map(tables.sorted_keys(view.offline_since), math.huge, function(node)
-    if mk.cluster.call(node, view.probe_topic, nil, PROBE_MS) ~= nil and view.offline_since[node] then
-      view.offline_since[node] = mk.time.now_ms()
-    end
-  end)
+-- Two kinds of nodes get no new tasks but keep their running ones as long as they answer:
+--
+--   * A node that was briefly unreachable several times, and is reported as offline for up to 30 s.
+--   * A stale node, such as one with a full disk, which is online but cannot see its assignments.
+function Controller:probe(node)
+  local view, reply = self.view, mk.cluster.call(node, self.view.probe_topic, nil, PROBE_MS)
+  if not reply then return end
+  if view.stale[node] and not reply.is_stale then
+    view.stale[node], view.offline_since[node] = nil, nil
+    view.changed:set()
+  elseif view.offline_since[node] then
+    view.offline_since[node] = mk.time.now_ms()
+  elseif reply.is_stale then
+    view.stale[node], view.offline_since[node] = true, mk.time.now_ms()
+    view.changed:set()
+  end
+end
+
+-- Probes the nodes that are offline or have tasks.
+function Controller:probe_nodes()
+  local nodes = tables.with(self.load, self.view.offline_since)
+  mk.task.map(tables.sorted_keys(nodes), math.huge, function(node) self:probe(node) end)
 end
 
 -- Runs until the leadership ends. `view` is the cluster view maintained by tasks.lua.
 local function run_controller(lead, settings, view)
   local controller = setmetatable({ lead = lead, settings = settings, view = view,
+    load = {}, -- number of tasks by node, as of the last step
     next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller)
-  probe_offline_nodes(view)
-  lead:every(PROBE_MS, function() probe_offline_nodes(view) end)
+  mk.task.defer(function()
+    for node in pairs(view.stale) do view.stale[node], view.offline_since[node] = nil, nil end
+  end)
+  controller:probe_nodes()
+  lead:every(PROBE_MS, function() controller:probe_nodes() end)
   while true do
     view.changed:clear()
     local ok, wait_ms = pcall(controller.step, controller)

@@ -65,7 +65,8 @@ local function check_queue(settings, view, problems)
       remedy = "Start a node with the required label and kind. See moonkeeper tasks list --state queued" }
   end
   local leader = mk.raft.status().leader_id
-  if survey.todo[1] and leader and not mk.cluster.call(leader, view.probe_topic, nil, PROBE_MS) then
+  if survey.todo[1] and leader
+    and not (mk.cluster.call(leader, view.probe_topic, nil, PROBE_MS) or {}).is_leader then
     problems.controller = { after_ms = STALLED_MS,
       cause = ("the leader %s is not assigning tasks"):format(leader),
       remedy = "Check that the leader runs this application, and see its log" }

@@ -10,7 +10,8 @@ local POLL_MS = 500 -- Frequent status requests would dominate the run time.
 local OPTIONS = { seeds = 2, timeout_ms = 600000 }
 
 local function start(script, config, programs)
-  local c = t.cluster { n = 3, scripts = { "bundled:" .. script }, config = config }
+  local c = t.cluster { n = 3, scripts = { "bundled:" .. script }, config = config,
+    limits = { segment_bytes = 65536 } } -- A full disk is noticed when the next segment is needed.
   for name, behavior in pairs(programs) do c:program(name, behavior) end
   c:start()
   c:wait_leader()
@@ -63,6 +64,21 @@ local function unload_leader(c)
   t.ok(c:reload(id, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
   return id % 3 + 1
 end
+
+-- Each function prevents a node from appending to its log. The node stays connected.
+local disk_faults = {
+  hung = function(c, id) c:disk(id, "stall", { ms = 600000 }) end,
+  full = function(c, id)
+    c:disk(id, "full")
+    c:run_until(function()
+      c:propose("kv", "set", { key = "filler", value = ("x"):rep(30000) }, { timeout_ms = 100 })
+      c:run_for(100)
+      for _, problem in ipairs(c:node(id):status().problems) do
+        if problem.code == "disk_full" then return true end
+      end
+    end, 10000, "a full disk")
+  end,
+}
 
 t.describe("a cron run", function()
   local function job(name, options)
@@ -117,6 +133,33 @@ t.describe("a cron run", function()
       c:run_until(function() return cron.runs(c, "a")[1].reason:find(reason) end, 20000, reason)
       t.eq(cron.runs(c, "a")[1].output, fault ~= "crash" and "step 1\n" or nil)
       t.eq(cron.state(c, "a").counts, { interrupted = 1 })
+    end, OPTIONS)
+  end
+
+  for name, fail_disk in pairs(disk_faults) do
+    t.it(("finishes and does not block the job when its node has a %s disk"):format(name), function()
+      local c <close> = start("cron", { jobs = { job("a", { overlap = "queue" }) } },
+        { a = { run_ms = 20000 } })
+      request(c, "a")
+      request(c, "a")
+      local node = singleton.wait_for(c, "a").node
+      fail_disk(c, node)
+      c:run_for(45000)
+      t.eq(#singleton.check(c, "a"), 2)
+      t.eq(cron.state(c, "a").counts, { ok = 2 })
+    end, OPTIONS)
+  end
+
+  for _, overlap in ipairs { "skip", "queue" } do
+    t.it("that delays later runs is reported with overlap = " .. overlap, function()
+      local c <close> = start("cron", { jobs = { job("a", { overlap = overlap }) } },
+        { a = { run_ms = 10000 } })
+      request(c, "a")
+      c:run_for(2000)
+      t.eq(find_problem(c, 1, "cron/a/overrun"), nil)
+      request(c, "a")
+      t.eq(wait_problem(c, 1, "cron/a/overrun", "job a is behind schedule").severity, "warning")
+      wait_resolved(c, 1, "cron/a/overrun")
     end, OPTIONS)
   end
 
@@ -221,6 +264,18 @@ t.describe("a worker", function()
     t.eq(#c:events { name = "leader_ready" }, 1)
   end, OPTIONS)
 
+  for name, fail_disk in pairs(disk_faults) do
+    t.it(("that is sticky continues despite a %s disk, and moves when it exits"):format(name), function()
+      local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 30000 } })
+      local node = singleton.wait_for(c, "a").node
+      fail_disk(c, node)
+      c:run_for(40000)
+      local runs = singleton.check(c, "a")
+      t.eq({ #runs, runs[1].code }, { 2, 0 })
+      t.ne(runs[2].node, node)
+    end, OPTIONS)
+  end
+
   t.it("is changed node by node without overlapping itself or restarting the others", function()
     local function config(changed) return { workers = { worker "a", worker("b", true), changed } } end
     local c <close> = start("worker", config(worker "w"), { a = {}, b = {}, w = { stop_ms = 500 } })
@@ -266,6 +321,18 @@ t.describe("a task", function()
     for _ = 1, 3 do disturb(c, node) end
     c:run_for(15000)
     t.eq({ task().state, #c:programs "a" }, { "done", 1 })
+  end, OPTIONS)
+
+  t.it("is not left on a node with a hung disk, which gets tasks again after it recovers", function()
+    local c <close> = start("tasks", config, { a = { run_ms = 100 } })
+    c:run_for(2000)
+    t.ok(c:transfer(1))
+    c:disk(3, "stall", { ms = 20000 })
+    local tasks = { submit(c, {}), submit(c, {}), submit(c, { label = "gpu" }) }
+    c:run_for(12000)
+    t.eq({ tasks[1]().state, tasks[2]().state, tasks[3]().state }, { "done", "done", "queued" })
+    c:run_for(12000)
+    t.eq({ tasks[3]().state, #c:programs "a" }, { "done", 3 })
   end, OPTIONS)
 
   t.it("that fails or cannot be assigned is reported", function()
