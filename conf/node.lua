@@ -95,6 +95,9 @@ return {
   -- format is console on a terminal and logfmt otherwise.
   log = { level = "info" },
 
+  -- Record events for `moonkeeper events`, and keep a copy of the history on this node.
+  event_history = true,
+
   -- Run the applications that are deployed with `moonkeeper apps deploy`.
   deployed_apps = true,
 

@@ -158,6 +158,8 @@ local function supervise(owner, worker)
     local wait_ms = backoff_ms(worker, state.failures - 1)
     mk.log.warn("worker: " .. reason,
       { worker = worker.name, failures = state.failures, retry_in_ms = wait_ms })
+    mk.history.record("worker_exited", ("worker %s: %s"):format(worker.name, reason),
+      { subject = worker.name, severity = "error" })
     state:record_exit(reason, output)
     if worker.give_up_after > 0 and state.failures >= worker.give_up_after then
       fail_over(owner, worker, reason)

@@ -12,6 +12,7 @@ local kv = require "moonkeeper.kv"
 local leases = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
+local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
@@ -164,10 +165,17 @@ local function back_off(self, err, ran_ms)
   core.health.clear(key)
 end
 
+local function record_event(self, kind, token, message)
+  submit_event { id = ("%s/%d"):format(kind, token), source = "singleton", kind = kind, subject = self.name,
+    message = message }
+end
+
 local function hold(self, lease, token)
   local held = setmetatable({ token = token, lease = lease, key = self.prefix .. "holder" }, Held)
   local started_ms = core.now_ms()
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
+  record_event(self, "singleton_acquired", token,
+    ("%s acquired the singleton %s"):format(self.node, self.name))
   self.current, lease.is_standby = held, false
   on_change(self)
   local raised, traceback
@@ -181,6 +189,8 @@ local function hold(self, lease, token)
     task.event():wait() -- Keeps the function's processes and timers running.
   end)
   self.current = nil
+  record_event(self, "singleton_released", token, ("%s released the singleton %s: %s")
+    :format(self.node, self.name, returned and stop_error.message or tostring(err)))
   core.check()
   if returned then
     core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })

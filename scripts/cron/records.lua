@@ -204,6 +204,21 @@ function Records:apply_result(item)
   self:commit(changed, { op = "delete", key = item.key })
 end
 
+local function describe_exit(value)
+  return value.reason or value.err or value.signal and ("killed by SIG%s"):format(value.signal)
+    or ("exited with code %s"):format(value.code)
+end
+
+-- Adds an attempt that did not succeed, or a slot that did not run, to the event history.
+local function record_event(name, value, state)
+  local has_run = value.state == "running"
+  local message = has_run
+    and ("job %s did not succeed on %s: %s"):format(name, value.node, describe_exit(value))
+    or ("job %s %s its run of %s"):format(name, state, value.slot)
+  mk.history.record(has_run and "run_failed" or "run_skipped", message,
+    { subject = name, severity = (state == "failed" or state == "timeout") and "error" or "warning" })
+end
+
 -- Updates the fields of the job key from which cron.monitor derives problems and metrics.
 function Records:summarize_attempt(value, outcome, is_retrying)
   local state = self.state
@@ -212,9 +227,8 @@ function Records:summarize_attempt(value, outcome, is_retrying)
     state.succeeded_ms, state.failure = mk.time.wall_ms(), nil
     return
   end
-  local reason = value.reason or value.err or value.signal and ("killed by SIG%s"):format(value.signal)
-    or ("exited with code %s"):format(value.code)
-  state.failure = { state = outcome, node = value.node, reason = reason, is_retrying = is_retrying }
+  state.failure = { state = outcome, node = value.node, reason = describe_exit(value),
+    is_retrying = is_retrying }
 end
 
 -- Finishes a run or queues it for a retry. is_planned indicates a shutdown or a restart of the
@@ -223,6 +237,7 @@ function Records:complete(record, state, is_planned)
   local value, now_ms = record.value, mk.time.wall_ms()
   mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = self.options.name, slot = value.slot,
     attempt = value.attempt, code = value.code, signal = value.signal, err = value.err or value.reason })
+  if state ~= "ok" then record_event(self.options.name, value, state) end
   local may_retry = state == "failed" or state == "timeout" or state == "interrupted"
   local retries = self.options.retries
   if is_planned and retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end

@@ -129,6 +129,9 @@ function Store:write(id, value, version, fence)
   end
   if value.state == "failed" then
     failed_total:add()
+    local kind = self:kind_of(value)
+    mk.history.record("run_failed", ("task %s of kind %s failed"):format(id:gsub("^0+(.)", "%1"), kind),
+      { subject = kind, severity = "error" })
     mk.log.error("tasks: task failed", { id = id, attempt = value.attempt, err = value.error,
       code = value.code, signal = value.signal })
   end

@@ -17,7 +17,7 @@ static void print_overview(void)
          "Flags can also be set in the environment, e.g. MOONKEEPER_ENDPOINTS.\n"
          "Run moonkeeper COMMAND --help for details.\n");
     for (size_t i = 0; i < topics_count; i++) {
-        printf("moonkeeper help %-10s %s\n", topics[i].name, topics[i].summary);
+        printf("moonkeeper help %-11s %s\n", topics[i].name, topics[i].summary);
     }
     puts("\n"
          "Start a local cluster:  moonkeeper dev --nodes 3 [script.lua]\n"

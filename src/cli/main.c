@@ -17,6 +17,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"dev", "dev [--nodes N] [SCRIPT...]", "run a local cluster in this terminal", cmd_dev},
     {"demo", "demo [--for TIME]", "demonstrate elections and failover", cmd_demo},
     {"status", "status", "show the status of all nodes", cmd_lua},
+    {"events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
     {"apps", "apps deploy|list|rollback|...", "deploy and manage applications", cmd_lua},
     {"kv", "kv get|put|del|list|watch ...", "read and write keys", cmd_lua},
     {"propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine", cmd_lua},

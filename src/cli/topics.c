@@ -105,7 +105,7 @@ static void list_problems(struct topic_rows *rows)
 
 const struct topic topics[] = {
     {"config", "node settings and their defaults", list_config},
-    {"events", "hook events (* can be replayed)", list_events},
+    {"hook-events", "hook events (* can be replayed)", list_events},
     {"errors", "error codes (err.code) for Lua and clients", list_errors},
     {"problems", "health problems and their remedies", list_problems},
     {"http", "HTTP endpoints", list_http},

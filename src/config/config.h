@@ -102,6 +102,7 @@ struct config {
     struct config_app *apps;
     uint32_t apps_count;
     bool deployed_apps;
+    bool event_history;
 };
 
 /* Loads the defaults and then the file. Errors: NOT_FOUND, IO, INVALID. */

@@ -134,6 +134,7 @@ static void load_apps(struct daemon_scripts *s, const struct daemon_scripts_opti
     const struct script_manager manager = {.apps = apps,
                                            .apps_count = count,
                                            .deployed_apps = o->config->deployed_apps,
+                                           .event_history = o->config->event_history,
                                            .suspended = o->suspended};
     script_host_start_manager(s->host, &manager);
 }

@@ -115,7 +115,7 @@ void node_turn(struct node *n, const struct raft_event *event)
         dispatch_note(n, &fx.notes[i]);
     }
     n->turn_result = fx.result;
-    hook_events_check_lease(n, event->now_us);
+    hook_events_end_turn(n, event->now_us);
     if (fx.snapshot_needed_by != 0) {
         snapshot_send_needed(n, fx.snapshot_needed_by);
     }

@@ -57,6 +57,7 @@ struct target_options {
     struct buffer settings;                  /* configuration overrides, as Lua source */
     struct node_options node;                /* effective node options */
     struct script_limits script_limits;
+    bool event_history;
     struct target_script scripts[TARGET_SCRIPTS_MAX];
     uint32_t scripts_count;
     struct target_log logs[TARGET_NODES_MAX]; /* node i is at [i - 1] */

@@ -426,17 +426,23 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     write_u64(out, hook->dropped);
 }
 
+/* The name of a removed hook may have been reused. */
+static bool is_listed(const struct hook *hook)
+{
+    return !hook->removed && hook->app->kind != SCRIPT_APP_MANAGER;
+}
+
 static struct slice describe_hooks(const struct script_host *host)
 {
     uint32_t count = 0;
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        count += !hook->removed;
+        count += is_listed(hook);
     }
     struct buffer out = {0};
     write_array(&out, count);
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (!hook->removed) { /* a removed hook's name may have been reused */
+        if (is_listed(hook)) {
             write_hook(&out, hook);
         }
     }

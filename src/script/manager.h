@@ -11,6 +11,7 @@ struct manager {
     struct app *app;
     struct app_specs configured; /* the apps in the node's configuration */
     bool deployed_apps;          /* this node runs deployed apps */
+    bool event_history;          /* this node keeps an event history */
     bool suspended;              /* see struct script_reload */
     bool caught_up;              /* the deployed apps have been started once */
     /* Event counters. */

@@ -199,6 +199,7 @@ struct script_manager {
     const struct script_app *apps; /* the local apps, which the caller loads; copied */
     uint32_t apps_count;
     bool deployed_apps; /* run deployed apps on this node */
+    bool event_history; /* keep an event history on this node */
     bool suspended;     /* see struct script_reload */
 };
 /* Starts the app manager (lua/moonkeeper/apps/README.md), which requires the files port. Call it at

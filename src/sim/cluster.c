@@ -147,6 +147,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .http_servers = c->http_servers,
         .zones = o->zones,
         .evals = o->evals,
+        .event_history = o->event_history,
         .script_limits = o->script_limits,
         .should_crash = o->should_crash,
         .should_crash_ctx = o->should_crash_ctx,

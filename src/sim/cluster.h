@@ -45,6 +45,7 @@ struct cluster_options {
     const struct zones_port *zones; /* NULL: UTC only */
     struct script_limits script_limits;
     bool evals; /* enable sim_process_eval() even without scripts */
+    bool event_history;
     /* Clock rates of the hosts. */
     int32_t rate_ppm[SIM_NET_HOSTS_MAX];
     bool leases; /* check lease exclusivity; clock rates must be within the drift bound */

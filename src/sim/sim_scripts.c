@@ -287,7 +287,8 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     script_host_start_manager(s->host,
                               &(struct script_manager){.apps = p->options.scripts,
                                                        .apps_count = p->options.scripts_count,
-                                                       .deployed_apps = true});
+                                                       .deployed_apps = true,
+                                                       .event_history = p->options.event_history});
     *out = s;
     return ERR_OK;
 }

@@ -28,7 +28,7 @@ FIELDS = {
     "leader_lost": {"last_leader_id": str, "reason": str},
     "term_change": {"old_term": int},
     "role_change": {"from": str, "to": str, "reason": str},
-    "step_down": {"reason": str},
+    "step_down": {"reason": str, "cause": str},
     "election_started": {"attempt": int, "prevote": bool, "votes_needed": int},
     "commit": {"index": int, "entry_term": int, "kind": str, "size": int, "id": str},
     "shutdown": {"deadline_ms": int},

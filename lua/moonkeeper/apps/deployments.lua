@@ -50,6 +50,7 @@ return function()
     -- The read is linearizable, so a node that replays its log never runs a superseded version.
     local apps = core.request("query", "mk.apps", "list")
     if not apps then return loop.RETRY_MS end
+    if host.state().event_history then require "moonkeeper.history.deployments"(apps) end
     if not has_started and next(apps) and host.state().deployed_apps then
       has_started = true
       delay_after_crashes()

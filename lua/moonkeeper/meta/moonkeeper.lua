@@ -1151,6 +1151,15 @@ function mk.health.monitor(check, opts) end
 ---@return mk.HealthStatus? status, mk.Error? err
 function mk.health.status() end
 
+mk.history = {}
+
+--- Adds an event to the cluster's [event history](../conf/README.md#event-history) without waiting.
+--- Events with the same kind, subject and severity are collapsed if they recur within 15 minutes.
+---@param kind string snake_case name of at most 32 bytes
+---@param message string only the first line is kept, shortened to 400 bytes
+---@param opts { subject: string?, severity: "info"|"warning"|"error"|nil }?
+function mk.history.record(kind, message, opts) end
+
 -- Reloading scripts -------------------------------------------------------------------------------
 
 -- Registers fn to run when the script is reloaded. Its result must be serializable and becomes

@@ -33,17 +33,12 @@ static const struct {
     const char *method;
     struct policy policy;
 } policies[] = {
-    {"app_logs", {SCOPE_NODE, true}},
-    {"app_tasks", {SCOPE_NODE, true}},
-    {"barrier", {SCOPE_CLUSTER, true}},
-    {"changes", {SCOPE_CLUSTER, true}},
-    {"hooks", {SCOPE_NODE, true}},
-    {"log_level", {SCOPE_NODE, true}},
-    {"machines", {SCOPE_REPLICA, true}},
-    {"members", {SCOPE_REPLICA, true}},
-    {"reload", {SCOPE_NODE, false}},
-    {"snapshot", {SCOPE_NODE, false}},
-    {"snapshot_resync", {SCOPE_NODE, false}},
+    {"app_logs", {SCOPE_NODE, true}},   {"app_tasks", {SCOPE_NODE, true}},
+    {"barrier", {SCOPE_CLUSTER, true}}, {"changes", {SCOPE_CLUSTER, true}},
+    {"events", {SCOPE_REPLICA, true}},  {"hooks", {SCOPE_NODE, true}},
+    {"log_level", {SCOPE_NODE, true}},  {"machines", {SCOPE_REPLICA, true}},
+    {"members", {SCOPE_REPLICA, true}}, {"reload", {SCOPE_NODE, false}},
+    {"snapshot", {SCOPE_NODE, false}},  {"snapshot_resync", {SCOPE_NODE, false}},
     {"status", {SCOPE_NODE, true}},
 };
 

@@ -695,6 +695,25 @@ static void call_inspect(const struct call *c, struct params *p)
     script_messages_inspect(c->n, c->method->name, c->params, c->caller->reply, c->caller->ctx);
 }
 
+static void call_events(const struct call *c, struct params *p)
+{
+    struct bytes member =
+        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : bytes_of_string(c->n->name);
+    struct bytes version =
+        params_next(p) ? read_str_or_bin(&p->r, COMMAND_NAME_MAX) : bytes_of_string("");
+    if (!params_end(p)) {
+        reject_params(c, NULL);
+        return;
+    }
+    struct buffer params = {0};
+    write_array(&params, 2);
+    write_str(&params, member);
+    write_str(&params, version);
+    script_messages_inspect(c->n, c->method->name, buffer_bytes(&params), c->caller->reply,
+                            c->caller->ctx);
+    buffer_close(&params);
+}
+
 /* ---- Method table ---------------------------------------------------------------------------- */
 
 #define OPTIONS_OF_PROPOSE                                                          \
@@ -783,6 +802,10 @@ const struct node_method node_methods[] = {
      "skip a log entry that no node can apply", call_log_skip, METHOD_LEADER_ONLY},
     {"hooks", "observe", "", "[{app, event, name, state, ...}, ...]",
      "list the hooks registered on this node", call_hooks, METHOD_DIAGNOSTIC},
+    {"events", "observe", "[member id], [version]", "{node, version, events}",
+     "return the event history as known to this node or the given member, oldest first. events is "
+     "omitted if the version has not changed",
+     call_events, METHOD_DIAGNOSTIC},
     {"app_tasks", "admin", "member id, app, [after]", "{tasks, more}",
      "list the tasks of an app whose IDs are greater than `after`", call_inspect,
      METHOD_DIAGNOSTIC | METHOD_POLLED},

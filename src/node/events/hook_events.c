@@ -195,14 +195,56 @@ static void on_leader_lost(struct node *n, const struct raft_note *note)
     post_event(n, "leader_lost", note->term);
 }
 
+/* A leader takes a turn for every heartbeat, so a longer gap means that its process did not run. */
+static void detect_pause(struct node *n, uint64_t now_us)
+{
+    struct hook_events *h = &n->hook_events;
+    const struct raft_options *o = &n->options.raft;
+    if (h->leader_turn_us != 0 &&
+        now_us > h->leader_turn_us + o->heartbeat_us + o->election_min_us / 2) {
+        h->pause_until_us = now_us + 2 * o->election_max_us;
+    }
+}
+
+static bool has_disk_trouble(struct node *n, uint64_t now_us)
+{
+    struct store_status disk;
+    store_status(n->store, &disk);
+    uint64_t since_us = raft_write_pending_since(n->raft);
+    return disk.full ||
+           (since_us < now_us && now_us - since_us >= raft_stall_timeout_us(&n->options.raft));
+}
+
+/* Returns the most likely reason behind the Raft-level reason for stepping down. */
+static const char *diagnose_step_down(struct node *n, enum raft_step_down_reason reason)
+{
+    uint64_t now_us = node_now(n);
+    detect_pause(n, now_us);
+    switch (reason) {
+    case RAFT_STEP_DOWN_DISK:
+        return "disk";
+    case RAFT_STEP_DOWN_TRANSFER:
+        return has_disk_trouble(n, now_us) ? "disk" : "transfer";
+    case RAFT_STEP_DOWN_REMOVED:
+    case RAFT_STEP_DOWN_REQUESTED:
+    case RAFT_STEP_DOWN_SHUTDOWN:
+        return "transfer";
+    case RAFT_STEP_DOWN_QUORUM_LOST:
+    case RAFT_STEP_DOWN_HIGHER_TERM:
+        break;
+    }
+    return now_us < n->hook_events.pause_until_us ? "pause" : "network";
+}
+
 static void on_step_down(struct node *n, const struct raft_note *note)
 {
     const char *reason = raft_step_down_name(note->step_down.reason);
     n->hook_events.last_reason = note->step_down.reason;
     log_info(n->ports.log, "stepped down", log_text("reason", reason), log_u64("term", note->term));
     bool successor = note->step_down.successor != 0;
-    fields_begin(n, successor ? 2 : 1);
+    fields_begin(n, successor ? 3 : 2);
     field_text(n, "reason", reason);
+    field_text(n, "cause", diagnose_step_down(n, note->step_down.reason));
     if (successor) {
         field_text(n, "successor_id", members_name(n, note->step_down.successor));
     }
@@ -451,8 +493,10 @@ void hook_events_publish_view(struct node *n)
     script_host_set_view(n->scripts, view);
 }
 
-void hook_events_check_lease(struct node *n, uint64_t now_us)
+void hook_events_end_turn(struct node *n, uint64_t now_us)
 {
+    detect_pause(n, now_us);
+    n->hook_events.leader_turn_us = node_is_leader(n) ? now_us : 0;
     if (n->scripts == NULL) {
         return;
     }

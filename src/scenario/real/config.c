@@ -63,6 +63,7 @@ static enum err add_config(const struct host *h, struct buffer *out, struct errm
     lua_text_string(out, bytes_of_string(h->directory));
     buffer_add_format(out,
                       ",\n  stop_ms = 2000, log = { level = \"debug\", format = \"logfmt\" },\n  ");
+    buffer_add_format(out, "event_history = %s, ", o->event_history ? "true" : "false");
     buffer_add_bytes(out, buffer_bytes(&o->settings));
     enum err e = add_apps(h->scripts != NULL ? h->scripts : o, out, errmsg);
     buffer_add_format(out, "}\n");

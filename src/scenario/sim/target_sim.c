@@ -266,6 +266,7 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.for_scripts = o->scripts_count > 0;
     c.zones = system_zones();
     c.evals = true;
+    c.event_history = o->event_history;
     c.rejected = on_start_failed;
     c.applied = target_sim_applied;
     c.observer_ctx = t;

@@ -60,13 +60,14 @@ static int host_state(lua_State *L)
     TAILQ_FOREACH (app, &host->apps, link) {
         failed_apps += app->state == APP_FAILED;
     }
-    lua_createtable(L, 0, 7);
+    lua_createtable(L, 0, 8);
     set_u64(L, "revision", m->revision);
     set_u64(L, "deployments", m->deployments);
     set_u64(L, "reloads", m->reloads);
     set_u64(L, "restarts", m->restarts);
     set_u64(L, "failed_apps", failed_apps);
     set_bool(L, "deployed_apps", m->deployed_apps);
+    set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_busy", is_busy(host));
     return 1;
 }
@@ -301,6 +302,7 @@ int api_apps_open(lua_State *L)
         {NULL, NULL},
     };
     luaL_newlib(L, functions);
+    set_text(L, "INSPECT_PREFIX", SCRIPT_INSPECT_PREFIX);
     set_text(L, "SAVED_APPS_DIR", SCRIPT_SAVED_APPS_DIR);
     return 1;
 }

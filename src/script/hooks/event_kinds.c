@@ -14,9 +14,9 @@ const struct event_kind event_kinds[] = {
     {"term_change", STATE_TERM, "old_term", "this node persisted a new term"},
     {"role_change", STATE_ROLE, "from, to, reason",
      "this node changed role: follower, pre_candidate, candidate, leader or learner"},
-    {"step_down", STATE_LEADING, "reason, successor_id?",
+    {"step_down", STATE_LEADING, "reason, cause, successor_id?",
      "this node is no longer the leader; reason: higher_term, quorum_lost, transfer, removed, "
-     "requested, shutdown or disk"},
+     "requested, shutdown or disk; probable cause: transfer, disk, pause or network"},
     {"election_started", STATE_NONE, "attempt, prevote, votes_needed",
      "this node started an election"},
     {"quorum_lost", STATE_NONE, "reachable, needed",

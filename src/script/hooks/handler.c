@@ -47,6 +47,9 @@ static struct handler *find_active_handler(struct script_host *host, const char 
 {
     struct handler *handler;
     LIST_FOREACH (handler, &host->handlers, link) {
+        if (matches_topic(handler, topic) && handler->app->kind == SCRIPT_APP_MANAGER) {
+            return handler;
+        }
         struct app *app;
         TAILQ_FOREACH (app, &host->apps, link) {
             if (matches_topic(handler, topic) && handler->app == app) {
@@ -93,7 +96,7 @@ struct handler *handler_add(lua_State *L, const char *topic)
     struct app *app = thread_app(L);
     struct handler *other = find_active_handler(app->host, topic),
                    *old = find_app_handler(app, topic);
-    if (inspect_owns_topic(topic)) {
+    if (inspect_owns_topic(topic) && app->kind != SCRIPT_APP_MANAGER) {
         luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
     }
     if (other != NULL && strcmp(other->app->name, app->name) != 0) {
@@ -293,7 +296,7 @@ static void start_call(struct script_host *host, struct call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);
     call->host = host;
-    if (inspect_owns_topic(call->request.topic)) {
+    if (handler == NULL && inspect_owns_topic(call->request.topic)) {
         run_inspection(call);
         return;
     }

@@ -8,6 +8,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "script/manager.h"
 #include "script/thread.h"
 
 enum { CATCH_UP_US = 60000000 };
@@ -505,10 +506,13 @@ static void retain_node_state(struct script_host *host, struct queued_event *que
 }
 
 /* Retains an event for catch_up(). Skips messages, which are large and best-effort, and custom
- * events. */
+ * events, except those that apps submit to the event history before the manager has started. */
 static void retain_recent(struct script_host *host, struct queued_event *queued)
 {
-    if (strchr(queued->event->name, '.') != NULL || strcmp(queued->event->name, "message") == 0) {
+    const char *name = queued->event->name;
+    bool is_awaited = host->manager != NULL && host->manager->app->state == APP_STARTING &&
+                      strcmp(name, "moonkeeper.history") == 0;
+    if (!is_awaited && (strchr(name, '.') != NULL || strcmp(name, "message") == 0)) {
         return;
     }
     retain_event(&host->recent[host->recent_count % SCRIPT_RECENT], queued);

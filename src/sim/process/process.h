@@ -95,6 +95,7 @@ struct sim_process_options {
     const struct script_app *scripts; /* loaded on every start; borrowed */
     uint32_t scripts_count;
     bool evals; /* enable sim_process_eval() even without scripts */
+    bool event_history;
     struct script_limits script_limits;
     struct sim_programs *programs;     /* borrowed; NULL without scripts */
     struct http_servers *http_servers; /* borrowed; NULL without scripts */

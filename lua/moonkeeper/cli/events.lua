@@ -1,0 +1,84 @@
+-- moonkeeper events: prints the event history.
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+
+local POLL_MS = 500
+local TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03-29 02:30"'
+local STYLES = { warning = "warn", error = "bad", critical = "bad" }
+
+local function parse_since(flags)
+  if not flags.since then return math.mininteger end
+  if flags.since:find "^%d+%-" then return cli.schedule("@daily", "UTC"):parse(flags.since) end
+  local days = flags.since:match "^(%d+)d$"
+  local age_ms = flags.since:find "%a$" and cli.duration(days and 24 * days .. "h" or flags.since)
+  return age_ms and cli.now_ms() - age_ms or cli.invalid_flag(flags, "since", TIME_FORMATS)
+end
+
+local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+
+-- Escapes control characters and invalid UTF-8, which scripts can put into messages.
+local function escape(text)
+  local function hex(bytes) return (("\\x%02x"):rep(#bytes)):format(bytes:byte(1, -1)) end
+  return (text:gsub(utf8.len(text) and "%c" or "[%c\128-\255]", hex):gsub("\194[\128-\159]", hex))
+end
+
+local function print_event(event)
+  if cli.output == "json" then return cli.printf("%s", cli.to_json(event)) end
+  local repeated = event.count > 1
+    and (" (%d times since %s)"):format(event.count, format_time(event.first_ms))
+  local line = ("%s  %-8s  %-18s  %s%s"):format(format_time(event.time_ms), table.concat(event.nodes, ","),
+    event.kind, escape(event.message), repeated or "")
+  if STYLES[event.severity] then cli.alert(STYLES[event.severity], "%s", line) else cli.printf("%s", line) end
+end
+
+-- Prints the selected events that are new, have recurred or have a new cause.
+local function print_new(reader, events)
+  for _, event in ipairs(events) do
+    local key = ("%s %d %s"):format(event.id, event.count, event.cause)
+    local is_selected = event.time_ms >= reader.since_ms and event.app == (reader.app or event.app)
+    if is_selected and not reader.seen[key] then print_event(event) end
+    reader.seen[key] = true
+  end
+  if not io.stdout:flush() then cli.exit(cli.EXIT_ERROR) end
+end
+
+-- Returns an error or nil.
+local function poll(reader)
+  local reply, err = cli.request("events", mk.null, reader.version)
+  if err then return err end
+  reader.node, reader.version = reply.node, reply.version
+  if reply.events then print_new(reader, cli.decode(reply.events)) end
+end
+
+local function follow(reader)
+  local was_failing = false
+  while true do
+    cli.sleep(POLL_MS)
+    local err = poll(reader)
+    if err and err.code == "denied" then cli.check(nil, err) end
+    if err and not was_failing then cli.note("cannot read events; retrying: " .. err.message) end
+    was_failing = err ~= nil
+  end
+end
+
+local function run(_, flags)
+  local reader = { since_ms = parse_since(flags), app = flags.app, seen = {} }
+  cli.check(nil, poll(reader))
+  local status = cli.request("status", reader.node)
+  if status and status.leader == "" then
+    cli.note(("%s has no leader, so recent events of other nodes may be missing"):format(reader.node))
+  end
+  if flags.follow then follow(reader) end
+end
+
+return {
+  synopsis = "events [--since TIME] [--app NAME] [-f]", run = run,
+  about = "Show the recent events of the cluster, oldest first: leader changes and their causes, singleton "
+    .. "moves, failed or skipped runs, deployments, and changes of membership and health. Each node keeps a "
+    .. "copy, so this command does not need a quorum. With -o json, print one object per line.",
+  flags = {
+    { "since", "TIME", "earliest event: " .. TIME_FORMATS },
+    { "app", "NAME", "show only the events of this app" },
+    { "follow", false, "keep printing new events", "f" },
+  },
+}

@@ -1,0 +1,84 @@
+-- A bounded set of records. Adding the same records in any order or more than once has the same result,
+-- so journals can be merged without coordination. Stored records are never modified.
+local core = require "moonkeeper.core"
+
+local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.
+
+-- Fields:
+--   entries   { record, bytes, revision } by record ID
+--   streams   { bytes, entries } by source and app
+--   revision  number of changes
+local Journal = {}
+Journal.__index = Journal
+
+function Journal.new()
+  return setmetatable({ entries = {}, streams = {}, bytes = 0, revision = 0 }, Journal)
+end
+
+--- Orders records by time. The order is total, so all nodes agree on it.
+function Journal.is_before(a, b)
+  if a.time_ms ~= b.time_ms then return a.time_ms < b.time_ms end
+  if a.id ~= b.id then return a.id < b.id end
+  return (a.node or "") < (b.node or "")
+end
+
+-- Of two records with the same ID, the one with more repetitions wins, and then the earlier observation.
+local function supersedes(new, old)
+  if new.count ~= old.count then return new.count > old.count end
+  return Journal.is_before(new, old)
+end
+
+local function stream_name(record) return record.source .. "/" .. (record.app or "") end
+
+local function remove(self, entry)
+  local id, name = entry.record.id, stream_name(entry.record)
+  local stream = self.streams[name]
+  self.entries[id], stream.entries[id] = nil, nil
+  self.bytes, stream.bytes = self.bytes - entry.bytes, stream.bytes - entry.bytes
+  if stream.bytes == 0 then self.streams[name] = nil end
+end
+
+-- Discards the oldest record of the largest stream, so that a noisy app cannot displace other events.
+local function evict(self)
+  local largest, oldest
+  for _, stream in pairs(self.streams) do
+    if not largest or stream.bytes > largest.bytes then largest = stream end
+  end
+  for _, entry in pairs(largest.entries) do
+    if not oldest or Journal.is_before(entry.record, oldest.record) then oldest = entry end
+  end
+  remove(self, oldest)
+end
+
+local function add(self, record)
+  local old, name = self.entries[record.id], stream_name(record)
+  if old and not supersedes(record, old.record) then return false end
+  if old then remove(self, old) end
+  self.revision = self.revision + 1
+  local entry = { record = record, bytes = #core.msgpack.encode(record), revision = self.revision }
+  local stream = self.streams[name] or { bytes = 0, entries = {} }
+  self.streams[name], self.entries[record.id], stream.entries[record.id] = stream, entry, entry
+  self.bytes, stream.bytes = self.bytes + entry.bytes, stream.bytes + entry.bytes
+  while self.bytes > BYTES_MAX do evict(self) end
+  return true
+end
+
+--- Adds a record or replaces an older version of it. Returns true if the journal has changed.
+function Journal:add(record) return core.call_atomic(add, self, record) end
+
+local function list(self, node, after)
+  local records = core.array {}
+  for _, entry in pairs(self.entries) do
+    if entry.revision > after and entry.record.node == (node or entry.record.node) then
+      records[#records + 1] = entry.record
+    end
+  end
+  return records, self.revision
+end
+
+--- Returns records in no particular order, and the current revision.
+---@param node string? Selects the records that this node has created.
+---@param after integer? Selects the records that were added after this revision.
+function Journal:list(node, after) return core.call_atomic(list, self, node, after or 0) end
+
+return Journal

@@ -1,0 +1,124 @@
+-- Translates this node's hook events into records, and implements the RPC method "events".
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local store = require "moonkeeper.history.store"
+local timeline = require "moonkeeper.history.timeline"
+
+local NODE = core.info().id
+
+-- Problems whose subject is APP or starts with "APP/".
+local APP_PROBLEMS = {
+  app_starting = true, app_failed = true, reload_failed = true, app_fallback = true, app_not_deployed = true,
+  script_error = true, task_died = true, app_report = true,
+}
+local MEMBER_CHANGES = {
+  member_added = "%s was added to the cluster", member_promoted = "%s was promoted to voter",
+  member_removed = "%s was removed from the cluster",
+}
+
+-- ---- leadership ----------------------------------------------------------------------------------
+
+-- The latest term of each leader. When a leader is lost, the node's own term may already be higher.
+local terms = {}
+
+local function on_leader_elected(ev)
+  if not next(terms) then
+    store.record { id = ("first_term/%d/%s"):format(ev.term, NODE), source = "leader", kind = "first_term",
+      time_ms = ev.time_ms, subject = NODE, term = ev.term, message = "" }
+  end
+  terms[ev.leader_id] = ev.term
+  store.record {
+    id = "leader/" .. ev.term, source = "leader", kind = "leader_elected", time_ms = ev.time_ms,
+    subject = ev.leader_id, term = ev.term, message = "",
+  }
+  store.share() -- This node may just have joined the cluster or regained contact with it.
+end
+
+local function record_loss(ev, leader, cause, reason)
+  local term = terms[leader]
+  if not term then return end
+  store.record {
+    id = ("leader/%d/%s"):format(term, reason and "step_down" or "exit"), source = "leader",
+    kind = "leader_lost", time_ms = ev.time_ms, subject = leader, term = term, cause = cause, reason = reason,
+    message = "",
+  }
+end
+
+local function on_step_down(ev) record_loss(ev, NODE, ev.cause, ev.reason) end
+
+-- A timeout is not recorded, because the fault may be with this node instead of the leader.
+local function on_leader_lost(ev)
+  if ev.reason == "exit_proof" then record_loss(ev, ev.last_leader_id, "crash") end
+end
+
+-- ---- other events --------------------------------------------------------------------------------
+
+local function on_member_change(ev)
+  store.record {
+    id = ("%s/%d/%s"):format(ev.name, ev.index, ev.id), source = "member", kind = ev.name,
+    time_ms = ev.time_ms, subject = ev.id, message = MEMBER_CHANGES[ev.name]:format(ev.id),
+  }
+end
+
+local function on_health_change(ev)
+  store.record {
+    source = "health", kind = ev.resolved and "problem_resolved" or "problem", time_ms = ev.time_ms,
+    code = ev.code, subject = ev.subject, app = APP_PROBLEMS[ev.code] and ev.subject:match "^[^/]*" or nil,
+    severity = ev.resolved and "info" or ev.severity, message = ev.cause,
+  }
+end
+
+local function on_reload(ev)
+  local app = host.app(ev.app)
+  if not app or app.kind == "deployed" or app.state == "failed" then return end
+  store.record {
+    source = "deployment", kind = "app_reloaded", time_ms = ev.time_ms, app = ev.app,
+    message = ("the local app %s was loaded"):format(ev.app),
+  }
+end
+
+local function on_submitted(ev)
+  ev.payload.time_ms = ev.time_ms
+  store.record(ev.payload)
+end
+
+local function record_node_event(kind, message, time_ms)
+  store.record { source = "node", kind = kind, subject = NODE, message = message, time_ms = time_ms }
+end
+
+local function on_shutdown()
+  record_node_event("node_stopped", NODE .. " was shut down")
+  store.flush()
+end
+
+-- ---- queries -------------------------------------------------------------------------------------
+
+local cached = {}
+
+-- [member id], [version] -> { node, version, events }. Omits `events` if the caller has this version.
+local function get_events(params)
+  local result = core.call_atomic(function()
+    local version = ("%s/%d"):format(store.INCARNATION, store.journal.revision)
+    if cached.version ~= version then
+      cached = { node = NODE, version = version, events = timeline.build((store.journal:list())) }
+    end
+    return cached
+  end)
+  return params[2] == result.version and { node = NODE, version = result.version } or result
+end
+
+store.start()
+core.handle(host.INSPECT_PREFIX .. "events", get_events)
+for event, fn in pairs {
+  leader_elected = on_leader_elected, leader_lost = on_leader_lost, step_down = on_step_down,
+  member_added = on_member_change, member_promoted = on_member_change, member_removed = on_member_change,
+  health_change = on_health_change, reload = on_reload, shutdown = on_shutdown,
+  ["moonkeeper.history"] = on_submitted,
+} do
+  core.on(event, fn, { name = "history" })
+end
+core.spawn_work(function()
+  local started_ms = core.wall_ms() - core.info().uptime_ms
+  store.wait_loaded() -- A restart loop is then recognized as a repetition.
+  record_node_event("node_started", ("%s started (version %s)"):format(NODE, core.info().version), started_ms)
+end)

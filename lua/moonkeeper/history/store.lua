@@ -1,0 +1,174 @@
+-- This node's journal, its file, and its exchange with the other members.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local Journal = require "moonkeeper.history.journal"
+local task = require "moonkeeper.task"
+
+local FILE, FORMAT = ".mk-history", 1
+local TOPIC = host.INSPECT_PREFIX .. "history_records"
+local MESSAGE_BYTES_MAX = 400
+local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
+-- The delays batch changes and keep this work out of the way of an election.
+local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
+local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
+
+local NODE = core.info().id
+local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff)
+
+local store = { journal = Journal.new(), INCARNATION = INCARNATION }
+
+local journal, serial = store.journal, 0
+local loaded, unsaved = task.event(), task.event()
+-- By member ID: { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
+-- acknowledged, and the event `unsent` wakes the task that sends to it.
+local peers = {}
+
+-- ---- file ----------------------------------------------------------------------------------------
+
+local function load()
+  local data, err = core.fs.read(FILE)
+  if not data then return err.code ~= "not_found" and error(err, 0) end
+  local file = assert(core.msgpack.decode(data))
+  assert(file.format == FORMAT, "unknown format")
+  for _, record in ipairs(file.records) do journal:add(record) end
+end
+
+local function save()
+  unsaved:clear()
+  local saved, err = core.fs.write(FILE, core.msgpack.encode { format = FORMAT, records = journal:list() })
+  host.set_problem("history_not_saved", "", err and "cannot save the event history: " .. tostring(err))
+  if not saved then unsaved:set() end
+  return saved
+end
+
+local function save_loop()
+  local ok, err = pcall(load)
+  if not ok then core.log("warn", "cannot read the event history; replacing it", { err = tostring(err) }) end
+  loaded:set()
+  while unsaved:wait() do
+    core.sleep(SAVE_DELAY_MS)
+    if not save() then core.sleep(RETRY_MS) end
+  end
+end
+
+-- ---- exchange ------------------------------------------------------------------------------------
+
+-- Sends this node's new records to a member, or all records if the member's process has received none.
+-- Returns true on success.
+local function send(id)
+  local peer = peers[id]
+  local incarnation, sent = peer.incarnation, peer.sent
+  local records, revision = journal:list(sent > 0 and NODE or nil, sent)
+  if not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS) then
+    return false
+  end
+  if peer.incarnation == incarnation then peer.sent = revision end
+  return true
+end
+
+local function is_member(id)
+  for _, member in ipairs(core.members()) do
+    if member.id == id then return true end
+  end
+  return false
+end
+
+local function send_loop(id)
+  local peer = peers[id]
+  loaded:wait()
+  while peer.unsent:wait() do
+    core.sleep(SEND_DELAY_MS)
+    peer.unsent:clear()
+    while is_member(id) and not send(id) do
+      peer.unsent:wait(RETRY_MS)
+      core.sleep(SEND_DELAY_MS)
+      peer.unsent:clear()
+    end
+  end
+end
+
+local function wake_sender(id)
+  if not peers[id] then
+    peers[id] = { sent = 0, unsent = task.event() }
+    core.spawn_shared(send_loop, id)
+  end
+  peers[id].unsent:set()
+  return peers[id]
+end
+
+--- Starts or retries sending to all members.
+function store.share()
+  for _, member in ipairs(core.members()) do
+    if not member.is_self then core.call_atomic(wake_sender, member.id) end
+  end
+end
+
+-- A member that has restarted may have lost records before it saved them, so it receives them again.
+local function receive(message, from)
+  if not peers[from] or peers[from].incarnation ~= message.incarnation then
+    local peer = core.call_atomic(wake_sender, from)
+    peer.incarnation, peer.sent = message.incarnation, 0
+  end
+  for _, record in ipairs(message.records) do
+    if journal:add(record) then unsaved:set() end
+  end
+  return true
+end
+
+-- ---- recording -----------------------------------------------------------------------------------
+
+-- Returns the first line of a message, shortened at a character boundary.
+local function summarize(message)
+  local line = message:match "[^\n]*"
+  if #line <= MESSAGE_BYTES_MAX then return line end
+  return line:sub(1, MESSAGE_BYTES_MAX):gsub("[\192-\255][\128-\191]*$", "") .. "..."
+end
+
+local function find_repeated(new)
+  for _, old in ipairs((journal:list(NODE))) do
+    if old.kind == new.kind and old.subject == new.subject and old.app == new.app and old.code == new.code
+      and old.severity == new.severity and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS then
+      return old
+    end
+  end
+end
+
+local function complete_and_add(record)
+  local old = not record.id and find_repeated(record)
+  if old then
+    record.id, record.count, record.first_ms = old.id, old.count + 1, old.first_ms or old.time_ms
+  elseif not record.id then
+    serial = serial + 1
+    record.id = ("%s/%06d"):format(INCARNATION, serial)
+  end
+  return journal:add(record)
+end
+
+--- Records an event that this node has observed.
+---@param record table A partial record, which this function completes and retains; see README.md.
+function store.record(record)
+  record.node, record.count, record.message = NODE, 1, summarize(record.message)
+  record.time_ms, record.severity = record.time_ms or core.wall_ms(), record.severity or "info"
+  if not core.call_atomic(complete_and_add, record) then return end
+  unsaved:set()
+  store.share()
+end
+
+--- Waits until the records of earlier processes have been read.
+function store.wait_loaded() loaded:wait() end
+
+--- Tries for a short time to save and send all records.
+function store.flush()
+  task.with_timeout(SHUTDOWN_MS, task.scope, function()
+    for id in pairs(peers) do task.spawn(send, id) end
+    loaded:wait()
+    save()
+  end)
+end
+
+function store.start()
+  core.handle(TOPIC, receive)
+  core.spawn_work(save_loop)
+end
+
+return store

@@ -1,0 +1,125 @@
+-- Turns the records of all nodes into one list of events. See README.md for both formats.
+local core = require "moonkeeper.core"
+local Journal = require "moonkeeper.history.journal"
+
+local BYTES_MAX = 250 * 1024 -- The list must fit in one message between nodes.
+local FAILOVER_MS = 5000 -- A leader's loss is listed separately if no successor is elected in this time.
+local SAME_PROBLEM_MS = 30000 -- Reports of one problem by different nodes are merged within this time.
+
+local CAUSES = {
+  crash = "crashed", pause = "was paused", disk = "had a full, stalled or failed disk",
+  network = "lost contact with a majority", transfer = "gave up leadership",
+  unknown = "was lost for an unknown reason",
+}
+
+local timeline = {}
+
+local function to_event(record)
+  local event = { nodes = core.array { record.node } }
+  for name, value in pairs(record) do event[name] = value end
+  event.node, event.reason = nil, nil
+  return event
+end
+
+-- ---- leadership ----------------------------------------------------------------------------------
+
+-- Returns the list of { elected, lost } in term order. The leader's own account of its loss takes
+-- precedence over an exit proof, which also follows a shutdown or a disk failure.
+local function list_terms(records)
+  local terms, by_number = {}, {}
+  for _, record in ipairs(records) do
+    if record.source == "leader" and record.kind == "leader_elected" then
+      by_number[record.term] = { elected = record }
+      terms[#terms + 1] = by_number[record.term]
+    end
+  end
+  for _, record in ipairs(records) do
+    local term = record.source == "leader" and record.kind == "leader_lost" and by_number[record.term]
+    if term and (record.reason or not term.lost) then term.lost = record end
+  end
+  table.sort(terms, function(a, b) return a.elected.term < b.elected.term end)
+  return terms
+end
+
+-- If the leader never stepped down and a later process has replaced it, it must have crashed together with
+-- its guardian. This test uses terms, because the clocks of the nodes can differ.
+local function find_cause(term, first_terms)
+  if term.lost then return term.lost.cause end
+  return (first_terms[term.elected.subject] or 0) > term.elected.term and "crash" or "unknown"
+end
+
+local function explain(event, leader, cause)
+  event.cause, event.severity = cause, cause == "transfer" and "info" or "warning"
+  return ("%s %s"):format(leader, CAUSES[cause] or cause)
+end
+
+local function describe_election(term, previous, first_terms)
+  local event = to_event(term.elected)
+  event.nodes = core.array { event.subject }
+  event.message = ("%s became leader in term %d"):format(event.subject, event.term)
+  if previous then
+    event.previous = previous.elected.subject
+    local explanation = explain(event, event.previous, find_cause(previous, first_terms))
+    event.message = ("%s after %s (cause: %s)"):format(event.message, explanation, event.cause)
+  end
+  return event
+end
+
+local function describe_loss(lost)
+  local event = to_event(lost)
+  event.nodes = core.array { event.subject }
+  event.message = ("the leader %s (cause: %s)"):format(explain(event, event.subject, lost.cause), lost.cause)
+  return event
+end
+
+local function add_leader_events(records, events)
+  local terms, first_terms = list_terms(records), {}
+  for _, record in ipairs(records) do
+    if record.source == "leader" and record.kind == "first_term" then
+      first_terms[record.subject] = math.max(record.term, first_terms[record.subject] or 0)
+    end
+  end
+  for i, term in ipairs(terms) do
+    local successor = terms[i + 1]
+    events[#events + 1] = describe_election(term, terms[i - 1], first_terms)
+    if term.lost and (not successor or successor.elected.time_ms - term.lost.time_ms > FAILOVER_MS) then
+      events[#events + 1] = describe_loss(term.lost)
+    end
+  end
+end
+
+-- ---- other events --------------------------------------------------------------------------------
+
+local function add_other_events(records, events)
+  local problems = {} -- the latest event for each state of each problem
+  for _, record in ipairs(records) do
+    local key = record.source == "health"
+      and table.concat({ record.kind, record.severity, record.code, record.subject }, " ")
+    local same = problems[key]
+    if same and record.time_ms - same.time_ms <= SAME_PROBLEM_MS then
+      table.insert(same.nodes, record.node)
+      table.sort(same.nodes)
+    elseif record.source ~= "leader" then
+      events[#events + 1] = to_event(record)
+      if key then problems[key] = events[#events] end
+    end
+  end
+end
+
+--- Returns the events, oldest first. Sorts `records`.
+function timeline.build(records)
+  local events = {}
+  table.sort(records, Journal.is_before)
+  add_leader_events(records, events)
+  add_other_events(records, events)
+  table.sort(events, Journal.is_before)
+  local first, bytes = #events, 0
+  while first > 0 do
+    bytes = bytes + #core.msgpack.encode(events[first])
+    if bytes > BYTES_MAX then break end
+    first = first - 1
+  end
+  return table.move(events, first + 1, #events, 1, core.array {})
+end
+
+return timeline

@@ -1,0 +1,184 @@
+-- The event history: causes of leader changes, the other sources, limits and persistence.
+local t = require "moonkeeper.test"
+
+local DEPLOYED = "tests/scenarios/scripts/deployed"
+
+local function start(options)
+  t.requires "sim"
+  options = options or {}
+  options.event_history = true
+  local c = t.cluster(options)
+  c:start()
+  local leader = c:wait_leader(10000)
+  c:run_for(1000)
+  return c, leader, c:node(leader.id % c.n + 1)
+end
+
+local function name_of(node) return "n" .. node.id end
+
+-- Returns the events that a node knows and whose fields have the wanted values.
+local function find(node, wanted)
+  local found = {}
+  for _, event in ipairs(t.ok(node:eval 'return require("moonkeeper.core").request "events"').events) do
+    local matches = true
+    for name, value in pairs(wanted) do matches = matches and event[name] == value end
+    if matches then found[#found + 1] = event end
+  end
+  return found
+end
+
+local function wait_for(c, node, wanted)
+  for _ = 1, 60 do
+    local found = find(node, wanted)
+    if found[1] then return found[#found] end
+    c:run_for(500)
+  end
+  local messages = {}
+  for i, event in ipairs(find(node, {})) do messages[i] = event.message end
+  t.fail("the event did not occur; the history is:\n" .. table.concat(messages, "\n"))
+end
+
+t.describe("event history", function()
+  local faults = {
+    { "crash", "a process crash", function(c, id) c:crash(id) end },
+    { "transfer", "a transfer", function(c, id) t.ok(c:transfer(id % 3 + 1)) end },
+    { "transfer", "a shutdown", function(c, id) c:stop(id) end },
+    { "disk", "a stalled disk", function(c, id)
+      c:disk(id, "stall", { ms = 20000 })
+      t.ok(c:propose("kv", "set", { key = "a", value = 1 }))
+    end },
+    { "pause", "a pause", function(c, id) c:pause(id) end, function(c, id) c:resume(id) end },
+    { "network", "a partition", function(c, id) c:isolate(id) end, function(c) c:heal() end },
+    { "crash", "a host crash", function(c, id) c:crash(id, { host = true }) end,
+      function(c, id) c:restart(id) end },
+  }
+  for _, case in ipairs(faults) do
+    local cause, description, inject, repair = table.unpack(case)
+    t.it(("reports %s with the cause %s"):format(description, cause), function()
+      local c <close>, leader, other = start()
+      inject(c, leader.id)
+      if repair then
+        wait_for(c, other, { kind = "leader_elected", previous = name_of(leader), cause = "unknown" })
+        repair(c, leader.id)
+      end
+      wait_for(c, other, { kind = "leader_elected", previous = name_of(leader), cause = cause })
+      c:run_for(2000)
+      t.eq(#find(other, { previous = name_of(leader), cause = cause }), 1, "the cause must not change again")
+    end)
+  end
+
+  t.it("is available without a quorum and includes the nodes that are down", function()
+    local c <close>, leader, other = start()
+    other:eval 'mk.history.record("custom", "last words")'
+    wait_for(c, leader, { message = "last words" })
+    for id = 1, 3 do
+      if id ~= leader.id then c:crash(id, { host = true }) end
+    end
+    wait_for(c, leader, { kind = "leader_lost", subject = name_of(leader), cause = "network" })
+    wait_for(c, leader, { kind = "problem", code = "no_quorum", severity = "critical" })
+    t.eq(find(leader, { message = "last words" })[1].nodes, { name_of(other) })
+  end)
+
+  t.it("survives a power loss of all hosts", function()
+    local c <close>, leader = start()
+    leader:eval 'mk.history.record("custom", "before")'
+    c:run_for(2000)
+    for id = 1, 3 do c:crash(id, { host = true }) end
+    local other = c:node(leader.id % 3 + 1)
+    c:restart(other.id)
+    wait_for(c, other, { kind = "node_started", subject = name_of(other), count = 2 })
+    t.eq(#find(other, { message = "before" }), 1)
+  end)
+
+  t.it("is returned to a node that crashed before saving it", function()
+    local c <close>, leader, other = start()
+    c:run_for(5000)
+    other:eval 'mk.history.record("custom", "unsaved")'
+    wait_for(c, leader, { message = "unsaved" })
+    c:crash(other.id, { host = true })
+    c:restart(other.id)
+    wait_for(c, other, { message = "unsaved" })
+  end)
+
+  t.it("replaces a damaged file and reports a failure to save", function()
+    local c <close>, node = start { n = 1 }
+    c:run_for(2000)
+    t.ok(node:eval 'return mk.fs.write(".mk-history", "garbage")')
+    c:crash(1)
+    c:restart(1)
+    c:disk(1, "full", { of = "scripts" })
+    wait_for(c, node, { kind = "problem", code = "history_not_saved" })
+    c:disk(1, "ok")
+    wait_for(c, node, { kind = "problem_resolved", code = "history_not_saved" })
+  end)
+
+  t.it("collapses repetitions and problems that several nodes report", function()
+    local c <close>, leader, other = start()
+    for i = 1, 5 do leader:eval('mk.history.record("custom", "attempt " .. ..., { subject = "a" })', i) end
+    leader:eval 'mk.history.record("custom", "another subject", { subject = "b" })'
+    for _, node in ipairs(c:nodes()) do node:eval 'mk.health.report("key", { cause = "broken" })' end
+    c:run_for(2000)
+    local events = find(other, { kind = "custom" })
+    t.eq({ #events, events[1].count, events[1].message, events[2].count }, { 2, 5, "attempt 5", 1 })
+    events = find(other, { code = "app_report" })
+    t.eq({ #events, events[1].nodes, events[1].app }, { 1, { "n1", "n2", "n3" }, "eval" })
+  end)
+
+  t.it("is bounded, and a noisy app displaces only its own events", function()
+    local c <close>, node = start { n = 1 }
+    node:eval [[for i = 1, 500 do
+      mk.history.record("noise", ("é"):rep(1000), { subject = tostring(i) })
+      mk.task.sleep(2)
+    end]]
+    c:run_for(2000)
+    local noise = find(node, { kind = "noise" })
+    t.lt(#noise, 500)
+    t.eq({ noise[#noise].subject, utf8.len(noise[1].message) }, { "500", 202 })
+    t.eq(#find(node, { kind = "leader_elected" }), 1)
+    t.lt(node:eval 'return #mk.fs.read ".mk-history"', 193 * 1024)
+  end)
+
+  t.it("lists singleton moves and membership changes", function()
+    local c <close>, leader, other = start { spares = 1 }
+    local source = 'singleton = mk.singleton("vip", function() end) return true'
+    other:eval(source)
+    wait_for(c, leader, { kind = "singleton_acquired", subject = "vip" })
+    leader:eval(source)
+    other:eval "singleton:stop()"
+    wait_for(c, other, { message = name_of(leader) .. " acquired the singleton vip" })
+    t.eq(wait_for(c, leader, { kind = "singleton_released" }).nodes, { name_of(other) })
+    t.ok(c:add(4))
+    wait_for(c, c:node(4), { kind = "singleton_released" })
+    t.eq(#find(leader, { kind = "member_added", subject = "n4" }), 1)
+  end)
+
+  t.it("lists failed and skipped cron runs", function()
+    local jobs = { { name = "slow", schedule = "@yearly", argv = { "job" } } }
+    local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    c:program("job", { run_ms = 2000, code = 3 })
+    for _ = 1, 2 do
+      t.ok(leader:eval 'return mk.kv.create("cron/requests/slow/", true)')
+      c:run_for(500)
+    end
+    wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
+    t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
+  end)
+
+  t.it("lists each step of a deployment once", function()
+    local c <close>, _, other = start()
+    c:allow_errors()
+    c:set_wall(nil, 1800000000000) -- The order of events from different nodes depends on their clocks.
+    for _, label in ipairs { "a", "b" } do
+      t.ok(c:deploy("app", DEPLOYED, { config = { label = label }, trial_ms = 100 }))
+    end
+    t.eq(c:deploy("app", "tests/scenarios/scripts/broken.lua", { trial_ms = 100 }), nil)
+    t.ok(c:rollback "app")
+    c:run_for(100)
+    t.ok(c:remove_app "app")
+    c:run_for(1000)
+    local kinds = {}
+    for i, event in ipairs(find(other, { source = "deployment" })) do kinds[i] = event.kind end
+    t.eq(table.concat(kinds, " "), ("deploy_started deploy_succeeded "):rep(2)
+      .. "deploy_started deploy_failed rollback app_removed")
+  end)
+end)
