@@ -419,8 +419,13 @@ void election_receive_vote(struct raft *r, const struct raft_message *m)
     if (m->term == 0) {
         return; /* there is no election in term 0 */
     }
-    if (m->vote.exit_proof.node_id != 0) {
-        lease_on_exit_proof(r, &m->vote.exit_proof);
+    const struct raft_exit_proof *proof = &m->vote.exit_proof;
+    if (proof->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {
+        /* This node has restarted and may have the only electable log. It cannot verify the proof,
+         * so it accepts one from a member but not from an unauthenticated exit notice. */
+        r->exit_proof = *proof;
+    } else if (proof->node_id != 0) {
+        lease_on_exit_proof(r, proof);
     }
     if (m->vote.prevote) {
         receive_prevote(r, m);

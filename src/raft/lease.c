@@ -81,10 +81,6 @@ bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation
 
 void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 {
-    if (c->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {
-        r->exit_proof = *c; /* This node has restarted and may have the only electable log. */
-        return;
-    }
     if (!r->options.fast_failover || !matches_promise(r, c)) {
         return;
     }
