@@ -54,6 +54,14 @@ static void singleton_keys_require_programs(void **state)
     assert_true(has_permission("lock", "write", "lock/singletons/0001"));
 }
 
+static void locks_of_tasks_require_programs(void **state)
+{
+    (void)state;
+    assert_false(has_permission("lock", "write", "lock/tasks/7/0001"));
+    assert_true(has_permission("programs", "write", "lock/tasks/7/0001"));
+    assert_true(has_permission("lock backup", "write", "lock/backup/0001"));
+}
+
 static const char *denial_message(const struct user *user, const char *word, const char *argument)
 {
     static struct errmsg errmsg;
@@ -125,6 +133,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(permission_matches_by_prefix),
         cmocka_unit_test(singleton_keys_require_programs),
+        cmocka_unit_test(locks_of_tasks_require_programs),
         cmocka_unit_test(denial_names_required_permission),
         cmocka_unit_test(invalid_permission_is_reported),
         cmocka_unit_test(token_is_identified_by_its_secret),
