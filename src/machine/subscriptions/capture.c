@@ -73,7 +73,8 @@ static uint64_t backlog_room(const struct subscription *s, const struct matched_
 }
 
 /* Returns the number of bytes that the changes may add to the state. A command can always reuse
- * the space that it has freed. */
+ * the space that it has freed. Any writer can cause deletions, so they leave half of the quota
+ * reserve for scripts. */
 static uint64_t quota_room(const struct state *state, const struct matched_changes *m,
                            const struct subscriptions_write *write)
 {
@@ -81,8 +82,12 @@ static uint64_t quota_room(const struct state *state, const struct matched_chang
     if (quota == NULL) {
         return UINT64_MAX;
     }
-    bool uses_reserve = write->uses_reserve || !m->has_set;
-    uint64_t limit = uses_reserve ? quota->reserve_limit_bytes : quota->limit_bytes;
+    uint64_t limit = quota->limit_bytes;
+    if (write->uses_reserve && m->has_set) {
+        limit = quota->reserve_limit_bytes;
+    } else if (!m->has_set) {
+        limit += (quota->reserve_limit_bytes - limit) / 2;
+    }
     uint64_t used = state_charged_bytes(state);
     return larger(larger(limit, write->before_bytes), used) - used;
 }

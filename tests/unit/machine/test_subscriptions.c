@@ -93,6 +93,21 @@ static void backlog_counts_against_the_quota(void **ctx)
     assert_int_equal(status(h, "bytes"), 0);
 }
 
+static void deletions_leave_quota_reserve_for_scripts(void **ctx)
+{
+    struct host *h = *ctx;
+    struct machine_quota quota = {.limit_bytes = 20000, .reserve_limit_bytes = 30000};
+    h->quota = &quota;
+    uint64_t count = fill(h, "{prefix='b/' .. ('x'):rep(500), value=1}");
+    run(h, "subscribe", "{name='s', prefix='b/'}");
+    run(h, "subscribe", "{name='s2', prefix='b/'}");
+    for (uint64_t i = 0; i < count; i++) {
+        run(h, "delete_range", "{prefix='b/', limit=1}");
+    }
+    assert_true(status(h, "bytes") > 0);
+    run(h, "set", "{key='c', value=('x'):rep(4000), reserve=true}");
+}
+
 static void largest_lease_expires_under_all_subscriptions(void **ctx)
 {
     struct host *h = *ctx;
@@ -199,6 +214,7 @@ int main(void)
         TEST(other_keys_stay_on_the_fast_path),
         TEST(full_backlog_rejects_writes_but_not_deletes),
         TEST(backlog_counts_against_the_quota),
+        TEST(deletions_leave_quota_reserve_for_scripts),
         TEST(largest_lease_expires_under_all_subscriptions),
         TEST(acknowledgment_does_not_hide_a_growing_gap),
         TEST(acknowledgments_are_fenced),
