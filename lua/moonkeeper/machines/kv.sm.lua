@@ -795,6 +795,28 @@ local function delete_range(st, args, meta, changed)
   return { deleted = deleted, previous = previous, more = more, index = meta.index }
 end
 
+-- { prefix =, limit = }: deletes the fences whose names have the prefix, so that they accept any issued
+-- token again and no longer count against the quota. The reply has more = true if fences remain. Only
+-- administrators and scripts can use this command.
+local function delete_fences(st, args, meta)
+  only(args, "prefix limit")
+  if type(args.prefix) ~= "string" then
+    reject("prefix must be a string, not a " .. type(args.prefix))
+  end
+  local limit, deleted, more = check_limit(args.limit, DELETE_MAX, DELETE_MAX), mk.array({}), false
+  for name in mk.range(st.fences, parse_range(args)) do
+    more = #deleted == limit
+    if more then
+      break
+    end
+    deleted[#deleted + 1] = name
+  end
+  for i = 1, #deleted do
+    st.fences[deleted[i]] = nil
+  end
+  return { deleted = deleted, more = more, index = meta.index }
+end
+
 -- { revision = }: makes all nodes reject reads at older revisions.
 local function compact(st, args, meta)
   only(args, "revision")
@@ -1068,6 +1090,7 @@ return {
     txn = txn,
     compact = compact,
     fence = fence,
+    delete_fences = delete_fences,
     lease_grant = lease_grant,
     lease_keep = lease_keep,
     lease_revoke = lease_revoke,

@@ -198,6 +198,22 @@ static void fence_accepts_only_newest_token(void **ctx)
     assert_rejected(h, "kv", "fence", "{name='x', token=0}", ERR_REJECTED, "positive integer");
 }
 
+static void deleted_fences_release_their_space(void **ctx)
+{
+    struct host *h = *ctx;
+    assert_applies(h, "kv", "fence", "{name='a0', token=1}", "{index=2}");
+    struct state_hash before = state_hash(h->state);
+    assert_applies(h, "kv", "fence", "{name='a/1', token=2}", "{index=3}");
+    assert_applies(h, "kv", "fence", "{name='a/2', token=2}", "{index=4}");
+    assert_applies(h, "kv", "delete_fences", "{prefix='a/', limit=1}",
+                   "{deleted=[\"a/1\"],index=5,more=true}");
+    assert_applies(h, "kv", "delete_fences", "{prefix='a/'}",
+                   "{deleted=[\"a/2\"],index=6,more=false}");
+    struct state_hash after = state_hash(h->state);
+    assert_memory_equal(&before, &after, sizeof before);
+    assert_rejected(h, "kv", "delete_fences", "{}", ERR_REJECTED, "prefix must be a string");
+}
+
 static void created_keys_are_in_log_order(void **ctx)
 {
     struct host *h = *ctx;
@@ -295,6 +311,7 @@ int main(void)
         TEST(leases_expire_in_deadline_order_in_batches),
         TEST(keys_per_lease_are_limited),
         TEST(fence_accepts_only_newest_token),
+        TEST(deleted_fences_release_their_space),
         TEST(created_keys_are_in_log_order),
         TEST(bad_leases_are_rejected_with_a_reason),
         TEST(client_can_choose_lease_id),
