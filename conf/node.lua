@@ -128,7 +128,7 @@ return {
     proposal_bytes = 1600 * 1024, -- maximum command size, up to 2 MiB
     pending = 65536, -- commands and reads in progress
     history_bytes = 16 * 1024 * 1024, -- key changes retained for watches and historical reads
-    range_bytes = 256 * 1024 * 1024, -- memory for range reads in progress
+    range_bytes = 128 * 1024 * 1024, -- memory for range reads in progress
     cache_bytes = 16 * 1024 * 1024, -- in-memory log cache for replication
     segment_bytes = 8 * 1024 * 1024, -- size of a log segment file
     clients = 1024, -- connections; also bounded by the open file limit (ulimit -n)

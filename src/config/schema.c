@@ -85,7 +85,7 @@ static const struct setting limits_settings[] = {
             "bytes of recent key changes retained for watches and reads at older revisions",
             .def = "16777216", .min = 64 << 10, .max = 1 << 30, .simulated = true),
     SETTING("range_bytes", INTEGER, limits.range_bytes,
-            "memory budget for range reads in progress, in bytes", .def = "268435456",
+            "memory budget for range reads in progress, in bytes", .def = "134217728",
             .min = 1 << 20, .max = INT64_C(1) << 36, .simulated = true),
     SETTING("segment_bytes", INTEGER, limits.segment_bytes, "size of a log segment file in bytes",
             .def = "8388608", .min = 64 << 10, .max = 1 << 30, .simulated = true),

@@ -101,7 +101,7 @@ struct node_options {
     uint32_t pending_max;     /* Maximum pending proposals and reads. Default: 65,536. */
     uint32_t proposal_bytes_max; /* 0: 1600 KiB */
     uint64_t history_bytes_max;  /* retained kv changes; 0: 16 MiB */
-    uint64_t range_bytes_max;    /* memory for range reads; 0: 256 MiB */
+    uint64_t range_bytes_max;    /* memory for range reads; 0: 128 MiB */
     uint64_t cache_bytes_max;    /* log bodies kept in memory for followers; 0: 16 MiB */
     uint64_t memory_bytes;       /* memory available to the process, for warnings; 0: unknown */
     uint64_t session_ttl_ms;     /* Tests only; must match on all nodes. Default: one hour. */

@@ -124,6 +124,7 @@ static size_t free_or_defer(struct lifetime *l, struct object *o, uint64_t epoch
 
 void lifetime_retire(struct lifetime *l, struct object *o)
 {
+    l->retained_total_bytes += lifetime_is_shared(l, o) ? o->size_bytes : 0;
     free_or_defer(l, o, l->epoch);
 }
 

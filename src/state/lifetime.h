@@ -40,7 +40,8 @@ struct lifetime {
     struct retired_tree_list retired_trees;
     struct pool pool;
     uint64_t object_bytes;
-    uint64_t metadata_bytes; /* Bookkeeping memory. */
+    uint64_t metadata_bytes;       /* Bookkeeping memory. */
+    uint64_t retained_total_bytes; /* Sum of all objects that were retired while shared. */
 };
 
 void lifetime_init(struct lifetime *l);

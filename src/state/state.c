@@ -84,6 +84,11 @@ uint64_t state_memory_bytes(const struct state *s)
            s->undo_capacity * sizeof s->undo[0];
 }
 
+uint64_t state_retained_total_bytes(const struct state *s)
+{
+    return s->lifetime.retained_total_bytes;
+}
+
 /* --- Writing --- */
 
 void state_set_listener(struct state *s, const struct state_listener *listener)

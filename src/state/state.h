@@ -139,6 +139,9 @@ uint64_t state_charged_bytes(const struct state *s);
 /* Estimates memory usage, including tree nodes, snapshots and garbage. The value differs between
  * nodes, so use it only for metrics. */
 uint64_t state_memory_bytes(const struct state *s);
+/* Returns the total size of all records and tree nodes that were replaced while a snapshot
+ * referenced them. The value never decreases, and differs between nodes. */
+uint64_t state_retained_total_bytes(const struct state *s);
 
 /* ---- Ordered iteration ----------------------------------------------------------------------- */
 

@@ -123,6 +123,42 @@ t.describe("a cursor", function()
     ]], { history_bytes = 64 << 10, range_bytes = 1 << 20 }), "expired")
   end, SIM)
 
+  t.it("shares limits.range_bytes with older cursors", function()
+    local open = eval([[
+      for i = 1, 2 do assert(mk.kv.set(key_of(i), ("x"):rep(300000))) end
+      local pages, open = {}, 0
+      for i = 1, 50 do
+        assert(mk.kv.set("other", ("x"):rep(100000)))
+        local page = assert(cursor.open { prefix = "k/" }).page
+        pages[i] = { page.cursor, page.offset }
+      end
+      for _, page in ipairs(pages) do
+        if require("moonkeeper.core").request("range_next", table.unpack(page)) then open = open + 1 end
+      end
+      return open
+    ]], { range_bytes = 1 << 20 })
+    t.ok(open >= 5 and open <= 11, open .. " cursors retain 100 kB each")
+  end, SIM)
+
+  t.it("does not make an entry that exceeds the history available to watches", function()
+    local replies = eval [[
+      local request = require("moonkeeper.core").request
+      for i = 1, 17 do assert(mk.kv.set(key_of(i), ("x"):rep(1000000))) end
+      local _ <close> = assert(cursor.open { prefix = "k/", prepare = true })
+      local first = assert(mk.kv.set("k/a", ("x"):rep(300000))).index
+      assert(mk.kv.set("k/b", 1))
+      local large = assert(mk.kv.delete_range "k/").index
+      local replies = {}
+      for from = first, large do
+        local reply = assert(request("changes", "k/", from, 0))
+        replies[#replies + 1] = { reply.changes and #reply.changes or "compacted",
+          (reply.next or reply.compacted) - from }
+      end
+      return replies
+    ]]
+    t.eq(replies, { { 1, 1 }, { 1, 1 }, { "compacted", 1 } })
+  end, SIM)
+
   t.it("fails instead of skipping a page when a request is repeated", function()
     t.eq(eval [[
       fill(2100, 0)

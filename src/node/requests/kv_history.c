@@ -15,8 +15,9 @@ enum {
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
-    VISITED_MAX = 50000,      /* Includes the changes of other keys. */
-    LAST_BYTES_MAX = 4 << 20, /* Limit on changes stored in a snapshot. */
+    VISITED_MAX = 50000,        /* Includes the changes of other keys. */
+    LAST_BYTES_MAX = 4 << 20,   /* Limit on changes stored in a snapshot. */
+    ENTRY_BYTES_MAX = 16 << 20, /* Limit on one entry's changes, unless the history is larger. */
 };
 
 /* Header of a stored change. */
@@ -270,12 +271,30 @@ static bool has_prefix(struct bytes key, struct bytes prefix)
            (key.size >= prefix.size && memcmp(key.data, prefix.data, prefix.size) == 0);
 }
 
-/* Adds a change if it matches the query. Returns false if the reply is full. */
-static bool scan_change(struct history_scan *r, const struct kv_change *change)
+/* Returns true if an entry would have been evicted at once had no cursor pinned it, as after the
+ * deletion of many large values. Copying it into a reply would stall the node. `change` is the
+ * entry's first change, and `rest` is the position after it. */
+static bool is_oversized(const struct kv_history *h, struct kv_change change,
+                         struct kv_history_position rest)
+{
+    if (h->bytes <= h->bytes_max) {
+        return false;
+    }
+    const raft_index index = change.index;
+    uint64_t bytes = 0;
+    do {
+        bytes += change.key.size + change.before.size + change.after.size;
+    } while (kv_history_next(&rest, &change) && change.index == index);
+    return bytes > h->bytes_max && bytes > ENTRY_BYTES_MAX;
+}
+
+/* Adds a change if it matches the query. Returns false if the reply must end before it. */
+static bool scan_change(struct history_scan *r, const struct kv_change *change,
+                        struct kv_history_position rest)
 {
     bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
                    ++r->visited > VISITED_MAX;
-    if (is_full && r->last != change->index) {
+    if (r->last != change->index && (is_full || is_oversized(r->history, *change, rest))) {
         r->next = change->index;
         return false;
     }
@@ -309,23 +328,30 @@ void kv_history_write_empty(raft_index next, struct buffer *out)
     write_changes(out, 0, (struct bytes){0}, next);
 }
 
+static void write_compacted(raft_index first, struct buffer *out)
+{
+    write_map(out, 1);
+    write_u64_field(out, "compacted", first);
+}
+
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out)
 {
     struct kv_history *h = &n->history;
     struct history_scan r = {.q = q, .history = h};
     if (q->from < h->first) {
-        write_map(out, 1);
-        write_u64_field(out, "compacted", h->first);
+        write_compacted(h->first, out);
         return true;
     }
     struct kv_history_position at = kv_history_seek(h, q->from);
     struct kv_change change;
     bool has_room = true;
     while (has_room && kv_history_next(&at, &change)) {
-        has_room = scan_change(&r, &change);
+        has_room = scan_change(&r, &change, at);
     }
     bool has_reply = r.count > 0 || !has_room;
-    if (has_reply) {
+    if (!has_room && r.last == 0) { /* The first entry is oversized. */
+        write_compacted(r.next + 1, out);
+    } else if (has_reply) {
         write_changes(out, r.count, buffer_bytes(&r.changes),
                       r.next != 0 ? r.next : n->apply.last_applied + 1);
     }

@@ -66,9 +66,10 @@ void kv_history_load_last(struct node *n, struct bytes last_changes);
 
 /* kv_history_read() appends {changes = [{index, key, after, before}, ...], next} for keys with the
  * prefix, starting at index `from`. next is the index at which to resume. before or after is
- * omitted if the key did not exist at that point. If the range has been evicted, the function
- * appends {compacted} with the first available index. If there are no changes yet, it returns false
- * and appends nothing. The list is empty if a long run of changes had no match. */
+ * omitted if the key did not exist at that point. If the range has been evicted, or begins with an
+ * entry that is larger than the history, the function appends {compacted} with the first available
+ * index. If there are no changes yet, it returns false and appends nothing. The list is empty if a
+ * long run of changes had no match. */
 struct kv_history_query {
     raft_index from;
     struct bytes prefix;

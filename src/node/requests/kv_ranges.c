@@ -28,7 +28,7 @@ struct kv_cursor {
     struct kv_scan scan;
     uint64_t charged_bytes;
     struct share_claim claim;
-    uint64_t initial_garbage_bytes; /* estimate_garbage_bytes() when the cursor was opened */
+    uint64_t retained_total_bytes; /* state_retained_total_bytes() when the cursor was opened */
 };
 
 /* ---- Lifetime -------------------------------------------------------------------------------- */
@@ -122,17 +122,22 @@ static uint64_t estimate_garbage_bytes(const struct state *s)
     return total > live ? total - live : 0;
 }
 
+/* Replaced data and excess history share one budget. Both are freed incrementally, so the totals
+ * remain high for some time after a cursor is closed. A cursor is therefore closed only if it can
+ * account for half of the budget, counting the data that newer cursors keep alive. */
 void kv_ranges_round(struct node *n)
 {
     struct kv_history *h = &n->history;
-    uint64_t budget = n->options.range_bytes_max, garbage = estimate_garbage_bytes(n->state);
-    bool history_is_full = h->bytes > h->bytes_max + budget;
+    uint64_t budget = n->options.range_bytes_max, retained = state_retained_total_bytes(n->state);
+    uint64_t excess_history = h->bytes > h->bytes_max ? h->bytes - h->bytes_max : 0;
+    bool is_over_budget = estimate_garbage_bytes(n->state) + excess_history > budget;
     raft_index pinned = KV_HISTORY_UNPINNED;
     struct kv_cursor *next;
     for (struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
-        if ((history_is_full && kv_history_blocks_eviction(h, c->revision + 1)) ||
-            garbage > c->initial_garbage_bytes + budget) {
+        if (is_over_budget &&
+            (retained - c->retained_total_bytes > budget / 2 ||
+             (excess_history > budget / 2 && kv_history_blocks_eviction(h, c->revision + 1)))) {
             free_cursor(n, c);
             node_request_round(n); /* The next cursor may also exceed the budget. */
         } else if (c->revision + 1 < pinned) {
@@ -210,7 +215,7 @@ static struct kv_cursor *new_cursor(struct node *n, const struct machine_query *
     c->deadline_us = node_now(n) + KV_CURSOR_SECONDS * UINT64_C(1000000);
     c->args = slice_copy(query->args);
     c->is_list = bytes_is(query->name, "list");
-    c->initial_garbage_bytes = estimate_garbage_bytes(n->state);
+    c->retained_total_bytes = state_retained_total_bytes(n->state);
     TAILQ_INSERT_TAIL(&n->ranges.cursors, c, link);
     return c;
 }

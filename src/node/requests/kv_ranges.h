@@ -2,7 +2,7 @@
  *
  * A read that needs more than one step or one page keeps a cursor, which pins a snapshot of the
  * state and the history after its revision. options.range_bytes_max limits the memory of all
- * cursors, and separately the replaced data that they keep alive.
+ * cursors, and separately the replaced data and history that they keep alive.
  *
  * A prepared cursor serves a range within a transaction. State machines cannot read the history,
  * which differs between nodes, and cannot work in slices. The client therefore prepares the range
