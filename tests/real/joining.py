@@ -110,6 +110,9 @@ class Joining(unittest.TestCase):
         wait_until(lambda: third.status().get("leader"), 20, "the node to rejoin")
         self.assertNotIn(token.split("@")[0], third.log())
         self.assertFalse(os.path.exists(os.path.join(third.data(), "join")))
+        fourth = self.join(token)  # The token from init admits only two hosts.
+        self.assertEqual(fourth.process.wait(20), ERROR)
+        self.assertIn("used up", fourth.log())
 
     def test_join_rejects_an_invalid_name(self):
         token = self.bootstrap()[1]
