@@ -54,9 +54,9 @@ return {
   tokens = false,
   open_metrics = false, -- If true, /metrics requires no token.
 
-  -- Additional accepted values of the HTTP Host header, such as the name of a reverse proxy. The
-  -- node's addresses, its host name and localhost are always accepted. Requests for other names are
-  -- rejected, except for health checks.
+  -- Additional names of the HTTP listener, such as the name of a load balancer. The generated
+  -- certificate lists them along with the node's addresses, its host name and localhost. Unless both
+  -- TLS and tokens are in use, requests for other names are rejected, except for health checks.
   -- http_names = { "moon.example.com" },
 
   -- Proxies for HTTP requests made by scripts. Default: the environment variables of the same

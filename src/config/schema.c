@@ -136,7 +136,8 @@ const struct setting config_schema[] = {
             .def = "\"127.0.0.1:7119\"", .is_flag = true),
     SETTING(
         "http_names", NAMES, http_names,
-        "host names accepted in HTTP requests, in addition to the node's addresses and host name",
+        "additional host names for the generated certificate and, without TLS or tokens, for the "
+        "Host header of HTTP requests",
         .max = 64),
     SETTING("http_proxy", TEXT, http_proxy,
             "proxy for HTTP requests from scripts; defaults to the environment variable"),

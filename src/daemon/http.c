@@ -431,22 +431,30 @@ static const struct daemon_http_path *find_route(const char *path)
     return NULL;
 }
 
+/* Health checks, which are the public routes, also accept OPTIONS, HAProxy's default method. */
+static bool allows_method(const struct daemon_http_path *route, enum http_method method)
+{
+    return method == route->method || (method == HTTP_HEAD && route->method == HTTP_GET) ||
+           (method == HTTP_OPTIONS && route->permission == NULL);
+}
+
 static void dispatch_route(struct daemon_http *h, struct http_call *call,
                            const struct http_request *request, const struct daemon_http_path *route)
 {
-    if (request->method != route->method &&
-        (request->method != HTTP_HEAD || route->method != HTTP_GET)) {
+    if (!allows_method(route, request->method)) {
         http_fail(call, 405, ERR_INVALID, "method not allowed");
     } else if (daemon_http_check_parameters(call, request, route->parameters)) {
         route->handle(h, call, request);
     }
 }
 
-/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was
- * rejected. */
+/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was rejected.
+ * With TLS and tokens, a rebound name fails certificate verification and has no credentials, so any
+ * name is accepted, including those that reverse proxies send. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
-    if (http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
+    bool is_secured = strcmp(h->scheme, "https") == 0 && h->access->requires_tokens;
+    if (is_secured || http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
         return true;
     }
     http_fail(call, 403, ERR_INVALID,

@@ -516,6 +516,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     if (call->request != NULL) {
         ASSERT(call->server != NULL);
         struct bufferevent *stream = request_stream(call->request);
+        http_set_header(call, "X-Accel-Buffering", "no"); /* nginx buffers responses by default. */
         /* Replace the idle timeout with TCP keepalive. */
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
         socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
