@@ -116,6 +116,12 @@ static const char *transport_duplicate(void *ctx, uint64_t peer)
     return d->links_transport.duplicate(d->links_transport.ctx, peer);
 }
 
+static void list_foreign_hosts(void *ctx, struct buffer *out)
+{
+    const struct daemon *d = ctx;
+    d->links_transport.list_foreign_hosts(d->links_transport.ctx, out);
+}
+
 static void request_round_end(void *ctx)
 {
     struct daemon *d = ctx;
@@ -402,6 +408,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
                                            .set_peers = transport_set_peers,
                                            .round_trip_us = transport_round_trip,
                                            .duplicate = transport_duplicate,
+                                           .list_foreign_hosts = list_foreign_hosts,
                                            .error = transport_error};
     const struct node_ports ports = {
         .clock = &d->clock,

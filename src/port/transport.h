@@ -37,6 +37,9 @@ struct transport_port {
     /* Describes a second process that claims to be peer, or returns NULL if there is none. The
      * string is valid until the next event. Optional. */
     const char *(*duplicate)(void *ctx, uint64_t peer);
+    /* Appends a comma-separated list of the hosts from which nodes outside this cluster keep
+     * connecting. Optional. */
+    void (*list_foreign_hosts)(void *ctx, struct buffer *out);
 };
 
 struct transport_error {

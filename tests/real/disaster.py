@@ -69,6 +69,15 @@ class Disaster(unittest.TestCase):
             host.start()
         self.assert_recovered()
 
+    def test_host_initialized_again_warns_about_its_former_cluster(self):
+        first, *others = self.hosts.nodes
+        self.lose([first])
+        self.init(first)
+        first.start()
+        wait_until(lambda: all(host.host in first.moonkeeper("status").stdout for host in others), 30,
+                   "a warning that names both hosts")
+        self.assertIn("another cluster", self.run_on(first, "status"))
+
     def test_new_data_directory_is_owned_by_the_service_user(self):
         """The node also runs as that user when root starts it."""
         first, second, third = self.hosts.nodes

@@ -106,6 +106,24 @@ static void log_warning(struct link_in *i, const char *message, enum err e, cons
     }
 }
 
+static void record_foreign_host(const struct link_in *i)
+{
+    char text[ADDRESS_TEXT_MAX];
+    struct address source;
+    if (address_parse(socket_address_text(&i->source, text), 0, &source, NULL) == ERR_OK) {
+        foreign_hosts_record(&i->links->foreign_hosts, source.host, links_now_us(i->links));
+    }
+}
+
+/* A member of another cluster closes the connection as soon as it sees this node's key, so its own
+ * unknown key is the only evidence. Port scanners and TCP health checks present no key. */
+static bool has_unknown_key(const struct link_in *i)
+{
+    uint8_t key[HANDSHAKE_KEY_BYTES];
+    return tls_stream_key(i->stream.tls, key) &&
+           link_auth_check_key(i->links, &i->stream, 0) == ERR_DENIED;
+}
+
 static void write_queue(struct link_in *i)
 {
     enum err e = frame_queue_send(&i->queue, &i->stream);
@@ -189,6 +207,9 @@ static void accept_peer(struct link_in *i)
 
 static void reject_peer(struct link_in *i, enum err e, const struct errmsg *errmsg)
 {
+    if (e == ERR_WRONG_CLUSTER) {
+        record_foreign_host(i);
+    }
     log_warning(i, "handshake rejected", e, errmsg->text);
     send_handshake_reply(i, e, errmsg);
     link_in_close(i);
@@ -265,6 +286,9 @@ static void authenticate(struct link_in *i, struct bytes frame)
         return;
     }
     if (e != ERR_OK && (proof != LINK_PROOF_VALID || links_self(l)->cluster_id != 0)) {
+        if (has_unknown_key(i)) {
+            record_foreign_host(i);
+        }
         deny(i, ERR_DENIED,
              "unknown key. If the accepting node missed membership changes, run moonkeeper join "
              "--refresh there. New nodes need the same secret. After restore or recover, empty "
@@ -387,6 +411,9 @@ static void receive_frames(struct link_in *i)
     }
     if (e == ERR_UNREACHABLE && !is_authenticated(i) && i->stream.tls != NULL) {
         log_warning(i, "connection closed: no handshake", e, tls_stream_error(i->stream.tls));
+        if (has_unknown_key(i)) {
+            record_foreign_host(i);
+        }
     }
     if (e != ERR_OK) {
         link_in_close(i);

@@ -177,6 +177,12 @@ static const char *find_duplicate(void *ctx, uint64_t peer)
     return o != NULL ? dial_back_report(o) : NULL;
 }
 
+static void list_foreign_hosts(void *ctx, struct buffer *out)
+{
+    const struct links *l = ctx;
+    foreign_hosts_list(&l->foreign_hosts, links_now_us(l), out);
+}
+
 struct transport_port links_transport(struct links *l)
 {
     return (struct transport_port){.ctx = l,
@@ -187,6 +193,7 @@ struct transport_port links_transport(struct links *l)
                                    .set_peers = set_peers,
                                    .round_trip_us = round_trip_us,
                                    .duplicate = find_duplicate,
+                                   .list_foreign_hosts = list_foreign_hosts,
                                    .error = get_link_error};
 }
 

@@ -9,6 +9,7 @@
 #include "base/log_limit.h"
 #include "base/rng.h"
 #include "net/listener.h"
+#include "net/peer/foreign_hosts.h"
 #include "net/peer/frames.h"
 #include "net/peer/links.h"
 #include "net/peer/window.h"
@@ -185,6 +186,7 @@ struct links {
     uint64_t handshake_used_us; /* Time used in the current slice. */
     bool handshakes_paused;
     struct socket_address last_handshake_source;
+    struct foreign_hosts foreign_hosts;
     struct log_limit warnings; /* rate limit for inbound connection warnings */
     uint8_t scratch[FRAME_SCRATCH_BYTES];
 };

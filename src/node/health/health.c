@@ -45,6 +45,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     check_state,
     health_check_disk,
     health_check_links,
+    health_check_foreign_peers,
     health_check_quorum,
     health_check_log,
     health_check_scripts,

@@ -69,6 +69,7 @@ void health_on_report(struct node *n, raft_id from, struct bytes params);
 /* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */
 bool health_has_leader(struct node *n);
 void health_check_links(struct node *n, struct problems *out);
+void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);
 void health_check_clock(struct node *n, struct problems *out);
 

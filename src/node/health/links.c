@@ -130,6 +130,22 @@ void health_check_links(struct node *n, struct problems *out)
     }
 }
 
+void health_check_foreign_peers(struct node *n, struct problems *out)
+{
+    const struct transport_port *t = n->ports.transport;
+    struct buffer hosts = {0};
+    if (t->list_foreign_hosts != NULL && is_in_service(n)) {
+        t->list_foreign_hosts(t->ctx, &hosts);
+    }
+    if (hosts.size > 0) {
+        problems_add(out, PROBLEM_FOREIGN_PEER, "",
+                     "unknown nodes keep connecting from %s; they probably belong to another "
+                     "cluster that has a member at this node's address",
+                     buffer_text(&hosts));
+    }
+    buffer_close(&hosts);
+}
+
 /* ---- quorum --------------------------------------------------------------------------------- */
 
 /* The counts include this node. */
