@@ -110,21 +110,21 @@ const char *address_text(const struct address *a, char out[ADDRESS_TEXT_MAX])
     return out;
 }
 
+bool socket_address_is_loopback(const struct socket_address *a)
+{
+    if (a->storage.ss_family == AF_INET) {
+        const struct sockaddr_in *in = (const struct sockaddr_in *)&a->storage;
+        return ntohl(in->sin_addr.s_addr) >> 24 == 127;
+    }
+    const struct sockaddr_in6 *in6 = (const struct sockaddr_in6 *)&a->storage;
+    return IN6_IS_ADDR_LOOPBACK(&in6->sin6_addr);
+}
+
 bool address_is_loopback(const struct address *a)
 {
     struct socket_address s;
-    if (is_path(a)) {
-        return true;
-    }
-    if (address_resolve_numeric(a, &s) != ERR_OK) {
-        return false;
-    }
-    if (s.storage.ss_family == AF_INET) {
-        const struct sockaddr_in *in = (const struct sockaddr_in *)&s.storage;
-        return ntohl(in->sin_addr.s_addr) >> 24 == 127;
-    }
-    const struct sockaddr_in6 *in6 = (const struct sockaddr_in6 *)&s.storage;
-    return IN6_IS_ADDR_LOOPBACK(&in6->sin6_addr);
+    return is_path(a) ||
+           (address_resolve_numeric(a, &s) == ERR_OK && socket_address_is_loopback(&s));
 }
 
 /* ---- resolving ---- */

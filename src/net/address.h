@@ -33,6 +33,9 @@ struct socket_address {
     socklen_t size;
 };
 
+/* Returns true if an IPv4 or IPv6 address is a loopback address. */
+bool socket_address_is_loopback(const struct socket_address *a);
+
 /* Resolves an IP address or "localhost" without blocking. Returns ERR_NOT_FOUND if DNS is
  * needed. */
 enum err address_resolve_numeric(const struct address *a, struct socket_address *out);

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Peers and clients try every address of a host name."""
+"""Tests host names that resolve to several addresses or only to loopback."""
 import os
 import pathlib
 import sys
@@ -29,6 +29,18 @@ class HostNames(unittest.TestCase):
             pathlib.Path(client.etc, "hosts").write_text(f"127.0.0.2 any.test\n{hosts.nodes[1].host} any.test\n")
             result = client.moonkeeper("kv", "put", "key", "value", "-e", f"any.test:{CLIENT}")
             self.assertEqual(result.returncode, 0, result.stderr)
+
+    def test_init_rejects_a_name_that_resolves_only_to_loopback(self):
+        with Hosts(BINARY, n=1) as hosts:
+            host = hosts.nodes[0]
+            table = pathlib.Path(hosts.directory, "hosts")
+            table.write_text("127.0.0.1 localhost\n127.0.1.1 moon1\n")
+            host.run(["mount", "--bind", table, "/etc/hosts"], check=True)
+            rejected = host.moonkeeper("init", "--address", "moon1")
+            self.assertNotEqual(rejected.returncode, 0)
+            self.assertIn("resolves only to loopback", rejected.stderr)
+            self.assertEqual(os.listdir(host.etc) + os.listdir(host.data), [])
+            self.assertEqual(host.moonkeeper("init", "--address", "localhost").returncode, 0)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@
 #include "base/alloc.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
+#include "net/address.h"
 
 static void format_config(const struct initial_config *f, struct buffer *out)
 {
@@ -111,12 +112,45 @@ static bool is_host(const char *text)
     return valid;
 }
 
+/* Returns true for a name other than "localhost" that has only loopback addresses. Debian maps the
+ * host's own name to 127.0.1.1, where no other host could reach the node. */
+static bool is_loopback_alias(const char *host)
+{
+    struct address address;
+    struct address_list found;
+    if (address_parse(host, INITIAL_PORT, &address, NULL) != ERR_OK ||
+        address_is_loopback(&address) || address_resolve(&address, &found, NULL) != ERR_OK) {
+        return false;
+    }
+    for (uint32_t i = 0; i < found.count; i++) {
+        if (!socket_address_is_loopback(&found.at[i])) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static enum err check_host(const char *flag, const char *host, struct errmsg *errmsg)
+{
+    if (!is_host(host)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid --%s \"%s\": must be an IP address or a host name", flag, host);
+    }
+    if (is_loopback_alias(host)) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "invalid --%s \"%s\": the name resolves only to loopback addresses, which "
+            "other hosts cannot reach. Use this host's IP address or correct "
+            "/etc/hosts. For a standalone node, use localhost",
+            flag, host);
+    }
+    return ERR_OK;
+}
+
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
 {
-    if (!is_host(f->address)) {
-        return err_format(errmsg, ERR_INVALID,
-                          "invalid --address \"%s\": must be an IP address or a host name",
-                          f->address);
+    if (check_host("address", f->address, errmsg) != ERR_OK) {
+        return ERR_INVALID;
     }
     f->path = f->path != NULL ? f->path : PATHS_CONFIG;
     f->data_dir = f->data_dir != NULL ? f->data_dir : PATHS_DATA;
