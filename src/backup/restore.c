@@ -4,9 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "auth/permissions.h"
 #include "base/alloc.h"
-#include "machine/machine.h"
 #include "node/node_internal.h"
 #include "store/identity.h"
 #include "store/inline_disk.h"
@@ -14,8 +12,6 @@
 #include "store/small_file.h"
 #include "store/snapshot/reader.h"
 #include "store/snapshot/writer.h"
-#include "wire/view.h"
-#include "wire/writer.h"
 
 /* ---- Cleanup after an interrupted attempt ---------------------------------------------------- */
 
@@ -298,49 +294,6 @@ static enum err check_new(const struct restore_env *r, const struct snapshot_hea
     return err;
 }
 
-/* Appends one page of user names and advances the cursor `after`, which is empty at the end. */
-static enum err list_page(struct machines *machines, char after[MEMBER_NAME_MAX + 2],
-                          struct buffer *names, struct errmsg *errmsg)
-{
-    struct buffer page = {0}, args = {0};
-    write_map(&args, *after != 0);
-    if (*after != 0) {
-        write_text_field(&args, "after", after);
-    }
-    const struct machine_query query = {.machine = bytes_of_string(AUTH_USERS_MACHINE),
-                                        .name = bytes_of_string("list"),
-                                        .args = buffer_bytes(&args)};
-    enum err err = machines_query(machines, &query, &page, errmsg);
-    struct bytes users = view_get(buffer_bytes(&page), "users");
-    for (uint32_t i = 0; err == ERR_OK && i < view_count(users); i++) {
-        char name[MEMBER_NAME_MAX + 2];
-        view_text(view_at(users, i), "name", name, sizeof name);
-        buffer_add_format(names, "%s%s", names->size > 0 ? ", " : "", name);
-    }
-    view_text(buffer_bytes(&page), "next", after, MEMBER_NAME_MAX + 2);
-    buffer_close(&page);
-    buffer_close(&args);
-    return err;
-}
-
-/* Appends a comma-separated list of the users in the state. */
-static enum err list_users(struct state *state, struct buffer *names, struct errmsg *errmsg)
-{
-    struct machines *machines = machines_new(&(struct machines_options){.state = state}, errmsg);
-    enum err err = machines != NULL ? machines_reload(machines, errmsg) : ERR_INVALID;
-    struct errmsg reason = {""};
-    char after[MEMBER_NAME_MAX + 2] = "";
-    do {
-        err = err == ERR_OK ? list_page(machines, after, names, &reason) : err;
-    } while (err == ERR_OK && *after != 0);
-    machines_free(machines);
-    /* The state machine is not installed until the first user is added. */
-    if (err == ERR_NOT_FOUND) {
-        return ERR_OK;
-    }
-    return reason.text[0] != 0 ? err_format(errmsg, err, "%s", reason.text) : err;
-}
-
 static enum err install_state(const struct restore_env *r, const struct restore_member *self,
                               const struct snapshot_reader *reader, struct state *state,
                               struct errmsg *errmsg)
@@ -369,7 +322,7 @@ static enum err install_state(const struct restore_env *r, const struct restore_
 }
 
 enum err restore_from_backup(const struct restore_env *r, const struct restore_member *self,
-                             struct snapshot_reader *backup, struct buffer *users,
+                             struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg)
 {
     bool is_done = false;
@@ -378,7 +331,7 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
     err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
     err = err == ERR_OK && !is_done ? create_marker(r, errmsg) : err;
     err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
-    err = err == ERR_OK ? list_users(state, users, errmsg) : err;
+    err = err == ERR_OK ? restore_review_collect(state, review, errmsg) : err;
     if (err == ERR_OK && !is_done) {
         err = install_state(r, self, backup, state, errmsg);
     }

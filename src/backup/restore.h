@@ -16,6 +16,7 @@
 #ifndef MK_BACKUP_RESTORE_H
 #define MK_BACKUP_RESTORE_H
 
+#include "backup/review.h"
 #include "port/clock.h"
 #include "port/entropy.h"
 #include "port/fs.h"
@@ -43,11 +44,10 @@ struct restore_member {
     const uint8_t *key;  /* as in struct node_options */
 };
 
-/* Restores a newly opened backup into a new directory. users receives the names of the users in the
- * backup, whose tokens become valid again. Errors: EXISTS (directory in use), LOCKED, CORRUPT,
- * VERSION, IO, NO_SPACE. */
+/* Restores a newly opened backup into a new directory and fills in review, which the caller must
+ * close. Errors: EXISTS (directory in use), LOCKED, CORRUPT, VERSION, IO, NO_SPACE. */
 enum err restore_from_backup(const struct restore_env *r, const struct restore_member *self,
-                             struct snapshot_reader *backup, struct buffer *users,
+                             struct snapshot_reader *backup, struct restore_review *review,
                              struct errmsg *errmsg);
 
 /* Summary of a stopped node's data directory. */

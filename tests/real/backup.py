@@ -291,6 +291,28 @@ class Restore(unittest.TestCase):
         self.assertIn(x - y, (0, 1))
         self.assertGreaterEqual(y, before)
 
+    def test_restore_lists_the_work_that_may_run_again(self):
+        def cron(prefix, *names):
+            jobs = ", ".join(f'{{ name = "{name}", schedule = "@yearly", argv = {{ "true" }} }}' for name in names)
+            return f'{{ name = "{prefix}", script = "bundled:cron", config = {{ prefix = "{prefix}", jobs = {{ {jobs} }} }} }},'
+
+        def deploy(apps, key, field):
+            self.cluster.set_apps(apps)
+            self.run_ok("reload", "--all", "-e", self.at(self.leader))
+            wait_until(lambda: field in moonkeeper("kv", "get", key, "-e", self.at(self.leader)).stdout, 20, key)
+
+        deploy(cron("cron", "invoices", "retired"), "cron/jobs/retired", "schedule")
+        deploy(cron("cron", "invoices"), "cron/jobs/retired", "removed")
+        deploy(cron("cron", "invoices") + cron("billing", "reminders"), "billing/jobs/reminders", "schedule")
+        for i in range(150):  # more than one page
+            self.put(f"tasks/task/{i}", {"kind": "mail", "state": ("queued", "running", "done")[i % 3]})
+        self.run_ok("backup", self.file, "-e", self.at(self.leader))
+        self.lose(self.cluster.nodes)
+        self.bootstrap_from(self.cluster.nodes[0])
+        output = self.run_ok("restore", self.file, "-c", self.leader.config)
+        self.assertIn("cron jobs that may repeat runs made after the backup: invoices, reminders\n", output)
+        self.assertIn("unfinished tasks that may run again: 100\n", output)
+
     def test_recover_from_last_survivor(self):
         survivor = next(n for n in self.cluster.nodes if n is not self.leader)
         wait_until(lambda: survivor.status()["last_applied"] >= self.version, 10, "the survivor to catch up")

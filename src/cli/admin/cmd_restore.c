@@ -17,7 +17,7 @@
 #include "os/system_entropy.h"
 
 static enum err write_restored_state(const struct fs_port *fs, const struct config *config,
-                                     struct snapshot_reader *backup, struct buffer *users,
+                                     struct snapshot_reader *backup, struct restore_review *review,
                                      struct errmsg *errmsg)
 {
     struct addresses addresses;
@@ -39,19 +39,19 @@ static enum err write_restored_state(const struct fs_port *fs, const struct conf
                                             .address = config->address,
                                             .key = addresses.peer_has_tls ? tls_key_hash(keys.key)
                                                                           : NULL};
-        err = restore_from_backup(&r, &self, backup, users, errmsg);
+        err = restore_from_backup(&r, &self, backup, review, errmsg);
     }
     daemon_keys_close(&keys);
     return err;
 }
 
 static enum err restore_to_data_dir(const struct config *config, struct snapshot_reader *backup,
-                                    struct buffer *users, struct errmsg *errmsg)
+                                    struct restore_review *review, struct errmsg *errmsg)
 {
     struct posix_fs *fs = NULL;
     enum err err = node_config_prepare_data_dir(config, errmsg);
     err = err == ERR_OK ? posix_fs_open(config->data_dir, &fs, errmsg) : err;
-    err = err == ERR_OK ? write_restored_state(posix_fs_port(fs), config, backup, users, errmsg)
+    err = err == ERR_OK ? write_restored_state(posix_fs_port(fs), config, backup, review, errmsg)
                         : err;
     posix_fs_close(fs);
     return err;
@@ -59,7 +59,8 @@ static enum err restore_to_data_dir(const struct config *config, struct snapshot
 
 /* Opens the backup before dropping privileges, because it may be readable only by root. */
 static enum err restore_file(const char *path, const struct config *config,
-                             struct backup_info *found, struct buffer *users, struct errmsg *errmsg)
+                             struct backup_info *found, struct restore_review *review,
+                             struct errmsg *errmsg)
 {
     struct paths_split place;
     struct posix_fs *fs;
@@ -76,10 +77,32 @@ static enum err restore_file(const char *path, const struct config *config,
         err = snapshot_reader_open(&backup, posix_fs_port(fs), place.name, SNAPSHOT_ANY_CLUSTER,
                                    errmsg);
     }
-    err = err == ERR_OK ? restore_to_data_dir(config, &backup, users, errmsg) : err;
+    err = err == ERR_OK ? restore_to_data_dir(config, &backup, review, errmsg) : err;
     snapshot_reader_close(&backup);
     posix_fs_close(fs);
     return err;
+}
+
+static void print_review(struct restore_review *review)
+{
+    if (review->users.size > 0) {
+        printf("users whose tokens are valid again: %s; to revoke a token: moonkeeper users "
+               "remove NAME\n",
+               buffer_text(&review->users));
+        puts("these tokens do not list the new nodes; after all nodes have joined, run "
+             "moonkeeper users refresh for update instructions");
+    }
+    if (review->jobs.size > 0) {
+        printf("cron jobs that may repeat runs made after the backup: %s\n",
+               buffer_text(&review->jobs));
+    }
+    if (review->tasks_count > 0) {
+        printf("unfinished tasks that may run again: %" PRIu64 "\n", review->tasks_count);
+    }
+    if (review->jobs.size > 0 || review->tasks_count > 0) {
+        puts("to review this work before it runs, set deployed_apps = false and remove local apps "
+             "from the configuration before starting any node");
+    }
 }
 
 int cmd_restore(struct cli *cli, int argc, char **argv)
@@ -109,14 +132,14 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
     }
     struct config config = {0};
     struct backup_info found = {0};
-    struct buffer users = {0};
+    struct restore_review review = {0};
     struct errmsg errmsg = {""};
     enum err err = node_config_load(path, data_dir, &config, &errmsg);
     const char *hint =
         err == ERR_NOT_FOUND ? "moonkeeper init to create the configuration, then retry" : NULL;
     exit_code = err == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
     if (err == ERR_OK) {
-        err = restore_file(argv[0], &config, &found, &users, &errmsg);
+        err = restore_file(argv[0], &config, &found, &review, &errmsg);
         exit_code = cli_exit_code(err);
     }
     if (err != ERR_OK) {
@@ -127,17 +150,11 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
                "; %s is the only member of a new cluster \"%s\"\n",
                config.data_dir, utc_text(found.wall_ms, time), found.last.index, config.id,
                config.cluster);
-        if (users.size > 0) {
-            printf("users whose tokens are valid again: %s; to revoke a token: moonkeeper users "
-                   "remove NAME\n",
-                   buffer_text(&users));
-            puts("these tokens do not list the new nodes; after all nodes have joined, run "
-                 "moonkeeper users refresh for update instructions");
-        }
+        print_review(&review);
         puts("next, start this node and add the others with new data directories: moonkeeper "
              "invite");
     }
-    buffer_close(&users);
+    restore_review_close(&review);
     config_close(&config);
     return exit_code;
 }

@@ -418,13 +418,13 @@ static enum err restore(struct fixture *b, const struct fixture *from, const cha
 {
     const struct restore_member self = {.cluster = "demo", .name = "n3", .address = "10.0.0.9:1"};
     struct snapshot_reader backup;
-    struct buffer users = {0};
+    struct restore_review review = {0};
     assert_int_equal(snapshot_reader_open(&backup, from->r.fs, name, SNAPSHOT_ANY_CLUSTER, errmsg),
                      ERR_OK);
-    enum err err = restore_from_backup(&b->r, &self, &backup, &users, errmsg);
+    enum err err = restore_from_backup(&b->r, &self, &backup, &review, errmsg);
     snapshot_reader_close(&backup);
-    assert_true(err != ERR_OK || strcmp(buffer_text(&users), USER) == 0);
-    buffer_close(&users);
+    assert_true(err != ERR_OK || strcmp(buffer_text(&review.users), USER) == 0);
+    restore_review_close(&review);
     return err;
 }
 

@@ -1,0 +1,22 @@
+/* Finds the parts of a restored state that an operator should review before starting the node,
+ * because a restore undoes everything that happened to them after the backup. */
+#ifndef MK_BACKUP_REVIEW_H
+#define MK_BACKUP_REVIEW_H
+
+#include "base/bytes.h"
+#include "base/err.h"
+
+struct state;
+
+struct restore_review {
+    struct buffer users;  /* Comma-separated names of the users whose tokens are valid again. */
+    struct buffer jobs;   /* Comma-separated names of the cron jobs. */
+    uint64_t tasks_count; /* Number of unfinished tasks of the bundled tasks script. */
+};
+
+/* Fills in a zeroed review. Errors: INVALID, or any error from machines_query(). */
+enum err restore_review_collect(struct state *state, struct restore_review *out,
+                                struct errmsg *errmsg);
+void restore_review_close(struct restore_review *review);
+
+#endif
