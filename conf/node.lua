@@ -29,6 +29,9 @@ return {
   -- peer = "127.0.0.1:7118",
   -- host = "moon1.example.com",
 
+  -- Complete advertised addresses, for NAT that also translates ports.
+  -- advertise = { peer = "203.0.113.1:17118", client = "203.0.113.1:17117", http = "203.0.113.1:17119" },
+
   -- Listen addresses for MessagePack-RPC clients (default: from `members`) and HTTP ("off" disables
   -- it). Non-loopback addresses require TLS: clients authenticate with a token (moonkeeper users
   -- add) and peers with their keys. insecure = true disables encryption and authentication, so use

@@ -220,8 +220,14 @@ static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
         return err_format(errmsg, ERR_INVALID, "%s: peer is \"%s\"; it must be HOST:PORT", c->path,
                           c->peer);
     }
+    if (c->advertise.peer != NULL && strlen(c->advertise.peer) > MEMBER_ADDRESS_MAX) {
+        return err_format(errmsg, ERR_INVALID, "%s: advertise.peer is longer than %d bytes",
+                          c->path, MEMBER_ADDRESS_MAX);
+    }
     struct buffer address = {0};
-    if (c->host == NULL) {
+    if (c->advertise.peer != NULL) {
+        buffer_add_format(&address, "%s", c->advertise.peer);
+    } else if (c->host == NULL) {
         bool is_listed =
             self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
         buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);

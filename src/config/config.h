@@ -53,6 +53,13 @@ struct config_limits {
     uint64_t script_budget_ms;
 };
 
+/* Addresses at which other hosts reach the listeners; NULL derives one from the listen address. */
+struct config_advertise {
+    char *peer;
+    char *client;
+    char *http;
+};
+
 /* See struct node_snapshot_options. */
 struct config_snapshot {
     uint64_t entries;
@@ -97,6 +104,7 @@ struct config {
     bool core_dumps;   /* Core dumps delay failover. */
     char *log_level;
     char *log_format; /* If NULL, the format is console on a terminal and logfmt otherwise. */
+    struct config_advertise advertise;
     struct config_limits limits;
     struct config_snapshot snapshot;
     struct config_app *apps;
@@ -144,7 +152,7 @@ enum err config_check_times(const struct config *c, struct errmsg *errmsg);
 
 /* config_changes() lists the settings, other than apps, that differ between two validated
  * configurations. */
-enum { CONFIG_CHANGES_MAX = 40 };
+enum { CONFIG_CHANGES_MAX = 64 };
 uint32_t config_changes(const struct config *a, const struct config *b,
                         const char *names[CONFIG_CHANGES_MAX]);
 

@@ -114,6 +114,16 @@ static const struct setting tls_settings[] = {
     END,
 };
 
+static const struct setting advertise_settings[] = {
+    SETTING("peer", TEXT, advertise.peer, "HOST:PORT at which other nodes reach the peer listener",
+            .is_flag = true),
+    SETTING("client", TEXT, advertise.client,
+            "HOST:PORT at which clients reach the client listener", .is_flag = true),
+    SETTING("http", TEXT, advertise.http, "HOST:PORT at which clients reach the HTTP listener",
+            .is_flag = true),
+    END,
+};
+
 const struct setting config_schema[] = {
     SETTING("cluster", TEXT, cluster,
             "cluster name; defaults to the name stored in the data directory"),
@@ -129,6 +139,9 @@ const struct setting config_schema[] = {
     SETTING("host", TEXT, host,
             "host name or address advertised to other nodes; defaults to the listen address",
             .is_flag = true),
+    GROUP(
+        "advertise", advertise_settings,
+        "advertised addresses for NAT that also translates ports; they take precedence over host"),
     SETTING("client", TEXT, client,
             "listen address for clients; defaults to this node's entry in members",
             .is_flag = true),

@@ -69,6 +69,53 @@ static enum err check_bootstrap_secret(const struct config *c, const struct addr
         c->path);
 }
 
+static enum err parse_advertised(const struct config *c, const char *setting, const char *text,
+                                 struct address *out, struct errmsg *errmsg)
+{
+    enum err e = parse(c, setting, text, 0, out, errmsg);
+    if (e == ERR_OK &&
+        (out->port == 0 || config_is_wildcard_address(text) || strlen(text) > MEMBER_ADDRESS_MAX)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: %s is \"%s\"; it must be a HOST:PORT of at most %d bytes to which "
+                          "other hosts can connect",
+                          c->path, setting, text, MEMBER_ADDRESS_MAX);
+    }
+    return e;
+}
+
+/* Returns the advertised form of a listen address that has no entry in `advertise`. */
+static struct address derive_advertised(const struct config *c, const struct address *listen)
+{
+    char text[ADDRESS_TEXT_MAX];
+    struct address advertised = *listen, peer;
+    if (c->host != NULL) {
+        snprintf(advertised.host, sizeof advertised.host, "%s", c->host);
+    } else if (config_is_wildcard_address(address_text(listen, text)) &&
+               address_parse(c->address, DEFAULT_PEER_PORT, &peer, NULL) == ERR_OK) {
+        memcpy(advertised.host, peer.host, sizeof advertised.host);
+    }
+    return advertised;
+}
+
+static enum err set_advertised(const struct config *c, struct addresses *a, struct errmsg *errmsg)
+{
+    const struct config_advertise *given = &c->advertise;
+    struct address peer;
+    enum err e = ERR_OK;
+    a->advertised_client = derive_advertised(c, &a->client);
+    a->advertised_http = derive_advertised(c, &a->http);
+    if (given->peer != NULL) {
+        e = parse_advertised(c, "advertise.peer", given->peer, &peer, errmsg);
+    }
+    if (e == ERR_OK && given->client != NULL) {
+        e = parse_advertised(c, "advertise.client", given->client, &a->advertised_client, errmsg);
+    }
+    if (e == ERR_OK && given->http != NULL) {
+        e = parse_advertised(c, "advertise.http", given->http, &a->advertised_http, errmsg);
+    }
+    return e;
+}
+
 enum err addresses_from_config(const struct config *c, struct addresses *out, struct errmsg *errmsg)
 {
     *out = (struct addresses){.has_http = c->http != NULL};
@@ -84,6 +131,7 @@ enum err addresses_from_config(const struct config *c, struct addresses *out, st
     }
     out->client_has_tls = has_tls(c, &out->client);
     out->peer_has_tls = has_tls(c, &out->peer);
+    e = e != ERR_OK ? e : set_advertised(c, out, errmsg);
     return e != ERR_OK ? e : check_bootstrap_secret(c, out, errmsg);
 }
 
@@ -103,19 +151,6 @@ bool addresses_require_tokens(const struct config *c, const struct addresses *a)
     bool is_exposed =
         !address_is_loopback(&a->client) || (a->has_http && !address_is_loopback(&a->http));
     return c->tokens || (is_exposed && !c->insecure);
-}
-
-const char *address_advertised(const struct config *c, const struct address *a,
-                               char out[ADDRESS_TEXT_MAX])
-{
-    struct address advertised = *a, peer;
-    if (c->host != NULL) {
-        snprintf(advertised.host, sizeof advertised.host, "%s", c->host);
-    } else if (config_is_wildcard_address(address_text(a, out)) &&
-               address_parse(c->address, DEFAULT_PEER_PORT, &peer, NULL) == ERR_OK) {
-        memcpy(advertised.host, peer.host, sizeof advertised.host);
-    }
-    return address_text(&advertised, out);
 }
 
 enum err daemon_local_address(const char *data_dir, struct address *out, struct errmsg *errmsg)

@@ -14,6 +14,8 @@ struct addresses {
     struct address peer;
     struct address client;
     struct address http;
+    /* Addresses that clients are told to use. The advertised peer address is config.address. */
+    struct address advertised_client, advertised_http;
     bool has_http;
     /* TLS is enabled on non-loopback addresses, or by configuration. */
     bool peer_has_tls, client_has_tls, http_has_tls;
@@ -27,10 +29,6 @@ enum err addresses_from_config(const struct config *c, struct addresses *out,
 enum err addresses_check_peer(const char *peer_address, struct errmsg *errmsg);
 /* Returns true if `tokens` is set, or if remote clients can connect and `insecure` is not set. */
 bool addresses_require_tokens(const struct config *c, const struct addresses *a);
-
-/* Formats the advertised form of a listen address. */
-const char *address_advertised(const struct config *c, const struct address *a,
-                               char out[ADDRESS_TEXT_MAX]);
 
 /* Builds the address of the local client socket. Errors: INVALID if the path is too long; IO. */
 enum err daemon_local_address(const char *data_dir, struct address *out, struct errmsg *errmsg);

@@ -379,9 +379,9 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     struct node_options options = config_options(c);
     options.name = c->id;
     options.cluster = c->cluster;
-    options.client_address = address_advertised(c, &d->addresses.client, client);
+    options.client_address = address_text(&d->addresses.advertised_client, client);
     options.http_address = should_advertise_http(&d->addresses)
-                               ? address_advertised(c, &d->addresses.http, http)
+                               ? address_text(&d->addresses.advertised_http, http)
                                : NULL;
     options.peer_address = config_is_wildcard_address(c->address) ? NULL : c->address;
     options.check_address = addresses_check_peer;
@@ -542,6 +542,7 @@ static enum err open_http(struct daemon *d, struct errmsg *errmsg)
     const struct daemon_http_options options = {
         .loop = d->loop,
         .listen = &d->addresses.http,
+        .advertised = &d->addresses.advertised_http,
         .tls = d->keys.http,
         .body_bytes_max = message_bytes_max(d),
         .public_bytes_max = (uint32_t)d->config->limits.public_body_bytes,

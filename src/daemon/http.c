@@ -523,14 +523,14 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     }
 }
 
-/* Returns the accepted Host names: the host name, the listen address and http_names. */
+/* Returns the accepted Host names: the host name, the node's addresses and http_names. */
 static char *collect_host_names(const struct daemon_http_options *o)
 {
     char host[256] = "";
     struct buffer names = {0};
     gethostname(host, sizeof host - 1);
-    buffer_add_format(&names, "%s %.*s %s %s", host, (int)strcspn(host, "."), host, o->listen->host,
-                      o->names != NULL ? o->names : "");
+    buffer_add_format(&names, "%s %.*s %s %s %s", host, (int)strcspn(host, "."), host,
+                      o->listen->host, o->advertised->host, o->names != NULL ? o->names : "");
     char *copy = alloc_string(buffer_text(&names));
     buffer_close(&names);
     return copy;

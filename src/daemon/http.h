@@ -18,7 +18,7 @@ struct daemon_http;
 /* Borrowed until daemon_http_close(). */
 struct daemon_http_options {
     struct loop *loop;
-    const struct address *listen;
+    const struct address *listen, *advertised;
     struct tls_server *tls;    /* NULL: no TLS */
     uint32_t body_bytes_max;   /* request body limit */
     uint32_t public_bytes_max; /* Maximum body size of an unauthenticated request. */

@@ -33,12 +33,16 @@ static void add_all_addresses(struct buffer *out)
     freeifaddrs(all);
 }
 
-static void add_host(const struct address *a, struct buffer *out)
+static void add_listener(const struct address *listen, const struct address *advertised,
+                         struct buffer *out)
 {
-    if (strcmp(a->host, "0.0.0.0") == 0 || strcmp(a->host, "::") == 0) {
+    if (strcmp(listen->host, "0.0.0.0") == 0 || strcmp(listen->host, "::") == 0) {
         add_all_addresses(out);
     } else {
-        buffer_add_format(out, "%s ", a->host);
+        buffer_add_format(out, "%s ", listen->host);
+    }
+    if (strcmp(advertised->host, listen->host) != 0) {
+        buffer_add_format(out, "%s ", advertised->host);
     }
 }
 
@@ -51,9 +55,9 @@ static void collect_hosts(const struct daemon_keys_options *o, struct buffer *ou
     if (o->config->http_names != NULL) {
         buffer_add_format(out, "%s ", o->config->http_names);
     }
-    add_host(&o->addresses->client, out);
+    add_listener(&o->addresses->client, &o->addresses->advertised_client, out);
     if (o->addresses->has_http) {
-        add_host(&o->addresses->http, out);
+        add_listener(&o->addresses->http, &o->addresses->advertised_http, out);
     }
 }
 

@@ -7,6 +7,7 @@
 #include "base/alloc.h"
 #include "cli/admin/initial_config.h"
 #include "cli/cli.h"
+#include "daemon/addresses.h"
 #include "daemon/invitation.h"
 #include "daemon/provision.h"
 #include "os/system_entropy.h"
@@ -28,8 +29,10 @@ static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
 }
 
 static void print_next_steps(const struct initial_config *f, const struct config *c,
-                             const char *secret, const char *key, uint32_t hosts)
+                             const struct address *client, const char *secret, const char *key,
+                             uint32_t hosts)
 {
+    char text[ADDRESS_TEXT_MAX];
     printf("%s is the first node of the new cluster \"%s\".\n"
            "Configuration:  %s\n"
            "Data directory: %s\n\n",
@@ -39,7 +42,8 @@ static void print_next_steps(const struct initial_config *f, const struct config
            "    moonkeeper join %s@%s%s%s\n\n"
            "The token is valid for %u host%s and expires in %d hours. Use moonkeeper invite to add "
            "more.\n",
-           secret, c->client, *key != 0 ? "#" : "", key, hosts, hosts == 1 ? "" : "s", HOURS);
+           secret, address_text(client, text), *key != 0 ? "#" : "", key, hosts,
+           hosts == 1 ? "" : "s", HOURS);
 }
 
 int cmd_init(struct cli *cli, int argc, char **argv)
@@ -48,6 +52,8 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     const char *name = INITIAL_NODE, *cluster = INITIAL_CLUSTER, *port = NULL, *hosts = NULL;
     const struct flag flags[] = {
         {"address", 'a', "IP", "address at which other hosts reach this host", &f.address, NULL},
+        {"listen", 0, "IP", "listen address, if it differs from --address because of NAT",
+         &f.listen, NULL},
         {"name", 0, "NAME", "node name (default: " INITIAL_NODE ")", &name, NULL},
         {"cluster", 0, "NAME", "cluster name (default: " INITIAL_CLUSTER ")", &cluster, NULL},
         {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
@@ -97,6 +103,7 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     }
     f.port = (uint16_t)number;
     struct config config = {0};
+    struct addresses addresses;
     struct membership_invitation others;
     char secret[TOKEN_SECRET_MAX];
     struct buffer key = {0};
@@ -107,9 +114,11 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         config.cluster = alloc_string(cluster);
         e = config_check(&config, &errmsg);
     }
+    e = e != ERR_OK ? e : addresses_from_config(&config, &addresses, &errmsg);
     e = e != ERR_OK ? e : provision_cluster(&config, &others, &key, &errmsg);
     if (e == ERR_OK) {
-        print_next_steps(&f, &config, secret, buffer_text(&key), others.uses);
+        print_next_steps(&f, &config, &addresses.advertised_client, secret, buffer_text(&key),
+                         others.uses);
     }
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     buffer_close(&key);

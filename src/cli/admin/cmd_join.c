@@ -106,6 +106,8 @@ int cmd_join(struct cli *cli, int argc, char **argv)
     const struct flag flags[] = {
         {"address", 'a', "IP", "address at which other hosts reach this host (default: detected)",
          &f.address, NULL},
+        {"listen", 0, "IP", "listen address, if it differs from --address because of NAT",
+         &f.listen, NULL},
         {"name", 0, "NAME", "node name (default: assigned by the cluster, e.g. n2)", &name, NULL},
         {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
          NULL},
@@ -137,7 +139,8 @@ int cmd_join(struct cli *cli, int argc, char **argv)
     if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
         return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
-    if (refresh && (f.address != NULL || name != NULL || port != NULL || f.insecure)) {
+    if (refresh &&
+        (f.address != NULL || f.listen != NULL || name != NULL || port != NULL || f.insecure)) {
         return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
     }
     f.port = (uint16_t)number;

@@ -15,15 +15,19 @@
 
 static void format_config(const struct initial_config *f, struct buffer *out)
 {
-    const char *open = strchr(f->address, ':') != NULL ? "[" : "", *close = *open != 0 ? "]" : "";
+    const char *listen = f->listen != NULL ? f->listen : f->address;
+    const char *open = strchr(listen, ':') != NULL ? "[" : "", *close = *open != 0 ? "]" : "";
     buffer_add_format(
         out, "-- moonkeeper configuration. The node and cluster names are in the data directory.\n"
              "-- All settings: moonkeeper help config\n"
              "return {\n");
     static const char *const listeners[] = {"client", "peer", "http"};
     for (unsigned i = 0; i < 3; i++) {
-        buffer_add_format(out, "  %s = \"%s%s%s:%u\",\n", listeners[i], open, f->address, close,
+        buffer_add_format(out, "  %s = \"%s%s%s:%u\",\n", listeners[i], open, listen, close,
                           f->port + i);
+    }
+    if (f->listen != NULL) {
+        buffer_add_format(out, "  host = \"%s\",\n", f->address);
     }
     buffer_add_format(out, "  data_dir = \"%s\",\n", f->data_dir);
     if (f->insecure) {
@@ -79,6 +83,7 @@ static bool reuse_existing_config(const char *path, struct config *c)
     bool same = config_load(path, &existing, NULL) == ERR_OK &&
                 strings_equal(existing.peer, c->peer) &&
                 strings_equal(existing.client, c->client) &&
+                (c->host == NULL || strings_equal(existing.host, c->host)) &&
                 strings_equal(existing.data_dir, c->data_dir) && existing.insecure == c->insecure;
     if (same) {
         config_close(c);
@@ -149,7 +154,8 @@ static enum err check_host(const char *flag, const char *host, struct errmsg *er
 
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
 {
-    if (check_host("address", f->address, errmsg) != ERR_OK) {
+    if (check_host("address", f->address, errmsg) != ERR_OK ||
+        (f->listen != NULL && check_host("listen", f->listen, errmsg) != ERR_OK)) {
         return ERR_INVALID;
     }
     f->path = f->path != NULL ? f->path : PATHS_CONFIG;

@@ -8,7 +8,8 @@
 struct initial_config {
     const char *path;     /* configuration file; NULL: PATHS_CONFIG */
     const char *data_dir; /* NULL: PATHS_DATA */
-    const char *address;  /* listen and advertised address, e.g. "10.0.0.1" */
+    const char *address;  /* advertised address, e.g. "10.0.0.1" */
+    const char *listen;   /* listen address; NULL: same as address */
     uint16_t port;        /* client port; peers and HTTP use the next two */
     bool insecure;
 };
