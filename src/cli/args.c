@@ -75,6 +75,15 @@ static bool ignores_environment(const struct cli *cli, const struct flag *f)
            (strcmp(f->name, "http") == 0 && strcmp(cli->subcommand, "run") == 0);
 }
 
+/* Returns true if a container runtime set the variable to describe a service named "moonkeeper".
+ * Kubernetes and Docker links set MOONKEEPER_PORT=tcp://IP:PORT, and Docker links also set
+ * MOONKEEPER_NAME=/CONTAINER/ALIAS. */
+static bool is_service_link(const struct flag *f, const char *value)
+{
+    return (strcmp(f->name, "port") == 0 && strstr(value, "://") != NULL) ||
+           (strcmp(f->name, "name") == 0 && value[0] == '/');
+}
+
 /* Runs before the flags are parsed, so a variable overrides a default and a flag overrides both. */
 static void read_environment(struct parser *p)
 {
@@ -82,7 +91,7 @@ static void read_environment(struct parser *p)
         const struct flag *f = &p->flags[i];
         const char *value = cli_getenv(f->name);
         if (f->help != NULL && f->value != NULL && value != NULL &&
-            !ignores_environment(p->cli, f)) {
+            !ignores_environment(p->cli, f) && !is_service_link(f, value)) {
             *f->value = value;
         }
     }

@@ -97,6 +97,14 @@ class Joining(unittest.TestCase):
     def wait_members(self, host, expected):
         wait_until(lambda: self.members(host) == expected, 20, f"{expected}")
 
+    def test_init_ignores_the_service_variables_of_container_runtimes(self):
+        links = {"MOONKEEPER_PORT": "tcp://10.96.0.7:7117", "MOONKEEPER_NAME": "/web/moonkeeper"}
+        with unittest.mock.patch.dict(os.environ, links):
+            done = run("init", "--address", "127.0.0.1", *Host(self.directory, "a").files)
+        self.assertEqual(done.returncode, OK, done.stderr)
+        self.assertIn("n1 is the first node", done.stdout)
+        self.assertIn("@127.0.0.1:7117", done.stdout)
+
     def test_three_hosts_become_voters(self):
         first, token = self.bootstrap()
         self.join(token)
