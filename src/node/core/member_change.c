@@ -233,6 +233,11 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     memcpy(member.key, change->key, sizeof member.key);
     memcpy(member.token, change->token, sizeof member.token);
     bool is_replacement = invited->address[0] != 0;
+    if (is_replacement && member.name[0] != 0 && strcmp(member.name, invited->name) != 0) {
+        return err_format(errmsg, ERR_CONFLICT,
+                          "cannot join as %s: this token is reserved for replacing %s", member.name,
+                          invited->name);
+    }
     if (is_replacement) {
         memcpy(member.name, invited->name, sizeof member.name);
         invited->address[0] = 0;

@@ -171,6 +171,21 @@ static void replacement_token_can_be_reissued(void **state)
                      ERR_NOT_FOUND); /* An open invitation cannot be replaced. */
 }
 
+static void replacement_token_is_bound_to_its_name(void **state)
+{
+    (void)state;
+    struct membership m = single_member();
+    assert_int_equal(invite(&m, 5, 1), ERR_OK);
+    assert_int_equal(join(&m, 5, 2), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    struct member_change w = {
+        .kind = MEMBER_CHANGE_JOIN, .token = {9}, .id = 3, .name = "n3", .address = "a:3"};
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
+    assert_non_null(strstr(errmsg.text, "reserved for replacing n2"));
+    strcpy(w.name, "n2");
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_OK);
+}
+
 static void addresses_and_names_are_unique(void **state)
 {
     (void)state;
@@ -290,6 +305,7 @@ int main(void)
         cmocka_unit_test(removed_member_id_cannot_rejoin),
         cmocka_unit_test(member_can_be_replaced),
         cmocka_unit_test(replacement_token_can_be_reissued),
+        cmocka_unit_test(replacement_token_is_bound_to_its_name),
         cmocka_unit_test(addresses_and_names_are_unique),
         cmocka_unit_test(removal_revokes_the_invitation),
         cmocka_unit_test(member_id_does_not_replace_the_token),
