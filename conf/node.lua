@@ -44,6 +44,13 @@ return {
   -- with `openssl rand -hex 32`. It is not needed after bootstrap or to join with a token.
   -- secret = "...",
 
+  -- Alternatively, the secret can be in a file or in MOONKEEPER_SECRET. Such a secret requires a
+  -- deadline, after which a node with an empty data directory needs a join token. See "Bootstrapping
+  -- and joining with start" in README.md.
+  -- secret_file = "/run/secrets/bootstrap",
+  -- bootstrap_until = "2027-01-31T12:00:00Z",
+  -- join_token_file = "/run/secrets/join",
+
   -- TLS certificate for non-loopback addresses. Browsers need a trusted certificate, whereas the
   -- moonkeeper client verifies the node's generated key (key.pem in data_dir). The files are
   -- reloaded when they change.

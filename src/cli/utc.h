@@ -1,7 +1,8 @@
-/* UTC timestamp formatting. */
+/* UTC timestamp formatting and parsing. */
 #ifndef MK_CLI_UTC_H
 #define MK_CLI_UTC_H
 
+#include <stdbool.h>
 #include <stdint.h>
 
 enum { UTC_TEXT_BYTES = 32 };
@@ -10,5 +11,7 @@ enum { UTC_TEXT_BYTES = 32 };
  * out. */
 const char *utc_text(int64_t wall_ms, char out[UTC_TEXT_BYTES]);
 const char *utc_format(int64_t wall_ms, const char *format, char out[UTC_TEXT_BYTES]);
+/* Parses the format of utc_text() into Unix time. Returns false if the text is invalid. */
+bool utc_parse(const char *text, int64_t *wall_ms);
 
 #endif

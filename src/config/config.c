@@ -365,8 +365,7 @@ static enum err check_log(const struct config *c, struct errmsg *errmsg)
 
 static enum err check_tls(const struct config *c, struct errmsg *errmsg)
 {
-    enum { SECRET_MIN = 16 };
-    if (c->secret != NULL && strlen(c->secret) < SECRET_MIN) {
+    if (c->secret != NULL && strlen(c->secret) < CONFIG_SECRET_BYTES_MIN) {
         return err_format(errmsg, ERR_INVALID,
                           "%s: secret is too short; generate one with openssl rand -hex 32",
                           c->path);

@@ -23,6 +23,7 @@
 enum {
     CONFIG_MEMBERS_MAX = RAFT_MEMBERS_MAX,
     CONFIG_APPS_MAX = 64,
+    CONFIG_SECRET_BYTES_MIN = 16,
     /* An entry must fit in one frame together with other entries. */
     CONFIG_PROPOSAL_BYTES_MAX = 2 << 20,
 };
@@ -85,7 +86,10 @@ struct config {
     char *http_proxy; /* Proxy settings for scripts; NULL uses the environment. */
     char *https_proxy;
     char *no_proxy;
-    char *secret;          /* Shared bootstrap secret, or NULL. */
+    char *secret;      /* Shared bootstrap secret, or NULL. */
+    char *secret_file; /* These three are described in cli/admin/first_start.h. */
+    char *bootstrap_until;
+    char *join_token_file;
     char *tls_certificate; /* HTTPS certificate and key files; NULL uses generated ones. */
     char *tls_key;
     bool tls_loopback; /* Use TLS on loopback addresses too. */

@@ -193,6 +193,18 @@ const struct setting config_schema[] = {
     SETTING("secret", TEXT, secret,
             "long random secret that authenticates the initial members on non-loopback addresses; "
             "used only during bootstrap"),
+    SETTING("secret_file", TEXT, secret_file,
+            "file that contains the bootstrap secret, which can also be passed in "
+            "MOONKEEPER_SECRET; both require bootstrap_until",
+            .is_flag = true),
+    SETTING("bootstrap_until", TEXT, bootstrap_until,
+            "UTC time such as 2027-01-31T12:00:00Z, at most 24 hours ahead, after which the secret "
+            "is ignored and an empty data directory requires a join token",
+            .is_flag = true),
+    SETTING("join_token_file", TEXT, join_token_file,
+            "file that contains a join token, which can also be passed in MOONKEEPER_JOIN_TOKEN; "
+            "used only if the data directory is empty",
+            .is_flag = true),
     GROUP("tls", tls_settings, "TLS settings"),
     GROUP("log", log_settings, "logging settings"),
     GROUP("limits", limits_settings, "resource limits", .simulated = true),

@@ -55,20 +55,6 @@ static bool has_tls(const struct config *c, const struct address *a)
     return address_is_loopback(a) ? c->tls_loopback : !c->insecure;
 }
 
-/* Without a secret, any host that can reach a new node could bootstrap a cluster with it. */
-static enum err check_bootstrap_secret(const struct config *c, const struct addresses *a,
-                                       struct errmsg *errmsg)
-{
-    if (!a->peer_has_tls || c->members_count <= 1 || c->secret != NULL) {
-        return ERR_OK;
-    }
-    return err_format(
-        errmsg, ERR_INVALID,
-        "%s: bootstrapping over a network requires the same secret on all members (generate one "
-        "with openssl rand -hex 32); or omit members and use moonkeeper init and join",
-        c->path);
-}
-
 static enum err parse_advertised(const struct config *c, const char *setting, const char *text,
                                  struct address *out, struct errmsg *errmsg)
 {
@@ -131,8 +117,7 @@ enum err addresses_from_config(const struct config *c, struct addresses *out, st
     }
     out->client_has_tls = has_tls(c, &out->client);
     out->peer_has_tls = has_tls(c, &out->peer);
-    e = e != ERR_OK ? e : set_advertised(c, out, errmsg);
-    return e != ERR_OK ? e : check_bootstrap_secret(c, out, errmsg);
+    return e != ERR_OK ? e : set_advertised(c, out, errmsg);
 }
 
 enum err addresses_check_peer(const char *peer_address, struct errmsg *errmsg)

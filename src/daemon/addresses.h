@@ -21,8 +21,7 @@ struct addresses {
     bool peer_has_tls, client_has_tls, http_has_tls;
 };
 
-/* Parses all addresses in a validated configuration. Rejects listeners that share a port, and
- * static bootstrap over TLS without a secret. Errors: INVALID. */
+/* Parses all addresses in a validated configuration. Rejects listeners that share a port. Errors: INVALID. */
 enum err addresses_from_config(const struct config *c, struct addresses *out,
                                struct errmsg *errmsg);
 /* Checks that other members can dial this address. Errors: INVALID. */

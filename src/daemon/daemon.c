@@ -34,6 +34,7 @@
 struct daemon {
     const struct config *config;
     const struct daemon_source *source;
+    const struct daemon_bootstrap *bootstrap;
     const struct daemon_test *test;
     struct log *log;
     const struct guardian_host *host;
@@ -400,6 +401,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
     options.kv_source_size = kv.size;
     options.memory_bytes = memory_limit_bytes();
     config_membership(c, &options.members);
+    options.bootstrap_until_ms = d->bootstrap->until_ms;
     d->transport = (struct transport_port){.ctx = d,
                                            .send = transport_send,
                                            .send_low_priority = send_low_priority,
@@ -443,7 +445,8 @@ static enum err open_links(struct daemon *d, struct errmsg *errmsg)
     struct links_options options = {
         .listen = d->addresses.peer,
         .tls = d->addresses.peer_has_tls ? d->keys.own : NULL,
-        .secret = d->config->secret,
+        .secret = d->bootstrap->secret,
+        .secret_until_ms = d->bootstrap->until_ms,
         .dial = &d->test->dial,
         .connections_max = d->descriptors.accepted,
         .seed = entropy_u64(system_entropy()),
@@ -705,12 +708,18 @@ static void close_all(struct daemon *d)
 }
 
 int daemon_run(const struct config *config, const struct daemon_source *source,
-               const struct daemon_test *test, struct log *log, const struct guardian_host *host)
+               const struct daemon_bootstrap *bootstrap, const struct daemon_test *test,
+               struct log *log, const struct guardian_host *host)
 {
     /* Only one thread allocates heavily, so per-thread arenas would waste memory. */
     mallopt(M_ARENA_MAX, 1);
     signal(SIGPIPE, SIG_IGN);
-    struct daemon d = {.config = config, .source = source, .test = test, .log = log, .host = host};
+    struct daemon d = {.config = config,
+                       .source = source,
+                       .bootstrap = bootstrap,
+                       .test = test,
+                       .log = log,
+                       .host = host};
     struct errmsg errmsg = {""};
     enum err e = open_all(&d, &errmsg);
     if (e == ERR_OK) {

@@ -26,9 +26,15 @@ struct daemon_source {
     enum err (*read)(void *ctx, struct config *out, struct errmsg *errmsg);
 };
 
+struct daemon_bootstrap {
+    const char *secret; /* Bootstrap secret, or NULL. */
+    int64_t until_ms;   /* Unix time at which the secret expires and bootstrap ends; 0: never. */
+};
+
 /* Runs the node until SIGTERM, a shutdown request from a script or a fatal error. config must have
  * passed config_check(). Returns the exit status. */
 int daemon_run(const struct config *config, const struct daemon_source *source,
-               const struct daemon_test *test, struct log *log, const struct guardian_host *host);
+               const struct daemon_bootstrap *bootstrap, const struct daemon_test *test,
+               struct log *log, const struct guardian_host *host);
 
 #endif

@@ -219,6 +219,11 @@ enum err provision_cluster(const struct config *c, const struct membership_invit
 
 /* ---- joining a cluster ----------------------------------------------------------------------- */
 
+static void format_join_file(const char *token, const char *name, struct buffer *out)
+{
+    buffer_add_format(out, "%s\n%s\n", token, name != NULL ? name : "");
+}
+
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 struct errmsg *errmsg)
 {
@@ -229,7 +234,7 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
         return e;
     }
     struct buffer text = {0};
-    buffer_add_format(&text, "%s\n%s\n", token, name != NULL ? name : "");
+    format_join_file(token, name, &text);
     e = small_file_replace(posix_fs_port(fs), join_file, &text, errmsg);
     explicit_bzero(text.data, text.size);
     buffer_close(&text);
@@ -395,7 +400,8 @@ static enum err join(const struct config *c, struct directory *d, const struct t
     return e;
 }
 
-enum err provision_join(const struct config *c, const struct log *log, struct errmsg *errmsg)
+enum err provision_join(const struct config *c, const struct provision_token *token,
+                        const struct log *log, struct errmsg *errmsg)
 {
     struct directory d;
     struct buffer text = {0};
@@ -408,7 +414,11 @@ enum err provision_join(const struct config *c, const struct log *log, struct er
         return e;
     }
     const struct fs_port *fs = posix_fs_port(d.fs);
-    e = small_file_read(fs, join_file, &text, errmsg);
+    if (token != NULL) {
+        format_join_file(token->text, token->name, &text);
+    } else {
+        e = small_file_read(fs, join_file, &text, errmsg);
+    }
     e = e != ERR_OK ? e : join(c, &d, keys.key, log, &text, errmsg);
     if (e == ERR_OK) { /* The token is no longer needed. */
         fs->v->remove(fs->ctx, join_file);

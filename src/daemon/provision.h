@@ -33,9 +33,15 @@ enum err provision_cluster(const struct config *config,
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 struct errmsg *errmsg);
 
+struct provision_token {
+    const char *text;
+    const char *name; /* Requested node name, or NULL. */
+};
 /* Joins the cluster through the nodes listed in the token, retrying transient errors indefinitely.
- * Errors: DENIED, CONFLICT, NOT_FOUND, INVALID, VERSION, IO. */
-enum err provision_join(const struct config *config, const struct log *log, struct errmsg *errmsg);
+ * If token is NULL, uses the one stored by provision_prepare_join(). Errors: DENIED, CONFLICT,
+ * NOT_FOUND, INVALID, VERSION, IO. */
+enum err provision_join(const struct config *config, const struct provision_token *token,
+                        const struct log *log, struct errmsg *errmsg);
 
 /* Uses an invitation to fetch and persist the current members and keys for a stopped member. Tries
  * each node in the token once. Errors: LOCKED (the node is running), NOT_FOUND (not a member),

@@ -96,6 +96,7 @@ struct node_options {
     /* Initial members for a new data directory (bootstrap.h). IDs are normally 0; tests set them to
      * bootstrap immediately. */
     struct membership members;
+    int64_t bootstrap_until_ms; /* Unix time after which no cluster is created; 0: no limit. */
     struct raft_options raft; /* the node fills in self and seed, and commit_delay_us if it is 0 */
     uint64_t segment_bytes;   /* 0: the store's default */
     uint32_t pending_max;     /* Maximum pending proposals and reads. Default: 65,536. */

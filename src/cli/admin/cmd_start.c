@@ -1,5 +1,6 @@
 /* moonkeeper start: runs a node under a guardian process. */
 #include <malloc.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -8,6 +9,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "cli/admin/first_start.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
@@ -27,9 +29,10 @@ struct start {
     struct cli *cli;
     const char *config_path, *overlay_path;
     const char *id, *peer, *host, *client, *http, *data_dir;
+    const char *secret_file, *bootstrap_until, *join_token_file;
     bool insecure, no_guardian, run_check;
     bool is_installed; /* using the default configuration path */
-    bool joining;      /* has a join token but has not joined yet */
+    struct first_start first;
     const char *dial, *http_override;
     struct daemon_test test;
     struct config config;
@@ -50,6 +53,9 @@ static enum err apply_flags(struct start *s, struct errmsg *errmsg)
         {"client", s->client},
         {"http", s->http},
         {"data_dir", s->data_dir},
+        {"secret_file", s->secret_file},
+        {"bootstrap_until", s->bootstrap_until},
+        {"join_token_file", s->join_token_file},
         {"log_level", s->cli->log_level},
         {"log_format", s->cli->log_format},
         {"insecure", s->insecure ? "true" : NULL},
@@ -63,9 +69,8 @@ static enum err apply_flags(struct start *s, struct errmsg *errmsg)
     return e;
 }
 
-static enum err read_config(struct start *s, struct errmsg *errmsg)
+static enum err load_settings(struct start *s, struct errmsg *errmsg)
 {
-    struct addresses addresses;
     bool part = s->overlay_path != NULL;
     enum err e = (part ? config_load_partial : config_load)(s->config_path, &s->config, errmsg);
     if (e == ERR_OK && part) {
@@ -76,9 +81,31 @@ static enum err read_config(struct start *s, struct errmsg *errmsg)
     if (e == ERR_OK && s->is_installed && s->config.data_dir == NULL) {
         e = config_set(&s->config, "data_dir", PATHS_DATA, errmsg);
     }
-    e = e != ERR_OK ? e : node_config_load_names(&s->config, &s->joining, errmsg);
+    return e;
+}
+
+static enum err check_settings(struct start *s, struct addresses *out, struct errmsg *errmsg)
+{
+    enum err e = node_config_load_names(&s->config, s->first.is_joining, errmsg);
     e = e != ERR_OK ? e : config_check(&s->config, errmsg);
-    return e != ERR_OK ? e : addresses_from_config(&s->config, &addresses, errmsg);
+    return e != ERR_OK ? e : addresses_from_config(&s->config, out, errmsg);
+}
+
+static enum err read_config(struct start *s, struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    enum err e = load_settings(s, errmsg);
+    return e != ERR_OK ? e : check_settings(s, &addresses, errmsg);
+}
+
+/* Runs once, before privileges are dropped, because only root may be able to read a credential. */
+static enum err read_config_and_credentials(struct start *s, struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    enum err e = load_settings(s, errmsg);
+    e = e != ERR_OK ? e : first_start_load(&s->config, clock_wall_ms(&s->clock), &s->first, errmsg);
+    e = e != ERR_OK ? e : check_settings(s, &addresses, errmsg);
+    return e != ERR_OK ? e : first_start_check(&s->first, &s->config, &addresses, errmsg);
 }
 
 /* Rereads the configuration for a reload. Runs on the event loop, so it rejects pipes and other
@@ -100,7 +127,6 @@ static enum err reread_config(void *ctx, struct config *out, struct errmsg *errm
 
 static void open_log(struct start *s)
 {
-    s->clock = loop_clock();
     s->log = (struct log){
         .wall_ms = s->clock.wall_ms,
         .clock = s->clock.ctx,
@@ -149,7 +175,9 @@ static int run_node(void *ctx, const struct guardian_host *host)
     log_writer_start(&s->log, STDERR_FILENO);
     refresh_apps(s);
     const struct daemon_source source = {.ctx = s, .read = reread_config};
-    int status = daemon_run(&s->config, &source, &s->test, &s->log, host);
+    const struct daemon_bootstrap bootstrap = {.secret = s->first.secret,
+                                               .until_ms = s->first.until_ms};
+    int status = daemon_run(&s->config, &source, &bootstrap, &s->test, &s->log, host);
     log_writer_finish(&s->log);
     return status;
 }
@@ -213,10 +241,20 @@ static int run_check(const struct start *s)
     return exit_code;
 }
 
+static void exit_on_signal(int number)
+{
+    (void)number;
+    _exit(EXIT_OK);
+}
+
 /* Joins the cluster on first start, then rereads the configuration to get the assigned name. */
 static enum err join_cluster(struct start *s, struct errmsg *errmsg)
 {
-    enum err e = provision_join(&s->config, &s->log, errmsg);
+    const struct provision_token token = {.text = s->first.join_token, .name = s->first.join_name};
+    /* Joining can wait indefinitely, and a container's PID 1 ignores signals that it does not handle. */
+    signal(SIGTERM, exit_on_signal);
+    enum err e = provision_join(&s->config, token.text != NULL ? &token : NULL, &s->log, errmsg);
+    signal(SIGTERM, SIG_DFL);
     if (e == ERR_OK) {
         config_close(&s->config);
         e = read_config(s, errmsg);
@@ -228,7 +266,7 @@ static enum err join_cluster(struct start *s, struct errmsg *errmsg)
 static int start(struct start *s)
 {
     struct errmsg errmsg = {""};
-    enum err e = read_config(s, &errmsg);
+    enum err e = read_config_and_credentials(s, &errmsg);
     if (e != ERR_OK) {
         cli_fail(s->cli, e, errmsg.text,
                  e == ERR_CORRUPT ? NULL
@@ -245,7 +283,8 @@ static int start(struct start *s)
     open_log(s);
     /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the
      * node falls back to the last good source. */
-    if ((s->joining && join_cluster(s, &errmsg) != ERR_OK) || check_scripts(s, &errmsg) != ERR_OK) {
+    if ((s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||
+        check_scripts(s, &errmsg) != ERR_OK) {
         log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);
         return EXIT_ERROR;
@@ -255,7 +294,7 @@ static int start(struct start *s)
 
 int cmd_start(struct cli *cli, int argc, char **argv)
 {
-    struct start s = {.cli = cli};
+    struct start s = {.cli = cli, .clock = loop_clock()};
     const struct flag flags[] = {
         {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &s.config_path,
          NULL},
@@ -265,6 +304,12 @@ int cmd_start(struct cli *cli, int argc, char **argv)
         {"client", 0, "HOST:PORT", "listen address for clients", &s.client, NULL},
         {"http", 0, "HOST:PORT", "listen address for HTTP, or off", &s.http, NULL},
         {"data-dir", 0, "DIR", "data directory", &s.data_dir, NULL},
+        {"secret-file", 0, "FILE", "bootstrap secret file (or set MOONKEEPER_SECRET)",
+         &s.secret_file, NULL},
+        {"bootstrap-until", 0, "TIME", "deadline for bootstrapping, e.g. 2027-01-31T12:00:00Z",
+         &s.bootstrap_until, NULL},
+        {"join-token-file", 0, "FILE", "join token file (or set MOONKEEPER_JOIN_TOKEN)",
+         &s.join_token_file, NULL},
         {"insecure", 0, NULL, "allow remote connections without TLS or authentication", NULL,
          &s.insecure},
         {"check", 0, NULL, "validate the configuration and script settings, then exit", NULL,
@@ -287,6 +332,9 @@ int cmd_start(struct cli *cli, int argc, char **argv)
             "Without -c, the data directory defaults to " PATHS_DATA " and paths\n"
             "are relative to " PATHS_DIR ".\n"
             "When started as root, the node runs as the owner of the data directory.\n\n"
+            "With an empty data directory, the node joins a cluster if it has a join token,\n"
+            "and otherwise bootstraps one with the configured members. A secret from a file\n"
+            "or the environment is valid only until --bootstrap-until.\n\n"
             "Exit codes: 0 graceful shutdown; 1 error, such as a script that fails to load or\n"
             "rejection by the cluster; 2 invalid usage or configuration; 8 disk failure (check\n"
             "the disk before restarting).",
@@ -316,6 +364,7 @@ int cmd_start(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "--test-http: %s", errmsg.text);
     }
     int status = start(&s);
+    first_start_close(&s.first);
     config_close(&s.config);
     return status;
 }

@@ -29,13 +29,13 @@ static void set_default_name(char **name, const char *text)
     }
 }
 
-enum err node_config_load_names(struct config *c, bool *joining, struct errmsg *errmsg)
+enum err node_config_load_names(struct config *c, bool has_join_token, struct errmsg *errmsg)
 {
     struct provision_names names = {.joining = false};
     enum err e = c->data_dir == NULL ? ERR_OK : provision_read_names(c->data_dir, &names, errmsg);
-    *joining = names.joining;
-    set_default_name(&c->cluster, names.joining ? "new" : names.cluster);
-    set_default_name(&c->id, names.joining ? "new" : names.node);
+    bool is_joining = names.joining || (has_join_token && names.cluster[0] == 0);
+    set_default_name(&c->cluster, is_joining ? "new" : names.cluster);
+    set_default_name(&c->id, is_joining ? "new" : names.node);
     return e;
 }
 
@@ -50,8 +50,7 @@ enum err node_config_load(const char *path, const char *data_dir, struct config 
     if (err == ERR_OK && path == NULL && out->data_dir == NULL) {
         err = config_set(out, "data_dir", PATHS_DATA, errmsg);
     }
-    bool joining;
-    err = err == ERR_OK ? node_config_load_names(out, &joining, errmsg) : err;
+    err = err == ERR_OK ? node_config_load_names(out, false, errmsg) : err;
     set_default_name(&out->cluster, INITIAL_CLUSTER);
     set_default_name(&out->id, INITIAL_NODE);
     return err == ERR_OK ? config_check(out, errmsg) : err;

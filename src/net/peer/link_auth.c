@@ -24,12 +24,18 @@ enum err link_auth_check_key(const struct links *l, const struct stream *s, uint
     return l->callbacks.check_key(l->callbacks.ctx, member, key);
 }
 
+bool link_auth_has_secret(const struct links *l)
+{
+    int64_t until_ms = l->options.secret_until_ms;
+    return l->options.secret != NULL && (until_ms == 0 || clock_wall_ms(&l->clock) < until_ms);
+}
+
 /* The proof covers the TLS session and the sender's side, so it cannot be relayed or reflected. */
 static bool compute_proof(const struct links *l, const struct stream *s, enum link_side sender,
                           uint8_t out[HANDSHAKE_PROOF_BYTES])
 {
     const char *label = sender == LINK_DIALER ? "peer dialer" : "peer acceptor";
-    return l->options.secret != NULL &&
+    return link_auth_has_secret(l) &&
            tls_stream_prove(s->tls, l->options.secret, bytes_of_string(label), out);
 }
 

@@ -343,7 +343,7 @@ static void authenticate(struct link_out *o)
 {
     enum err e = link_auth_check_key(o->links, &o->stream, o->peer);
     bool may_be_new = e == ERR_DENIED && o->peer == 0;
-    if (o->links->options.secret != NULL && (e == ERR_OK || may_be_new)) {
+    if (link_auth_has_secret(o->links) && (e == ERR_OK || may_be_new)) {
         o->state = LINK_AUTHENTICATING;
         link_auth_queue_proof(o->links, &o->stream, LINK_DIALER, &o->queue);
         write_queue(o);

@@ -33,6 +33,7 @@ struct links_options {
     /* Shared secret that authenticates TLS peers whose keys are not yet known, for bootstrapping or
      * adding a node. NULL disables this. */
     const char *secret;
+    int64_t secret_until_ms;     /* Unix time at which the secret expires; 0: never */
     struct tls *tls;             /* mutual TLS context; NULL: no TLS */
     const struct dial_map *dial; /* address overrides for tests, or NULL */
     uint64_t seed;               /* backoff jitter seed */

@@ -24,6 +24,8 @@ enum link_proof { LINK_PROOF_ABSENT, LINK_PROOF_INVALID, LINK_PROOF_VALID };
 void link_auth_start_tls(const struct links *l, struct stream *s, enum tls_role role);
 /* Checks the key from a completed TLS handshake. Errors: same as links_callbacks.check_key. */
 enum err link_auth_check_key(const struct links *l, const struct stream *s, uint64_t member);
+/* Returns true if this node has a bootstrap secret that has not expired. */
+bool link_auth_has_secret(const struct links *l);
 /* Queues a proof of the bootstrap secret. The proof is all zeros if this node has no secret. */
 void link_auth_queue_proof(const struct links *l, const struct stream *s, enum link_side sender,
                            struct frame_queue *queue);

@@ -43,11 +43,17 @@ static bool all_ids_known(const struct membership *initial)
     return initial->count > 0;
 }
 
+static bool has_deadline_passed(const struct node *n)
+{
+    return n->options.bootstrap_until_ms != 0 && node_wall_ms(n) >= n->options.bootstrap_until_ms;
+}
+
 uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
                                  struct buffer *out)
 {
     struct membership members = *initial;
-    if (members.count == 1 && strcmp(members.at[0].name, n->name) == 0 && members.at[0].id == 0) {
+    if (members.count == 1 && strcmp(members.at[0].name, n->name) == 0 && members.at[0].id == 0 &&
+        !has_deadline_passed(n)) {
         members.at[0].id = n->id;
         membership_set_key(&members.at[0], n->options.key);
         membership_encode(&members, out);
@@ -137,7 +143,7 @@ static void record_initial_member(struct node *n, const struct node_peer *peer)
             membership_set_key(&f->initial.at[i], peer->key);
         }
     }
-    if (all_ids_known(&f->initial)) {
+    if (all_ids_known(&f->initial) && !has_deadline_passed(n)) {
         create_cluster(n);
     }
 }
@@ -248,6 +254,11 @@ const char *node_wait_reason(struct node *n)
             "the data directory is new, but the cluster of %s has a different one registered for "
             "%s; if the old one is lost, run on any member: moonkeeper members replace %s",
             f->claimed_by, n->name, n->name);
+    } else if (has_deadline_passed(n)) {
+        buffer_add_format(
+            &n->scratch,
+            "the data directory is new, and bootstrap_until has passed; restart the "
+            "node with a join token, or restart all initial members with a later time");
     } else if (f->is_coordinator) {
         buffer_add_format(&n->scratch,
                           "the data directory is new; bootstrap requires all initial members to be "

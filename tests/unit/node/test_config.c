@@ -304,7 +304,7 @@ static void flags_and_environment_override_file(void **state)
     for (; config_flag(flags, name); flags++) {
         assert_int_equal(config_set(&c, name, "false", &errmsg), ERR_OK);
     }
-    assert_int_equal(flags, 12);
+    assert_int_equal(flags, 15);
     assert_string_equal(c.log_level, "false");
     config_close(&c);
 }

@@ -1,0 +1,187 @@
+#include "cli/admin/first_start.h"
+
+#include <ctype.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "auth/token.h"
+#include "base/alloc.h"
+#include "cli/cli.h"
+#include "cli/read_file.h"
+#include "cli/utc.h"
+#include "daemon/provision.h"
+
+/* The limit keeps a distant deadline, or a clock that was reset, from enabling bootstrap forever. */
+enum { WINDOW_HOURS_MAX = 24, HOUR_MS = 3600 * 1000 };
+
+/* A credential that is passed in a file or in an environment variable. */
+struct source {
+    const char *setting, *file;
+    const char *variable, *value;
+};
+
+static bool is_configured(const struct source *s)
+{
+    return s->file != NULL || s->value != NULL;
+}
+
+/* Reads a credential without its trailing white space. Leaves *out unchanged if the file does not
+ * exist, because orchestrators omit the files of optional secrets. */
+static enum err read_credential(const struct source *s, char **out, struct errmsg *errmsg)
+{
+    if (s->file != NULL && s->value != NULL) {
+        return err_format(errmsg, ERR_INVALID, "%s and %s are both set; use only one", s->setting,
+                          s->variable);
+    }
+    struct buffer text = {0};
+    struct errmsg reason = {""};
+    enum err e = ERR_OK;
+    if (s->file != NULL) {
+        e = read_file(s->file, TOKEN_TEXT_MAX, &text, &reason);
+    } else {
+        buffer_add_bytes(&text, bytes_of_string(s->value));
+    }
+    while (text.size > 0 && isspace(text.data[text.size - 1])) {
+        text.size--;
+    }
+    if (e == ERR_OK && strcspn(buffer_text(&text), "\r\n") != text.size) {
+        e = err_format(&reason, ERR_INVALID, "the value must be a single line of text");
+    } else if (e == ERR_OK) {
+        *out = alloc_string(buffer_text(&text));
+    }
+    if (text.size > 0) {
+        explicit_bzero(text.data, text.size);
+    }
+    buffer_close(&text);
+    return e == ERR_OK || e == ERR_NOT_FOUND
+               ? ERR_OK
+               : err_format(errmsg, ERR_INVALID, "cannot use %s: %s",
+                            s->file != NULL ? s->setting : s->variable, reason.text);
+}
+
+static enum err load_token(const struct config *c, const struct source *s, struct first_start *f,
+                           struct errmsg *errmsg)
+{
+    enum err e = read_credential(s, &f->join_token, errmsg);
+    if (e != ERR_OK || f->join_token == NULL) {
+        return e;
+    }
+    if (token_nodes(bytes_of_string(f->join_token)).size == 0 ||
+        strchr(f->join_token, ' ') != NULL) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid join token in %s; use the word that begins with mk_ in the "
+                          "output of moonkeeper invite or moonkeeper members replace",
+                          s->file != NULL ? s->file : s->variable);
+    }
+    f->is_joining = true;
+    f->join_name = c->id != NULL ? alloc_string(c->id) : NULL;
+    return ERR_OK;
+}
+
+static enum err load_secret(const struct source *s, struct first_start *f, struct errmsg *errmsg)
+{
+    enum err e = read_credential(s, &f->secret, errmsg);
+    if (e == ERR_OK && f->secret == NULL && f->is_new && !f->is_joining) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot read the bootstrap secret: %s does not exist", s->file);
+    }
+    if (f->secret != NULL && strlen(f->secret) < CONFIG_SECRET_BYTES_MIN) {
+        return err_format(errmsg, ERR_INVALID,
+                          "the secret in %s is too short; generate one with openssl rand -hex 32",
+                          s->file != NULL ? s->file : s->variable);
+    }
+    return e;
+}
+
+static enum err refuse_empty_directory(const struct config *c, const struct first_start *f,
+                                       int64_t now_ms, struct errmsg *errmsg)
+{
+    const char *reason = c->bootstrap_until == NULL ? "is not set"
+                         : f->until_ms <= now_ms    ? "has passed"
+                                                    : "is too far ahead";
+    return err_format(errmsg, ERR_INVALID,
+                      "the data directory is empty, there is no join token, and bootstrap_until "
+                      "%s. To replace a node, pass it the token from moonkeeper members replace. "
+                      "If all data is lost, run moonkeeper restore. To create an empty cluster, "
+                      "set bootstrap_until to a time within %d hours",
+                      reason, WINDOW_HOURS_MAX);
+}
+
+static enum err parse_deadline(const struct config *c, int64_t *until_ms, struct errmsg *errmsg)
+{
+    if (c->bootstrap_until == NULL || (utc_parse(c->bootstrap_until, until_ms) && *until_ms > 0)) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID,
+                      "bootstrap_until is \"%s\"; it must be a UTC time such as "
+                      "2027-01-31T12:00:00Z",
+                      c->bootstrap_until);
+}
+
+enum err first_start_load(const struct config *c, int64_t now_ms, struct first_start *out,
+                          struct errmsg *errmsg)
+{
+    const struct source secret = {"secret_file", c->secret_file, "MOONKEEPER_SECRET",
+                                  cli_getenv("secret")};
+    const struct source token = {"join_token_file", c->join_token_file, "MOONKEEPER_JOIN_TOKEN",
+                                 cli_getenv("join_token")};
+    struct provision_names names = {.joining = false};
+    enum err e = c->data_dir != NULL ? provision_read_names(c->data_dir, &names, errmsg) : ERR_OK;
+    *out = (struct first_start){.is_new = names.cluster[0] == 0, .is_joining = names.joining};
+    e = e != ERR_OK ? e : parse_deadline(c, &out->until_ms, errmsg);
+    if (e == ERR_OK && out->is_new && is_configured(&token)) {
+        e = load_token(c, &token, out, errmsg);
+    }
+    if (e != ERR_OK) {
+        return e;
+    }
+    bool is_open =
+        now_ms < out->until_ms && out->until_ms - now_ms <= (int64_t)WINDOW_HOURS_MAX * HOUR_MS;
+    if (is_open && is_configured(&secret)) {
+        return load_secret(&secret, out, errmsg);
+    }
+    if (is_open ||
+        (c->bootstrap_until == NULL && !is_configured(&secret) && !is_configured(&token))) {
+        out->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
+        return ERR_OK;
+    }
+    return out->is_new && !out->is_joining ? refuse_empty_directory(c, out, now_ms, errmsg)
+                                           : ERR_OK;
+}
+
+enum err first_start_check(const struct first_start *f, const struct config *c,
+                           const struct addresses *addresses, struct errmsg *errmsg)
+{
+    if (f->is_joining && config_is_wildcard_address(c->address)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: cannot join with the peer address %s; set host to the name or "
+                          "address at which other nodes reach this one",
+                          c->path, c->address);
+    }
+    /* Without a secret, any host that can reach a new node could bootstrap a cluster with it. */
+    if (f->is_new && !f->is_joining && addresses->peer_has_tls && c->members_count > 1 &&
+        f->secret == NULL) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: bootstrapping over a network requires the same secret on all "
+                          "members (generate one with openssl rand -hex 32); or omit members and "
+                          "use moonkeeper init and join",
+                          c->path);
+    }
+    return ERR_OK;
+}
+
+static void erase(char *text)
+{
+    if (text != NULL) {
+        explicit_bzero(text, strlen(text));
+    }
+    free(text);
+}
+
+void first_start_close(struct first_start *f)
+{
+    erase(f->join_token);
+    erase(f->secret);
+    free(f->join_name);
+    *f = (struct first_start){0};
+}

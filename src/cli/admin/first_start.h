@@ -1,0 +1,38 @@
+/* Decides how `moonkeeper start` may use an empty data directory, and loads the credentials for it.
+ *
+ * A container has the same configuration at every start, and an empty volume looks the same whether
+ * the cluster is new or has lost its data. A bootstrap secret from a file or the environment is
+ * therefore valid only until the time in bootstrap_until. The first matching rule applies:
+ *
+ *   1. The directory belongs to a cluster: the node starts, and no credential is required.
+ *   2. There is a join token: the node joins the cluster that issued it.
+ *   3. bootstrap_until is in the future: the node bootstraps with the configured members.
+ *   4. bootstrap_until, an external secret or a token file is configured: startup fails.
+ *   5. The node bootstraps without a deadline, with the secret from its configuration file. */
+#ifndef MK_CLI_ADMIN_FIRST_START_H
+#define MK_CLI_ADMIN_FIRST_START_H
+
+#include "config/config.h"
+#include "daemon/addresses.h"
+
+struct first_start {
+    bool is_new;      /* The data directory does not belong to a cluster. */
+    bool is_joining;  /* There is a token, either here or stored by `moonkeeper join`. */
+    char *join_token; /* NULL if there is none or the directory is not new. */
+    char *join_name;  /* Configured node name, or NULL if the cluster assigns one. */
+    char *secret;     /* Bootstrap secret; NULL if there is none or it has expired. */
+    int64_t until_ms; /* bootstrap_until as Unix time, or 0 if it is not set. */
+};
+
+/* Applies the rules to a configuration before its names are filled in. now_ms is Unix time. The
+ * caller must close out, even on failure. Errors: INVALID if startup is refused or a credential
+ * cannot be used; see also provision_read_names(). */
+enum err first_start_load(const struct config *c, int64_t now_ms, struct first_start *out,
+                          struct errmsg *errmsg);
+/* Checks that the addresses of the validated configuration permit the bootstrap or join. Errors:
+ * INVALID. */
+enum err first_start_check(const struct first_start *f, const struct config *c,
+                           const struct addresses *addresses, struct errmsg *errmsg);
+void first_start_close(struct first_start *f);
+
+#endif
