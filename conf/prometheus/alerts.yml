@@ -1,0 +1,142 @@
+# Prometheus alert rules. README.md has a runbook entry for each alert.
+#
+# Each cluster must have its own scrape job, whose name begins with "moonkeeper".
+groups:
+  - name: moonkeeper
+    rules:
+      - alert: MoonkeeperNoLeader
+        expr: |
+          max by (job) (up{job=~"moonkeeper.*"})
+          unless max by (job) (moonkeeper_raft_is_leader) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.job }} has no reachable leader."
+          runbook: conf/prometheus/README.md#moonkeepernoleader
+
+      - alert: MoonkeeperMultipleLeaders
+        expr: sum by (job) (moonkeeper_raft_is_leader) > 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.job }} has more than one leader."
+          runbook: conf/prometheus/README.md#moonkeepermultipleleaders
+
+      - alert: MoonkeeperFrequentLeaderChanges
+        expr: max by (job) (increase(moonkeeper_raft_leader_changes_total[15m])) > 4
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.job }} changes its leader frequently."
+          runbook: conf/prometheus/README.md#moonkeeperfrequentleaderchanges
+
+      - alert: MoonkeeperNotScraped
+        expr: absent(up{job=~"moonkeeper.*"})
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus has no moonkeeper targets."
+          runbook: conf/prometheus/README.md#moonkeepernotscraped
+
+      - alert: MoonkeeperNodeDown
+        expr: up{job=~"moonkeeper.*"} == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook: conf/prometheus/README.md#moonkeepernodedown
+
+      - alert: MoonkeeperNodeNotReady
+        expr: moonkeeper_ready == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot serve requests."
+          runbook: conf/prometheus/README.md#moonkeepernodenotready
+
+      - alert: MoonkeeperMemberUnreachable
+        expr: max by (job, subject) (moonkeeper_health_problem{code="peer_unreachable"})
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.subject }} is unreachable from other members."
+          runbook: conf/prometheus/README.md#moonkeepermemberunreachable
+
+      - alert: MoonkeeperNodeQuarantined
+        expr: moonkeeper_quarantined == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Node {{ $labels.instance }} is quarantined."
+          runbook: conf/prometheus/README.md#moonkeepernodequarantined
+
+      - alert: MoonkeeperDiskFull
+        expr: moonkeeper_disk_full == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full."
+          runbook: conf/prometheus/README.md#moonkeeperdiskfull
+
+      - alert: MoonkeeperNodeStuck
+        expr: moonkeeper_stuck_entry > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot apply a log entry."
+          runbook: conf/prometheus/README.md#moonkeepernodestuck
+
+      - alert: MoonkeeperStateDiverged
+        expr: max by (job) (moonkeeper_state_diverged_index) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The replicas of cluster {{ $labels.job }} have different states."
+          runbook: conf/prometheus/README.md#moonkeeperstatediverged
+
+      - alert: MoonkeeperQuotaNearlyFull
+        expr: max by (job) (moonkeeper_quota_used_bytes / moonkeeper_quota_limit_bytes) >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.job }} uses at least 80% of its state quota."
+          runbook: conf/prometheus/README.md#moonkeeperquotanearlyfull
+
+      - alert: MoonkeeperJobFailing
+        expr: |
+          max by (job, subject) (moonkeeper_health_problem{code="app_report", severity="error"})
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is failing."
+          runbook: conf/prometheus/README.md#moonkeeperjobfailing
+
+      - alert: MoonkeeperBackupOverdue
+        expr: |
+          time() - max by (job) (moonkeeper_script_backup_last_success_timestamp_seconds) > 26 * 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.job }} has no backup from the last 26 hours."
+          runbook: conf/prometheus/README.md#moonkeeperbackupoverdue
+
+      - alert: MoonkeeperHealthError
+        expr: |
+          max by (job, code, subject) (
+            moonkeeper_health_problem{severity="error", code!~"app_report|diverged|peer_unreachable"}
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.job }} reports the error {{ $labels.code }}."
+          runbook: conf/prometheus/README.md#moonkeeperhealtherror
+
+      - alert: MoonkeeperHealthWarning
+        expr: |
+          max by (job, code, subject) (
+            moonkeeper_health_problem{severity="warning", code!~"peer_unreachable|quota_low"}
+          )
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "Cluster {{ $labels.job }} reports the warning {{ $labels.code }}."
+          runbook: conf/prometheus/README.md#moonkeeperhealthwarning
