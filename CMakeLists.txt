@@ -130,6 +130,7 @@ foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
+install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 configure_file(conf/systemd/moonkeeper.service.in moonkeeper.service @ONLY)
 install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service DESTINATION lib/systemd/system)
 install(FILES conf/systemd/hardening.conf DESTINATION lib/systemd/system/moonkeeper.service.d)
