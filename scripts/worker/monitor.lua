@@ -46,6 +46,13 @@ local function survey(prefix)
   return records, running
 end
 
+-- Returns true if this node's records are outdated although the cluster has a leader. The other
+-- nodes then report any real problem.
+local function is_lagging()
+  local status = mk.health.status() or {}
+  return status.has_leader and status.is_stale
+end
+
 local function check(prefix)
   local records, running = survey(prefix)
   if not records then return nil end
@@ -58,7 +65,7 @@ local function check(prefix)
     if record.state == "given_up" then suspended = suspended + 1 end
   end
   given_up:set(suspended)
-  return problems
+  return next(problems) and is_lagging() and {} or problems
 end
 
 function monitor.add(name)

@@ -273,6 +273,8 @@ t.describe("a worker", function()
       local runs = singleton.check(c, "a")
       t.eq({ #runs, runs[1].code }, { 2, 0 })
       t.ne(runs[2].node, node)
+      c:run_for(6000)
+      t.eq(find_problem(c, node, "worker/a"), nil, "a report based on the node's outdated record")
     end, OPTIONS)
   end
 
