@@ -82,6 +82,16 @@ class Health(unittest.TestCase):
         wait_until(lambda: re.search(r"process was paused.* duration_ms=\d{4}", read(nodes[0].log)), TIMEOUT,
                    "the pause to be logged")
 
+    def test_commands_leave_a_node_without_a_leader(self):
+        leaderless, other = self.start(2)
+        other.kill(guardian=True)
+        wait_until(lambda: "no_quorum" in problems(leaderless), TIMEOUT, "the loss of the quorum")
+        with Cluster(BINARY, n=1) as majority:  # stands in for the other side of a partition
+            endpoints = f"{leaderless.address()},{majority.wait_leader(TIMEOUT).address()}"
+            for command in (["put", "k", "v"], ["get", "k"]):
+                done = moonkeeper("kv", *command, "-e", endpoints, "--timeout", "20s")
+                self.assertEqual(done.returncode, 0, done.stderr)
+
     def test_watches_end_without_a_leader(self):
         node, other = self.start(2)
         connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=TIMEOUT)
