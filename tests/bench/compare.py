@@ -17,6 +17,7 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import statistics
 import struct
 import subprocess
@@ -29,6 +30,8 @@ from cluster import Cluster, free_ports, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 VALUE = b"v" * 256
+UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 def our_cluster(build):
@@ -51,26 +54,37 @@ def private_kib(pid):
 class Etcd:
     """Three etcd processes. election: None for the defaults, or (heartbeat_ms, election_ms)."""
 
-    def __init__(self, election=None):
+    def __init__(self, election=None, addresses=("127.0.0.1",) * 3, tls=False):
         self.directory = tempfile.mkdtemp(prefix="etcd-")
         ports = free_ports(6)
-        self.clients, peers = ports[:3], ports[3:]
-        joined = ",".join(f"e{i}=http://127.0.0.1:{p}" for i, p in enumerate(peers))
+        self.addresses, self.clients, self.tls = addresses, ports[:3], tls
+        urls = [f"{'https' if tls else 'http'}://{addresses[i % 3]}:{port}" for i, port in enumerate(ports)]
+        self.urls, peers = urls[:3], urls[3:]
+        joined = ",".join(f"e{i}={url}" for i, url in enumerate(peers))
+        tls_flags = self.create_certificate() if tls else []
         self.commands = []
         for i in range(3):
             command = [
                 "etcd", "--name", f"e{i}", "--data-dir", f"{self.directory}/e{i}",
-                "--listen-client-urls", f"http://127.0.0.1:{self.clients[i]}",
-                "--advertise-client-urls", f"http://127.0.0.1:{self.clients[i]}",
-                "--listen-peer-urls", f"http://127.0.0.1:{peers[i]}",
-                "--initial-advertise-peer-urls", f"http://127.0.0.1:{peers[i]}",
+                "--listen-client-urls", self.urls[i], "--advertise-client-urls", self.urls[i],
+                "--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i],
                 "--initial-cluster", joined, "--initial-cluster-state", "new",
                 "--log-level", "error"]
+            command += tls_flags
             if election:
                 command += ["--heartbeat-interval", str(election[0]),
                             "--election-timeout", str(election[1])]
             self.commands.append(command)
         self.processes = [None] * 3
+
+    def create_certificate(self):
+        """Returns the flags for TLS. --auto-tls would use P-521, whose handshakes are very slow."""
+        certificate, key = f"{self.directory}/certificate.pem", f"{self.directory}/key.pem"
+        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+                        "-subj", "/CN=etcd", "-addext", "subjectAltName=" + ",".join(f"IP:{a}" for a in self.addresses),
+                        "-out", certificate, "-keyout", key], capture_output=True, check=True)
+        return ["--cert-file", certificate, "--key-file", key, "--peer-cert-file", certificate, "--peer-key-file", key,
+                "--peer-trusted-ca-file", certificate, "--peer-client-cert-auth"]
 
     def start(self, i):
         self.processes[i] = subprocess.Popen(self.commands[i], stdout=subprocess.DEVNULL,
@@ -89,7 +103,10 @@ class Etcd:
 
     def post(self, i, path, body, timeout=2.0):
         """Sends a request to the JSON gateway. Returns the response, or None on failure."""
-        c = http.client.HTTPConnection("127.0.0.1", self.clients[i], timeout=timeout)
+        if self.tls:
+            c = http.client.HTTPSConnection(self.addresses[i], self.clients[i], timeout=timeout, context=UNVERIFIED_TLS)
+        else:
+            c = http.client.HTTPConnection(self.addresses[i], self.clients[i], timeout=timeout)
         try:
             c.request("POST", path, json.dumps(body))
             r = c.getresponse()
@@ -113,10 +130,12 @@ class Etcd:
                 return i
         return None
 
+    def wait_leader(self):
+        return wait_until(lambda: (i,) if (i := self.leader()) is not None else None, 20, "etcd's leader")[0]
+
     def load(self, clients, streams, seconds):
         """Returns committed writes per second and the mean latency in microseconds."""
-        i = wait_until(lambda: (self.leader(),) if self.leader() is not None else None, 20,
-                       "etcd's leader")[0]
+        i = self.wait_leader()
         key = b"bench/000001"
         message = (b"\x0a" + bytes([len(key)]) + key + b"\x12" + b"\x80\x02" + VALUE)
         path = os.path.join(self.directory, "put.bin")
@@ -126,8 +145,8 @@ class Etcd:
         out = subprocess.run(
             ["h2load", "-D", str(seconds), "-c", str(clients), "-m", str(streams), "-t", "1", "-d", path,
              "-H", "content-type: application/grpc", "-H", "te: trailers",
-             f"http://127.0.0.1:{self.clients[i]}/etcdserverpb.KV/Put"],
-            capture_output=True, text=True, check=True).stdout
+             f"{self.urls[i]}/etcdserverpb.KV/Put"],
+            capture_output=True, text=True, check=True, timeout=seconds + 30).stdout
         written = self.revision(i) - before
         ops = written / seconds
         mean = re.search(r"time for request:\s+(\S+)\s+(\S+)\s+(\S+)", out).group(3)
@@ -326,7 +345,7 @@ def etcd_failover(trials, election):
     times = []
     with Etcd(election) as e:
         for _ in range(trials):
-            i = wait_until(lambda: (e.leader(),) if e.leader() is not None else None, 20, "a leader")[0]
+            i = e.wait_leader()
             others = [j for j in range(3) if j != i]
             for j in range(3):
                 wait_until(lambda: e.put(j), 20, "a write")

@@ -3,7 +3,9 @@
 Each host has a network namespace attached to a bridge and a mount namespace with private
 /etc/moonkeeper and /var/lib/moonkeeper directories. The test itself also runs in namespaces,
 which isolates it from other tests and guarantees cleanup."""
+import contextlib
 import glob
+import itertools
 import os
 import shutil
 import subprocess
@@ -47,6 +49,7 @@ class Host(Node):
     def __init__(self, network, i):
         super().__init__(network, f"n{i}", CLIENT, PEER, HTTP)
         self.host, self.link = f"10.0.0.{i}", f"host{i}"
+        self.launcher = []  # prefix of the server's command line
         self.etc = os.path.join(network.directory, self.name, "etc")
         self.data = os.path.join(network.directory, self.name, "data")
         self.config = os.path.join(self.etc, "node.lua")
@@ -80,8 +83,13 @@ class Host(Node):
     def start(self, binary=None, years_ahead=0):
         """Starts the node, optionally with another binary or a skewed wall clock."""
         with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(self.command([binary or self.cluster.binary, "start"]), stdout=log, stderr=log,
+            self.process = subprocess.Popen(self.command([*self.launcher, binary or self.cluster.binary, "start"]),
+                                            stdout=log, stderr=log,
                                             env={**os.environ, **(self.cluster.wall_clock(years_ahead) if years_ahead else {})})
+
+    def delay_syncs(self, microseconds):
+        """Delays every fsync and fdatasync of the servers that are started later."""
+        self.launcher = [self.cluster.compile("delay_syncs"), str(microseconds)]
 
     def log_text(self):
         with open(self.log, encoding="utf-8") as log:
@@ -164,13 +172,42 @@ class Hosts(Cluster):
                 f.write(f'return {{ cluster = "hosts", id = "{x.name}", members = {{ {members} }}, http = "{x.host}:{HTTP}",\n'
                         f'  secret = "{SECRET}", {extra} }}\n')
 
+    def compile(self, name, *flags):
+        """Compiles tests/lib/NAME.c on first use and returns the path of the result."""
+        output = os.path.join(self.directory, name)
+        if not os.path.exists(output):
+            source = os.path.join(os.path.dirname(os.path.abspath(__file__)), name + ".c")
+            subprocess.run(["cc", "-D_GNU_SOURCE", *flags, "-o", output, source], check=True)
+        return output
+
     def wall_clock(self, years_ahead):
         """Returns environment variables that shift the wall clock of a process."""
-        library = os.path.join(self.directory, "wall_clock.so")
-        if not os.path.exists(library):
-            source = os.path.join(os.path.dirname(os.path.abspath(__file__)), "wall_clock.c")
-            subprocess.run(["cc", "-D_GNU_SOURCE", "-shared", "-fPIC", "-o", library, source], check=True)
-        return {"LD_PRELOAD": library, "WALL_CLOCK_S": str(years_ahead * 31557600)}
+        return {"LD_PRELOAD": self.compile("wall_clock", "-shared", "-fPIC"), "WALL_CLOCK_S": str(years_ahead * 31557600)}
+
+    def route_through_delay(self, hosts):
+        """Routes the packets between these hosts through a TUN device. They are then delivered only
+        inside round_trip(). Packets to and from the test itself are not affected."""
+        ip("tuntap", "add", "delay", "mode", "tun", "vnet_hdr")
+        ip("link", "set", "delay", "txqueuelen", "10000", "up")
+        ip("rule", "add", "iif", "bridge", "table", "1")
+        ip("route", "add", "default", "dev", "delay", "table", "1")
+        for setting, value in (("ip_forward", 1), ("conf/all/rp_filter", 0), ("conf/delay/rp_filter", 0),
+                               ("conf/bridge/rp_filter", 0)):
+            with open(f"/proc/sys/net/ipv4/{setting}", "w", encoding="ascii") as f:
+                f.write(str(value))
+        for host, peer in itertools.permutations(hosts, 2):
+            host.run(["ip", "route", "add", peer.host, "via", "10.0.0.254"], check=True)
+
+    @contextlib.contextmanager
+    def round_trip(self, milliseconds):
+        """Delays each packet by half of the round trip. Requires route_through_delay()."""
+        with subprocess.Popen([self.compile("delay_packets"), "delay", str(milliseconds * 500)],
+                              stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout.read(1), "cannot delay packets"
+                yield
+            finally:
+                process.kill()
 
     def __enter__(self):
         return self
