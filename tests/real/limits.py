@@ -80,6 +80,18 @@ class Limits(unittest.TestCase):
             client.close()
         self.wait_for_metric("pending", 0)
 
+    def test_an_observer_cannot_exhaust_the_calls_to_scripts(self):
+        client, errors, count = self.connect(self.token), set(), 2000
+        client.sock.sendall(b"".join(pack([0, 1000 + i, "events", []]) for i in range(count)))
+        for i in range(count):
+            try:
+                client.wait(1000 + i, TIMEOUT)
+            except RpcError as error:
+                errors.add(str(error))
+        self.assertEqual(len(errors), 1, errors)
+        self.assertIn("requests to scripts", errors.pop())
+        client.call("events", timeout=TIMEOUT)
+
     def test_closing_an_http_connection_cancels_its_read(self):
         body = json.dumps(dict(zip(("machine", "query", "args", "options"), ENDLESS_QUERY)))
         connection = self.send_http("POST", "/query", body, self.token)

@@ -692,7 +692,7 @@ static void call_snapshot(const struct call *c, struct params *p)
 static void call_inspect(const struct call *c, struct params *p)
 {
     (void)p;
-    script_messages_inspect(c->n, c->method->name, c->params, c->caller->reply, c->caller->ctx);
+    script_messages_inspect(c->n, c->method->name, c->params, c->caller);
 }
 
 static void call_events(const struct call *c, struct params *p)
@@ -709,8 +709,7 @@ static void call_events(const struct call *c, struct params *p)
     write_array(&params, 2);
     write_str(&params, member);
     write_str(&params, version);
-    script_messages_inspect(c->n, c->method->name, buffer_bytes(&params), c->caller->reply,
-                            c->caller->ctx);
+    script_messages_inspect(c->n, c->method->name, buffer_bytes(&params), c->caller);
     buffer_close(&params);
 }
 

@@ -12,7 +12,8 @@
 #include "wire/writer.h"
 
 enum {
-    CALLS_MAX = 1024, /* Pending incoming calls from all nodes. */
+    CALLS_MAX = 1024,      /* Pending incoming calls from all nodes. */
+    INSPECTIONS_MAX = 128, /* Shared by non-administrators. A reply can have the maximum size. */
     DEFAULT_TIMEOUT_MS = 5000,
     INSPECT_TIMEOUT_MS = 4000, /* Shorter than a client's default timeout. */
     TIMEOUT_MS_MAX = 600000,
@@ -22,6 +23,7 @@ enum {
 void script_messages_init(struct node *n)
 {
     TAILQ_INIT(&n->messages.waiting);
+    n->messages.inspections.capacity = INSPECTIONS_MAX;
 }
 
 static void reply_error(struct node *n, node_reply_fn reply, void *ctx, enum err err,
@@ -312,16 +314,39 @@ void script_messages_call(struct node *n, struct bytes params, node_reply_fn rep
     buffer_close(&encoded);
 }
 
+struct inspection {
+    struct node *n;
+    node_reply_fn reply;
+    void *ctx;
+    struct share_claim claim;
+};
+
+static void finish_inspection(void *ctx, const struct node_reply *reply)
+{
+    struct inspection *i = ctx;
+    share_release(&i->claim);
+    node_reply(i->n, i->reply, i->ctx, reply);
+    free(i);
+}
+
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
-                             node_reply_fn reply, void *ctx)
+                             const struct node_caller *caller)
 {
     struct reader r = reader_of(params);
     read_array(&r);
     struct bytes member = read_str_or_bin(&r, MEMBER_NAME_MAX);
     if (r.err != ERR_OK) {
-        reply_error(n, reply, ctx, ERR_INVALID, "the first parameter must be a member ID");
+        reply_error(n, caller->reply, caller->ctx, ERR_INVALID,
+                    "the first parameter must be a member ID");
         return;
     }
+    struct share_claim claim = {0};
+    if (!share_acquire(&n->messages.inspections, share_id_of(caller->user), 1, &claim)) {
+        reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to scripts"));
+        return;
+    }
+    struct inspection *i = NEW(struct inspection);
+    *i = (struct inspection){.n = n, .reply = caller->reply, .ctx = caller->ctx, .claim = claim};
     char topic[SCRIPT_TOPIC_MAX];
     snprintf(topic, sizeof topic, SCRIPT_INSPECT_PREFIX "%s", method);
     struct buffer call = {0};
@@ -330,7 +355,7 @@ void script_messages_inspect(struct node *n, const char *method, struct bytes pa
     write_text(&call, topic);
     write_raw(&call, params);
     write_u64(&call, INSPECT_TIMEOUT_MS);
-    script_messages_call(n, buffer_bytes(&call), reply, ctx);
+    script_messages_call(n, buffer_bytes(&call), finish_inspection, i);
     buffer_close(&call);
 }
 

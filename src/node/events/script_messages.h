@@ -4,6 +4,7 @@
 
 #include <sys/queue.h>
 
+#include "auth/share.h"
 #include "node/node.h"
 #include "raft/raft.h"
 
@@ -20,6 +21,7 @@ struct script_messages {
     TAILQ_HEAD(, message_call) waiting; /* oldest first */
     uint32_t count;
     uint64_t last_id;
+    struct share_pool inspections; /* Pending calls of script_messages_inspect(). */
 };
 
 void script_messages_init(struct node *n);
@@ -36,8 +38,9 @@ void script_messages_receive(struct node *n, raft_id from, struct bytes params);
 void script_messages_tick(struct node *n, uint64_t now_us);
 uint64_t script_messages_deadline(const struct node *n);
 
-/* Passes an RPC method to the script host of the member named by its first parameter. */
+/* Passes an RPC method to the script host of the member named by its first parameter.
+ * Replies with BUSY if the caller's user has too many such calls pending. */
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
-                             node_reply_fn reply, void *ctx);
+                             const struct node_caller *caller);
 
 #endif
