@@ -3,7 +3,7 @@
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
 
-enum { MS = 1000 };
+enum { MS = 1000, PENDING_MIN = 20 };
 
 static const char source[] =
     "local mk = require 'moonkeeper'\n"
@@ -64,7 +64,6 @@ static const char source[] =
     "mk.on('leader_elected', function(ev) mk.log.info('leader', { id = ev.leader_id }) end)\n"
     "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n"
     "\n"
-    "if not mk.config.get('singleton') then return end\n"
     "mk.singleton('swarm', function(held)\n"
     "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
     "  mk.exec.defer({ '" SAFETY_SINGLETON_UNDO "', held.token }, { timeout_ms = unit })\n"
@@ -95,11 +94,12 @@ void swarm_script_configure(struct swarm_script *s, struct rng *rng,
     if (!scripts) {
         return;
     }
-    write_map(&s->config, 5);
+    /* The script's blocking queries would occupy every slot of a very low limit. */
+    if (options->pending_max != 0 && options->pending_max < PENDING_MIN) {
+        options->pending_max = PENDING_MIN;
+    }
+    write_map(&s->config, 4);
     write_bool_field(&s->config, "drops", rng_chance(rng, 0.5));
-    /* The singleton's blocking queries would exhaust a very low limit. */
-    write_bool_field(&s->config, "singleton",
-                     options->pending_max == 0 || options->pending_max >= 10);
     write_bool_field(&s->config, "prefers", rng_chance(rng, 0.4));
     write_text(&s->config, "unit_ms");
     write_u64(&s->config, unit_us / MS);
