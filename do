@@ -8,7 +8,7 @@ usage() {
 Usage: ./do COMMAND
 
   build                 Build the release binary, build/moonkeeper
-  demo [--for 1m]       Build, then demonstrate an election, writes and a failover
+  demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
   test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
       --quick           Run only the unit tests, Raft traces and fuzz corpora
       --long            Run the long simulations and the rolling upgrade test

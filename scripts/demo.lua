@@ -1,15 +1,12 @@
--- Script for `moonkeeper demo`. Logs the hooks that fire on each node and writes a heartbeat key
--- from the leader.
+-- Script for `moonkeeper demo`. Logs the hooks that fire on each node, and runs a job on the leader
+-- that a new leader resumes from its last checkpoint.
 local mk = require "moonkeeper"
-local me = mk.info().id
+
+local PROGRESS = "demo/progress"
 
 mk.on("leader_elected", function(ev)
   mk.log.info(ev.is_self and "hook leader_elected: leading" or "hook leader_elected: following",
     { leader = ev.leader_id, term = ev.term })
-end)
-
-mk.on("leader_ready", function(ev)
-  mk.log.info("hook leader_ready", { term = ev.term, token = ev.token })
 end)
 
 mk.on("leader_lost", function(ev)
@@ -19,20 +16,30 @@ end)
 -- A restarted node receives the commits that it missed, so only recent ones are logged.
 mk.on("commit", function(ev)
   local is_recent = mk.time.wall_ms() - ev.time_ms < 1000
-  if is_recent and ev.kind == "command" and ev.cmd == "set" and ev.args.key ~= "demo/heartbeat" then
+  if is_recent and ev.kind == "command" and ev.cmd == "set" and not ev.args.key:find "^demo/" then
     mk.log.info("hook commit", { index = ev.index, key = ev.args.key, value = tostring(ev.args.value) })
   end
 end)
 
-mk.on("shutdown", function()
-  mk.log.info("hook shutdown")
-end)
+-- Runs the next step as a child process and records it. The fence rejects the checkpoint of a
+-- former leader. Returns nil and an error on failure.
+local function run_step(lead)
+  local progress, err = mk.kv.get(PROGRESS)
+  if not progress and err then return nil, err end
+  local step = (progress and progress.step or 0) + 1
+  mk.log.info("job: running step " .. step)
+  local result, exec_err = mk.exec.run { "sleep", "2" }
+  if not result then return nil, exec_err end
+  return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead.token })
+end
 
--- Starts when the leader is ready and stops before its lease can expire.
-mk.while_leader("heartbeat", function(lead)
-  mk.log.info("while_leader: heartbeat started", { token = lead.token })
+-- Starts when the leader is ready, and is canceled before its lease can expire.
+mk.while_leader("job", function(lead)
   while true do
-    mk.kv.set("demo/heartbeat", { node = me, term = lead.term })
-    mk.task.sleep(500)
+    local done, err = run_step(lead)
+    if not done then
+      mk.log.warn("job: step failed", { err = tostring(err) })
+      mk.task.sleep(1000)
+    end
   end
 end)

@@ -15,7 +15,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"join", "join TOKEN", "set up a node to join a cluster", cmd_join},
     {"invite", "invite [--hosts N]", "create a join token", cmd_lua},
     {"dev", "dev [--nodes N] [SCRIPT...]", "run a local cluster in this terminal", cmd_dev},
-    {"demo", "demo [--for TIME]", "demonstrate elections and failover", cmd_demo},
+    {"demo", "demo [--for TIME]", "demonstrate deployment and failover", cmd_demo},
     {"status", "status", "show the status of all nodes", cmd_lua},
     {"events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
     {"apps", "apps deploy|list|rollback|...", "deploy and manage applications", cmd_lua},

@@ -300,10 +300,12 @@ class Demo(unittest.TestCase):
         done = moonkeeper("demo", "--port", str(free_port_base()), timeout=120)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         for part in ("is the leader; the first write committed", "granted its vote",
-                     "hook leader_elected", "$ moonkeeper status", "kill -9",
+                     "demo: version 1 is deployed", "hook leader_elected", "hook leader_lost", "hook commit",
+                     "$ moonkeeper status", "kill -9", "the job continued", "the cluster rolled back",
                      "the next write committed", "rejoined as a follower",
                      "Demo completed successfully"):
             self.assertIn(part, done.stdout)
+        self.assertIn("rolled back to version 1", done.stderr)
 
     def test_demo_avoids_ports_in_use(self):
         with socket.socket() as other:

@@ -1,6 +1,7 @@
-/* moonkeeper demo: a narrated three-node cluster on loopback that times an election, a leader crash
- * and a host failure. */
+/* moonkeeper demo: a narrated three-node cluster on loopback. It deploys scripts/demo.lua, crashes
+ * the leader while that script's job runs, and deploys a broken version that is rolled back. */
 #include <inttypes.h>
+#include <limits.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -16,19 +17,26 @@
 #include "daemon/addresses.h"
 #include "os/loop.h"
 #include "wire/view.h"
+#include "wire/writer.h"
 
 enum {
     NODES = 3,
     STEP_TIMEOUT_US = 15000000,
     REQUEST_TIMEOUT_US = 300000,
     PUMP_MS = 2,
-    PAUSE_MS = 700, /* time to read the output */
-    ROUND_MS = 4000,
+    POLL_MS = 50,
+    SETTLE_MS = 350, /* time for the nodes' log lines to arrive */
+    READ_MS = 4000,  /* time to read the output of a step on a terminal */
     PORTS_STEP = 100,
     PORT_MAX = 65000,
 };
 
-static char default_script[] = "bundled:demo";
+/* The error is delayed so that the script passes the checks that precede a rollout. */
+static const char broken_script[] = "local mk = require \"moonkeeper\"\n"
+                                    "mk.task.spawn(function()\n"
+                                    "  mk.task.sleep(300)\n"
+                                    "  error(\"this version has a bug\")\n"
+                                    "end)\n";
 
 struct demo {
     struct cli *cli;
@@ -37,7 +45,7 @@ struct demo {
     bool stopping;
     bool exit_expected[LOCAL_NODES_MAX]; /* the demo killed this node's guardian */
     const char *failed;                  /* first failure, or NULL */
-    bool completed;                      /* both kinds of failover were shown */
+    bool completed;                      /* all steps were shown */
     uint64_t writes;
 };
 
@@ -79,14 +87,8 @@ static void print_result(const struct demo *d, const char *format, ...)
 /* Selects script output, election and lifecycle events, warnings and errors. */
 static bool should_show_line(const struct log_line *line)
 {
-    static const char *const messages[] = {
-        "pre-vote started", "election started",
-        "granted its vote", "became leader",
-        "leader elected",   "leader lost",
-        "stepped down",     "stopping",
-        "stopped",          "ready",
-        "term changed",
-    };
+    static const char *const messages[] = {"election started", "granted its vote", "became leader",
+                                           "stepped down",     "stopped",          "ready"};
     if (log_line_text(line, "app")[0] != 0) {
         return true; /* script output */
     }
@@ -104,8 +106,9 @@ static void on_line(void *ctx, unsigned node, const char *text)
     struct demo *d = ctx;
     const char *id = local_cluster_id(d->cluster, node);
     const char *color = d->cli->color ? local_cluster_color(node) : NULL;
-    static const char *const omitted[] = {"app",      "hook",         "client",  "peer", "http",
-                                          "data_dir", "votes_needed", "attempt", NULL};
+    static const char *const omitted[] = {
+        "app",          "hook",    "client", "peer",      "http", "data_dir",
+        "votes_needed", "attempt", "remedy", "traceback", NULL};
     struct log_line *line = log_line_parse(text);
     if (line == NULL) {
         printf("   %s %s\n", id, text);
@@ -151,6 +154,11 @@ static void pause_ms(struct demo *d, uint64_t ms)
         local_cluster_pump(d->cluster, PUMP_MS * 10);
         fflush(stdout);
     }
+}
+
+static void pause_for_reader(struct demo *d)
+{
+    pause_ms(d, isatty(STDOUT_FILENO) ? READ_MS : SETTLE_MS);
 }
 
 /* Fetches a node's role, or "" if the node does not respond. */
@@ -207,11 +215,57 @@ static bool write_via_node(struct demo *d, unsigned node)
     return done;
 }
 
+/* The job's checkpoint; step is 0 if there is none or it cannot be read. */
+struct progress {
+    uint64_t step;
+    char node[32];
+};
+
+static struct progress fetch_progress(const struct demo *d, unsigned node)
+{
+    struct buffer params = {0}, reply = {0};
+    struct progress progress = {0};
+    struct errmsg errmsg;
+    write_array(&params, 3);
+    write_text(&params, "kv");
+    write_text(&params, "get");
+    write_map(&params, 1);
+    write_text_field(&params, "key", "demo/progress");
+    if (client_call(NULL, local_cluster_client(d->cluster, node), "query", buffer_bytes(&params),
+                    REQUEST_TIMEOUT_US, &reply, &errmsg) == ERR_OK) {
+        struct bytes value = view_get(buffer_bytes(&reply), "value");
+        progress.step = view_u64(value, "step");
+        view_text(value, "node", progress.node, sizeof progress.node);
+    }
+    buffer_close(&params);
+    buffer_close(&reply);
+    return progress;
+}
+
+/* Waits until the job completes another step, reading through the given node. */
+static struct progress wait_for_step(struct demo *d, unsigned node)
+{
+    uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
+    struct progress first = {0}, latest = {0};
+    while (!should_stop(d) && latest.step <= first.step) {
+        if (now_us(d) > until_us) {
+            fail(d, "the job made no progress");
+        }
+        pause_ms(d, POLL_MS);
+        latest = fetch_progress(d, node);
+        first = first.step == 0 ? latest : first;
+    }
+    return latest;
+}
+
 /* ---- example commands ------------------------------------------------------------------------ */
 
-/* Prints and runs "moonkeeper ARGS..." with inherited output. */
-static void run_command(struct demo *d, const char *const *args, const char *step)
+/* Prints and runs "moonkeeper ARGS..." with inherited output, and checks its exit status. */
+static void run_command(struct demo *d, const char *const *args, int expected, const char *step)
 {
+    if (should_stop(d)) {
+        return;
+    }
     const char *argv[12] = {"moonkeeper"};
     int count = 1;
     printf("%s   $ moonkeeper", color_code(d, "\033[1m"));
@@ -230,16 +284,17 @@ static void run_command(struct demo *d, const char *const *args, const char *ste
     }
     int status = -1;
     waitpid(child, &status, 0);
-    if (!WIFEXITED(status) || WEXITSTATUS(status) != EXIT_OK) {
+    if (interrupt_count() == 0 && (!WIFEXITED(status) || WEXITSTATUS(status) != expected)) {
         fail(d, step);
     }
 }
 
-#define COMMAND(d, step, ...) run_command(d, (const char *const[]){__VA_ARGS__, NULL}, step)
+#define ARGS(...)             ((const char *const[]){__VA_ARGS__, NULL})
+#define COMMAND(d, step, ...) run_command(d, ARGS(__VA_ARGS__), EXIT_OK, step)
 
 /* ---- demo steps ------------------------------------------------------------------------------ */
 
-static unsigned show_election(struct demo *d)
+static void show_election(struct demo *d)
 {
     struct errmsg errmsg = {""};
     uint64_t started_us = now_us(d);
@@ -252,26 +307,27 @@ static unsigned show_election(struct demo *d)
     unsigned leader = wait_for_leader(d, NODES);
     if (leader < NODES && write_via_node(d, leader)) {
         uint64_t took_us = now_us(d) - started_us;
-        pause_ms(d, PAUSE_MS / 2);
+        pause_ms(d, SETTLE_MS);
         print_result(d, "%s is the leader; the first write committed %.0f ms after startup",
                      local_cluster_id(d->cluster, leader), (double)took_us / 1e3);
     } else {
         fail(d, "no command was committed");
     }
-    pause_ms(d, PAUSE_MS);
-    return leader;
+    pause_for_reader(d);
 }
 
-static void show_commands(struct demo *d)
+static void show_deployment(struct demo *d)
 {
-    print_heading(d, "any node accepts commands and replicates them to a majority");
+    print_heading(d, "deploying a script with three hooks and a leader-only job");
+    COMMAND(d, "the deployment failed", "apps", "deploy", "demo", "bundled:demo", "--trial", "1s");
+    pause_for_reader(d);
+}
+
+static void show_commit_hook(struct demo *d)
+{
+    print_heading(d, "any node accepts a write, and the commit hook fires on every node");
     COMMAND(d, "kv put failed", "kv", "put", "greeting", "hello");
-    COMMAND(d, "kv get failed", "kv", "get", "greeting");
-    if (!isatty(STDOUT_FILENO)) {
-        printf("\n"); /* The value has no trailing newline. */
-    }
-    COMMAND(d, "status command failed", "status");
-    pause_ms(d, PAUSE_MS);
+    pause_for_reader(d);
 }
 
 /* Kills the leader, optionally with its guardian, and times the failover. Returns the new
@@ -283,7 +339,7 @@ static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
     if (whole_host) {
         print_heading(d, "kill -9 %s and its guardian, simulating a power failure", id);
     } else {
-        print_heading(d, "kill -9 %s, the leader; its guardian keeps running", id);
+        print_heading(d, "kill -9 %s, the leader, while it runs the job", id);
     }
     d->exit_expected[leader] = whole_host;
     uint64_t killed_us = now_us(d);
@@ -295,7 +351,7 @@ static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
         fail(d, "no write succeeded after the leader was killed");
         return NODES;
     }
-    pause_ms(d, PAUSE_MS / 2);
+    pause_ms(d, SETTLE_MS);
     if (should_stop(d)) {
         return next;
     }
@@ -322,38 +378,88 @@ static void restart_node(struct demo *d, unsigned node, bool whole_host)
     wait_for_role(d, node, "follower", "the old leader did not rejoin as a follower");
     if (!should_stop(d) && whole_host) {
         uint64_t took_us = now_us(d) - started_us;
-        pause_ms(d, PAUSE_MS / 2);
+        pause_ms(d, SETTLE_MS);
         print_result(d, "%s rejoined as a follower after %.0f ms", id, (double)took_us / 1e3);
     } else if (!should_stop(d)) {
         print_result(d, "%s rejoined as a follower, restarted by its guardian", id);
     }
-    pause_ms(d, PAUSE_MS);
+    pause_for_reader(d);
 }
 
-static void show_failover(struct demo *d, unsigned *leader, bool whole_host)
+static void show_failover(struct demo *d, bool whole_host)
 {
-    unsigned old = *leader;
+    struct progress before = wait_for_step(d, 0);
+    pause_ms(d, SETTLE_MS); /* Let the next step start. */
+    unsigned old = wait_for_leader(d, NODES);
+    if (should_stop(d)) {
+        return;
+    }
     unsigned next = kill_leader(d, old, whole_host);
+    struct progress after = next < NODES ? wait_for_step(d, next) : before;
+    if (!should_stop(d)) {
+        print_result(d, "the job continued: %s completed step %" PRIu64 ", and %s step %" PRIu64,
+                     before.node, before.step, after.node, after.step);
+    }
     if (!should_stop(d) && next != old) {
         restart_node(d, old, whole_host);
     }
-    *leader = next;
+}
+
+static void show_crash(struct demo *d)
+{
+    show_failover(d, false);
+}
+
+static void show_host_failure(struct demo *d)
+{
+    show_failover(d, true);
+}
+
+static bool write_text_file(const char *path, const char *text)
+{
+    FILE *file = fopen(path, "we");
+    bool written = file != NULL && fputs(text, file) >= 0;
+    return file != NULL && fclose(file) == 0 && written;
+}
+
+static void show_rollback(struct demo *d)
+{
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/broken.lua", local_cluster_data_dir(d->cluster));
+    print_heading(d, "deploying a version that fails shortly after it starts");
+    if (!write_text_file(path, broken_script)) {
+        fail(d, "cannot write the broken script");
+    }
+    run_command(d, ARGS("apps", "deploy", "demo", path), EXIT_ERROR,
+                "the broken version was not rolled back");
+    COMMAND(d, "apps history failed", "apps", "history", "demo");
+    struct progress progress = wait_for_step(d, 0);
+    if (!should_stop(d)) {
+        print_result(d, "the cluster rolled back by itself, and %s completed step %" PRIu64,
+                     progress.node, progress.step);
+    }
+    pause_for_reader(d);
+}
+
+static void show_status(struct demo *d)
+{
+    print_heading(d, "checking the health of the cluster");
+    COMMAND(d, "status command failed", "status");
+    pause_for_reader(d);
 }
 
 static void run_demo(struct demo *d, uint64_t until_us)
 {
-    unsigned leader = show_election(d);
-    if (!should_stop(d)) {
-        show_commands(d);
+    static void (*const steps[])(struct demo * d) = {
+        show_election,     show_deployment, show_commit_hook, show_crash,
+        show_host_failure, show_rollback,   show_status,
+    };
+    for (size_t i = 0; i < sizeof steps / sizeof steps[0] && !should_stop(d); i++) {
+        steps[i](d);
     }
-    for (unsigned round = 0; !should_stop(d) && (round < 2 || now_us(d) < until_us); round++) {
-        show_failover(d, &leader, round % 2 == 1);
-        d->completed |= round >= 1 && !should_stop(d);
-        if (round >= 1 && !should_stop(d)) {
-            COMMAND(d, "status command failed", "status");
-            uint64_t left_ms = until_us > now_us(d) ? (until_us - now_us(d)) / 1000 : 0;
-            pause_ms(d, left_ms < ROUND_MS ? left_ms : ROUND_MS);
-        }
+    d->completed = !should_stop(d);
+    for (unsigned round = 0; !should_stop(d) && now_us(d) < until_us; round++) {
+        show_failover(d, round % 2 == 1);
     }
     print_heading(d, "stopping all nodes");
     d->stopping = true;
@@ -379,8 +485,9 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "demo [--for TIME] [SCRIPT.lua]",
         .description =
-            "Demonstrate an election, commands, a leader crash and a host failure on a local\n"
-            "three-node cluster. Exits with status 1 if any step fails.",
+            "Start a local three-node cluster, deploy a script, crash the leader while it\n"
+            "runs a job, and roll back a broken deployment. SCRIPT.lua runs as an additional\n"
+            "app. Exits with status 1 if any step fails.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,
@@ -403,13 +510,12 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
            !local_cluster_ports_are_free(base_port, NODES)) {
         base_port += PORTS_STEP; /* Skip ports used by another cluster. */
     }
-    char *script = count == 1 ? argv[0] : default_script;
     struct demo d = {.cli = cli, .clock = loop_clock()};
     const struct local_options options = {
         .nodes = NODES,
         .base_port = (uint16_t)base_port,
-        .scripts = &script,
-        .scripts_count = 1,
+        .scripts = argv,
+        .scripts_count = (unsigned)count,
         .log_level = "info",
         .on_line = on_line,
         .on_exit = on_node_exit,
