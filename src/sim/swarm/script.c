@@ -3,7 +3,7 @@
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
 
-enum { MS = 1000, PENDING_MIN = 20 };
+enum { MS = 1000, PENDING_MIN = 20, HOLD_BYTES = 64 << 10 };
 
 static const char source[] =
     "local mk = require 'moonkeeper'\n"
@@ -82,6 +82,23 @@ static const char source[] =
     "  prefer = mk.config.get('prefers') and { 'n2', 'n1' } or nil,\n"
     "})\n";
 
+/* Excludes the settings under which a fault-free cluster cannot converge while the script runs. */
+static void relax_limits(struct cluster_options *o)
+{
+    /* The script's blocking queries would occupy every slot. */
+    if (o->pending_max != 0 && o->pending_max < PENDING_MIN) {
+        o->pending_max = PENDING_MIN;
+    }
+    /* The singleton would write so often that a follower needs one snapshot after another. */
+    if (o->raft.election_min_us <= 50 * MS) {
+        o->snapshot.hold_bytes = HOLD_BYTES;
+    }
+    /* Leader-only tasks would be restarted after every heartbeat. */
+    if (o->raft.heartbeat_us > o->raft.lease_us / 3) {
+        o->raft.heartbeat_us = o->raft.lease_us / 3;
+    }
+}
+
 void swarm_script_configure(struct swarm_script *s, struct rng *rng,
                             struct cluster_options *options)
 {
@@ -94,10 +111,7 @@ void swarm_script_configure(struct swarm_script *s, struct rng *rng,
     if (!scripts) {
         return;
     }
-    /* The script's blocking queries would occupy every slot of a very low limit. */
-    if (options->pending_max != 0 && options->pending_max < PENDING_MIN) {
-        options->pending_max = PENDING_MIN;
-    }
+    relax_limits(options);
     write_map(&s->config, 4);
     write_bool_field(&s->config, "drops", rng_chance(rng, 0.5));
     write_bool_field(&s->config, "prefers", rng_chance(rng, 0.4));
