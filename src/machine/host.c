@@ -51,8 +51,7 @@ static bool is_retry(const struct machines *m, const struct machine_alloc_reques
  * other than a successful retry is fatal: the node must stop applying entries. */
 static void *try_allocate(struct machines *m, const struct machine_alloc_request *request)
 {
-    void *block =
-        machine_memory_resize(&m->memory, request->old, request->old_size, request->new_size);
+    void *block = heap_resize(&m->memory, request->old, request->old_size, request->new_size);
     if (block != NULL && m->failed_alloc.new_size == 0) {
         return block;
     }
@@ -69,7 +68,7 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
 {
     struct machines *m = ctx;
     if (new_size == 0 || (old != NULL && new_size <= old_size)) {
-        return machine_memory_resize(&m->memory, old, old_size, new_size);
+        return heap_resize(&m->memory, old, old_size, new_size);
     }
     uint64_t units = allocation_units(old, old_size, new_size);
     if (units > m->run.meter.left) {
@@ -291,7 +290,7 @@ void machines_free(struct machines *m)
         lua_close(m->L);
         m->L = NULL;
     }
-    machine_memory_close(&m->memory);
+    heap_close(&m->memory);
     buffer_close(&m->run.packing);
     machine_kv_close(&m->kv);
     subscriptions_close(&m->subscriptions);

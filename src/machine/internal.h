@@ -5,10 +5,10 @@
 #include <lua.h>
 
 #include "base/log.h"
+#include "lua/heap.h"
 #include "machine/kv.h"
 #include "machine/machine.h"
 #include "machine/run.h"
-#include "machine/sandbox/memory.h"
 #include "machine/st.h"
 #include "machine/subscriptions/subscriptions.h"
 #include "state/state.h"
@@ -41,7 +41,7 @@ struct machines {
     struct state *state;
     const struct log *log;
     struct machine_run run;
-    struct machine_memory memory;
+    struct heap memory;
     struct machine_alloc_request failed_alloc; /* last failed allocation; new_size is 0 if none */
     struct machine_kv kv;
     struct subscriptions subscriptions;

@@ -153,8 +153,8 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     sources_init(&app->sources, spec);
     app->kind = spec->kind;
     app->version = spec->version;
-    app->memory.limit_bytes =
-        spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES : host->options.limits.memory_bytes;
+    memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
+                                                               : host->options.limits.memory_bytes);
     app->memory.fail_after = host->fail_after;
     app->phase = phase;
     app->generation = 1;
@@ -271,6 +271,7 @@ void app_free(struct app *app)
         hooks_drop_all(app);
         lua_close(app->main);
     }
+    memory_close(&app->memory);
     free(app->name);
     free(app->path);
     slice_close(&app->config);

@@ -5,21 +5,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-
-/* Free cells are poisoned explicitly, because AddressSanitizer tracks only whole slabs. */
-#if defined(__has_feature)
-#if __has_feature(address_sanitizer)
-#define WITH_ASAN
-#endif
-#elif defined(__SANITIZE_ADDRESS__)
-#define WITH_ASAN
-#endif
-#ifdef WITH_ASAN
-#include <sanitizer/asan_interface.h>
-#else
-#define ASAN_POISON_MEMORY_REGION(at, size)   ((void)(at), (void)(size))
-#define ASAN_UNPOISON_MEMORY_REGION(at, size) ((void)(at), (void)(size))
-#endif
+#include "base/poison.h"
 
 enum {
     EXACT_BYTES_MAX = 128, /* 8-byte steps up to this size, then 8 classes per power of two. */

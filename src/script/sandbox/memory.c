@@ -1,6 +1,19 @@
 #include "script/sandbox/memory.h"
 
-#include <stdlib.h>
+/* The heap may exceed the limit by the free space in its pages, up to the limit itself plus this
+ * amount. */
+enum { HEAP_SLACK_BYTES = 4 << 20 };
+
+void memory_init(struct memory *m, size_t limit_bytes)
+{
+    *m = (struct memory){.limit_bytes = limit_bytes,
+                         .heap.limit_bytes = 2 * limit_bytes + HEAP_SLACK_BYTES};
+}
+
+void memory_close(struct memory *m)
+{
+    heap_close(&m->heap);
+}
 
 static int should_inject_failure(struct memory *m)
 {
@@ -17,11 +30,6 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     struct memory *m = ud;
     /* For a new block, Lua passes a type tag as the old size. */
     size_t held = old == NULL ? 0 : old_size;
-    if (new_size == 0) {
-        free(old);
-        m->used_bytes -= held;
-        return NULL;
-    }
     /* Shrinking must never fail (lua_Alloc). */
     if (new_size > held) {
         if (should_inject_failure(m) || new_size - held > m->limit_bytes ||
@@ -29,8 +37,8 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
             return NULL;
         }
     }
-    void *block = realloc(old, new_size);
-    if (block == NULL) {
+    void *block = heap_resize(&m->heap, old, held, new_size);
+    if (block == NULL && new_size > 0) {
         return NULL;
     }
     m->used_bytes = m->used_bytes - held + new_size;

@@ -6,14 +6,20 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "lua/heap.h"
+
 struct memory {
-    size_t used_bytes;
+    struct heap heap;
+    size_t used_bytes; /* total size that Lua has requested */
     size_t limit_bytes;
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */
     uint64_t fail_after;
 };
 
+void memory_init(struct memory *m, size_t limit_bytes);
+/* The Lua state must already be closed. */
+void memory_close(struct memory *m);
 /* A lua_Alloc; ud is a struct memory. */
 void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size);
 

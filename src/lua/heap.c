@@ -1,4 +1,4 @@
-#include "machine/sandbox/memory.h"
+#include "lua/heap.h"
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/poison.h"
 
 enum {
     PAGE_ALIGNMENT = 64 * 1024, /* allows finding a block's page by masking */
@@ -14,44 +15,44 @@ enum {
     EMPTY_KEPT_MAX = 16,
 };
 
-struct machine_page {
-    LIST_ENTRY(machine_page) entry; /* in the open or empty list; unlinked when full */
-    void *free;                     /* intrusive free list */
+struct heap_page {
+    LIST_ENTRY(heap_page) entry; /* in the open or empty list; unlinked when full */
+    void *free;                  /* intrusive free list */
     uint32_t used_count;
     uint32_t step;         /* block size */
     uint32_t fresh_offset; /* start of the never-allocated area */
-    _Alignas(MACHINE_POOL_STEP) unsigned char blocks[];
+    _Alignas(HEAP_POOL_STEP) unsigned char blocks[];
 };
 
 static bool is_pooled(size_t bytes)
 {
-    return bytes <= MACHINE_POOL_BYTES_MAX;
+    return bytes <= HEAP_POOL_BYTES_MAX;
 }
 
 static size_t size_class(size_t bytes)
 {
-    return (bytes - 1) / MACHINE_POOL_STEP;
+    return (bytes - 1) / HEAP_POOL_STEP;
 }
 
-static struct machine_page *page_of(void *block)
+static struct heap_page *page_of(void *block)
 {
-    return (struct machine_page *)((uintptr_t)block & ~(uintptr_t)(PAGE_ALIGNMENT - 1));
+    return (struct heap_page *)((uintptr_t)block & ~(uintptr_t)(PAGE_ALIGNMENT - 1));
 }
 
-static bool is_full(const struct machine_page *page)
+static bool is_full(const struct heap_page *page)
 {
     return page->free == NULL && page->fresh_offset + page->step > PAGE_BYTES;
 }
 
-static bool fits_limit(const struct machine_memory *m, size_t more_bytes)
+static bool fits_limit(const struct heap *m, size_t more_bytes)
 {
     return more_bytes <= m->limit_bytes && m->used_bytes <= m->limit_bytes - more_bytes;
 }
 
 /* over_cap allows a shrinking reallocation to exceed the limit temporarily. */
-static struct machine_page *open_page(struct machine_memory *m, size_t class, bool over_cap)
+static struct heap_page *open_page(struct heap *m, size_t class, bool over_cap)
 {
-    struct machine_page *page = LIST_FIRST(&m->empty);
+    struct heap_page *page = LIST_FIRST(&m->empty);
     if (page != NULL) {
         LIST_REMOVE(page, entry);
         m->empty_count--;
@@ -66,24 +67,24 @@ static struct machine_page *open_page(struct machine_memory *m, size_t class, bo
     }
     page->free = NULL;
     page->used_count = 0;
-    page->step = (uint32_t)(class + 1) * MACHINE_POOL_STEP;
+    page->step = (uint32_t)(class + 1) * HEAP_POOL_STEP;
     page->fresh_offset = sizeof *page;
     LIST_INSERT_HEAD(&m->open[class], page, entry);
     return page;
 }
 
-static void *pool_alloc(struct machine_memory *m, size_t bytes, bool over_cap)
+static void *pool_alloc(struct heap *m, size_t bytes, bool over_cap)
 {
     size_t class = size_class(bytes);
-    struct machine_page *page = LIST_FIRST(&m->open[class]);
+    struct heap_page *page = LIST_FIRST(&m->open[class]);
     if (page == NULL && (page = open_page(m, class, over_cap)) == NULL) {
         return NULL;
     }
-    void *block = page->free;
-    if (block != NULL) {
+    void *block = page->free != NULL ? page->free : (unsigned char *)page + page->fresh_offset;
+    ASAN_UNPOISON_MEMORY_REGION(block, page->step);
+    if (page->free != NULL) {
         memcpy(&page->free, block, sizeof page->free);
     } else {
-        block = (unsigned char *)page + page->fresh_offset;
         page->fresh_offset += page->step;
     }
     page->used_count++;
@@ -93,7 +94,7 @@ static void *pool_alloc(struct machine_memory *m, size_t bytes, bool over_cap)
     return block;
 }
 
-static void close_page(struct machine_memory *m, struct machine_page *page)
+static void close_page(struct heap *m, struct heap_page *page)
 {
     LIST_REMOVE(page, entry);
     if (m->empty_count < EMPTY_KEPT_MAX) {
@@ -105,14 +106,15 @@ static void close_page(struct machine_memory *m, struct machine_page *page)
     }
 }
 
-static void pool_free(struct machine_memory *m, void *block)
+static void pool_free(struct heap *m, void *block)
 {
-    struct machine_page *page = page_of(block);
-    struct machine_page_list *open = &m->open[page->step / MACHINE_POOL_STEP - 1];
+    struct heap_page *page = page_of(block);
+    struct heap_page_list *open = &m->open[page->step / HEAP_POOL_STEP - 1];
     if (is_full(page)) {
         LIST_INSERT_HEAD(open, page, entry);
     }
     memcpy(block, &page->free, sizeof page->free);
+    ASAN_POISON_MEMORY_REGION(block, page->step);
     page->free = block;
     page->used_count--;
     /* Keep the last page of each size class to avoid thrashing. */
@@ -121,7 +123,7 @@ static void pool_free(struct machine_memory *m, void *block)
     }
 }
 
-static void *allocate_block(struct machine_memory *m, size_t bytes, bool over_cap)
+static void *allocate_block(struct heap *m, size_t bytes, bool over_cap)
 {
     if (is_pooled(bytes)) {
         return pool_alloc(m, bytes, over_cap);
@@ -131,7 +133,7 @@ static void *allocate_block(struct machine_memory *m, size_t bytes, bool over_ca
     return block;
 }
 
-static void free_block(struct machine_memory *m, void *block, size_t bytes)
+static void free_block(struct heap *m, void *block, size_t bytes)
 {
     if (is_pooled(bytes)) {
         pool_free(m, block);
@@ -141,7 +143,7 @@ static void free_block(struct machine_memory *m, void *block, size_t bytes)
     }
 }
 
-static void *resize_large(struct machine_memory *m, void *old, size_t old_bytes, size_t new_bytes)
+static void *resize_large(struct heap *m, void *old, size_t old_bytes, size_t new_bytes)
 {
     if (new_bytes > old_bytes && !fits_limit(m, new_bytes - old_bytes)) {
         return NULL;
@@ -154,7 +156,7 @@ static void *resize_large(struct machine_memory *m, void *old, size_t old_bytes,
     return block;
 }
 
-void *machine_memory_resize(struct machine_memory *m, void *old, size_t old_bytes, size_t new_bytes)
+void *heap_resize(struct heap *m, void *old, size_t old_bytes, size_t new_bytes)
 {
     m->peak_bytes = m->used_bytes > m->peak_bytes ? m->used_bytes : m->peak_bytes;
     if (old == NULL || old_bytes == 0) {
@@ -180,10 +182,10 @@ void *machine_memory_resize(struct machine_memory *m, void *old, size_t old_byte
     return block;
 }
 
-void machine_memory_close(struct machine_memory *m)
+void heap_close(struct heap *m)
 {
     for (size_t i = 0; i < sizeof m->open / sizeof *m->open; i++) {
-        struct machine_page *page = LIST_FIRST(&m->open[i]);
+        struct heap_page *page = LIST_FIRST(&m->open[i]);
         if (page != NULL) {
             ASSERT(page->used_count == 0);
             LIST_REMOVE(page, entry);
@@ -191,7 +193,7 @@ void machine_memory_close(struct machine_memory *m)
         }
     }
     while (!LIST_EMPTY(&m->empty)) {
-        struct machine_page *page = LIST_FIRST(&m->empty);
+        struct heap_page *page = LIST_FIRST(&m->empty);
         LIST_REMOVE(page, entry);
         free(page);
     }
