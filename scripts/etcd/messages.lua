@@ -1,4 +1,5 @@
 -- Errors and parts of responses that the etcd handlers share.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
 
@@ -74,9 +75,9 @@ local cluster_id, member_id = messages.id_of(mk.info().cluster), messages.id_of(
 
 -- Returns a ResponseHeader. The revision defaults to the last applied index.
 function messages.header(index)
-  local status = mk.raft.status()
-  return { cluster_id = cluster_id, member_id = member_id, revision = index or status.last_applied,
-    raft_term = status.term }
+  local term, last_applied = core.position()
+  return { cluster_id = cluster_id, member_id = member_id, revision = index or last_applied,
+    raft_term = term }
 end
 
 -- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON.

@@ -141,6 +141,16 @@ static int core_status(lua_State *L)
     return 1;
 }
 
+/* position() -> the term and last_applied fields of status(), without creating a table */
+static int core_position(lua_State *L)
+{
+    struct script_view view;
+    inbox_view(&thread_app(L)->host->inbox, &view);
+    lua_pushinteger(L, (lua_Integer)view.term);
+    lua_pushinteger(L, (lua_Integer)view.last_applied);
+    return 2;
+}
+
 /* is_leader() -> true if this node is a ready leader with a valid lease */
 static int core_is_leader(lua_State *L)
 {
@@ -485,6 +495,7 @@ void api_node_add(lua_State *L)
         {"notify", core_notify},
         {"users_generation", core_users_generation},
         {"status", core_status},
+        {"position", core_position},
         {"is_leader", core_is_leader},
         {"info", core_info},
         {"now_ms", core_now_ms},
