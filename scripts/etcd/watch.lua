@@ -11,6 +11,7 @@ local range = require "etcd.range"
 local watch = {}
 
 local REVISIONS_PER_TURN = 64 -- sent by one watch before the others on its stream
+local BATCH_BYTES = 32 << 10 -- size at which a message of past revisions is complete
 local FRAGMENT_BYTES = 1 << 20
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- unanswered requests per stream
@@ -76,37 +77,56 @@ local function add_next_event(watcher, events)
   return change.index, change.last
 end
 
--- Sends the events of the next revision, which are available together. Returns true, or fails as
--- add_next_event does.
-local function send_revision(session, watcher, events)
+local function write_events(session, watcher, events, revision, is_fragment)
+  session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+  session.stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
+    fragment = is_fragment }
+end
+
+-- Adds the events of the next revision, which are available together, and sends them if they need
+-- fragments. Returns the revision, or fails as add_next_event does.
+local function add_revision(session, watcher, events)
   local is_fragmented = false
   while true do
     local revision, is_last_or_err = add_next_event(watcher, events)
     if not revision and is_fragmented then messages.fail(14, "cannot finish a fragmented response") end
     if not revision then return nil, is_last_or_err end
-    local is_last = is_last_or_err
-    local is_fragment = not is_last and watcher.request.fragment and #events >= FRAGMENT_BYTES
-    is_fragmented = is_fragmented or is_fragment
-    if is_fragment or is_last and (#events > 0 or is_fragmented) then
-      session.revision, watcher.is_quiet = math.max(session.revision, revision), false
-      session.stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
-        fragment = is_fragment }
-    end
-    if is_last then
-      watcher.next_revision = revision + 1
-      return true
+    if is_last_or_err then
+      if is_fragmented then write_events(session, watcher, events, revision) end
+      return revision
+    elseif watcher.request.fragment and #events >= FRAGMENT_BYTES then
+      write_events(session, watcher, events, revision, true)
+      is_fragmented = true
     end
   end
 end
 
+-- Sends the remaining events up to the end of a revision.
+local function flush(session, watcher, events, revision)
+  if #events > 0 then write_events(session, watcher, events, revision) end
+  watcher.next_revision = revision + 1
+end
+
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
+-- As in etcd, revisions that precede the creation of the watch can share a message.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
+  local latest
   for _ = 1, REVISIONS_PER_TURN do
-    local is_sent, err = send_revision(session, watcher, events)
-    if not is_sent then return err and err.code == "timeout" and #events == 0, err end
+    local complete_bytes = #events
+    local revision, err = add_revision(session, watcher, events)
+    if not revision then
+      local is_complete = #events == complete_bytes
+      if latest and is_complete then flush(session, watcher, events, latest) end
+      return err and err.code == "timeout" and is_complete, err
+    end
+    if revision >= watcher.created or #events >= BATCH_BYTES or #events == 0 then
+      flush(session, watcher, events, revision)
+    end
+    latest = revision
   end
+  flush(session, watcher, events, latest)
   return true
 end
 

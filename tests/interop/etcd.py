@@ -337,7 +337,7 @@ class Differential(unittest.TestCase):
         self.compare("kv/deleterange", {"key": text(b"k/"), "range_end": text(b"k0"), "prev_kv": True})
 
     def test_watch_events_match_etcd(self):
-        """moonkeeper sends one message per revision, while etcd may batch several revisions."""
+        """The servers may batch revisions differently, but must not split a revision."""
         watched = [{"key": text(b"a/"), "range_end": text(b"a0"), "prev_kv": True},
                    {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
                    {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
@@ -363,7 +363,7 @@ class Differential(unittest.TestCase):
             documents = normalize(ours.events_until(self.indexes[end]), request, self.revisions)
             self.assertEqual(expected, [event for events in documents for event in events], context)
             of = [{event["kv"]["mod_revision"] for event in events} for events in documents]
-            self.assertEqual(len(set().union(*of)), len(of), context)
+            self.assertEqual(len(set().union(*of)), sum(map(len, of)), context)
 
 
 class DifferentialOverGrpc(Differential):
