@@ -82,7 +82,7 @@ class Stream:
         """Sends raw bytes within the flow-control windows."""
         channel, data = self.channel, memoryview(data)
         while not self.ended:
-            size = min(len(data), FRAME_MAX, channel.windows[0], channel.windows[self.number])
+            size = max(0, min(len(data), FRAME_MAX, channel.windows[0], channel.windows[self.number]))
             if data and size == 0:
                 channel.read_frame()
                 continue
@@ -124,13 +124,19 @@ class Channel:
             assert self.socket.selected_alpn_protocol() == "h2"
         self.input, self.decoder = self.socket.makefile("rb"), HeaderDecoder()
         self.streams, self.next_number = {}, 1
-        self.windows = collections.defaultdict(lambda: DEFAULT_WINDOW)
-        self.socket.sendall(PREFACE + frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, window)))
+        self.initial_window = DEFAULT_WINDOW
+        self.windows = collections.defaultdict(lambda: self.initial_window, {0: DEFAULT_WINDOW})
+        self.socket.sendall(PREFACE)
+        self.set_window(window)
         self.extend_window(0, WINDOW_MAX - DEFAULT_WINDOW)
 
     def close(self):
         self.input.close()
         self.socket.close()
+
+    def set_window(self, size):
+        """Sets the initial receive window of all streams."""
+        self.socket.sendall(frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SIZE, size)))
 
     def extend_window(self, number, size):
         self.socket.sendall(frame(WINDOW_UPDATE, 0, number, struct.pack(">I", size)))
@@ -147,10 +153,18 @@ class Channel:
             raise ConnectionError("the server closed the connection")
         return data
 
+    def apply_settings(self, payload):
+        initial = dict(struct.iter_unpack(">HI", payload)).get(INITIAL_WINDOW_SIZE, self.initial_window)
+        for number in self.windows.keys() - {0}:
+            self.windows[number] += initial - self.initial_window
+        self.initial_window = initial
+
     def read_frame(self):
         head, flags, number = struct.unpack(">IBI", self.read(9))
         kind, payload = head & 0xff, self.read(head >> 8)
         stream = self.streams.get(number)
+        if kind == SETTINGS:
+            self.apply_settings(payload)
         if kind in (SETTINGS, PING) and not flags & ACK:
             self.socket.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))
         elif kind == WINDOW_UPDATE:

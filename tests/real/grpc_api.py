@@ -10,7 +10,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
-from etcd_grpc import METHODS, EtcdClient, delimited  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
 from grpc_client import WINDOW_MAX, GrpcError, prefixed  # noqa: E402
 
 APP = '{ script = "bundled:etcd", config = { progress_interval_ms = 100 } }'
@@ -126,6 +126,25 @@ class SingleNode(GrpcTest):
         self.assertEqual(call.receive()["watch_id"], 2)
         self.client.call("DeleteRange", key=b"w/b")
         self.assertEqual(call.receive()["events"][0]["type"], "DELETE")
+
+    def test_past_revisions_share_a_message(self):
+        written = [self.put(b"past") for _ in range(100)]
+        call, batches = self.client.open("Watch").send(create_request={"key": b"past", "start_revision": written[0]}), []
+        call.receive()
+        while sum(map(len, batches)) < len(written):
+            response = call.receive()
+            batches.append([event["kv"]["mod_revision"] for event in response["events"]])
+            self.assertEqual(revision_of(response), batches[-1][-1])
+        self.assertEqual(sum(batches, []), written)
+        self.assertEqual(len(batches), 2)
+
+    def test_message_may_begin_before_the_settings_are_acknowledged(self):
+        data = prefixed(encode("PutRequest", {"key": b"early", "value": bytes(30000)}))
+        stream = self.client.channel.open(METHODS["Put"][0], {})
+        stream.write(data[:20000])
+        self.put(b"other")  # This reads the settings, which make the window of the first stream negative.
+        stream.write(data[20000:], end=True)
+        self.assertIsNotNone(stream.receive())
 
     def test_progress_is_ordered_with_events(self):
         call, writes = self.client.open("Watch"), []

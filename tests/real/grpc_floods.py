@@ -12,7 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import grpc_client as h2  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
-from etcd_grpc import METHODS, EtcdClient, encode  # noqa: E402
+from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
 from secured import secured_cluster, users  # noqa: E402
 
 # A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
@@ -72,21 +72,52 @@ class Floods(unittest.TestCase):
     def test_unread_ping_replies(self):
         self.assertTrue(self.flood(self.connect(self.token), itertools.repeat(PING * 1000, 10000)))
 
-    def test_closed_flow_control_window(self):
-        client = self.connect(self.token, window=1000)
+    def assert_some_are_disconnected(self, count, attack, **options):
+        """Runs attack(client) on several connections, which together exceed a memory limit."""
         with self.assertRaises(OSError) as closed:
-            for _ in range(1000):  # 60 MB
+            clients = [self.connect(self.token, **options) for _ in range(count)]
+            for client in clients:
+                attack(client)
+            for client in clients:
+                client.call("MemberList")
+        self.assertNotIsInstance(closed.exception, TimeoutError)
+
+    def test_closed_flow_control_window(self):
+        def attack(client):
+            for _ in range(100):  # 6 MB
                 stream = client.open("Range").send(end=True, key=b"a", serializable=True).stream
                 while not stream.headers:
                     client.channel.read_frame()
-        self.assertNotIsInstance(closed.exception, TimeoutError)
+        self.assert_some_are_disconnected(7, attack, window=1000)
 
     def test_incomplete_messages(self):
+        def attack(client):
+            for _ in range(1000):  # 16 MB
+                client.open("Put").stream.write(h2.prefixed(bytes(16000))[:-1])
+            client.call("MemberList")
+        self.assert_some_are_disconnected(3, attack)
+
+    def test_burst_of_calls_is_queued(self):
+        """The burst exceeds the user's pending requests and, for its responses, the output limit."""
         client = self.connect(self.token)
-        with self.assertRaises(OSError) as closed:
-            for _ in range(1000):
-                client.open("Put").stream.write(h2.prefixed(bytes(60000))[:-1])
-        self.assertNotIsInstance(closed.exception, TimeoutError)
+        client.channel.set_window(0)
+        calls = [client.open("Range").send(end=True, key=b"a") for _ in range(1000)]
+        while not calls[127].stream.headers:
+            client.channel.read_frame()
+        client.channel.set_window(h2.WINDOW_MAX)
+        for call in calls:
+            self.assertEqual(len(call.receive()["kvs"][0]["value"]), 60000)
+
+    def test_burst_of_large_messages_is_flow_controlled(self):
+        client = self.connect(self.token)
+        data = h2.prefixed(encode("RangeRequest", {"key": b"absent"}) + delimited(99, bytes(60000)))
+        streams = [client.open("Range").stream for _ in range(600)]  # 36 MB
+        size = min(client.channel.initial_window, len(data) - 1)
+        for stream in streams:
+            stream.write(data[:size])
+        for stream in streams:
+            stream.write(data[size:], end=True)
+            self.assertIsNotNone(stream.receive())
 
     def test_unauthenticated_messages_are_small(self):
         for token in None, "wrong":

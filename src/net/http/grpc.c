@@ -14,9 +14,11 @@
 
 enum {
     PREFIX_BYTES = 5, /* compression flag and message length */
-    STREAM_WINDOW_BYTES = NGHTTP2_INITIAL_WINDOW_SIZE,
+    /* The windows of all streams total 16 MiB, which is within the server's input limit. */
+    STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
+    LARGE_WINDOW_BYTES = 64 << 10, /* window of a stream that is admitted to the budget below */
+    LARGE_BYTES_MAX = 4 << 20,     /* budget for messages that exceed a stream's window */
     CONNECTION_WINDOW_BYTES = 4 << 20,
-    LARGE_BYTES_MAX = 4 << 20,   /* budget for messages that exceed a stream's window */
     STREAM_OVERHEAD_BYTES = 512, /* estimated size of a stream, here and in nghttp2 */
     HEADER_OVERHEAD_BYTES = 32,  /* RFC 9113 §6.5.2 */
     CONTINUATIONS_MAX = 8,       /* per header block */
@@ -31,12 +33,14 @@ struct fifo {
 };
 
 struct grpc_stream {
-    TAILQ_ENTRY(grpc_stream) link;
+    TAILQ_ENTRY(grpc_stream) link, queue_link;
     struct grpc_session *session;
     int32_t id;
     enum { STREAM_OPENING, STREAM_CALL, STREAM_FINISHED } state;
     const struct grpc_call_callbacks *callbacks;
     void *call;
+    bool is_queued;       /* has its first message and is in session->queue */
+    bool is_unanswered;   /* counts toward session->unanswered */
     size_t counted_bytes; /* contribution to usage.received_bytes */
 
     char *path;
@@ -63,6 +67,8 @@ struct grpc_session {
     struct slice run;
     nghttp2_session *http2;
     TAILQ_HEAD(, grpc_stream) streams;
+    TAILQ_HEAD(, grpc_stream) queue; /* streams that are waiting to become calls, oldest first */
+    unsigned unanswered;             /* calls whose first output has not been serialized */
     struct grpc_usage usage;
     size_t large_bytes;
     unsigned continuations; /* in the current header block */
@@ -118,6 +124,8 @@ static void try_grant_large(struct grpc_stream *st)
         st->large_bytes = st->wanted_large_bytes;
         st->wanted_large_bytes = 0;
         s->large_bytes += st->large_bytes;
+        nghttp2_session_set_local_window_size(s->http2, NGHTTP2_FLAG_NONE, st->id,
+                                              LARGE_WINDOW_BYTES);
         reopen_window(st);
     }
 }
@@ -144,6 +152,45 @@ static void admit_message(struct grpc_stream *st, size_t size)
         st->wanted_large_bytes = size;
         try_grant_large(st);
     }
+}
+
+/* Sends the window updates that became due when the client accepted the smaller initial window.
+ * nghttp2 compares the consumed input with the window only when more input is consumed. */
+static void update_windows(struct grpc_session *s)
+{
+    struct grpc_stream *st;
+    TAILQ_FOREACH (st, &s->streams, link) {
+        nghttp2_session_consume_stream(s->http2, st->id, 0);
+    }
+}
+
+/* ---- call queue ------------------------------------------------------------------------------ */
+
+static void set_queued(struct grpc_stream *st, bool is_queued)
+{
+    if (is_queued && !st->is_queued) {
+        TAILQ_INSERT_TAIL(&st->session->queue, st, queue_link);
+    } else if (!is_queued && st->is_queued) {
+        TAILQ_REMOVE(&st->session->queue, st, queue_link);
+    }
+    st->is_queued = is_queued;
+}
+
+/* Returns true if no other stream precedes this one and the connection may start a call. */
+static bool can_start_call(const struct grpc_stream *st)
+{
+    const struct grpc_stream *first = TAILQ_FIRST(&st->session->queue);
+    return st->session->unanswered < GRPC_UNANSWERED_MAX && (first == NULL || first == st);
+}
+
+static void mark_answered(struct grpc_stream *st)
+{
+    struct grpc_session *s = st->session;
+    if (st->is_unanswered && !TAILQ_EMPTY(&s->queue)) {
+        request_output(s); /* grpc_session_send() starts the next call. */
+    }
+    s->unanswered -= st->is_unanswered;
+    st->is_unanswered = false;
 }
 
 /* ---- responses ------------------------------------------------------------------------------- */
@@ -183,6 +230,7 @@ static ssize_t read_output(nghttp2_session *http2, int32_t id, uint8_t *out, siz
     if (size < queued.size) {
         return (ssize_t)size;
     }
+    mark_answered(st);
     if (st->state == STREAM_FINISHED) {
         nghttp2_nv trailers[2];
         *flags |= NGHTTP2_DATA_FLAG_EOF | NGHTTP2_DATA_FLAG_NO_END_STREAM;
@@ -229,6 +277,7 @@ static void end_call(struct grpc_stream *st)
     }
     st->state = STREAM_FINISHED;
     st->wants_message = false;
+    set_queued(st, false);
     release_large(st);
     count_received(st);
 }
@@ -291,8 +340,14 @@ enum grpc_status grpc_status_from_http(int status)
 static void deliver_message(struct grpc_stream *st, struct bytes message)
 {
     const struct grpc_session_options *o = &st->session->options;
+    set_queued(st, st->state == STREAM_OPENING && !can_start_call(st));
+    if (st->is_queued) {
+        return;
+    }
     st->wants_message = false;
     if (st->state == STREAM_OPENING) {
+        st->is_unanswered = true;
+        st->session->unanswered++;
         o->on_call(o->ctx, st, message);
     } else {
         st->callbacks->on_message(st->call, &message);
@@ -508,7 +563,9 @@ static int on_data(nghttp2_session *http2, uint8_t flags, int32_t id, const uint
 
 static int on_frame(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
 {
-    (void)ctx;
+    if (frame->hd.type == NGHTTP2_SETTINGS && (frame->hd.flags & NGHTTP2_FLAG_ACK) != 0) {
+        update_windows(ctx);
+    }
     struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, frame->hd.stream_id);
     if (st == NULL || (frame->hd.type != NGHTTP2_HEADERS && frame->hd.type != NGHTTP2_DATA)) {
         return 0;
@@ -538,6 +595,7 @@ static void free_stream(struct grpc_stream *st)
     bool is_call = st->state == STREAM_CALL;
     TAILQ_REMOVE(&s->streams, st, link);
     end_call(st);
+    mark_answered(st);
     if (is_call) {
         st->callbacks->on_cancel(st->call);
     }
@@ -593,6 +651,7 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
 {
     const nghttp2_settings_entry settings[] = {
         {NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS, GRPC_STREAMS_MAX},
+        {NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES},
         {NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE, (uint32_t)options->header_bytes_max},
         {NGHTTP2_SETTINGS_NO_RFC7540_PRIORITIES, 1}, /* Priority trees cost time and memory. */
     };
@@ -600,6 +659,7 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
     s->options = *options;
     s->run = slice_copy(options->run);
     TAILQ_INIT(&s->streams);
+    TAILQ_INIT(&s->queue);
     s->http2 = new_http2(s);
     nghttp2_submit_settings(s->http2, NGHTTP2_FLAG_NONE, settings,
                             sizeof settings / sizeof settings[0]);
@@ -633,6 +693,9 @@ bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *o
     ssize_t size = 0;
     if (s->failure != NULL) {
         return false;
+    }
+    while (!TAILQ_EMPTY(&s->queue) && can_start_call(TAILQ_FIRST(&s->queue))) {
+        process_input(TAILQ_FIRST(&s->queue));
     }
     while (out->size < size_max && (size = nghttp2_session_mem_send(s->http2, &data)) > 0) {
         buffer_add(out, data, (size_t)size);

@@ -1,7 +1,8 @@
 /* The server side of a gRPC connection: HTTP/2 (nghttp2), message framing and status trailers. This
  * module performs no I/O and does not interpret messages.
  *
- * A stream becomes a call when its first message is complete. The owner must end every call with
+ * A stream becomes a call when its first message is complete and fewer than GRPC_UNANSWERED_MAX
+ * calls are waiting for their first output to be sent. The owner must end every call with
  * grpc_stream_finish() unless on_cancel is invoked for it. The stream is invalid after either.
  *
  * Input is bounded by flow control: a stream buffers at most one message and one window. Messages
@@ -14,7 +15,9 @@
 struct grpc_session;
 struct grpc_stream;
 
-enum { GRPC_STREAMS_MAX = 1024 }; /* concurrent streams per connection */
+/* Limits per connection. Clients use all streams at once and do not retry rejected writes, so the
+ * second limit keeps a connection below its user's limit on pending requests. */
+enum { GRPC_STREAMS_MAX = 1024, GRPC_UNANSWERED_MAX = 128 };
 
 enum grpc_status {
     GRPC_OK = 0,
@@ -62,8 +65,8 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
 void grpc_session_free(struct grpc_session *s);
 /* Processes input. Returns NULL, or the reason why the connection must be closed. */
 const char *grpc_session_receive(struct grpc_session *s, struct bytes in);
-/* Appends frames until out has at least size_max bytes or nothing more can be sent. Returns false
- * if the session has ended. */
+/* Starts queued calls. Then appends frames until out has at least size_max bytes or nothing more
+ * can be sent. Returns false if the session has ended. */
 bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *out);
 struct grpc_usage grpc_session_usage(const struct grpc_session *s);
 
