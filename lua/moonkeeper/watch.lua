@@ -77,9 +77,20 @@ end
 
 -- ---- queues -------------------------------------------------------------------------------------
 
+-- Returns true if the next event can come only from the queue, provided that the reader is authorized.
+local function is_caught_up(watch)
+  return not (watch.closed or watch.failure or watch.lost or watch.must_list or watch.listed
+    or watch.history or watch.history_index)
+end
+
 -- Discards pending events and forces a new listing. `index` is the last known log entry.
+--
+-- bundled:etcd resumes from the history instead of listing, and reads two fields for that purpose. No change
+-- before `first_lost_index` was lost, and `is_compacted` means that the history lacks the start index.
 local function mark_gap(watch, index)
   if watch.lost then return end
+  local oldest = watch.queue[watch.queue.first]
+  if is_caught_up(watch) then watch.first_lost_index = oldest and oldest.index or index end
   watch.gap_index = math.max(watch.gap_index, index)
   drop_queue(watch)
   watch.listed, watch.history_index, watch.history = nil, nil, nil
@@ -275,6 +286,7 @@ function Watch:read_history()
   if not batch then fail_if_permanent(self, next_or_err) end
   if not batch or self.lost then return false end
   if compacted then
+    self.is_compacted = true
     core.call_atomic(mark_gap, self, self.history_index - 1)
     return false
   end
@@ -428,11 +440,7 @@ function Watch:next(ms)
   return nil, self.failure or nil
 end
 
--- Returns true if the next event can come only from the queue.
-local function is_following(watch)
-  return not (watch.closed or watch.failure or watch.lost or watch.must_list or watch.listed
-    or watch.history or watch.history_index or needs_authorization(watch))
-end
+local function is_following(watch) return is_caught_up(watch) and not needs_authorization(watch) end
 
 local function is_idle(watch)
   local change = watch.queue[watch.queue.first]

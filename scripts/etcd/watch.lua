@@ -66,11 +66,18 @@ end
 
 local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
 
+-- Records that no event precedes a revision. Otherwise, an idle watch would resume after a gap from a
+-- revision that the history no longer has.
+local function skip_to(watcher, revision)
+  watcher.next_revision = math.max(watcher.next_revision, revision or 0)
+end
+
 -- Adds the next change to a list of events if it matches. Returns the change's revision and whether
 -- it is the last of that revision. Returns nil after a gap, and nil and an error if there is none.
 local function add_next_event(watcher, events)
   local change, err = watcher.changes:next(0)
   if not change or change.type == "gap" then return nil, err end
+  if #events == 0 then skip_to(watcher, change.index) end
   if matches(watcher, change) then
     messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
   end
@@ -104,11 +111,16 @@ end
 -- Sends the remaining events up to the end of a revision.
 local function flush(session, watcher, events, revision)
   if #events > 0 then write_events(session, watcher, events, revision) end
-  watcher.next_revision = revision + 1
+  skip_to(watcher, revision + 1)
+end
+
+-- As in etcd, revisions that precede the creation of the watch can share a message. JSON messages are kept
+-- small instead, because some clients parse each HTTP chunk separately.
+local function can_batch(session, watcher, events, revision)
+  return session.stream.req.format ~= "json" and revision < watcher.created and #events < BATCH_BYTES
 end
 
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
--- As in etcd, revisions that precede the creation of the watch can share a message.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
@@ -118,12 +130,11 @@ local function send_available(session, watcher)
     local revision, err = add_revision(session, watcher, events)
     if not revision then
       local is_complete = #events == complete_bytes
-      if latest and is_complete then flush(session, watcher, events, latest) end
+      if is_complete and latest then flush(session, watcher, events, latest) end
+      if is_complete then skip_to(watcher, watcher.changes.first_lost_index) end
       return err and err.code == "timeout" and is_complete, err
     end
-    if revision >= watcher.created or #events >= BATCH_BYTES or #events == 0 then
-      flush(session, watcher, events, revision)
-    end
+    if not can_batch(session, watcher, events, revision) then flush(session, watcher, events, revision) end
     latest = revision
   end
   flush(session, watcher, events, latest)
@@ -152,22 +163,19 @@ local function send_events(session, watcher)
   end
 end
 
--- A gap usually means that the client reads slowly, so the watch resumes from the history. A second
--- gap at the same revision means that the history no longer has it.
+-- A gap usually means that the watch's queue has overflowed, so the watch resumes from the history.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.WATCH)
   if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
     return close_watcher(session, watcher, { compact_revision = watcher.compacted })
   end
-  local gap_revision
   while is_open(session, watcher) do
     local err = send_events(session, watcher)
     if err then
       close_watcher(session, watcher, { cancel_reason = tostring(err) })
-    elseif gap_revision == watcher.next_revision then
+    elseif is_open(session, watcher) and watcher.changes.is_compacted then
       close_watcher(session, watcher, { compact_revision = mk.raft.status().last_applied + 1 })
     end
-    gap_revision = watcher.next_revision
   end
 end
 
@@ -176,7 +184,7 @@ end
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
   local revision = watcher.changes and watcher.changes:progress()
-  watcher.next_revision = math.max(watcher.next_revision, (revision or 0) + 1)
+  skip_to(watcher, revision and revision + 1)
   return watcher.next_revision - 1
 end
 

@@ -17,7 +17,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from etcd_gateway import APP, Gateway, Watch, text  # noqa: E402
-from etcd_grpc import GrpcGateway  # noqa: E402
+from etcd_grpc import GrpcGateway, GrpcWatch  # noqa: E402
 
 SEED = int(os.environ.get("MK_SEED") or random.randrange(1 << 32))
 SECONDS = float(os.environ.get("MK_ETCD_SECONDS") or 20)
@@ -337,7 +337,7 @@ class Differential(unittest.TestCase):
         self.compare("kv/deleterange", {"key": text(b"k/"), "range_end": text(b"k0"), "prev_kv": True})
 
     def test_watch_events_match_etcd(self):
-        """The servers may batch revisions differently, but must not split a revision."""
+        """moonkeeper never splits a revision, and batches revisions only over gRPC."""
         watched = [{"key": text(b"a/"), "range_end": text(b"a0"), "prev_kv": True},
                    {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
                    {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
@@ -363,7 +363,7 @@ class Differential(unittest.TestCase):
             documents = normalize(ours.events_until(self.indexes[end]), request, self.revisions)
             self.assertEqual(expected, [event for events in documents for event in events], context)
             of = [{event["kv"]["mod_revision"] for event in events} for events in documents]
-            self.assertEqual(len(set().union(*of)), sum(map(len, of)), context)
+            self.assertEqual(len(set().union(*of)), sum(map(len, of)) if isinstance(ours, GrpcWatch) else len(of), context)
 
 
 class DifferentialOverGrpc(Differential):

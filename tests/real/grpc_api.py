@@ -214,6 +214,46 @@ class SingleNode(GrpcTest):
         self.assertEqual(call.receive()["events"][0]["type"], "DELETE")
 
 
+class ShortHistory(GrpcTest):
+    def setUp(self):
+        cluster = self.enterContext(Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 4 << 20 },"))
+        wait_ready(cluster)
+        self.writer, self.reader = (self.connect(cluster.nodes[0].http, window=window) for window in (WINDOW_MAX, 10000))
+
+    def put(self, key, size):
+        return revision_of(self.writer.call("Put", key=key, value=bytes(size)))
+
+    def fill_history(self):
+        for _ in range(5):
+            self.put(b"unrelated", 1000000)
+
+    def test_watches_survive_overflows_of_their_queues(self):
+        """One change exceeds the memory of the queues, because it is charged to each watch."""
+        count, size, call = 80, 500000, self.reader.open("Watch")
+        received = {call.send(create_request={"key": b"shared"}).receive().get("watch_id", 0): [] for _ in range(count)}
+
+        def receive_events(total):
+            while sum(map(len, received.values())) < total:
+                response = call.receive()
+                self.assertNotIn("canceled", response)
+                received[response.get("watch_id", 0)] += [event["kv"]["mod_revision"] for event in response["events"]]
+        self.fill_history()  # The history no longer has the revision at which the watches started.
+        revisions = [self.put(b"shared", size)]
+        self.reader.channel.extend_window(call.stream.number, 37 * size)
+        receive_events(36)  # The remaining watches have restarted and are blocked again.
+        revisions.append(self.put(b"shared", size))
+        self.reader.channel.extend_window(call.stream.number, WINDOW_MAX // 2)
+        receive_events(2 * count)
+        self.assertEqual(list(received.values()), [revisions] * count)
+
+    def test_watch_of_a_discarded_revision_is_canceled(self):
+        old = self.put(b"shared", 1)
+        self.fill_history()
+        call = self.reader.open("Watch").send(create_request={"key": b"shared", "start_revision": old})
+        call.receive()
+        self.assertGreater(call.receive()["compact_revision"], old)
+
+
 class LeaderLoss(GrpcTest):
     def test_only_streams_that_require_a_leader_end(self):
         with Cluster(BINARY, n=2, apps=APP) as cluster:
