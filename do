@@ -45,7 +45,7 @@ build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev
     libcurl4-openssl-dev libnghttp2-dev libprotobuf-c-dev protobuf-c-compiler"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
-    nftables nginx promtool|prometheus python3-yaml"
+    nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
