@@ -60,8 +60,7 @@ end
 
 -- The password is a moonkeeper token, which also serves as the etcd auth token.
 function cluster.authenticate(request)
-  local name, err = mk.http.user_of(request.password or "")
-  if err and err.code ~= "denied" then messages.raise(err) end
+  local name = messages.user_of(request.password or "")
   if not name or name ~= request.name then
     messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
   end

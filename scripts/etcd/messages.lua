@@ -62,6 +62,14 @@ function messages.propose(command, args) return messages.check(mk.raft.propose("
 
 function messages.query(name, args, opts) return messages.check(mk.raft.query("kv", name, args, opts)) end
 
+-- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
+-- tell.
+function messages.user_of(token)
+  local name, err = mk.http.user_of(token)
+  if err and err.code ~= "denied" then messages.fail(14, err.message) end
+  return name
+end
+
 -- ---- responses ----------------------------------------------------------------------------------
 
 -- Derives a stable numeric ID from a name with FNV-1a.

@@ -14,9 +14,18 @@ local STALL_MS = 30000 -- time for which a client that does not read may hold a 
 local STREAM_REQUEST_BYTES_MAX = 4096
 local LEADER_POLL_MS = 500
 
+-- A token may be unknown only because the node was catching up. Clients then must retry instead of giving up.
+local function reject_unauthenticated(req)
+  local token = req.headers.authorization
+  if token and messages.user_of((token:gsub("^Bearer ", ""))) then
+    messages.fail(14, "cannot verify the token yet: the node was catching up")
+  end
+  messages.raise { code = "denied" }
+end
+
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
-  if not req.authenticated and not method.is_public then messages.raise { code = "denied" } end
+  if not req.authenticated and not method.is_public then reject_unauthenticated(req) end
   if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
 end
 

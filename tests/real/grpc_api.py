@@ -2,6 +2,7 @@
 """Tests the gRPC API of bundled:etcd. tests/interop/etcdctl.py tests it with etcd's own client."""
 import contextlib
 import os
+import pathlib
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
 from grpc_client import WINDOW_MAX, GrpcError, prefixed  # noqa: E402
+from secured import request as https_request, secured_cluster, users  # noqa: E402
 
 APP = '{ script = "bundled:etcd", config = { progress_interval_ms = 100 } }'
 
@@ -268,6 +270,30 @@ class LeaderLoss(GrpcTest):
                 with self.assert_status(14, "etcdserver: no leader"):
                     operation()
             self.assertTrue(calls[1].send(create_request={"key": b"b"}).receive()["created"])
+
+    def test_restarted_node_does_not_reject_a_token_that_it_cannot_verify(self):
+        with secured_cluster(n=2) as cluster:
+            node = cluster.wait_leader()
+            token = users(node, "add", "app", "--read", "a")
+            for each in cluster.nodes:
+                each.kill(guardian=True)
+            node.start()
+            wait_until(lambda: node.status() and https_request(node, "GET", "/version")[0] == 200, 60, "the script")
+            client = self.connect(node.http, token=token, tls=True)
+            for method, fields in ("Range", {"key": b"a"}), ("Authenticate", {"name": "app", "password": token}):
+                with self.assert_status(14, "cannot verify the token yet"):
+                    client.call(method, **fields)
+            self.assertEqual(https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503)
+
+
+class Startup(GrpcTest):
+    def test_calls_are_retryable_until_the_scripts_have_started(self):
+        cluster = Cluster(BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },")
+        script = pathlib.Path(cluster.directory, "slow.lua")
+        script.write_text("while true do end")
+        cluster.set_apps(f'{{ script = "{script}" }}')
+        with cluster, self.assert_status(14, "still starting"):
+            self.connect(cluster.nodes[0].http, token="not yet known").call("Range", key=b"a")
 
 
 if __name__ == "__main__":
