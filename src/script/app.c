@@ -161,6 +161,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->serial = ++host->app_serials;
     app->load_seq = host->event_seq;
     TAILQ_INIT(&app->tasks);
+    TAILQ_INIT(&app->spare_tasks);
     TAILQ_INIT(&app->exited_tasks);
     TAILQ_INIT(&app->staged_hooks);
     enum err err = open_app(app, spec, errmsg);

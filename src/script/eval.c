@@ -64,7 +64,7 @@ static void encode_results(lua_State *L, struct eval *e)
 
 struct completion {
     struct eval *eval;
-    const struct task *task;
+    struct task *task;
 };
 
 /* Runs under app_protect(). */
@@ -72,7 +72,7 @@ static int save_outcome(lua_State *L)
 {
     const struct completion *completion = lua_touserdata(L, 1);
     struct eval *e = completion->eval;
-    const struct task *task = completion->task;
+    struct task *task = completion->task;
     luaL_checkstack(L, 8, NULL);
     lua_settop(L, 0);
     task_push(L, task);

@@ -86,6 +86,8 @@ struct app {
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
+    struct task_list spare_tasks; /* finished hook tasks kept for reuse, with their threads */
+    uint32_t spare_tasks_count;
     uint32_t pooled; /* idle threads kept for reuse */
     uint64_t errors;
     uint64_t tasks_killed;

@@ -11,7 +11,7 @@ enum { HANDLER_TIMEOUT_US = 60000000 };
 /* Derives the outcome from a finished task. Runs under app_protect(). */
 static int read_outcome(lua_State *L)
 {
-    const struct task *task = lua_touserdata(L, 1);
+    struct task *task = lua_touserdata(L, 1);
     struct reconfiguration *r = task->owner;
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_RESULT);

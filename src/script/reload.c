@@ -145,7 +145,7 @@ static void start_main_chunk(struct handover *h)
 
 struct save_args {
     struct handover *handover;
-    const struct task *task;
+    struct task *task;
 };
 
 /* Runs under app_protect() in the old generation. */

@@ -275,7 +275,7 @@ void serve_write_fields(struct buffer *out, const struct http_field *fields, siz
 
 struct completion {
     struct served *served;
-    const struct task *task;
+    struct task *task;
 };
 
 /* Sends the response built by http.lua: {n = 3, status, fields, body}. Runs under app_protect(). */

@@ -174,7 +174,7 @@ static void send_reply(struct call *call, enum err err, const char *message, str
 }
 
 struct completion {
-    const struct task *task;
+    struct task *task;
     struct buffer result;
     struct errmsg errmsg;
     enum err err;

@@ -30,12 +30,18 @@ void tasks_open(lua_State *L)
     lua_rawsetp(L, LUA_REGISTRYINDEX, &task_pool_key);
 }
 
-bool task_push(lua_State *L, const struct task *task)
+static bool push_anchored(lua_State *L, const struct task *task)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
     lua_rawgetp(L, -1, task);
     lua_remove(L, -2);
     return !lua_isnil(L, -1);
+}
+
+bool task_push(lua_State *L, struct task *task)
+{
+    task->is_referenced = true;
+    return push_anchored(L, task);
 }
 
 /* ---- task entry point ------------------------------------------------------------------------ */
@@ -68,6 +74,9 @@ static int on_error(lua_State *L)
  * success]. */
 static bool next_deferred(lua_State *L, struct task *task)
 {
+    if (!task->is_referenced) {
+        return false;
+    }
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_DEFERRED);
     lua_remove(L, -2);
@@ -294,6 +303,38 @@ void task_require_script_permissions(lua_State *L, const char *action)
     }
 }
 
+/* Pushes an anchored task that has only a thread, with room for `slots` values. Stack: [-0, +1]. */
+static struct task *push_new_task(lua_State *L, struct app *app, int slots)
+{
+    struct task *task = lua_newuserdatauv(L, sizeof *task, TASK_UV_COUNT);
+    memset(task, 0, sizeof *task);
+    luaL_setmetatable(L, TASK_TYPE);
+    task->L = acquire_thread(L, app);
+    lua_setiuservalue(L, -2, TASK_UV_THREAD);
+    if (!lua_checkstack(task->L, slots)) {
+        luaL_error(L, "too many arguments");
+    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
+    lua_pushvalue(L, -2);
+    lua_rawsetp(L, -2, task);
+    lua_pop(L, 1);
+    return task;
+}
+
+/* Like push_new_task(), but reuses a spare. Returns NULL if there is none. Stack: [-0, +0 or +1]. */
+static struct task *push_spare_task(lua_State *L, struct app *app, int slots)
+{
+    struct task *task = TAILQ_FIRST(&app->spare_tasks);
+    if (task == NULL || !lua_checkstack(task->L, slots)) {
+        return NULL;
+    }
+    TAILQ_REMOVE(&app->spare_tasks, task, app_link);
+    app->spare_tasks_count--;
+    *task = (struct task){.L = task->L};
+    push_anchored(L, task);
+    return task;
+}
+
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments)
 {
     struct app *app = thread_app(L);
@@ -301,24 +342,14 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     if (app->tasks_count >= app->host->options.limits.tasks_max) {
         report_raise(L, ERR_BUSY, "too many tasks");
     }
-    struct task *task = lua_newuserdatauv(L, sizeof *task, TASK_UV_COUNT);
-    memset(task, 0, sizeof *task);
-    luaL_setmetatable(L, TASK_TYPE);
-    lua_insert(L, -(arguments + 2));
-    lua_State *thread = acquire_thread(L, app);
-    lua_setiuservalue(L, -(arguments + 3), TASK_UV_THREAD);
-    if (!lua_checkstack(thread, arguments + 8)) {
-        luaL_error(L, "too many arguments");
-    }
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
-    lua_pushvalue(L, -(arguments + 3));
-    lua_rawsetp(L, -2, task);
-    lua_pop(L, 1);
+    int slots = arguments + 8;
+    struct task *task = spec->kind == TASK_HOOK ? push_spare_task(L, app, slots) : NULL;
+    task = task != NULL ? task : push_new_task(L, app, slots);
     /* Nothing below can raise. */
-    lua_pushcfunction(thread, task_main);
-    lua_xmove(L, thread, arguments + 1);
+    lua_insert(L, -(arguments + 2));
+    lua_pushcfunction(task->L, task_main);
+    lua_xmove(L, task->L, arguments + 1);
     task->app = app;
-    task->L = thread;
     task->arguments = (uint32_t)arguments + 1;
     if (spec->kind == TASK_SPAWNED) {
         task_info_set_origin(L, task);

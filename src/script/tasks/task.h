@@ -1,7 +1,8 @@
 /* Tasks: coroutines scheduled round-robin in time slices.
  *
  * A task is a full userdata, anchored in the registry until it finishes so that C lists can point
- * to it.
+ * to it. A finished hook task that Lua has never referenced stays anchored as a spare, because
+ * creating a task for every commit would cost more than a typical hook.
  *
  * A task belongs to a parent task or to the app. A parent waits for its work children (such as
  * mk.task.spawn tasks) before finishing. Helper children (such as watch readers) are instead
@@ -130,6 +131,7 @@ struct task {
 
     uint32_t arguments; /* argument count for the first resume */
     bool failed;        /* function raised an error, stored as the result */
+    bool is_referenced; /* was passed to task_push(), so Lua may hold it or its user values */
     bool reusable;      /* thread finished cleanly and can be pooled */
     /* Optional completion callback, called once before the children are reparented. See also
      * completes_early. */
@@ -156,10 +158,11 @@ struct task_spec {
 /* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
 void tasks_open(lua_State *L);
 /* Pushes the task. If it has finished, pushes nil and returns false. Stack: [-0, +1]. */
-bool task_push(lua_State *L, const struct task *task);
+bool task_push(lua_State *L, struct task *task);
 
 /* Schedules a new task for the function and arguments on top of the stack. Stack: [-(1 +
- * arguments), +1 (task)]. Raises: out of memory, too many tasks. */
+ * arguments), +1 (task)]. The caller must discard a pushed TASK_HOOK. Raises: out of memory, too
+ * many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
 
 /* Raises `denied` if the current task runs with a user's permissions. `action` is the text that

@@ -15,7 +15,7 @@
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
-enum { POOL_MAX = 64 };
+enum { POOL_MAX = 64, SPARE_TASKS_MAX = 8 };
 
 /* ---- completion ------------------------------------------------------------------------------ */
 
@@ -139,6 +139,26 @@ static int release(lua_State *L)
     return 0;
 }
 
+/* Returns true for a hook call that has returned. Nothing reads its results. */
+static bool is_returned_hook(const struct task *task)
+{
+    return task->kind == TASK_HOOK && task->outcome == TASK_RETURNED;
+}
+
+/* Keeps a finished task as a spare, or releases it. May free the task. */
+static void retire(struct task *task)
+{
+    struct app *app = task->app;
+    if (is_returned_hook(task) && task->reusable && !task->is_referenced &&
+        app->spare_tasks_count < SPARE_TASKS_MAX) {
+        lua_settop(task->L, 0);
+        TAILQ_INSERT_HEAD(&app->spare_tasks, task, app_link);
+        app->spare_tasks_count++;
+    } else {
+        app_protect(app, release, task);
+    }
+}
+
 /* Returns the former parent, or NULL. */
 static struct task *unlink_from_parent(struct task *task)
 {
@@ -227,7 +247,7 @@ static void finalize_task(struct task *task)
             set_budget_kill_reason(task, "");
         }
     }
-    bool kept = app_protect(app, store_result, task);
+    bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
     if (!kept && task->outcome != TASK_RETURNED) {
         record_main_failure(task, "main chunk failed; not enough memory to report the error", NULL);
     } else if (task->kind == TASK_MAIN) {
@@ -252,7 +272,7 @@ static void finalize_task(struct task *task)
     TAILQ_REMOVE(&app->tasks, task, app_link);
     app->tasks_count--;
     lead_detach_task(task);
-    app_protect(app, release, task); /* may free the task */
+    retire(task);
     if (parent != NULL && parent->awaits_children && !task_is_awaiting_children(parent)) {
         task_wake(parent, WAKE_CALL);
     }
