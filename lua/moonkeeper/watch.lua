@@ -1,8 +1,9 @@
 -- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- The watches of a script share one follower task. It fetches changes from the node, matches their keys in C
--- and queues them still encoded. Only the task that reads a watch decodes values, so an oversized value fails
--- only the watches on its key. A failed watch is closed and reports the error to its reader.
+-- The watches of a script share one follower task. It fetches the changes of watched prefixes from the
+-- node, matches their keys in C and queues them still encoded. Only the task that reads a watch decodes
+-- values, so an oversized value fails only the watches on its key. A failed watch is closed and reports the
+-- error to its reader.
 --
 -- The initial keys are listed from the local state. Changes made before the follower started are read from
 -- the node's history. A change that the listing already reflects is skipped. If changes are lost (a snapshot
@@ -67,6 +68,7 @@ local function copy_bag(bag) return table.move(bag, 1, #bag, 1, {}) end
 local function remove(watch)
   if watch.closed then return end
   watch.closed = true
+  core.unwatch_prefix(watch.registration)
   drop_queue(watch)
   bag_remove(all, watch)
   index_remove(by_prefix, watch.prefix, watch)
@@ -190,7 +192,7 @@ local function follow(self)
   local _ <close> = self
   while not core.call_atomic(retire_if_idle) do
     local from = self.next_index
-    local batch <close>, next_index, compacted = core.changes("", from, WAIT_MS)
+    local batch <close>, next_index, compacted = core.changes(nil, from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
       if compacted then mark_gap_all(from, next_index - 1) end
@@ -211,7 +213,9 @@ end
 
 local function add(watch, from)
   follower = follower or start_follower()
-  watch.from = math.max(from or core.next_index(), follower.next_index)
+  -- The follower receives the changes under this prefix only from registered_index on.
+  watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
+  watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
   watch.history_index = from and from < watch.from and from or nil
   watch.gap_index = (watch.history_index or watch.from) - 1
@@ -457,14 +461,14 @@ end
 local function first_unread_index(watch)
   if not is_following(watch) then return nil end
   local change = watch.queue[watch.queue.first]
-  return change and change.index or follower.queued_until
+  return change and change.index or math.max(follower.queued_until, watch.registered_index)
 end
 
 -- Returns a log index up to which next() has returned every change, or nil while catching up.
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then return nil end
-  -- The follower does not advance over entries that change no key.
+  -- The follower does not advance over entries that change no watched key.
   local batch <close>, next_index, compacted = core.changes(self.prefix, from, 0)
   if not batch or compacted then return from - 1 end
   return (batch:next() or next_index) - 1

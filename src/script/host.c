@@ -85,6 +85,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->metrics);
     inbox_init(&host->inbox, &host->options);
     feed_init(&host->feed, host->options.limits.commits_max);
+    watched_prefixes_init(&host->watched);
     lead_init(host);
     host->shutdown_deadline.fire = on_shutdown_deadline;
     pthread_mutex_init(&host->publish_lock, NULL);
@@ -130,6 +131,7 @@ void script_host_free(struct script_host *host)
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
     deadlines_close(&host->deadlines);
     feed_close(&host->feed);
+    watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
     request_table_close(&host->requests);
     slice_close(&host->published_hooks);

@@ -17,6 +17,7 @@
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/feed.h"
 #include "script/hooks/handler.h"
+#include "script/hooks/watched_prefixes.h"
 #include "script/inbox.h"
 #include "script/metric.h"
 #include "script/protobuf/spool.h"
@@ -151,6 +152,7 @@ struct script_host {
     struct served_items deferred_http; /* HTTP requests deferred during a reload */
     struct spool_budget spools;        /* buffered responses of all apps */
     struct feed feed;
+    struct watched_prefixes watched;
     uint64_t event_seq; /* sequence number of the last delivered event */
     struct queued_event *state_events[STATES_COUNT];    /* latest event per category, for replay */
     struct queued_event *node_states[SCRIPT_PEERS_MAX]; /* latest event per node, for replay */

@@ -52,6 +52,7 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   transfer [id or nil, timeout_ms]
  *   step_down []
  *   shutdown []
+ *   changes [prefix, from, timeout_ms]; a nil prefix selects the keys that scripts are watching
  *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
  *   cluster_send [id, topic, payload]
  *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
@@ -337,11 +338,15 @@ void script_host_users_changed(struct script_host *host);
  * thread] */
 bool script_host_wants_commits(const struct script_host *host);
 
-/* Queues a commit, acquiring references to its data. Returns false if the queue is full; the node
- * must then pause until the next "commit_resume". If the commit is from a stale feed, ignores it
- * and returns true. Indexes must be consecutive within a feed, except after a gap event. [any
- * thread] */
+/* Queues a commit, acquiring a reference to the entry and copying the result. Returns false if the
+ * queue is full; the node must then pause until the next "commit_resume". If the commit is from a
+ * stale feed or no hook's filter accepts it, ignores it and returns true. Indexes must be
+ * consecutive within a feed, except after a gap event. [any thread] */
 bool script_host_commit(struct script_host *host, const struct script_commit *commit);
+
+/* Returns false if no script watches the key, which the entry at index has changed. The node may
+ * then omit the change from its reply to a "changes" request without a prefix. [any thread] */
+bool script_host_wants_change(struct script_host *host, uint64_t index, struct bytes key);
 
 enum { SCRIPT_PEERS_MAX = 32, SCRIPT_ADDRESS_MAX = 128 };
 

@@ -214,6 +214,38 @@ t.describe("watches", function()
   ]], { want = { "a/b+ b+ a/b- a+ a/b/c+", "a/b+ a/b- a+ a/b/c+", "a/b+ a/b- a/b/c+", "a/b+ a/b- a/b/c+",
     "b+", "a/b/c+" } }), { modes = { "sim" } })
 
+  t.it("changes that no watch wants are not sent to the script, but remain available", eval_test([[
+    local core, received = require "moonkeeper.core", 0
+    local changes = core.changes
+    core.changes = function(...)
+      local batch, next_index, compacted = changes(...)
+      received = received + 1
+      return batch, next_index, compacted
+    end
+    local long = ("x"):rep(100)
+    local idle, closed, deep = mk.kv.watch "idle/", mk.kv.watch "a/", mk.kv.watch(long .. "/1")
+    closed:close()
+    local first = assert(mk.kv.set("a/1", 1)).index
+    for i = 2, 20 do assert(mk.kv.set("a/" .. i, i)) end
+    local replies, live, resumed = received, mk.kv.watch "a/", mk.kv.watch("a/2", { from = first })
+    local is_current = live:progress() >= first + 19
+    for _, key in ipairs { long .. "/2", long .. "/1", "a/21" } do assert(mk.kv.set(key, 0)) end
+    return { replies, is_current, live:next().key, deep:next().key:sub(-2), idle:next(0) == nil,
+      resumed:next().key, resumed:next().key, resumed:next().key }
+  ]], { want = { 0, true, "a/21", "/1", true, "a/2", "a/20", "a/21" } }), { modes = { "sim" } })
+
+  t.it("an idle watch reports progress while unrelated writes overflow the history", function()
+    local c <close> = t.cluster { n = 1, limits = { history_bytes = 1 << 20 } }
+    c:start()
+    t.eq(t.ok(c:wait_leader():eval [[
+      local watch, index = mk.kv.watch "idle/", 0
+      for _ = 1, 40 do index = assert(mk.kv.set("other", ("x"):rep(50000))).index end
+      local is_current = watch:progress() >= index
+      assert(mk.kv.set("idle/x", 1))
+      return { is_current, watch:next().type }
+    ]]), { true, "set" })
+  end, { modes = { "sim" } })
+
   t.it("each watch receives its own copy of an event", eval_test([[
     local first <close> = mk.kv.watch "k"
     local second <close> = mk.kv.watch "k"

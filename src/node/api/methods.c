@@ -296,10 +296,11 @@ static void call_range_close(const struct call *c, struct params *p)
 
 static void call_changes(const struct call *c, struct params *p)
 {
-    struct bytes prefix = params_text(p, SIZE_MAX);
+    bool has_prefix = params_next(p); /* Only scripts may omit it; see script/script.h. */
+    struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t from = params_next(p) ? read_u64(&p->r) : 0;
     uint64_t timeout_us = params_timeout_us(p);
-    if (!params_end(p) || from == 0) {
+    if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
         reject_params(c, NULL);
         return;
     }
@@ -314,6 +315,7 @@ static void call_changes(const struct call *c, struct params *p)
                                       .index = from - 1,
                                       .version = from,
                                       .long_poll = timeout_us > 0,
+                                      .watched_only = !has_prefix,
                                       .timeout_us =
                                           timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000});
     buffer_close(&args);

@@ -15,9 +15,10 @@ enum {
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
-    VISITED_MAX = 50000,        /* Includes the changes of other keys. */
-    LAST_BYTES_MAX = 4 << 20,   /* Limit on changes stored in a snapshot. */
-    ENTRY_BYTES_MAX = 16 << 20, /* Limit on one entry's changes, unless the history is larger. */
+    VISITED_MAX = 50000,          /* Includes the changes of other keys. */
+    LAST_BYTES_MAX = 4 << 20,     /* Limit on changes stored in a snapshot. */
+    ENTRY_BYTES_MAX = 16 << 20,   /* Limit on one entry's changes, unless the history is larger. */
+    PROGRESS_BYTES_MAX = 1 << 20, /* Recorded before a long poll reports its progress. */
 };
 
 /* Header of a stored change. */
@@ -100,8 +101,9 @@ static void record_change(struct kv_history *h, const struct kv_change *change)
                                          .key_bytes = (uint32_t)change->key.size,
                                          .before_bytes = (uint32_t)change->before.size,
                                          .after_bytes = (uint32_t)change->after.size};
-    struct history_block *block = reserve_block(h, sizeof header + change->key.size +
-                                                       change->before.size + change->after.size);
+    size_t size = sizeof header + change->key.size + change->before.size + change->after.size;
+    struct history_block *block = reserve_block(h, size);
+    h->recorded_bytes += size;
     block->last = change->index;
     block_append(block, &header, sizeof header);
     block_append(block, change->key.data, change->key.size);
@@ -300,7 +302,8 @@ static bool scan_change(struct history_scan *r, const struct kv_change *change,
     }
     r->last = change->index;
     struct bytes key = machine_kv_key(change->key, r->history->prefix.size, &r->history->scratch);
-    if (!has_prefix(key, r->q->prefix)) {
+    if (!has_prefix(key, r->q->prefix) ||
+        (r->q->watcher != NULL && !script_host_wants_change(r->q->watcher, change->index, key))) {
         return true;
     }
     r->count++;
@@ -321,6 +324,12 @@ static void write_changes(struct buffer *out, uint32_t count, struct bytes chang
     write_array(out, count);
     buffer_add_bytes(out, changes);
     write_u64_field(out, "next", next);
+}
+
+bool kv_history_is_progress_due(const struct kv_history *h, uint64_t since_bytes)
+{
+    uint64_t bytes = h->recorded_bytes - since_bytes;
+    return bytes > PROGRESS_BYTES_MAX || bytes > h->bytes_max / 4;
 }
 
 void kv_history_write_empty(raft_index next, struct buffer *out)

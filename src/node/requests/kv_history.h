@@ -13,6 +13,7 @@
 #include "raft/raft.h"
 
 struct node;
+struct script_host;
 
 struct history_block;
 TAILQ_HEAD(history_blocks, history_block);
@@ -20,10 +21,11 @@ TAILQ_HEAD(history_blocks, history_block);
 struct kv_history {
     struct history_blocks blocks; /* Oldest first. */
     size_t bytes;
-    uint64_t bytes_max;   /* Exceeded only by pinned changes or by a single large change. */
-    raft_index pinned;    /* Changes from this index on are not evicted. */
-    raft_index first;     /* The history is complete from this index on. */
-    struct buffer prefix; /* State key prefix of kv records. */
+    uint64_t bytes_max;      /* Exceeded only by pinned changes or by a single large change. */
+    uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
+    raft_index pinned;       /* Changes from this index on are not evicted. */
+    raft_index first;        /* The history is complete from this index on. */
+    struct buffer prefix;    /* State key prefix of kv records. */
     struct buffer scratch;
     struct buffer last; /* Changes from the snapshot being loaded. */
 };
@@ -73,8 +75,12 @@ void kv_history_load_last(struct node *n, struct bytes last_changes);
 struct kv_history_query {
     raft_index from;
     struct bytes prefix;
+    struct script_host *watcher; /* If not NULL, omit the keys that its scripts do not watch. */
 };
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out);
+/* Returns true if a long poll that began when recorded_bytes was `since_bytes` should return an
+ * empty list now, so that the position known to its caller stays well within the history. */
+bool kv_history_is_progress_due(const struct kv_history *h, uint64_t since_bytes);
 /* Writes a reply with an empty change list. */
 void kv_history_write_empty(raft_index next, struct buffer *out);
 

@@ -257,6 +257,8 @@ void reads_add(struct node *n, const struct read_request *q)
     x->users_version = node_users_generation(n);
     x->kind = q->kind;
     x->long_poll = q->long_poll;
+    x->watched_only = q->watched_only;
+    x->recorded_bytes = n->history.recorded_bytes;
     x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
     x->caller = q->caller;
     if (q->awaits_change) {
@@ -491,10 +493,13 @@ static void serve_changes(struct node *n, struct pending_read *x)
     if (err == ERR_OK) {
         struct reader prefix = reader_of(view_get(query.args, "prefix"));
         const struct kv_history_query q = {.from = x->version,
-                                           .prefix = read_str_or_bin(&prefix, SIZE_MAX)};
+                                           .prefix = read_str_or_bin(&prefix, SIZE_MAX),
+                                           .watcher = x->watched_only ? n->scripts : NULL};
         if (!kv_history_read(n, &q, &n->apply.result)) {
             x->version = n->apply.last_applied + 1;
-            if (x->long_poll && !shutdown_rejects_requests(n)) {
+            bool reports_progress =
+                x->watched_only && kv_history_is_progress_due(&n->history, x->recorded_bytes);
+            if (x->long_poll && !reports_progress && !shutdown_rejects_requests(n)) {
                 wait_for_index(&n->reads, x, x->version);
                 return;
             }

@@ -34,8 +34,10 @@ struct pending_read {
     struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
     /* Result version that the caller already has; for READ_CHANGES, the start index. */
     uint64_t version;
-    bool long_poll; /* READ_CHANGES: block until a change exists. */
-    bool was_held;  /* Was delayed by the caller's backpressure. */
+    bool long_poll;          /* READ_CHANGES: block until a change exists. */
+    bool watched_only;       /* See struct read_request. */
+    uint64_t recorded_bytes; /* kv_history.recorded_bytes when the read arrived. */
+    bool was_held;           /* Was delayed by the caller's backpressure. */
     struct kv_range_read range;
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
@@ -75,7 +77,8 @@ struct read_request {
     raft_index index;   /* Minimum index to wait for, or 0. */
     bool awaits_change; /* Block until the result's version differs from version. */
     uint64_t version;
-    bool long_poll; /* READ_CHANGES: block until there is a change at or after version. */
+    bool long_poll;    /* READ_CHANGES: block until there is a change at or after version. */
+    bool watched_only; /* READ_CHANGES: only the keys that this node's scripts are watching. */
     struct kv_range_read range; /* READ_RANGE */
     uint64_t timeout_us;
     struct node_caller caller;

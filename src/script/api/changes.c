@@ -11,7 +11,8 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-#define BATCH_TYPE "moonkeeper.changes"
+#define BATCH_TYPE  "moonkeeper.changes"
+#define PREFIX_TYPE "moonkeeper.watched_prefix"
 
 /* One decoded change may use 1/MEMORY_SHARE of the script's memory limit. */
 enum { MEMORY_SHARE = 4 };
@@ -119,19 +120,49 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
 }
 
 /* changes(prefix, from, wait_ms) -> Batch, next index, compacted | nil, err. The caller closes the
- * batch. If compacted is true, the changes before the next index are lost. Stack: [-0, +2 or +3]. */
+ * batch. If compacted is true, the changes before the next index are lost. A nil prefix selects the
+ * prefixes that were passed to watch_prefix(). Stack: [-0, +2 or +3]. */
 static int core_changes(lua_State *L)
 {
     size_t size;
-    const char *prefix = luaL_checklstring(L, 1, &size);
+    const char *prefix = luaL_optlstring(L, 1, NULL, &size);
     lua_Integer from = luaL_checkinteger(L, 2), wait_ms = luaL_checkinteger(L, 3);
     task_require_waitable(L);
     struct buffer params = {0};
     write_array(&params, 3);
-    write_str(&params, bytes_of(prefix, size));
+    if (prefix != NULL) {
+        write_str(&params, bytes_of(prefix, size));
+    } else {
+        write_nil(&params);
+    }
     write_i64(&params, from);
     write_i64(&params, wait_ms);
     return request_wait_then(L, "changes", &params, changes_received);
+}
+
+/* watch_prefix(prefix) -> handle, index. Until the handle is released or collected, changes(nil)
+ * includes the changes under the prefix from that index on. Stack: [-0, +2]. */
+static int core_watch_prefix(lua_State *L)
+{
+    size_t size;
+    const char *prefix = luaL_checklstring(L, 1, &size);
+    struct watched_prefix **handle = lua_newuserdatauv(L, sizeof(struct watched_prefix *), 0);
+    *handle = NULL;
+    luaL_setmetatable(L, PREFIX_TYPE);
+    uint64_t from_index;
+    *handle =
+        watched_prefixes_add(&thread_app(L)->host->watched, bytes_of(prefix, size), &from_index);
+    lua_pushinteger(L, (lua_Integer)from_index);
+    return 2;
+}
+
+/* unwatch_prefix(handle). Stack: [-0, +0]. */
+static int core_unwatch_prefix(lua_State *L)
+{
+    struct watched_prefix **handle = luaL_checkudata(L, 1, PREFIX_TYPE);
+    watched_prefixes_remove(&thread_app(L)->host->watched, *handle);
+    *handle = NULL;
+    return 0;
 }
 
 /* decode_change(encoded) -> {index, key, after, before} | nil, err. Stack: [-0, +1 or +2]. */
@@ -161,8 +192,19 @@ void api_changes_add(lua_State *L)
         {NULL, NULL},
     };
     static const luaL_Reg functions[] = {
-        {"changes", core_changes}, {"decode_change", core_decode_change}, {NULL, NULL}};
+        {"changes", core_changes},
+        {"decode_change", core_decode_change},
+        {"watch_prefix", core_watch_prefix},
+        {"unwatch_prefix", core_unwatch_prefix},
+        {NULL, NULL},
+    };
     luaL_setfuncs(L, functions, 0);
+    luaL_newmetatable(L, PREFIX_TYPE);
+    lua_pushcfunction(L, core_unwatch_prefix);
+    lua_setfield(L, -2, "__gc");
+    lua_pushliteral(L, "watched prefix");
+    lua_setfield(L, -2, "__metatable");
+    lua_pop(L, 1);
     luaL_newmetatable(L, BATCH_TYPE);
     lua_pushcfunction(L, batch_close);
     lua_setfield(L, -2, "__close");
