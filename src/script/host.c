@@ -251,7 +251,7 @@ static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
         hooks_deliver(host, item->event);
         free(item);
     }
-    feed_append_take(host, &batch->commits);
+    feed_append_take(host, &batch->commits, batch->commits_last);
     eval_start_queued(host, &batch->evals);
     reload_start_queued(host, &batch->reloads);
     calls_start_queued(host, &batch->calls);

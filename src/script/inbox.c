@@ -23,14 +23,13 @@ bool event_same_state(const struct script_event *a, const struct script_event *b
 
 size_t commit_item_bytes(const struct commit_item *item)
 {
-    return item->entry.size + item->result.size;
+    return item->entry.size + item->result_size;
 }
 
 void commit_item_free(struct commit_item *item)
 {
     if (item != NULL) {
         slice_close(&item->entry);
-        slice_close(&item->result);
         free(item);
     }
 }
@@ -132,6 +131,7 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     STAILQ_CONCAT(&out->replies, &box->replies);
     STAILQ_CONCAT(&out->events, &box->events);
     STAILQ_CONCAT(&out->commits, &box->commits);
+    out->commits_last = box->commits_last;
     STAILQ_CONCAT(&out->evals, &box->evals);
     STAILQ_CONCAT(&out->reloads, &box->reloads);
     STAILQ_CONCAT(&out->calls, &box->calls);
@@ -176,9 +176,19 @@ uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting)
         box->commits_bytes -= bytes;
         drop_commits(&box->commits);
         box->commits_last = 0;
+        box->commits_skipped = 0;
     }
     pthread_mutex_unlock(&box->lock);
     return feed;
+}
+
+uint64_t inbox_set_filters(struct inbox *box, const struct commit_filters *filters)
+{
+    pthread_mutex_lock(&box->lock);
+    box->filters = *filters;
+    uint64_t skipped = box->commits_skipped;
+    pthread_mutex_unlock(&box->lock);
+    return skipped;
 }
 
 bool inbox_release_commits(struct inbox *box, uint32_t count, size_t bytes)
@@ -307,11 +317,35 @@ void script_host_reply(struct script_host *host, uint64_t id, enum err err, cons
     unlock_and_wake(box);
 }
 
+static struct commit_item *commit_item_new(const struct script_commit *commit)
+{
+    struct commit_item *item = alloc_bytes(sizeof *item + commit->result.size);
+    *item = (struct commit_item){
+        .index = commit->index,
+        .term = commit->term,
+        .entry = slice_ref(commit->entry),
+        .has_result = commit->has_result,
+        .err = commit->err,
+        .repeated = commit->repeated,
+        .result_size = commit->result.size,
+    };
+    if (commit->result.size > 0) {
+        memcpy(item->result, commit->result.data, commit->result.size);
+    }
+    return item;
+}
+
 bool script_host_commit(struct script_host *host, const struct script_commit *commit)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
     if (commit->feed != box->feed || commit->index <= box->commits_last) {
+        pthread_mutex_unlock(&box->lock);
+        return true;
+    }
+    if (!box->commits_rejected &&
+        !commit_filters_accept(&box->filters, slice_bytes(commit->entry))) {
+        box->commits_last = box->commits_skipped = commit->index;
         pthread_mutex_unlock(&box->lock);
         return true;
     }
@@ -321,16 +355,7 @@ bool script_host_commit(struct script_host *host, const struct script_commit *co
         unlock_and_wake(box);
         return false;
     }
-    struct commit_item *item = NEW(struct commit_item);
-    *item = (struct commit_item){
-        .index = commit->index,
-        .term = commit->term,
-        .entry = slice_ref(commit->entry),
-        .has_result = commit->has_result,
-        .err = commit->err,
-        .repeated = commit->repeated,
-        .result = commit->result.owner != NULL ? slice_ref(commit->result) : (struct slice){0},
-    };
+    struct commit_item *item = commit_item_new(commit);
     STAILQ_INSERT_TAIL(&box->commits, item, link);
     box->commits_last = commit->index;
     box->commits_held++;

@@ -7,6 +7,7 @@
 #include <stdbool.h>
 #include <sys/queue.h>
 
+#include "script/hooks/commit_filter.h"
 #include "script/reload.h"
 #include "script/script.h"
 
@@ -39,8 +40,9 @@ struct commit_item {
     bool has_result;
     enum err err;
     bool repeated;
-    struct slice result;
     STAILQ_ENTRY(commit_item) link;
+    size_t result_size;
+    uint8_t result[];
 };
 STAILQ_HEAD(commit_items, commit_item);
 void commit_item_free(struct commit_item *item);
@@ -99,11 +101,13 @@ struct inbox {
 
     struct commit_items commits;
     uint64_t feed;         /* current feed ID; other feeds are ignored */
-    uint64_t commits_last; /* index of the last commit accepted in this feed; 0: none */
+    uint64_t commits_last; /* index of the last commit accepted or skipped in this feed; 0: none */
     uint32_t commits_held; /* accepted and not yet released */
     size_t commits_bytes;  /* total size of held commits */
     uint32_t commits_max;
-    bool commits_rejected; /* the current feed has overflowed */
+    bool commits_rejected;         /* the current feed has overflowed */
+    struct commit_filters filters; /* of all commit hooks */
+    uint64_t commits_skipped;      /* index of the last commit skipped in this feed; 0: none */
 };
 
 void inbox_init(struct inbox *box, const struct script_options *options);
@@ -116,6 +120,7 @@ struct inbox_batch {
     struct reply_items replies;
     struct event_items events;
     struct commit_items commits;
+    uint64_t commits_last; /* see struct inbox */
     struct eval_items evals;
     struct reload_items reloads;
     struct call_items calls;
@@ -138,6 +143,9 @@ void inbox_counts(struct inbox *box, uint64_t *events, uint64_t *commits);
 /* Starts a new feed and returns its ID. Later commits from the old feed are ignored. Already queued
  * commits are dropped unless keep_waiting is set. */
 uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting);
+/* Replaces the filters. Returns the index of the last commit that earlier filters have skipped in
+ * the current feed, or 0. */
+uint64_t inbox_set_filters(struct inbox *box, const struct commit_filters *filters);
 size_t commit_item_bytes(const struct commit_item *item);
 /* Releases commits consumed by all hooks. Returns true if the feed overflowed and is now at most
  * half full, in which case the caller should resume it. */

@@ -106,8 +106,8 @@ struct script_observer {
     void *ctx;
     /* Called before each time slice of a leader-only task. */
     void (*leader_work)(void *ctx, uint64_t token);
-    /* Called before each commit hook call. cursor changes whenever the hook resubscribes. Indexes
-     * are consecutive within a cursor, except after a gap event. */
+    /* Called before each call of a commit hook without a filter. cursor changes whenever the hook
+     * resubscribes. Indexes are consecutive within a cursor, except after a gap event. */
     void (*commit)(void *ctx, uint64_t cursor, uint64_t index);
     /* Called for host-generated events, such as error, shutdown and mk.emit events. */
     void (*event)(void *ctx, const char *name, uint64_t term, struct bytes fields);
@@ -328,7 +328,7 @@ struct script_commit {
     bool has_result;     /* the fields below are valid (result still cached) */
     enum err err;        /* reason the command was rejected */
     bool repeated;       /* duplicate command that was not reapplied */
-    struct slice result; /* MessagePack */
+    struct bytes result; /* MessagePack */
 };
 
 /* Triggers a new permission check for every watch that runs on behalf of a user. [any thread] */

@@ -32,10 +32,15 @@ local mk = {}
 ---@field size integer Size in bytes.
 ---@field id string Identifier that is stable across nodes and restarts.
 ---@field result any Command result, available only for recent entries.
+---@field applied boolean? Whether the command took effect, available only for recent entries.
+---@field err string? Error code of a rejected command, available only for recent entries.
 
 ---@class mk.HookOptions
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
 ---@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
+---@field sm string? Call a commit hook only for the commands of this state machine.
+---@field cmd string? Call a commit hook only for the commands with this name.
+---@field fields string[]? Fields to include in the events of a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first call.
 ---@field replay boolean? For state events, deliver the current state immediately.
@@ -48,7 +53,7 @@ local mk = {}
 ---@field calls integer Number of calls.
 ---@field errors integer Number of failed calls.
 ---@field dropped integer Number of events dropped because the queue was full.
----@field lag integer Number of pending events or commits.
+---@field lag integer Number of pending events, or of log entries that a commit hook has yet to examine.
 ---@field p99_us integer 99th percentile duration of the last 256 calls, in microseconds.
 
 ---@class mk.Hook
@@ -58,7 +63,7 @@ function Hook:remove() end
 -- Re-enables a disabled or tripped hook.
 ---@return mk.Hook
 function Hook:enable() end
--- Suspends the hook. Events are queued until it is enabled again.
+-- Suspends the hook. It does not receive the events that occur until it is enabled again.
 ---@return mk.Hook
 function Hook:disable() end
 -- Returns call, error and queue statistics.

@@ -13,6 +13,7 @@
 enum {
     SLICE_US = 1000,
     READ_BYTES_MAX = 1 << 20,
+    RESULT_BYTES_REUSED = 128, /* Capacity up to which the buffer of a cached result is kept. */
 };
 
 void apply_close(struct node *n)
@@ -21,7 +22,7 @@ void apply_close(struct node *n)
     buffer_close(&n->apply.result);
     if (n->apply.recent != NULL) {
         for (int i = 0; i < RECENT_RESULTS; i++) {
-            slice_close(&n->apply.recent[i].result);
+            buffer_close(&n->apply.recent[i].result);
         }
         free(n->apply.recent);
         n->apply.recent = NULL;
@@ -220,7 +221,10 @@ static void evict_result(struct apply *a, raft_index index)
 {
     struct recent_result *slot = &a->recent[index % RECENT_RESULTS];
     a->recent_bytes -= slot->result.size;
-    slice_close(&slot->result);
+    if (slot->result.capacity > RESULT_BYTES_REUSED) {
+        buffer_close(&slot->result);
+    }
+    buffer_clear(&slot->result);
     slot->index = 0;
 }
 
@@ -245,7 +249,7 @@ static void cache_result(struct node *n, raft_index index, enum err err, bool re
     slot->index = index;
     slot->err = err;
     slot->repeated = repeated;
-    slot->result = slice_copy(buffer_bytes(&n->apply.result));
+    buffer_add_bytes(&slot->result, buffer_bytes(&n->apply.result));
 }
 
 const struct recent_result *apply_recent_result(const struct node *n, raft_index index)

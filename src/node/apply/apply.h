@@ -14,7 +14,7 @@ struct recent_result {
     raft_index index;
     enum err err;
     bool repeated; /* The command was a duplicate. */
-    struct slice result;
+    struct buffer result;
 };
 
 /* Limits on results cached for commit hooks. A hook that lags further receives entries without

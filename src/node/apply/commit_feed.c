@@ -55,7 +55,7 @@ static bool deliver_entry(struct node *n, raft_index index, raft_term term, stru
         commit.has_result = true;
         commit.err = recent->err;
         commit.repeated = recent->repeated;
-        commit.result = recent->result;
+        commit.result = buffer_bytes(&recent->result);
     }
     return script_host_commit(n->scripts, &commit);
 }

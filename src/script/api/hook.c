@@ -4,6 +4,7 @@
 
 #include "base/assert.h"
 #include "base/nearest.h"
+#include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/hooks/event_kinds.h"
@@ -145,10 +146,39 @@ static const char *check_event(lua_State *L, int index)
     return event;
 }
 
+/* Copies a name of a commit filter from the options at index 3. Stack: [-0, +0]. */
+static void get_filter_option(lua_State *L, const char *event, const char *key, char *out,
+                              size_t capacity)
+{
+    const char *name = get_string_option(L, 3, key, capacity);
+    if (name == NULL) {
+        return;
+    }
+    if (name[0] == 0 || strcmp(event, "commit") != 0) {
+        luaL_error(L, "option %s must not be empty and requires a commit hook", key);
+    }
+    text_copy(out, capacity, name);
+}
+
+/* Reads the option `fields` from the options at index 3. Stack: [-0, +0]. */
+static commit_fields get_fields_option(lua_State *L, const char *event)
+{
+    int top = lua_gettop(L);
+    commit_fields fields = COMMIT_FIELDS_ALL;
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "fields") != LUA_TNIL) {
+        if (!lua_istable(L, -1) || strcmp(event, "commit") != 0) {
+            luaL_error(L, "option fields must be a list of names and requires a commit hook");
+        }
+        fields = commit_event_check_fields(L, top + 1);
+    }
+    lua_settop(L, top);
+    return fields;
+}
+
 static int register_hook(lua_State *L, struct task *owner)
 {
-    static const char *const options[] = {"name",       "priority",   "once", "replay",
-                                          "timeout_ms", "from_index", NULL};
+    static const char *const options[] = {"name",       "priority", "once", "replay", "timeout_ms",
+                                          "from_index", "sm",       "cmd",  "fields", NULL};
     const char *event = check_event(L, 1);
     luaL_checktype(L, 2, LUA_TFUNCTION);
     api_check_options(L, 3, options);
@@ -158,6 +188,7 @@ static int register_hook(lua_State *L, struct task *owner)
         .once = get_bool_option(L, 3, "once"),
         .replay = get_bool_option(L, 3, "replay"),
         .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
+        .fields = get_fields_option(L, event),
         .owner = owner,
     };
     if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
@@ -169,6 +200,8 @@ static int register_hook(lua_State *L, struct task *owner)
                       "from_index must be a positive log index and requires a commit hook");
         spec.from_index = (uint64_t)from;
     }
+    get_filter_option(L, event, "sm", spec.filter.machine, sizeof spec.filter.machine);
+    get_filter_option(L, event, "cmd", spec.filter.command, sizeof spec.filter.command);
     luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
                   "only state events can be replayed");
     lua_pushvalue(L, 2);

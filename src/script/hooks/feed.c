@@ -64,6 +64,12 @@ static void drop_window(struct script_host *host)
     inbox_release_commits(&host->inbox, count, bytes);
 }
 
+static void start_at(struct script_host *host, uint64_t from_index)
+{
+    host->feed.last_index = host->feed.released_index = from_index - 1;
+    request_commits(host, from_index, false);
+}
+
 /* Restarts the feed at the lowest index that a hook still needs. */
 static void rewind_feed(struct script_host *host)
 {
@@ -82,20 +88,40 @@ static void rewind_feed(struct script_host *host)
             hook->cursor.position = host->feed.hi;
         }
     }
-    host->feed.last_index = from - 1;
-    request_commits(host, from, false);
+    start_at(host, from);
 }
 
-/* Positions the cursor at next_index, rewinding the feed if necessary. */
-static void seek_cursor(struct script_host *host, struct hook *hook)
+/* Positions the cursor at next_index. Rewinds the feed if the hook needs a commit up to
+ * missing_index, the newest one that may be missing from the window. */
+static void seek_cursor(struct script_host *host, struct hook *hook, uint64_t missing_index)
 {
-    struct feed *feed = &host->feed;
-    hook->cursor.position = feed->lo;
-    uint64_t first =
-        feed->lo < feed->hi ? (*ring_slot(feed, feed->lo))->index : feed->last_index + 1;
-    if (hook->cursor.next_index < first) {
+    hook->cursor.position = host->feed.lo;
+    if (hook->cursor.next_index <= missing_index) {
         rewind_feed(host);
     }
+}
+
+/* Like seek_cursor(), for a hook whose filter was not in effect up to skipped_index. */
+static void seek_new_cursor(struct script_host *host, struct hook *hook, uint64_t skipped_index)
+{
+    struct feed *feed = &host->feed;
+    uint64_t before_window =
+        feed->lo < feed->hi ? (*ring_slot(feed, feed->lo))->index - 1 : feed->last_index;
+    seek_cursor(host, hook, before_window > skipped_index ? before_window : skipped_index);
+}
+
+/* Passes the filters of all subscribed hooks to the inbox. Returns the index of the last commit
+ * that the inbox has skipped, or 0. */
+static uint64_t update_filters(struct script_host *host)
+{
+    struct commit_filters filters = {0};
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF) {
+            commit_filters_add(&filters, &hook->filter);
+        }
+    }
+    return inbox_set_filters(&host->inbox, &filters);
 }
 
 /* ---- subscriptions --------------------------------------------------------------------------- */
@@ -112,7 +138,9 @@ uint64_t feed_next_index(struct script_host *host)
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index)
 {
     struct feed *feed = &host->feed;
+    uint64_t skipped_index = update_filters(host);
     uint64_t next = feed_next_index(host);
+    next = next > skipped_index ? next : skipped_index + 1;
     bool skips_replay = from_index == 0;
     if (from_index == 0) {
         from_index = next;
@@ -128,16 +156,27 @@ void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_i
         }
         feed->running = true;
         /* Start no later than the next commit, because other hooks may subscribe. */
-        uint64_t from = from_index < next ? from_index : next;
-        feed->last_index = from - 1;
-        request_commits(host, from, false);
+        start_at(host, from_index < next ? from_index : next);
     } else {
-        seek_cursor(host, hook);
+        seek_new_cursor(host, hook, skipped_index);
     }
+}
+
+void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old)
+{
+    hook->cursor = old->cursor;
+    if (commit_filter_equal(&hook->filter, &old->filter)) {
+        feed_unpark(host, hook);
+        return;
+    }
+    hook->cursor.parked = false;
+    hook->cursor.id = ++host->cursors;
+    seek_new_cursor(host, hook, update_filters(host));
 }
 
 void feed_unsubscribe(struct script_host *host, struct hook *leaving)
 {
+    update_filters(host);
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (hook != leaving && hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF) {
@@ -160,25 +199,24 @@ void feed_park(struct script_host *host, struct hook *hook)
 void feed_unpark(struct script_host *host, struct hook *hook)
 {
     hook->cursor.parked = false;
-    seek_cursor(host, hook);
+    seek_cursor(host, hook, host->feed.released_index);
 }
 
 /* ---- window ---------------------------------------------------------------------------------- */
 
-void feed_append_take(struct script_host *host, struct commit_items *items)
+void feed_append_take(struct script_host *host, struct commit_items *items, uint64_t last_index)
 {
     struct feed *feed = &host->feed;
     struct commit_item *item;
-    bool any = !STAILQ_EMPTY(items);
     while ((item = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, link);
         ASSERT(feed->hi - feed->lo < feed->capacity);
         *ring_slot(feed, feed->hi) = item;
         feed->hi++;
-        feed->last_index = item->index;
     }
     struct hook *hook;
-    if (any) {
+    if (last_index > feed->last_index) {
+        feed->last_index = last_index;
         TAILQ_FOREACH (hook, &host->hooks, link) {
             if (hook->kind == HOOK_COMMIT) {
                 hook_wake(hook);
@@ -196,11 +234,15 @@ bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_
         if (item->index < cursor->next_index) {
             continue;
         }
-        if (!cursor->skips_replay || item->index > atomic_load(&feed->replay_index)) {
+        bool is_replay = cursor->skips_replay && item->index <= atomic_load(&feed->replay_index);
+        if (!is_replay && commit_filter_accepts(&hook->filter, slice_bytes(item->entry))) {
             *out = item;
             return true;
         }
         cursor->next_index = item->index + 1;
+    }
+    if (cursor->next_index <= feed->last_index) {
+        cursor->next_index = feed->last_index + 1;
     }
     return false;
 }
@@ -228,6 +270,7 @@ void feed_release(struct script_host *host)
     uint32_t count = 0;
     size_t bytes = 0;
     for (; feed->lo < keep; feed->lo++, count++) {
+        feed->released_index = (*ring_slot(feed, feed->lo))->index;
         bytes += commit_item_bytes(*ring_slot(feed, feed->lo));
         commit_item_free(*ring_slot(feed, feed->lo));
     }

@@ -3,7 +3,10 @@
  * "commit_resume". Slow hooks therefore lag but never miss commits.
  *
  * A tripped hook does not block other hooks. The window advances without it and is rewound when the
- * hook recovers; the other hooks skip commits they have already processed. */
+ * hook recovers; the other hooks skip commits they have already processed.
+ *
+ * The window holds only the commits that the filter of some hook accepts. It is also rewound when a
+ * hook with a new filter needs commits that were skipped. */
 #ifndef MK_SCRIPT_HOOKS_FEED_H
 #define MK_SCRIPT_HOOKS_FEED_H
 
@@ -30,7 +33,8 @@ struct feed {
     uint64_t capacity; /* power of two */
     uint64_t lo;       /* positions [lo, hi) are in the window */
     uint64_t hi;
-    uint64_t last_index; /* newest commit received, initially the start index - 1 */
+    uint64_t last_index;     /* newest commit received or skipped, initially the start index - 1 */
+    uint64_t released_index; /* newest commit that left the window, initially the start index - 1 */
     bool running;
     atomic_bool wanted;
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
@@ -41,6 +45,8 @@ void feed_close(struct feed *feed);
 
 /* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. */
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
+/* Subscribes a hook at the position of `old`, its predecessor in a reload. */
+void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old);
 /* Returns the index of the first commit not yet visible to scripts. */
 uint64_t feed_next_index(struct script_host *host);
 /* Unsubscribes a hook that was removed or disabled. */
@@ -49,8 +55,9 @@ void feed_unsubscribe(struct script_host *host, struct hook *hook);
 void feed_park(struct script_host *host, struct hook *hook);
 void feed_unpark(struct script_host *host, struct hook *hook);
 
-/* Appends commits to the window and takes ownership of them. */
-void feed_append_take(struct script_host *host, struct commit_items *items);
+/* Appends commits to the window and takes ownership of them. The filters have skipped all other
+ * commits up to last_index. */
+void feed_append_take(struct script_host *host, struct commit_items *items, uint64_t last_index);
 /* Sets *out to the hook's next commit (borrowed). Returns false if the hook is caught up. */
 bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out);
 /* Advances the hook's cursor past item. */

@@ -243,6 +243,8 @@ static void init_hook(struct hook *hook, struct app *app, const struct hook_spec
     hook->replay = spec->replay;
     hook->timeout_us = spec->timeout_us;
     hook->from_index = spec->from_index;
+    hook->filter = spec->filter;
+    hook->fields = spec->fields;
     hook->owner = spec->owner;
     hook->trip_us = HOOK_TRIP_US;
     hook->timeout.fire = on_timeout;
@@ -336,8 +338,7 @@ void hook_activate(struct hook *hook, struct hook *old)
     if (hook->state == HOOK_OFF) {
         queue_clear(hook);
     } else if (hook->kind == HOOK_COMMIT && continues && hook->from_index == 0) {
-        hook->cursor = old->cursor;
-        feed_unpark(host, hook);
+        feed_inherit(host, hook, old);
         hook_wake(hook);
     } else {
         start_delivery(hook, hook->queue_count == 0);

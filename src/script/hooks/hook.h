@@ -10,6 +10,7 @@
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
+#include "script/hooks/commit_event.h"
 #include "script/host.h"
 #include "script/tasks/task.h"
 
@@ -35,6 +36,8 @@ struct hook_spec {
     bool once;
     bool replay;
     uint64_t from_index; /* first commit to deliver; 0 for the next commit */
+    struct commit_filter filter;
+    commit_fields fields;
     uint64_t timeout_us;
     struct task *owner; /* task that bounds the hook's lifetime; NULL if app-owned */
 };
@@ -70,8 +73,10 @@ struct hook {
     uint64_t call_start_us;
     struct deadline timeout;
 
-    struct feed_cursor cursor; /* HOOK_COMMIT */
-    struct lead lead;          /* HOOK_LEAD */
+    struct feed_cursor cursor;   /* HOOK_COMMIT */
+    struct commit_filter filter; /* HOOK_COMMIT */
+    commit_fields fields;        /* HOOK_COMMIT */
+    struct lead lead;            /* HOOK_LEAD */
 
     uint64_t calls;
     uint64_t errors;

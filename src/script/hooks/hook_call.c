@@ -8,7 +8,6 @@
 #include "lua/value.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
-#include "wire/entry.h"
 
 #define TRIP_US_MAX (3600 * UINT64_C(1000000))
 
@@ -26,107 +25,17 @@ static void set_u64(lua_State *L, const char *key, uint64_t value)
     lua_setfield(L, -2, key);
 }
 
-/* Pushes the decoded value, or nil if the input is empty or malformed. Log contents are
- * untrusted. */
-static void push_value(lua_State *L, struct bytes input)
-{
-    if (input.size == 0 || value_decode(L, input, NULL, NULL) != ERR_OK) {
-        lua_pushnil(L);
-    }
-}
-
 static void push_event(lua_State *L, const struct script_event *event)
 {
-    push_value(L, slice_bytes(event->fields));
-    if (!lua_istable(L, -1)) {
-        lua_pop(L, 1);
+    int top = lua_gettop(L);
+    if (value_decode(L, slice_bytes(event->fields), NULL, NULL) != ERR_OK || !lua_istable(L, -1)) {
+        lua_settop(L, top);
         lua_createtable(L, 0, 4);
     }
     set_text(L, "name", event->name);
     set_u64(L, "seq", event->seq);
     set_u64(L, "time_ms", (uint64_t)event->time_ms);
     set_u64(L, "term", event->term);
-}
-
-static void set_command(lua_State *L, const struct entry *entry)
-{
-    struct entry_origin origin;
-    struct reader r = reader_of(entry_command(entry->payload, &origin));
-    if (origin.user.size > 0) {
-        lua_pushlstring(L, (const char *)origin.user.data, origin.user.size);
-        lua_setfield(L, -2, "user");
-    }
-    uint32_t count = read_array(&r);
-    if (r.err != ERR_OK || count == 0) {
-        return;
-    }
-    push_value(L, read_raw(&r));
-    lua_setfield(L, -2, "cmd");
-    if (count > 1) {
-        push_value(L, read_raw(&r));
-        lua_setfield(L, -2, "args");
-    }
-}
-
-/* Writes value in decimal, ending just before end. Returns a pointer to the first digit. */
-static char *put_digits(char *end, uint64_t value)
-{
-    do {
-        *--end = (char)('0' + value % 10);
-        value /= 10;
-    } while (value > 0);
-    return end;
-}
-
-/* Pushes "TERM-INDEX". Avoids printf, which would add about 10% to the cost of a hook call. */
-static void push_id(lua_State *L, const struct commit_item *item)
-{
-    char text[2 * 20 + 1];
-    char *end = text + sizeof text;
-    char *at = put_digits(end, item->index);
-    *--at = '-';
-    at = put_digits(at, item->term);
-    lua_pushlstring(L, at, (size_t)(end - at));
-}
-
-static void push_commit(lua_State *L, const struct script_host *host,
-                        const struct commit_item *item)
-{
-    struct entry entry;
-    lua_createtable(L, 0, 17);
-    set_text(L, "name", "commit");
-    set_u64(L, "seq", item->index);
-    set_u64(L, "term", host->view.term);
-    set_u64(L, "index", item->index);
-    set_u64(L, "entry_term", item->term);
-    set_u64(L, "size", item->entry.size);
-    push_id(L, item);
-    lua_setfield(L, -2, "id");
-    if (entry_decode(slice_bytes(item->entry), &entry) != ERR_OK) {
-        set_text(L, "kind", "unknown");
-        return;
-    }
-    set_u64(L, "cluster_time_ms", (uint64_t)entry.cluster_time_ms);
-    set_u64(L, "wall_ms", (uint64_t)entry.wall_ms);
-    set_u64(L, "time_ms", (uint64_t)entry.wall_ms); /* common to all events */
-    set_text(L, "kind", entry_kind_name(entry.kind));
-    if (entry.machine.size > 0) {
-        lua_pushlstring(L, (const char *)entry.machine.data, entry.machine.size);
-        lua_setfield(L, -2, "sm");
-    }
-    if (entry.kind == ENTRY_COMMAND) {
-        set_command(L, &entry);
-    }
-    if (!item->has_result) {
-        return;
-    }
-    push_value(L, slice_bytes(item->result));
-    lua_setfield(L, -2, "result");
-    lua_pushboolean(L, item->err == ERR_OK && !item->repeated);
-    lua_setfield(L, -2, "applied");
-    if (item->err != ERR_OK) {
-        set_text(L, "err", err_name(item->err));
-    }
 }
 
 /* ---- start ----------------------------------------------------------------------------------- */
@@ -161,12 +70,16 @@ static int start_call(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
     lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
+    uint64_t term, index;
     if (start->commit != NULL) {
-        push_commit(L, hook->app->host, start->commit);
+        term = hook->app->host->view.term;
+        index = start->commit->index;
+        commit_event_push(L, start->commit, term, hook->fields);
     } else {
         push_event(L, start->event);
+        term = start->event->term;
+        index = u64_field(L, "index");
     }
-    uint64_t term = u64_field(L, "term"), index = u64_field(L, "index");
     struct task_spec spec = {.kind = TASK_HOOK,
                              .parent = hook->owner,
                              .where = hook->where,
@@ -210,7 +123,7 @@ static void invoke_hook(struct hook *hook, const struct start *start)
         hook_wake(hook);
         return;
     }
-    hook->call_start_us = host_now_us(host);
+    hook->call_start_us = hook->call->created_us;
     if (hook->timeout_us != 0) {
         deadline_set(&host->deadlines, &hook->timeout, hook->call_start_us + hook->timeout_us);
     }
@@ -224,7 +137,7 @@ static void dispatch_commit(struct hook *hook)
     }
     struct start start = {.hook = hook, .commit = item};
     const struct script_observer *observer = &hook->app->host->options.observer;
-    if (observer->commit != NULL) {
+    if (observer->commit != NULL && commit_filter_accepts_all(&hook->filter)) {
         observer->commit(observer->ctx, hook->cursor.id, item->index);
     }
     invoke_hook(hook, &start);

@@ -1,0 +1,64 @@
+#include "script/hooks/commit_filter.h"
+
+#include <string.h>
+
+#include "wire/reader.h"
+
+bool commit_filter_accepts_all(const struct commit_filter *filter)
+{
+    return filter->machine[0] == 0 && filter->command[0] == 0;
+}
+
+bool commit_filter_equal(const struct commit_filter *a, const struct commit_filter *b)
+{
+    return strcmp(a->machine, b->machine) == 0 && strcmp(a->command, b->command) == 0;
+}
+
+static bool matches_name(const char *wanted, struct bytes name)
+{
+    return wanted[0] == 0 || bytes_is(name, wanted);
+}
+
+/* Returns true if the entry is a command that matches one of the filters. */
+static bool matches_any(const struct commit_filter *filters, uint32_t count, struct bytes encoded)
+{
+    struct entry entry;
+    if (entry_decode(encoded, &entry) != ERR_OK || entry.kind != ENTRY_COMMAND) {
+        return false;
+    }
+    struct entry_origin origin;
+    struct reader r = reader_of(entry_command(entry.payload, &origin));
+    read_array(&r);
+    struct bytes command = read_str_or_bin(&r, SIZE_MAX);
+    for (uint32_t i = 0; i < count; i++) {
+        if (matches_name(filters[i].machine, entry.machine) &&
+            matches_name(filters[i].command, command)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry)
+{
+    return commit_filter_accepts_all(filter) || matches_any(filter, 1, entry);
+}
+
+void commit_filters_add(struct commit_filters *set, const struct commit_filter *filter)
+{
+    for (uint32_t i = 0; i < set->count; i++) {
+        if (commit_filter_equal(&set->filters[i], filter)) {
+            return;
+        }
+    }
+    if (commit_filter_accepts_all(filter) || set->count == COMMIT_FILTERS_MAX) {
+        set->accepts_all = true;
+    } else {
+        set->filters[set->count++] = *filter;
+    }
+}
+
+bool commit_filters_accept(const struct commit_filters *set, struct bytes entry)
+{
+    return set->accepts_all || matches_any(set->filters, set->count, entry);
+}

@@ -1,0 +1,36 @@
+/* Filters of commit hooks. The inbox applies them on the node's thread, so an entry that no hook
+ * wants never wakes the script thread. The feed applies them again for each hook. */
+#ifndef MK_SCRIPT_HOOKS_COMMIT_FILTER_H
+#define MK_SCRIPT_HOOKS_COMMIT_FILTER_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/bytes.h"
+#include "wire/entry.h"
+
+enum { COMMIT_FILTER_COMMAND_MAX = 256, COMMIT_FILTERS_MAX = 16 };
+
+/* An empty name matches anything, so a zeroed filter accepts every entry. */
+struct commit_filter {
+    char machine[ENTRY_MACHINE_NAME_MAX + 1];
+    char command[COMMIT_FILTER_COMMAND_MAX + 1];
+};
+
+bool commit_filter_accepts_all(const struct commit_filter *filter);
+bool commit_filter_equal(const struct commit_filter *a, const struct commit_filter *b);
+/* Tests an encoded log entry. A filter that has a name accepts only commands. */
+bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry);
+
+/* A union of filters. A zeroed union accepts nothing. To bound the cost of a test, a union of more
+ * than COMMIT_FILTERS_MAX distinct filters accepts everything. */
+struct commit_filters {
+    bool accepts_all;
+    uint32_t count;
+    struct commit_filter filters[COMMIT_FILTERS_MAX];
+};
+
+void commit_filters_add(struct commit_filters *set, const struct commit_filter *filter);
+bool commit_filters_accept(const struct commit_filters *set, struct bytes entry);
+
+#endif

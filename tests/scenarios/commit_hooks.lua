@@ -1,0 +1,112 @@
+-- The options sm, cmd and fields of commit hooks, and the reuse of tasks between calls.
+local t = require "moonkeeper.test"
+
+local SIM = { modes = { "sim" }, seeds = 3 }
+-- record(opts) registers a hook and returns it with the list of the keys that it receives.
+local PROLOGUE = [[
+  local function record(opts)
+    local keys = mk.array {}
+    return keys, mk.on("commit", function(ev) keys[#keys + 1] = ev.args and ev.args.key end, opts)
+  end
+  local function write(key)
+    local index = assert(mk.kv.set(key, 1)).index
+    assert(mk.kv.delete(key))
+    mk.task.sleep(10)
+    return index
+  end
+]]
+
+local function it_returns(name, source, expected)
+  t.it(name, function()
+    local c <close> = t.cluster { n = 1 }
+    c:allow_errors "injected"
+    c:start()
+    t.eq(t.ok(c:wait_leader():eval(PROLOGUE .. source)), expected)
+  end, SIM)
+end
+
+t.describe("a commit filter", function()
+  it_returns("selects commands independently of other hooks", [[
+    local sets, deletes = record { cmd = "set" }, record { sm = "kv", cmd = "delete" }
+    local other, other_hook = record { sm = "other" }
+    write "a"
+    local all = record {}
+    write "b"
+    return { sets, deletes, other, all, other_hook:stats().lag }
+  ]], { { "a", "b" }, { "a", "b" }, {}, { "b", "b" }, 0 })
+
+  it_returns("does not hide earlier entries from a hook with a start index", [[
+    local sets = record { cmd = "set" }
+    local index = write "a"
+    local deletes = record { cmd = "delete", from_index = index + 1 }
+    write "b"
+    return { sets, deletes }
+  ]], { { "a", "b" }, { "a", "b" } })
+
+  it_returns("works for more filters than the node evaluates", [[
+    for i = 1, 20 do record { sm = "machine" .. i } end
+    local sets = record { cmd = "set" }
+    write "a"
+    return sets
+  ]], { "a" })
+
+  it_returns("keeps the commits of a tripped hook", [[
+    local calls, others = 0, record { cmd = "delete" }
+    local hook = mk.on("commit", function()
+      calls = calls + 1
+      if calls <= 10 then error "injected" end
+    end, { cmd = "set" })
+    for i = 1, 15 do write("k" .. i) end
+    local state = hook:stats().state
+    hook:enable()
+    mk.task.sleep(100)
+    return { state, calls, #others }
+  ]], { "tripped", 15, 15 })
+
+  t.it("can change in a reload without losing the entries that the old filter skipped", function()
+    local function scripts(cmd)
+      return { { script = "tests/scenarios/scripts/filtered_hook.lua", config = { cmd = cmd } } }
+    end
+    local c <close> = t.cluster { n = 1, scripts = scripts "set" }
+    c:start()
+    c:wait_leader()
+    t.ok(c:propose("kv", "set", { key = "block", value = 1 }))
+    t.ok(c:propose("kv", "delete", { key = "block" }))
+    t.eq(t.ok(c:reload(1, { scripts = scripts "delete" }))[1].outcome, "reloaded")
+    c:run_for(3000)
+    local calls = {}
+    for i, ev in ipairs(c:events { name = "hook.called" }) do calls[i] = ev.payload end
+    t.eq(calls, { "set block", "delete block" })
+  end, SIM)
+end)
+
+t.describe("a commit hook", function()
+  it_returns("receives only the requested fields", [[
+    local events = {}
+    mk.on("commit", function(ev) events[#events + 1] = ev end, { sm = "kv", fields = { "cmd", "applied" } })
+    write "a"
+    return events
+  ]], { { cmd = "set", applied = true }, { cmd = "delete", applied = true } })
+
+  it_returns("rejects invalid options", [[
+    local function check(event, opts) return select(2, pcall(mk.on, event, print, opts)):match "option.*" end
+    return { check("commit", { fields = { "indx" } }), check("commit", { sm = "" }),
+      check("gap", { cmd = "set" }), check("commit", { fields = "index" }) }
+  ]], {
+    "option fields must list fields of mk.CommitEvent, not 'indx'",
+    "option sm must not be empty and requires a commit hook",
+    "option cmd must not be empty and requires a commit hook",
+    "option fields must be a list of names and requires a commit hook",
+  })
+
+  it_returns("never shares a task that a previous call has referenced", [[
+    local core, calls, tasks, deferred = require "moonkeeper.core", 0, {}, 0
+    mk.on("commit", function()
+      calls = calls + 1
+      if calls % 3 == 1 then tasks[#tasks + 1] = core.current() end
+      if calls % 3 == 2 then mk.task.defer(function() deferred = deferred + 1 end) end
+    end, { sm = "kv" })
+    for _ = 1, 3 do write "a" end
+    return { calls, deferred, tasks[1] ~= tasks[2] }
+  ]], { 6, 2, true })
+end)

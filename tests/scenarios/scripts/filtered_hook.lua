@@ -1,0 +1,7 @@
+-- Records the keys of the kv commands named config.cmd. The hook blocks at the key "block".
+local mk = require "moonkeeper"
+
+mk.on("commit", function(ev)
+  mk.emit("hook.called", ev.cmd .. " " .. ev.args.key)
+  if ev.args.key == "block" then mk.task.sleep(1000) end
+end, { name = "filtered", sm = "kv", cmd = mk.config.get "cmd" })
