@@ -130,6 +130,13 @@ t.describe("a deployment", function()
     t.eq(#c:programs "steady", 1)
   end)
 
+  t.it("replaces a version whose on_reload callback fails", function()
+    local c <close> = start { n = 1 }
+    t.eq(deploy(c, { label = "one", fault = "handover" }), 1)
+    t.eq(deploy(c, { label = "two" }), 2)
+    expect_label(c, "two")
+  end)
+
   t.it("conflicts with a local app of the same name", function()
     local c <close> = start { n = 1, scripts = local_app({ label = "local" }).scripts }
     expect_failure("same name", deploy(c, { label = "one" }))

@@ -99,9 +99,19 @@ function Instance:converge(version)
   return self.retry:postpone()
 end
 
+local function is_handover_failure(failure)
+  return failure:find "^mk%.on_reload callback" or failure:find "^cannot serialize the mk%.on_reload result"
+end
+
 --- Like load(), for a version on trial. A later converge() restores the accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
+  local loaded, failure = self:load(version)
+  if not (failure and is_handover_failure(failure)) then return loaded, failure end
+  -- No trial covers the mk.on_reload callback of the running version, so it must not block its successors.
+  core.log("warn", "starting the new version without the state of the old one",
+    { name = self.name, err = failure })
+  self:unload()
   return self:load(version)
 end
 

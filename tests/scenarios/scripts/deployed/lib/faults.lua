@@ -21,6 +21,8 @@ function faults.on_reload()
   mk.task.spawn(error, "task failed")
 end
 
+function faults.handover() mk.on_reload(function() error "cannot save the state" end) end
+
 function faults.needs_file() assert(mk.fs.read "ready") end
 
 return faults
