@@ -54,8 +54,8 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   {
     name = "remove", arguments = "NAME", min = 1, run = versions.remove,
     summary = "stop an app and delete its versions",
-    about = "Stop a deployed app on all nodes and delete all of its versions. Its data and state machines "
-      .. "remain.",
+    about = "Stop a deployed app on all nodes and delete all of its versions. Its data, state "
+      .. "machines and subscriptions remain.",
   },
   {
     name = "tasks", arguments = "[NAME]", max = 1, run = tasks, flags = { NODE_FLAG },

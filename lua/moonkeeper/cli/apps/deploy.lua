@@ -117,6 +117,7 @@ return function(args, flags)
   local version, current = follow(name, stored.id)
   if version.failure then cli.note(version.failure) end
   inventory.await_version(name, current)
+  if not current then versions.note_subscriptions(name) end
   if version.failure then
     cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),

@@ -67,11 +67,25 @@ function versions.rollback(args)
   end
   local result = check(name, versions.request("propose", "rollback", { name = name, version = number }))
   if result.canceled then cli.note(name .. ": canceled the rollout of version " .. result.canceled) end
+  if not result.version then versions.note_subscriptions(name) end
   finish(name, result, result.version and "rolled back to version " .. result.version or "stopped")
 end
 
+--- Warns about the subscriptions of an app that no longer runs, because their backlogs keep growing.
+function versions.note_subscriptions(name)
+  local subscriptions = cli.request_machine("query", "kv", "subscriptions")
+  for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
+    if subscription.app == name then
+      cli.note(("%s: subscription %s remains and will fill up; try: moonkeeper subscriptions delete %s")
+        :format(name, subscription.name, subscription.name))
+    end
+  end
+end
+
 function versions.remove(args)
-  finish(args[1], check(args[1], versions.request("propose", "remove", { name = args[1] })), "removed")
+  local result = check(args[1], versions.request("propose", "remove", { name = args[1] }))
+  versions.note_subscriptions(args[1])
+  finish(args[1], result, "removed")
 end
 
 return versions
