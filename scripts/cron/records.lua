@@ -90,7 +90,8 @@ local function copy_options(state, o)
   if is_changed or math.type(state.considered_ms) ~= "integer" then
     state.considered_ms = mk.time.wall_ms() -- A new schedule does not apply retroactively.
   end
-  for _, name in ipairs { "name", "schedule", "tz", "argv", "overlap", "missed", "window_ms", "history" } do
+  -- The command is not stored, because its arguments can contain secrets.
+  for _, name in ipairs { "name", "schedule", "tz", "overlap", "missed", "window_ms", "history" } do
     state[name] = o[name]
   end
 end

@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import pathlib
+import shutil
 import sys
 import unittest
 
@@ -77,6 +79,36 @@ class Apps(unittest.TestCase):
         self.assertEqual([version["state"] for version in history], ["current", "accepted"])
         self.cli("apps", "remove", "app")
         self.assertEqual(self.node.status(TIMEOUT)["apps"], [])
+
+    def test_referenced_values_stay_out_of_the_log(self):
+        self.create(n=1)
+        self.start()
+        secret = '{ from_file = "%s" }' % self.write("secret", "sword(fish%\n")
+        config = self.write("config.lua", f"return {{ name = {secret} }}")
+        self.write("app/init.lua", SERVER + "error('cannot greet ' .. mk.config.get 'name')")
+        self.assertIn("cannot greet <config.name>", self.deploy(self.script, "--config", config, code=1).stderr)
+        jobs = self.write("jobs.lua",
+                          f'return {{ jobs = {{ {{ name = "j", schedule = "@daily", argv = {{ "true", {secret} }} }} }} }}')
+        self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")
+        wait_until(lambda: "@daily" in self.cli("kv", "list", "cron/jobs/", "-o", "json").stdout, TIMEOUT, "the job")
+        log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())
+        self.assertEqual((b"cannot greet" in log, b"sword(fish" in log), (True, False))
+
+    def test_restored_cluster_runs_the_app_and_keeps_its_subscription(self):
+        self.create(n=1)
+        self.start()
+        self.write("app/init.lua", SERVER + "mk.kv.subscribe('orders', 'orders/', print)")
+        self.deploy(self.script)
+        wait_until(lambda: "orders/" in self.cli("subscriptions", "list").stdout, TIMEOUT, "the subscription")
+        backup = os.path.join(self.cluster.directory, "backup")
+        self.cli("backup", backup)
+        self.node.stop()
+        for directory in (self.node.data, os.path.dirname(self.script)):
+            shutil.rmtree(directory)
+        self.cli("restore", backup, "-c", self.node.config)
+        self.node.start()
+        self.expect_hello("hello ")
+        self.assertIn("subscriptions delete orders", self.cli("apps", "remove", "app").stderr)
 
     def test_broken_versions_exit_with_the_reason(self):
         self.create(n=1)

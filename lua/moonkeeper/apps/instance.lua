@@ -8,12 +8,13 @@ local references = require "moonkeeper.apps.references"
 --   loaded_id  ID of the version that was last loaded successfully
 --   retry      backoff, which applies to the version wanted_id and the reload count retry_reloads
 --   reloads    the node's reload count when references were last resolved
+--   values     the local values of the last attempt to load a version; see references.resolve()
 --   has_tried  true after the first attempt to load an accepted version
 --   restarts   the node's count of forced reloads at that time
 local Instance = {}
 Instance.__index = Instance
 
-function Instance.new(name) return setmetatable({ name = name }, Instance) end
+function Instance.new(name) return setmetatable({ name = name, values = {} }, Instance) end
 
 --- Returns the result of host.app() if a version of the app is loaded, or nil.
 function Instance:app()
@@ -26,12 +27,16 @@ function Instance:has_started() return self.has_tried or self.loaded_id or not h
 
 local function build_spec(version, encoded)
   local bundle = assert(core.msgpack.decode(encoded))
+  local config, values = references.resolve(bundle.config, core.fs.read)
   return {
     kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
     files = core.msgpack.encode(bundle.files), lint = version.state == "trial",
-    config = core.msgpack.encode(references.resolve(bundle.config, core.fs.read)),
-  }
+    config = core.msgpack.encode(config),
+  }, values
 end
+
+--- Removes the values of references from a message about the version that was loaded last.
+function Instance:redact(message) return references.redact(message, self.values) end
 
 --- Loads a version. If that fails, the previous version keeps running.
 ---@param version table Version record of the state machine.
@@ -46,8 +51,9 @@ function Instance:load(version, restart)
   local encoded = not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
-  local ok, spec = pcall(build_spec, version, encoded)
+  local ok, spec, values = pcall(build_spec, version, encoded)
   if not ok then return false, tostring(spec) end
+  self.values = values
   spec.restart = restart or self.restarts ~= state.restarts
   local loaded, failure = host.load(self.name, spec)
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end

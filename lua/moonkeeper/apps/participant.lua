@@ -11,7 +11,8 @@ local REPORTS_PER_TIMEOUT, REASON_BYTES_MAX = 5, 8000
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
 
--- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure } for the latest rollout.
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, reason } for the latest
+-- rollout.
 local Participant = {}
 Participant.__index = Participant
 
@@ -88,7 +89,9 @@ end
 
 -- Rejects the version, and restores the accepted one even if the cluster cannot be reached.
 function Participant:reject(app)
-  local reason = ("%s: %s"):format(NODE, self.trial.failure)
+  -- The reason enters the log. Redact it only once, because converge() resolves other references.
+  self.trial.reason = self.trial.reason or ("%s: %s"):format(NODE, self.instance:redact(self.trial.failure))
+  local reason = self.trial.reason
   if #reason > REASON_BYTES_MAX then
     reason = reason:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
   end

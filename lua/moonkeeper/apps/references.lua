@@ -5,6 +5,8 @@ local names = require "moonkeeper.names"
 local FIELDS = {
   from_file = "string", from_env = "string", default = true, type = { "string", "number", "boolean" },
 }
+-- Shorter values are not redacted, because they would match line numbers and parts of words.
+local REDACTED_BYTES_MIN = 4
 local BOOLEANS = { ["true"] = true, ["false"] = false }
 local CONVERTERS = { string = tostring, number = tonumber, boolean = function(s) return BOOLEANS[s] end }
 
@@ -53,10 +55,13 @@ function references.count(config)
   return count
 end
 
---- Resolves all references in place and returns config. Raises an error, which never contains a value.
+--- Resolves all references in place. Raises an error, which never contains a value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
+---@return table config
+---@return table<string, string> paths Maps each text that was read to the path of its setting.
 function references.resolve(config, read_file)
-  return replace(config, "config", function(reference, path)
+  local paths = {}
+  replace(config, "config", function(reference, path)
     local source = reference.from_env and "environment variable " .. reference.from_env
       or "file " .. reference.from_file
     local text = read_text(reference, path, read_file)
@@ -64,8 +69,27 @@ function references.resolve(config, read_file)
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
+    paths[text] = path
     return value
   end)
+  return config, paths
+end
+
+--- Replaces the local values in a message with the paths of their settings, such as <config.token>.
+---@param paths table<string, string> The second result of resolve().
+function references.redact(message, paths)
+  local values = {}
+  for value in pairs(paths) do values[#values + 1] = #value >= REDACTED_BYTES_MIN and value or nil end
+  table.sort(values, function(a, b) return #a > #b end) -- A value can contain a shorter one.
+  for _, value in ipairs(values) do
+    local parts, from = {}, 1
+    for first, last in function() return message:find(value, from, true) end do
+      parts[#parts + 1], from = message:sub(from, first - 1), last + 1
+    end
+    parts[#parts + 1] = message:sub(from)
+    message = table.concat(parts, "<" .. paths[value] .. ">")
+  end
+  return message
 end
 
 return references
