@@ -25,6 +25,19 @@ t.describe("after a restart", function()
     t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
+  t.it("a deployed app starts after the entries that its node has missed", function()
+    local c <close> = t.cluster {}
+    c:start()
+    local id = c:wait_leader().id % 3 + 1
+    t.ok(c:deploy("recorder", SCRIPTS[1], { trial_ms = 0 }))
+    c:crash(id)
+    set(c, "a")
+    c:restart(id)
+    c:run_for(5000)
+    set(c, "b")
+    t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+  end, SIM)
+
   t.it("entries that replace an uncommitted tail are new", function()
     local c <close> = t.cluster { scripts = SCRIPTS }
     c:start()
