@@ -87,6 +87,7 @@ class Apps(unittest.TestCase):
         config = self.write("config.lua", f"return {{ name = {secret} }}")
         self.write("app/init.lua", SERVER + "error('cannot greet ' .. mk.config.get 'name')")
         self.assertIn("cannot greet <config.name>", self.deploy(self.script, "--config", config, code=1).stderr)
+        self.assertIn("app: no version has passed its trial", self.cli("apps", "list").stdout)
         jobs = self.write("jobs.lua",
                           f'return {{ jobs = {{ {{ name = "j", schedule = "@daily", argv = {{ "true", {secret} }} }} }} }}')
         self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")

@@ -84,6 +84,20 @@ local function to_row(entry)
   }
 end
 
+-- Prints a line for each rollout, and for each app that is stored but has no version to run.
+local function print_unsettled(deployments)
+  local lines = {}
+  for name, app in pairs(deployments) do
+    if app.rollout then
+      lines[#lines + 1] = ("%s: version %d is being rolled out"):format(name, app.rollout.version)
+    elseif not app.current then
+      lines[#lines + 1] = name .. ": no version has passed its trial; see apps history or apps remove"
+    end
+  end
+  table.sort(lines)
+  for _, line in ipairs(lines) do print(line) end
+end
+
 function inventory.list()
   local cluster, entries, wanted = survey.collect(), mk.array {}, {}
   local deployments = fetch_deployments(cluster)
@@ -95,12 +109,12 @@ function inventory.list()
   end
   if cli.output == "json" then cli.print(entries) end
   if cli.output ~= "table" then return end
-  if #entries == 0 then return print "There are no apps. To add one: moonkeeper apps deploy NAME FILE" end
-  cli.print_list(entries, "APP|NODE|KIND|>VERSION|HASH|STATE|SOURCE", to_row)
-  for _, name in ipairs(names) do
-    local rollout = deployments[name] and deployments[name].rollout
-    if rollout then cli.printf("%s: version %d is being rolled out", name, rollout.version) end
+  if #entries == 0 then
+    print "There are no apps. To add one: moonkeeper apps deploy NAME FILE"
+  else
+    cli.print_list(entries, "APP|NODE|KIND|>VERSION|HASH|STATE|SOURCE", to_row)
   end
+  print_unsettled(deployments)
 end
 
 local function runs_version(status, name, version)
