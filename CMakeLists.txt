@@ -107,7 +107,9 @@ mk_library(sim mk_checker mk_node mk_store mk_state mk_raft mk_wire mk_port mk_b
 mk_library(scenario mk_sim mk_checker mk_net mk_node mk_script)
 mk_library(guardian mk_net mk_wire mk_port mk_base PkgConfig::EVENT PkgConfig::MD)
 mk_library(daemon mk_guardian mk_node mk_net mk_script)
-mk_embed(mk_daemon embedded_pages ${CMAKE_SOURCE_DIR}/src/daemon status_page.html)
+file(GLOB dashboard_files CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}/src/daemon/dashboard
+     src/daemon/dashboard/*.html src/daemon/dashboard/*.css src/daemon/dashboard/*.js src/daemon/dashboard/*.svg)
+mk_embed(mk_daemon dashboard_files ${CMAKE_SOURCE_DIR}/src/daemon/dashboard ${dashboard_files})
 
 # The CLI is a library, except for main(), so that tests can link it.
 file(GLOB_RECURSE cli_sources CONFIGURE_DEPENDS src/cli/*.c)
@@ -125,7 +127,7 @@ install(TARGETS moonkeeper)
 install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta) # Editor annotations.
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
-             conf/REFERENCE.md conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
+             conf/REFERENCE.md conf/dashboard.png conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
              conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md SECURITY.md)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})

@@ -12,8 +12,8 @@ Usage: ./do COMMAND
   test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
       --quick           Run only the unit tests, Raft traces and fuzz corpora
       --long            Run the long simulations and the rolling upgrade test
-      --interop         Run the interoperability tests; installs etcd, HAProxy, nginx, Patroni,
-                        PostgreSQL and Prometheus
+      --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, nginx,
+                        Patroni, PostgreSQL and Prometheus
       --preset NAME     Use another CMake preset, such as asan or clang
   coverage [...]        Like test, and write a line coverage report to build-coverage/report/
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
@@ -45,7 +45,7 @@ build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev
     libcurl4-openssl-dev libnghttp2-dev libprotobuf-c-dev protobuf-c-compiler"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
-    nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3"
+    chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"

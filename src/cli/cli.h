@@ -114,7 +114,7 @@ cli_subcommand_fn cmd_start, cmd_init, cmd_join, cmd_backup, cmd_restore, cmd_re
     cmd_certificates, cmd_announce;
 cli_subcommand_fn cmd_lock, cmd_lead, cmd_run;
 cli_subcommand_fn cmd_dev, cmd_demo, cmd_bench, cmd_lint, cmd_test, cmd_check_history;
-cli_subcommand_fn cmd_version, cmd_help;
+cli_subcommand_fn cmd_ui, cmd_version, cmd_help;
 /* Runs the Lua subcommand named by cli->subcommand. */
 cli_subcommand_fn cmd_lua;
 

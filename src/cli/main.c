@@ -18,6 +18,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"demo", "demo [--for TIME]", "demonstrate deployment and failover", cmd_demo},
     {"status", "status", "show the status of all nodes", cmd_lua},
     {"events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
+    {"ui", "ui [--port N]", "serve the dashboard on this host", cmd_ui},
     {"apps", "apps deploy|list|rollback|...", "deploy and manage applications", cmd_lua},
     {"kv", "kv get|put|del|list|watch ...", "read and write keys", cmd_lua},
     {"propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine", cmd_lua},

@@ -1,4 +1,4 @@
-/* Streams node events as server-sent events, for the status page and `curl -N`.
+/* Streams node events as server-sent events, for clients such as `curl -N`.
  *
  * Every hook event except commits is sent under its own name with an ID. New clients first receive
  * the recent events, or those after Last-Event-ID.

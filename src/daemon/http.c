@@ -9,10 +9,10 @@
 #include "base/alloc.h"
 #include "base/nearest.h"
 #include "daemon/changes.h"
+#include "daemon/dashboard.h"
 #include "daemon/events.h"
 #include "daemon/metrics.h"
 #include "daemon/routes.h"
-#include "lua/embed.h"
 #include "lua/json.h"
 #include "net/http/server.h"
 #include "wire/http_origin.h"
@@ -26,7 +26,7 @@ static const char text_type[] = "text/plain; charset=utf-8";
 
 /* ---- responses ------------------------------------------------------------------------------- */
 
-static int status_for_error(enum err e)
+int daemon_http_status_for(enum err e)
 {
     switch (e) {
     case ERR_OK:
@@ -124,7 +124,7 @@ void daemon_http_reply(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         daemon_http_value(call, reply->result);
     } else {
-        http_fail(call, status_for_error(reply->err), reply->err, reply->message);
+        http_fail(call, daemon_http_status_for(reply->err), reply->err, reply->message);
     }
 }
 
@@ -243,21 +243,22 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
 
 /* ---- watching ------------------------------------------------------------------------------- */
 
-/* Generated from status_page.html. */
-extern const struct embedded_file embedded_pages[];
-
-/* The page is self-contained, so its CSP allows connections only to this node. */
-static void get_page(struct daemon_http *h, struct http_call *call,
-                     const struct http_request *request)
+static void get_dashboard_file(struct daemon_http *h, struct http_call *call,
+                               const struct http_request *request)
 {
     (void)h;
-    (void)request;
-    http_set_header(call, "Content-Security-Policy",
-                    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-                    "connect-src 'self'; img-src data:; frame-ancestors 'none'");
-    http_set_header(call, "Cache-Control", "no-cache");
-    http_reply(call, 200, "text/html; charset=utf-8",
-               bytes_of(embedded_pages[0].data, embedded_pages[0].size));
+    dashboard_send_file(call, request->path);
+}
+
+static void get_dashboard_data(struct daemon_http *h, struct http_call *call,
+                               const struct http_request *request)
+{
+    struct buffer params = {0};
+    const char *method = dashboard_parse_read(call, request, &params);
+    if (method != NULL) {
+        daemon_http_call_node(h, call, method, &params, daemon_http_reply);
+    }
+    buffer_close(&params);
 }
 
 static void get_events(struct daemon_http *h, struct http_call *call,
@@ -336,8 +337,24 @@ bool daemon_http_number(struct http_call *call, const struct http_request *reque
 
 /* ---- routes --------------------------------------------------------------------------------- */
 
+#define DASHBOARD_FILE_PATH DASHBOARD_PREFIX "FILE"
+
 static const struct daemon_http_path routes[] = {
-    {"/", "observe", get_page, {NULL}, HTTP_GET, false, "live cluster status page"},
+    {"/", "observe", get_dashboard_file, {NULL}, HTTP_GET, false, "the dashboard"},
+    {DASHBOARD_API_PATH,
+     "observe",
+     get_dashboard_data,
+     {"method", "params"},
+     HTTP_GET,
+     false,
+     "data for the dashboard; not a stable interface. Each read also requires its own permission"},
+    {DASHBOARD_FILE_PATH,
+     "observe",
+     get_dashboard_file,
+     {NULL},
+     HTTP_GET,
+     false,
+     "scripts and styles of the dashboard"},
     {"/healthz", NULL, get_alive, {NULL}, HTTP_GET, true, "200 while the process is running"},
     {"/livez", NULL, get_alive, {NULL}, HTTP_GET, true, "alias for /healthz"},
     {"/readyz",
@@ -423,6 +440,10 @@ void daemon_http_list(void (*callback)(void *ctx, const struct daemon_http_path 
 
 static const struct daemon_http_path *find_route(const char *path)
 {
+    if (strncmp(path, DASHBOARD_PREFIX, strlen(DASHBOARD_PREFIX)) == 0 &&
+        strcmp(path, DASHBOARD_API_PATH) != 0) {
+        path = DASHBOARD_FILE_PATH;
+    }
     for (size_t i = 0; i < sizeof routes / sizeof routes[0]; i++) {
         if (strcmp(path, routes[i].path) == 0) {
             return &routes[i];
@@ -471,7 +492,7 @@ static void reject(struct daemon_http *h, struct http_call *call, enum err e, co
     if (is_anonymous) {
         http_set_header(call, "WWW-Authenticate", HTTP_CHALLENGE);
     }
-    http_fail(call, is_anonymous ? 401 : status_for_error(e), e, errmsg);
+    http_fail(call, is_anonymous ? 401 : daemon_http_status_for(e), e, errmsg);
 }
 
 bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission)

@@ -1,5 +1,5 @@
 /* The node's HTTP API: health and role checks, status, metrics, kv, proposals, events and the
- * status page. See `moonkeeper help http`. */
+ * dashboard. See `moonkeeper help http`. */
 #ifndef MK_DAEMON_HTTP_H
 #define MK_DAEMON_HTTP_H
 
@@ -42,6 +42,9 @@ const struct address *daemon_http_address(const struct daemon_http *h);
 /* Publishes an event to /events subscribers. Accepts NULL. */
 void daemon_http_publish(struct daemon_http *h, const char *name, raft_term term,
                          struct bytes fields);
+
+/* Returns the HTTP status that corresponds to an error. */
+int daemon_http_status_for(enum err e);
 
 /* A built-in HTTP endpoint. */
 struct daemon_http_path {

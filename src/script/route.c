@@ -8,7 +8,7 @@ static const char *const reserved_paths[] = {
     "/metrics", "/propose", "/events", "/kv",     "/lease",  "/query",  "/changes",
 };
 enum { RESERVED_PATHS = sizeof reserved_paths / sizeof reserved_paths[0] };
-static const char *const reserved_prefixes[] = {"/kv/", "/lease/"};
+static const char *const reserved_prefixes[] = {"/kv/", "/lease/", "/dashboard/"};
 
 /* Returns the segment that follows the slash at text. */
 static struct bytes segment_at(const char *text)

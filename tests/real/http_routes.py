@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""HTTP: health and role checks, kv and proposals, redirects, live events and the status page."""
+"""HTTP: health and role checks, kv and proposals, redirects, live events and the dashboard's files."""
 import http.client
 import json
 import os
@@ -277,15 +277,21 @@ class Http(WithCluster):
                              status == 403)
             self.assertEqual(self.request(self.leader, "GET", "/status", None, headers).status, 200)
 
-    def test_status_page_is_self_contained(self):
-        got = self.request(self.follower, "GET", "/")
-        self.assertEqual(got.status, 200)
-        self.assertEqual(got.headers["Content-Type"], "text/html; charset=utf-8")
-        self.assertIn("default-src 'none'", got.headers["Content-Security-Policy"])
-        self.assertLess(len(got.body), 32768)
-        urls = re.findall(r"https?://[^'\"\s)]+", got.body)
-        self.assertEqual(set(urls), {"http://www.w3.org/2000/svg"})  # an XML namespace, never fetched
-        self.assertNotIn("innerHTML", got.body)
+    def test_dashboard_is_self_contained(self):
+        pending, seen = ["/"], set()
+        while pending:
+            path = pending.pop()
+            seen.add(path)
+            got = self.request(self.follower, "GET", path)
+            self.assertEqual(got.status, 200, path)
+            self.assertIn("default-src 'none'", got.headers["Content-Security-Policy"])
+            self.assertNotIn("unsafe", got.headers["Content-Security-Policy"])
+            urls = set(re.findall(r"https?://[^'\"\s)]+", got.body))
+            self.assertLessEqual(urls, {"http://www.w3.org/2000/svg"})  # an XML namespace, never fetched
+            names = re.findall(r'"(?:dashboard|\.)/(\w+\.\w+)"', got.body)
+            pending += {f"/dashboard/{name}" for name in names} - seen
+        self.assertLessEqual({"/dashboard/style.css", "/dashboard/api.js"}, seen)
+        self.assert_error(self.request(self.follower, "GET", "/dashboard/../status"), 404, "not_found")
 
     def test_past_events_precede_cluster_state(self):
         stream = self.watch(self.follower)

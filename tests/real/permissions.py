@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import unittest
+import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
@@ -184,6 +185,28 @@ class Tokens(unittest.TestCase):
                         allowed = permission == "admin" or needed in ("any", "none", permission)
                         status = self.get(path, permission).status
                         self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
+
+    def test_dashboard_reads_require_their_own_permissions(self):
+        needed = required_permissions("methods")
+        tokens = {permission: add_user(self.owner, f"viewer{i}", *{"observe", permission})
+                  for i, permission in enumerate(PERMISSIONS)}
+
+        def find_allowed(method, *params):
+            query = urllib.parse.urlencode({"method": method, "params": json.dumps(params)})
+            return {permission for permission, token in tokens.items()
+                    if self.get("/dashboard/api?" + query, header=f"Bearer {token}").status != 403}
+
+        reads = "status", "events", "hooks", "app_logs"
+        for method, permission in needed.items():  # Not even an administrator can call the other methods.
+            with self.subTest(method=method):
+                expected = set(PERMISSIONS) if permission == "observe" else {"admin"}
+                self.assertEqual(find_allowed(method, "n1"), expected if method in reads else set())
+        self.assertEqual(find_allowed("query", "kv", "get", {"key": "a/1"}), {"admin", "read a/", "write a/"})
+        self.assertEqual(find_allowed("query", "kv", "list", {"prefix": ""}), {"admin"})
+        self.assertEqual(find_allowed("query", "kv", "list", {"prefix": "cron/jobs/"}), {"admin", "programs"})
+        self.assertEqual(find_allowed("query", "mk.apps", "list"), {"admin"})
+        for query in ("mk.users", "list"), ("mk.apps", "bundle"), ("jobs", "count"), ("kv\0", "get"):
+            self.assertEqual(find_allowed("query", *query), set(), query)
 
     def is_grpc_denied(self, token, method, request):
         client = EtcdClient(self.node.http, token and f"Bearer {token}")

@@ -115,9 +115,26 @@ static void call_health(const struct call *c, struct params *p)
     reply_buffer(c, &out);
 }
 
-static void call_hooks(const struct call *c, struct params *p)
+static void call_inspect(const struct call *c, struct params *p)
 {
     (void)p;
+    script_messages_inspect(c->n, c->method->name, c->params, c->caller);
+}
+
+static void call_hooks(const struct call *c, struct params *p)
+{
+    bool has_member = params_next(p);
+    if (has_member) {
+        (void)read_str_or_bin(&p->r, MEMBER_NAME_MAX);
+    }
+    if (!params_end(p)) {
+        reject_params(c, NULL);
+        return;
+    }
+    if (has_member) {
+        call_inspect(c, p);
+        return;
+    }
     if (c->n->scripts == NULL) {
         struct buffer out = {0};
         write_array(&out, 0);
@@ -691,12 +708,6 @@ static void call_snapshot(const struct call *c, struct params *p)
     snapshot_take_request(c->n, timeout_us, c->caller->reply, c->caller->ctx);
 }
 
-static void call_inspect(const struct call *c, struct params *p)
-{
-    (void)p;
-    script_messages_inspect(c->n, c->method->name, c->params, c->caller);
-}
-
 static void call_events(const struct call *c, struct params *p)
 {
     struct bytes member =
@@ -801,8 +812,8 @@ const struct node_method node_methods[] = {
      call_snapshot_adopt, 0},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",
      "skip a log entry that no node can apply", call_log_skip, METHOD_LEADER_ONLY},
-    {"hooks", "observe", "", "[{app, event, name, state, ...}, ...]",
-     "list the hooks registered on this node", call_hooks, METHOD_DIAGNOSTIC},
+    {"hooks", "observe", "[member id]", "[{app, event, name, state, ...}, ...]",
+     "list the hooks registered on this node or the given member", call_hooks, METHOD_DIAGNOSTIC},
     {"events", "observe", "[member id], [version]", "{node, version, events}",
      "return the event history as known to this node or the given member, oldest first. events is "
      "omitted if the version has not changed",

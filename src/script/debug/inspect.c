@@ -129,6 +129,11 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
     if (strcmp(method, "app_logs") == 0) {
         return list_logs(host, &params, out, errmsg);
     }
+    if (strcmp(method, "hooks") == 0) {
+        host_publish_lists(host);
+        write_raw(out, slice_bytes(host->published_hooks));
+        return ERR_OK;
+    }
     if (strcmp(method, "log_level") == 0 && host->options.log != NULL) {
         return change_log_level(host->options.log, &params, out, errmsg);
     }

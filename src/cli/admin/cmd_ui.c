@@ -1,0 +1,181 @@
+/* moonkeeper ui: serves the dashboard on loopback and relays its reads with the CLI's credentials.
+ *
+ * Any local user can connect to the port, so each read requires a session secret. A browser obtains
+ * it in exchange for the one-time code in the printed URL. */
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "auth/token.h"
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "daemon/access.h"
+#include "daemon/dashboard.h"
+#include "daemon/http.h"
+#include "lua/json.h"
+#include "os/system_entropy.h"
+#include "wire/http_origin.h"
+
+#define SESSION_PATH DASHBOARD_PREFIX "session"
+
+struct ui {
+    const struct cli *cli;
+    char code[TOKEN_SECRET_MAX], session[TOKEN_SECRET_MAX];
+    bool is_code_used;
+};
+
+static void make_secret(char out[TOKEN_SECRET_MAX])
+{
+    uint8_t random[TOKEN_RANDOM_BYTES];
+    entropy_fill(system_entropy(), random, sizeof random);
+    token_make(random, out);
+}
+
+/* Returns true if the request comes from this origin and its bearer token is the secret. */
+static bool has_secret(const struct http_call *call, const char *secret)
+{
+    const char *header = http_header(call, "Authorization");
+    struct buffer token = {0};
+    uint8_t given[TOKEN_HASH_BYTES] = {0}, expected[TOKEN_HASH_BYTES];
+    if (header != NULL && token_from_authorization(header, &token)) {
+        token_hash(buffer_bytes(&token), given);
+    }
+    buffer_close(&token);
+    token_hash(bytes_of_string(secret), expected);
+    return token_hash_equal(given, expected) && !daemon_access_is_cross_origin(call);
+}
+
+static void reject(struct http_call *call)
+{
+    http_fail(call, 403, ERR_DENIED,
+              "this browser has no session; run moonkeeper ui again and open the URL that it "
+              "prints, which works only once");
+}
+
+static void send_json(struct http_call *call, struct buffer *json_take)
+{
+    http_reply(call, 200, "application/json", buffer_bytes(json_take));
+    buffer_close(json_take);
+}
+
+static void open_session(struct ui *ui, struct http_call *call)
+{
+    if (ui->is_code_used || !has_secret(call, ui->code)) {
+        reject(call);
+        return;
+    }
+    ui->is_code_used = true;
+    fputs("A browser has opened the URL. If it was not yours, press Ctrl-C.\n", stderr);
+    struct buffer json = {0};
+    buffer_add_format(&json, "{\"secret\":\"%s\"}\n", ui->session);
+    http_set_header(call, "Cache-Control", "no-store");
+    send_json(call, &json);
+}
+
+/* Blocks until a node replies. Meanwhile, other requests wait and may be abandoned by the browser. */
+static void relay_read(const struct ui *ui, struct http_call *call,
+                       const struct http_request *request)
+{
+    if (!http_is_open(call)) {
+        http_abort(call);
+        return;
+    }
+    struct buffer params = {0}, result = {0}, json = {0};
+    struct errmsg errmsg = {""};
+    const char *method = dashboard_parse_read(call, request, &params);
+    if (method != NULL) {
+        enum err e = client_try(ui->cli, method, buffer_bytes(&params), &result, &errmsg);
+        e = e != ERR_OK ? e
+                        : json_from_msgpack(buffer_bytes(&result),
+                                            &(struct json_style){.lenient = true}, &json, &errmsg);
+        if (e == ERR_OK) {
+            send_json(call, &json);
+        } else {
+            http_fail(call, daemon_http_status_for(e), e, errmsg.text[0] != 0 ? errmsg.text : NULL);
+        }
+    }
+    buffer_close(&params);
+    buffer_close(&result);
+}
+
+static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
+{
+    struct ui *ui = ctx;
+    bool is_login = strcmp(request->path, SESSION_PATH) == 0;
+    if (!http_host_is_known(daemon_http_header(call, "Host"), "")) { /* DNS rebinding */
+        http_fail(call, 403, ERR_INVALID, "unrecognized Host header; use 127.0.0.1 or localhost");
+    } else if (request->method != (is_login ? HTTP_POST : HTTP_GET)) {
+        http_fail(call, 405, ERR_INVALID, "method not allowed");
+    } else if (is_login) {
+        open_session(ui, call);
+    } else if (strcmp(request->path, DASHBOARD_API_PATH) != 0) {
+        dashboard_send_file(call, request->path); /* The files contain no data of the cluster. */
+    } else if (has_secret(call, ui->session)) {
+        relay_read(ui, call, request);
+    } else {
+        reject(call);
+    }
+}
+
+static void stop_loop(void *ctx)
+{
+    loop_stop(ctx);
+}
+
+static int serve(const struct cli *cli, uint16_t port)
+{
+    enum { CONNECTIONS_MAX = 256, BODY_BYTES_MAX = 1024 };
+    struct ui ui = {.cli = cli};
+    make_secret(ui.code);
+    make_secret(ui.session);
+    const struct http_server_options options = {.listen = {.host = "127.0.0.1", .port = port},
+                                                .connections_max = CONNECTIONS_MAX,
+                                                .body_bytes_max = BODY_BYTES_MAX};
+    const struct http_server_callbacks callbacks = {.ctx = &ui, .on_request = on_request};
+    struct loop *loop = loop_new();
+    struct http_server *server = NULL;
+    struct errmsg errmsg = {""};
+    enum err e = http_server_open(loop, &options, &callbacks, NULL, &server, &errmsg);
+    if (e == ERR_OK) {
+        signal(SIGPIPE, SIG_IGN);
+        loop_on_signal(loop, SIGINT, stop_loop, loop);
+        loop_on_signal(loop, SIGTERM, stop_loop, loop);
+        fputs("Open this one-time URL in a browser. Press Ctrl-C to stop.\n", stderr);
+        printf("http://127.0.0.1:%u/#login?code=%s\n", (unsigned)http_server_address(server)->port,
+               ui.code);
+        fflush(stdout);
+        loop_run(loop);
+    }
+    http_server_close(server);
+    loop_free(loop);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, "another --port");
+}
+
+int cmd_ui(struct cli *cli, int argc, char **argv)
+{
+    const char *port_text = NULL;
+    const struct flag flags[] = {
+        {"port", 0, "N", "port on 127.0.0.1 (default: any free port)", &port_text, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "ui [--port N]",
+        .description = "Serve the read-only dashboard on 127.0.0.1 and print a URL that works "
+                       "once. The dashboard reads the cluster with the credentials of this "
+                       "command, so the browser needs no token or certificate.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+    };
+    int exit_code;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    uint64_t port = 0;
+    if (port_text != NULL && !cli_parse_number(port_text, UINT16_MAX, &port)) {
+        return cli_usage_error(cli, "invalid --port \"%s\": must be a number up to 65535",
+                               port_text);
+    }
+    struct buffer status = {0}; /* Reports wrong endpoints or credentials in the terminal. */
+    exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
+    buffer_close(&status);
+    return exit_code != EXIT_OK ? exit_code : serve(cli, (uint16_t)port);
+}

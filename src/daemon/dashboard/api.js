@@ -1,0 +1,104 @@
+// Read-only access to the cluster. src/daemon/dashboard.c lists the permitted requests.
+
+const TIMEOUT_MS = 8000;
+const PAGE_KEYS = 1000;
+const PAGES_MAX = 20;
+const SESSION_ITEM = "moonkeeper-session";
+
+/** A failed request. `code` is an error code of the RPC API, or "offline" if nothing replied. */
+export class ApiError extends Error {
+  constructor(code, message) {
+    super(message);
+    this.code = code;
+  }
+}
+
+// A 64-bit integer in a stored value would be rounded. Most browsers can preserve its text instead.
+function keepLargeIntegers(_, value, context) {
+  const isLarge = Number.isInteger(value) && !Number.isSafeInteger(value);
+  return isLarge && JSON.rawJSON ? JSON.rawJSON(context.source) : value;
+}
+
+async function send(path, method, secret) {
+  let response, body;
+  try {
+    response = await fetch(`dashboard/${path}`, {
+      method,
+      headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
+    body = JSON.parse(await response.text(), keepLargeIntegers);
+  } catch {
+    throw new ApiError("offline", "the server of this page does not respond");
+  }
+  if (!response.ok) throw new ApiError(body?.error?.code, body?.error?.message ?? response.statusText);
+  return body;
+}
+
+/**
+ * Exchanges the one-time code of `moonkeeper ui` for a session secret. The secret is not stored in
+ * a cookie, because browsers send cookies to every port of a host.
+ */
+export async function logIn(code) {
+  localStorage.setItem(SESSION_ITEM, (await send("session", "POST", code)).secret);
+}
+
+/** Calls an RPC method and returns its result. Throws an ApiError. */
+export function call(method, ...params) {
+  const query = `method=${method}&params=${encodeURIComponent(JSON.stringify(params))}`;
+  return send(`api?${query}`, "GET", localStorage.getItem(SESSION_ITEM));
+}
+
+/** Resolves to the ApiError instead of rejecting, so that one panel can fail on its own. */
+export function attempt(promise) {
+  return promise.catch((error) => (error instanceof ApiError ? error : Promise.reject(error)));
+}
+
+export const failed = (result) => result instanceof ApiError;
+
+/** Queries the node's local state, which is available without a quorum. */
+export const query = (machine, name, args) => call("query", machine, name, args, { read: "local" });
+
+/** Returns { items, next } for the first keys with a prefix. */
+export const list = (prefix, options) => query("kv", "list", { prefix, limit: PAGE_KEYS, ...options });
+
+/** Returns { items, total } for the last `count` keys with a prefix, last key first. */
+export async function listLast(prefix, count) {
+  const keys = [];
+  let page = {};
+  for (let pages = 0; pages === 0 || page.next; pages++) {
+    if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
+    page = await list(prefix, { keys_only: true, after: page.next });
+    keys.push(...page.items.map((item) => item.key));
+  }
+  page = await list(prefix, { after: keys.at(-count - 1), limit: count });
+  return { items: page.items.reverse(), total: keys.length };
+}
+
+let history = { events: [] };
+
+/** Returns the event history, oldest first. */
+export async function listEvents() {
+  history = { ...history, ...(await call("events", null, history.version ?? null)) };
+  return history.events;
+}
+
+/**
+ * Returns the state of the cluster. Throws if no node replies.
+ *   contacted  status of the node that served the request
+ *   nodes      { id, client, status } for each member; status is null if it is unreachable
+ *   statuses   statuses of the reachable members
+ *   leader     status of the leader with the highest term, or undefined
+ */
+export async function survey() {
+  const contacted = await call("status");
+  const members = contacted.members.length > 0 ? contacted.members : [contacted];
+  const nodes = await Promise.all(members.map(async ({ id, client }) => {
+    const status = id === contacted.id ? contacted : await attempt(call("status", id));
+    return { id, client, status: failed(status) ? null : status };
+  }));
+  nodes.sort((a, b) => a.id.localeCompare(b.id));
+  const statuses = nodes.map((node) => node.status).filter(Boolean);
+  const [leader] = statuses.filter((status) => status.role === "leader").sort((a, b) => b.term - a.term);
+  return { contacted, nodes, statuses, leader };
+}

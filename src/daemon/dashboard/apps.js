@@ -1,0 +1,145 @@
+// Apps: their versions on each node, errors, hooks, tasks and logs.
+import { attempt, call, failed, listEvents, query } from "./api.js";
+import { h, toText } from "./dom.js";
+import { eventTable } from "./events.js";
+import {
+  badge, block, command, details, formatBytes, formatTime, heading, link, mono, muted, note,
+  nowrap, panel, table, time, unlessFailed,
+} from "./widgets.js";
+
+const LOG_LINES = 100;
+const ERRORS_SHOWN = 5;
+const EVENTS_SHOWN = 10;
+
+const findApp = (status, name) => status?.apps.find((entry) => entry.app === name);
+const versionOf = (entry) => (entry.kind === "deployed" ? `v${entry.version}` : entry.kind);
+
+function stateOn({ status }, name, cluster) {
+  if (!status) return cluster.isStale ? "unknown" : "unreachable";
+  return findApp(status, name)?.state ?? "not loaded";
+}
+
+// ---- all apps ------------------------------------------------------------------------------------
+
+function appRow(name, deployment, cluster) {
+  const entries = cluster.nodes.map((node) => findApp(node.status, name));
+  const { candidate, rollout } = deployment ?? {};
+  return [
+    [link(name, "app", { name }), " ", rollout && badge(`v${candidate.version}: ${rollout.phase}`, "warn")],
+    ...cluster.nodes.map((node, i) => nowrap(badge(stateOn(node, name, cluster)), " ",
+      entries[i] && [versionOf(entries[i]), " ", muted(mono(entries[i].hash))])),
+    entries.reduce((sum, entry) => sum + (entry?.errors ?? 0), 0),
+  ];
+}
+
+export const apps = {
+  tab: "Apps",
+  // Only administrators can read the deployments. Other users see the apps that the nodes report.
+  load: () => attempt(query("mk.apps", "list", null)),
+  render(result, cluster) {
+    const deployments = new Map(failed(result) ? [] : Object.entries(result));
+    const loaded = [cluster.contacted, ...cluster.statuses].flatMap((status) => status.apps);
+    const names = [...new Set([...deployments.keys(), ...loaded.map((entry) => entry.app)])].sort();
+    const columns = ["App", ...cluster.nodes.map((node) => node.id), ">Errors"].join("|");
+    const rows = names.map((name) => appRow(name, deployments.get(name), cluster));
+    return [
+      heading("Apps"),
+      panel("Versions by node", table(columns, rows, "There are no apps."),
+        { commands: [command("Deploy an app", "apps", "deploy", "NAME", "FILE")] }),
+    ];
+  },
+};
+
+// ---- one app -------------------------------------------------------------------------------------
+
+// Collects a list from each reachable node and adds `node` to its entries. Fails only if all nodes do.
+async function gather(cluster, fetchList) {
+  const results = await Promise.all(cluster.statuses.map(({ id }) =>
+    attempt(fetchList(id).then((entries) => entries.map((entry) => ({ ...entry, node: id }))))));
+  return results.every(failed) ? results[0] : results.filter((result) => !failed(result)).flat();
+}
+
+function instanceRow(node, name, cluster) {
+  const entry = findApp(node.status, name);
+  return [
+    node.id, badge(stateOn(node, name, cluster)), entry && versionOf(entry), entry && mono(entry.hash),
+    entry && mono(entry.path), entry?.tasks, entry && formatBytes(entry.memory_bytes), entry?.errors,
+  ];
+}
+
+function versionPanel(history, name) {
+  if (history.code === "not_found") return h("div", {}); // The app is in a configuration file.
+  const toRow = (version) => [
+    `v${version.version}`, badge(version.id === history.current?.id ? "current" : version.state),
+    mono(version.hash), time(version.wall_ms), version.user,
+    version.failure ? details(version.failure.split("\n")[0], version.failure) : mono(version.origin),
+  ];
+  return panel("Versions", unlessFailed(history, ({ versions }) =>
+    table("Version|State|Hash|Deployed|By|Source or failure", versions.map(toRow).reverse())), {
+    commands: [(history.current?.previous || history.rollout) && command("Roll back", "apps", "rollback", name)],
+  });
+}
+
+// Combines load failures from the status with the latest distinct errors in the log.
+function errorPanel(lines, name, cluster) {
+  const errors = new Map();
+  for (const status of cluster.statuses) {
+    const entry = findApp(status, name);
+    const message = entry?.error ?? entry?.reload_error;
+    if (message) errors.set(message, { message, where: `loading on ${status.id}` });
+  }
+  for (const { fields, node, time_ms: ms } of failed(lines) ? [] : lines) {
+    if (fields.traceback === undefined) continue;
+    errors.set(fields.err, { message: fields.err, traceback: fields.traceback,
+      where: `${fields.where} on ${node} at ${formatTime(ms)}` });
+  }
+  const items = [...errors.values()].reverse().slice(0, ERRORS_SHOWN).map(({ message, where, traceback }) =>
+    h("li", {}, badge("error"), h("div", {}, h("strong", {}, message), h("p", { class: "muted" }, where),
+      traceback && block(traceback))));
+  return panel("Errors", [
+    items.length > 0 && h("ul", { class: "problems" }, items),
+    unlessFailed(lines, () => items.length === 0 && note("There are no recent errors.")),
+  ]);
+}
+
+const hookTable = (hooks) => table("Node|Event|Hook|State|>Calls|>Errors|>Lag|>p99", hooks.map((hook) => [
+  hook.node, mono(hook.event), hook.name, badge(hook.state), hook.calls, hook.errors, hook.lag,
+  hook.event === "while_leader" ? null : `${(hook.p99_us / 1000).toFixed(1)} ms`,
+]), "The app has no hooks.");
+
+function logView(lines) {
+  if (lines.length === 0) return note("The app has not logged anything.");
+  const formatFields = (fields) => Object.entries(fields)
+    .filter(([name]) => name !== "app" && name !== "traceback")
+    .map(([name, value]) => ` ${name}=${toText(value)}`);
+  return block([...lines].reverse().map((line) => h("span", { class: `line level-${line.level}` },
+    muted(`${formatTime(line.time_ms)} ${line.node} `), `${line.level.padEnd(5)} `, line.message,
+    muted(formatFields(line.fields)))));
+}
+
+export const app = {
+  tab: "Apps",
+  async load({ name = "" }, cluster) {
+    const [history, hooks, lines, events] = await Promise.all([
+      attempt(query("mk.apps", "history", { name })),
+      gather(cluster, async (id) => (await call("hooks", id)).filter((hook) => hook.app === name)),
+      gather(cluster, async (id) => (await call("app_logs", id, name, LOG_LINES)).lines),
+      attempt(listEvents().then((all) => all.filter((event) => event.app === name))),
+    ]);
+    if (!failed(lines)) lines.sort((a, b) => a.time_ms - b.time_ms);
+    return { history, hooks, lines, events };
+  },
+  render: ({ history, hooks, lines, events }, cluster, { name = "" }) => [
+    heading(link("Apps", "apps"), name),
+    panel("Nodes", table("Node|State|Version|Hash|Source|>Tasks|>Memory|>Errors",
+      cluster.nodes.map((node) => instanceRow(node, name, cluster))),
+    { commands: [command("Inspect tasks", "apps", "tasks", name)] }),
+    errorPanel(lines, name, cluster),
+    versionPanel(history, name),
+    panel("Hooks", unlessFailed(hooks, hookTable)),
+    panel("Events", unlessFailed(events, (all) => eventTable(all.slice(-EVENTS_SHOWN))),
+      { aside: link("All events", "events", { app: name }) }),
+    panel("Log", unlessFailed(lines, logView),
+      { aside: muted("newest first"), commands: [command("Follow", "apps", "logs", name, "-f")] }),
+  ],
+};

@@ -1,0 +1,60 @@
+// The timeline of leaders and singleton holders. A span is { node, from, to, reason } in Unix ms.
+import { h, svg } from "./dom.js";
+import { formatTime, note } from "./widgets.js";
+
+const COLORS = 7;
+const TICKS = 4;
+
+// Returns the spans of the leader and of each singleton, by row title.
+function collectRows(events, nowMs) {
+  const rows = new Map([["Leader", []]]);
+  for (const event of events) {
+    if (event.source !== "leader" && event.source !== "singleton") continue;
+    const title = event.source === "leader" ? "Leader" : `Singleton ${event.subject}`;
+    const spans = rows.get(title) ?? rows.set(title, []).get(title);
+    const [node] = event.nodes;
+    const isStart = event.kind === "leader_elected" || event.kind === "singleton_acquired";
+    const last = spans.at(-1);
+    if (last?.isOpen && (isStart || last.node === node)) Object.assign(last, { to: event.time_ms, isOpen: false });
+    if (isStart) spans.push({ node, from: event.time_ms, to: nowMs, isOpen: true, reason: event.message });
+  }
+  return rows;
+}
+
+// A holder that fails cannot record its own loss. Its span is drawn as uncertain until a successor appears.
+function isConfirmed(title, span, cluster) {
+  if (!span.isOpen) return true;
+  if (title === "Leader") return cluster.leader?.id === span.node;
+  return cluster.statuses.some((status) => status.id === span.node && status.apps.some((app) =>
+    app.singletons.some(({ name, state }) => `Singleton ${name}` === title && state === "running")));
+}
+
+/** Draws the period of `rangeMs` up to the present, or less if the history is shorter. */
+export function timelineChart(events, cluster, rangeMs) {
+  const nowMs = cluster.contacted.wall_ms;
+  const rows = [...collectRows(events, nowMs)];
+  const all = rows.flatMap(([, spans]) => spans);
+  if (all.length === 0) return note("No leader has been elected yet.");
+  const startMs = Math.max(nowMs - rangeMs, Math.min(nowMs - 1000, ...all.map((span) => span.from)));
+  const percent = (ms) => 100 * Math.min(1, Math.max(0, (ms - startMs) / (nowMs - startMs)));
+  const names = [...new Set([...cluster.nodes.map((node) => node.id), ...all.map((span) => span.node)])];
+
+  function drawSpan(title, span) {
+    const width = Math.max(0.2, percent(span.to) - percent(span.from));
+    const isKnown = isConfirmed(title, span, cluster);
+    const color = isKnown ? `node-${names.indexOf(span.node) % COLORS}` : "uncertain";
+    return svg("svg", { x: `${percent(span.from)}%`, width: `${width}%`, class: color },
+      svg("title", {}, `${formatTime(span.from)}: ${span.reason}`),
+      svg("rect", { width: "100%", height: "100%", rx: 4 }),
+      svg("text", { x: 8, y: "50%" }, span.node, !isKnown && " (last known)"));
+  }
+
+  return h("div", { class: "chart" },
+    rows.map(([title, spans]) => [
+      h("span", { title }, title),
+      svg("svg", { role: "img", "aria-label": `${title}: ${spans.map((span) => span.node).join(", then ")}` },
+        spans.filter((span) => span.to >= startMs).map((span) => drawSpan(title, span))),
+    ]),
+    h("div", { class: "axis" }, Array.from({ length: TICKS + 1 }, (_, i) =>
+      h("span", {}, formatTime(startMs + (i * (nowMs - startMs)) / TICKS)))));
+}

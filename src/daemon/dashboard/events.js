@@ -1,0 +1,29 @@
+// The event history.
+import { attempt, listEvents } from "./api.js";
+import { h } from "./dom.js";
+import {
+  badge, command, form, formatTime, heading, muted, nowrap, panel, table, time, toneOf, unlessFailed,
+} from "./widgets.js";
+
+/** Lists events, newest first. */
+export function eventTable(events) {
+  return table("Time|Event|Node|Description", [...events].reverse().map((event) => [
+    time(event.time_ms),
+    badge(event.kind.replaceAll("_", " "), toneOf(event.severity)),
+    nowrap(event.nodes.join(", ")),
+    h("span", { class: "prose" }, event.message,
+      event.count > 1 && muted(` (${event.count} times since ${formatTime(event.first_ms)})`)),
+  ]), "There are no events.");
+}
+
+export const events = {
+  tab: "Events",
+  load: () => attempt(listEvents()),
+  render: (result, _, { app }) => [
+    heading("Events"),
+    panel("History", unlessFailed(result, (all) => eventTable(all.filter((event) => !app || event.app === app))), {
+      aside: form("events", "Filter", ["app", "App", app]),
+      commands: [command("Follow", "events", "-f", ...(app ? ["--app", app] : []))],
+    }),
+  ],
+};

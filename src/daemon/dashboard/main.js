@@ -1,0 +1,118 @@
+// Navigation, periodic refresh and the indication of stale data.
+//
+// A view is { tab, load(params, cluster), render(data, cluster, params) }. `cluster` is the result
+// of api.survey(). While no node is reachable, it has isStale set and contains no statuses.
+import { ApiError, logIn, survey } from "./api.js";
+import { app, apps } from "./apps.js";
+import { h, patch } from "./dom.js";
+import { events } from "./events.js";
+import { key, keys } from "./keys.js";
+import { overview } from "./overview.js";
+import { badge, formatTime, hrefOf, muted, note } from "./widgets.js";
+import { job, work } from "./work.js";
+
+const REFRESH_MS = 2000;
+const STALE_MS = 7000; // Data is stale after this time even if no request has failed yet.
+const VIEWS = new Map(Object.entries({ overview, work, job, apps, app, keys, key, events }));
+const TABS = ["Overview", "Work", "Apps", "Keys", "Events"];
+
+const element = (id) => document.getElementById(id);
+
+let route; // { view, params, data }; data is undefined until it has been loaded
+let cluster, updatedMs, failure, timer;
+let generation = 0; // Identifies the latest refresh.
+
+function isStale() {
+  return failure !== undefined || Date.now() - updatedMs > STALE_MS;
+}
+
+function describeBanner() {
+  if (failure?.code === "denied") return ["bad", "Access denied.", failure.message];
+  if (isStale()) {
+    const age = cluster ? ` The data below is from ${formatTime(updatedMs)} and may be wrong.` : "";
+    if (!failure) return ["warn", "Waiting for the cluster.", age];
+    return ["bad", "Cannot reach the cluster.", `Cause: ${failure.message}.${age}`];
+  }
+  if (cluster && (!cluster.leader || !cluster.contacted.ready)) {
+    const { id } = cluster.contacted;
+    return ["warn", cluster.leader ? `${id} is not ready.` : `${id} cannot reach a leader.`,
+      `Records are read from the local copy on ${id} and may be out of date.`];
+  }
+  return null;
+}
+
+function renderFrame() {
+  const banner = describeBanner();
+  document.title = [route.view.tab, cluster?.contacted.cluster, "moonkeeper"].filter(Boolean).join(" · ");
+  document.body.classList.toggle("stale", isStale());
+  patch(element("banner"), banner && h("p", { class: banner[0] }, h("strong", {}, banner[1]), " ", banner[2]));
+  patch(element("tabs"), TABS.map((tab) =>
+    h("a", { href: hrefOf(tab.toLowerCase()), "aria-current": tab === route.view.tab && "page" }, tab)));
+  patch(element("connection"), cluster && [
+    muted(`${cluster.contacted.cluster} via ${cluster.contacted.id}`),
+    isStale() ? badge("stale", "bad") : badge("live", "good"),
+  ]);
+}
+
+function withoutLiveState({ contacted, nodes }) {
+  return { contacted, nodes: nodes.map((node) => ({ ...node, status: null })), statuses: [], isStale: true };
+}
+
+function render() {
+  renderFrame();
+  if (route.data === undefined) {
+    patch(element("view"), note(isStale() ? "No data is available." : "Loading…"));
+  } else {
+    const shown = isStale() ? withoutLiveState(cluster) : cluster;
+    patch(element("view"), route.view.render(route.data, shown, route.params));
+  }
+}
+
+async function refresh() {
+  const current = ++generation;
+  clearTimeout(timer);
+  try {
+    const fresh = await survey();
+    const data = await route.view.load(route.params, fresh);
+    if (current !== generation) return;
+    [cluster, route.data, updatedMs, failure] = [fresh, data, Date.now(), undefined];
+  } catch (error) {
+    if (current !== generation) return;
+    if (!(error instanceof ApiError)) console.error(error);
+    failure = error;
+  }
+  if (!document.hidden) timer = setTimeout(refresh, REFRESH_MS);
+  render();
+}
+
+async function navigate() {
+  const [, name, query] = location.hash.match(/^#?([^?]*)\??(.*)$/s);
+  const params = Object.fromEntries(new URLSearchParams(query));
+  if (name === "login") {
+    history.replaceState(null, "", hrefOf("overview"));
+    await logIn(params.code).catch(() => {}); // The next request reports a missing session.
+  }
+  const view = VIEWS.get(name) ?? overview;
+  if (route && view !== route.view) {
+    element("view").replaceChildren();
+    element("view").focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }
+  route = { view, params };
+  renderFrame();
+  await refresh();
+}
+
+document.addEventListener("submit", (event) => {
+  event.preventDefault();
+  location.hash = hrefOf(event.target.dataset.view, Object.fromEntries(new FormData(event.target)));
+});
+document.addEventListener("click", async ({ target }) => {
+  if (!target.matches("[data-copy]")) return;
+  await navigator.clipboard.writeText(target.previousSibling.textContent);
+  target.textContent = "Copied"; // The next refresh restores the label.
+});
+document.addEventListener("visibilitychange", () => document.hidden || refresh());
+addEventListener("hashchange", navigate);
+setInterval(() => route && isStale() && render(), 1000);
+navigate();

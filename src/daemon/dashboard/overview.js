@@ -1,0 +1,96 @@
+// The overview: health, nodes and recent history.
+import { attempt, listEvents } from "./api.js";
+import { timelineChart } from "./chart.js";
+import { h } from "./dom.js";
+import { eventTable } from "./events.js";
+import {
+  badge, command, formatBytes, formatDuration, hrefOf, link, mono, NONE, nowrap, panel, plural, table, tiles,
+  unlessFailed,
+} from "./widgets.js";
+
+const RECENT_EVENTS = 6;
+const SEVERITIES = ["critical", "error", "warning"];
+const RANGES = new Map([["15m", 900e3], ["1h", 3600e3], ["24h", 86400e3], ["all", Infinity]]);
+
+// Returns { problem, nodes } for each distinct problem, most severe first.
+function groupProblems(cluster) {
+  const groups = new Map();
+  for (const status of cluster.statuses) {
+    for (const problem of status.problems) {
+      if (!groups.has(problem.cause)) groups.set(problem.cause, { problem, nodes: [] });
+      groups.get(problem.cause).nodes.push(status.id);
+    }
+  }
+  const rank = (group) => SEVERITIES.indexOf(group.problem.severity);
+  return [...groups.values()].sort((a, b) => rank(a) - rank(b));
+}
+
+function describeHealth(cluster, groups) {
+  if (cluster.isStale) return ["Unknown", "no node is reachable"];
+  const count = plural(groups.length, "problem");
+  if (!cluster.leader) return ["Unavailable", count, "bad"];
+  const hasFailure = groups.some((group) => group.problem.severity !== "warning");
+  if (hasFailure || cluster.statuses.length < cluster.nodes.length) return ["Degraded", count, "bad"];
+  return groups.length > 0 ? ["Warning", count, "warn"] : ["Healthy", "no problems", "good"];
+}
+
+function summary(cluster, groups) {
+  const { contacted, leader, nodes, statuses, isStale } = cluster;
+  const { quota } = contacted.state;
+  return tiles(
+    ["Health", ...describeHealth(cluster, groups)],
+    ["Leader", leader?.id ?? (isStale ? "Unknown" : "None"), leader && `term ${leader.term}`],
+    ["Nodes reachable", `${statuses.length} of ${nodes.length}`, `quorum is ${contacted.quorum}`],
+    ["State", formatBytes(quota.used_bytes), `of ${formatBytes(quota.limit_bytes)}`]);
+}
+
+function problemList(groups) {
+  return h("ul", { class: "problems" }, groups.map(({ problem, nodes }) =>
+    h("li", {}, badge(problem.severity), h("div", {},
+      h("strong", {}, problem.cause),
+      h("p", {}, problem.remedy),
+      h("p", { class: "muted" }, mono(problem.code), ` on ${nodes.join(", ")}`)))));
+}
+
+function nodeRow({ id, client, status }, { leader, isStale }) {
+  const name = h("strong", { class: "nowrap" }, id);
+  const address = nowrap(mono(client || NONE));
+  if (!status) return [name, badge(isStale ? "unknown" : "unreachable"), address, ...Array(6).fill(null)];
+  const peer = leader?.peers.find((other) => other.id === id);
+  return [
+    name, badge(status.role), address, status.version, status.term, status.commit_index, peer?.lag,
+    peer?.rtt_us && `${(peer.rtt_us / 1000).toFixed(2)} ms`, formatDuration(status.uptime_ms),
+  ];
+}
+
+function nodePanel(cluster) {
+  const target = cluster.leader && cluster.statuses.find((status) => status.role === "follower" && status.ready);
+  const rows = cluster.nodes.map((node) => nodeRow(node, cluster));
+  return panel("Nodes", table("Node|Role|Address|Version|>Term|>Commit|>Lag|>Round trip|>Uptime", rows), {
+    commands: [target && command("Transfer leadership", "transfer", target.id)],
+  });
+}
+
+function rangeSelector(selected) {
+  return h("nav", { class: "ranges", "aria-label": "Time range" }, [...RANGES.keys()].map((range) =>
+    h("a", { href: hrefOf("overview", { range }), "aria-current": range === selected && "true" }, range)));
+}
+
+export const overview = {
+  tab: "Overview",
+  load: () => attempt(listEvents()),
+  render(history, cluster, params) {
+    const groups = groupProblems(cluster);
+    const range = RANGES.has(params.range) ? params.range : "1h";
+    return [
+      h("h1", { class: "hidden" }, "Overview"),
+      summary(cluster, groups),
+      h("div", {}, groups.length > 0 && panel("Problems", problemList(groups))),
+      panel("Timeline", unlessFailed(history, (events) => timelineChart(events, cluster, RANGES.get(range))),
+        { aside: rangeSelector(range) }),
+      nodePanel(cluster),
+      panel("Recent events", unlessFailed(history, (events) => eventTable(events.slice(-RECENT_EVENTS))),
+        { aside: link("All events", "events") }),
+    ];
+  },
+};

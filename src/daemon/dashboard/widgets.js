@@ -1,0 +1,122 @@
+// Formatting and the components that several views share.
+import { failed } from "./api.js";
+import { escapeCharacter, h, toText } from "./dom.js";
+
+export const NONE = "–";
+
+const TONES = new Map(Object.entries({
+  good: "ok done running leader current on healthy",
+  warn: "warning queued assigned skipped missed backoff starting trial candidate pre_candidate " +
+    "interrupted restarting",
+  bad: "error critical failed timeout killed unreachable missing given_up tripped vacant unhealthy",
+}).flatMap(([tone, words]) => words.split(" ").map((word) => [word, tone])));
+
+export const toneOf = (state) => TONES.get(state) ?? "plain";
+
+// ---- formatting ----------------------------------------------------------------------------------
+
+export const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+
+export function formatDuration(ms) {
+  if (!Number.isFinite(ms)) return NONE;
+  if (ms < 1000) return `${Math.round(ms)} ms`;
+  if (ms < 60e3) return `${(ms / 1000).toFixed(ms < 10e3 ? 1 : 0)} s`;
+  if (ms < 7200e3) return `${Math.floor(ms / 60e3)} min`;
+  return ms < 172800e3 ? `${Math.floor(ms / 3600e3)} h` : `${Math.floor(ms / 86400e3)} d`;
+}
+
+export function formatBytes(bytes) {
+  const exponent = Math.min(3, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  return `${Number((bytes / 1024 ** exponent).toFixed(1))} ${["B", "KiB", "MiB", "GiB"][exponent]}`;
+}
+
+/** Formats a Unix time in the browser's time zone. Omits the date if it is today. */
+export function formatTime(ms) {
+  const date = new Date(Number.isFinite(ms) && ms > 0 ? ms : NaN);
+  if (Number.isNaN(date.getTime())) return NONE;
+  const day = date.toLocaleDateString("en-US", { month: "short", day: "numeric" });
+  const time = date.toLocaleTimeString("en-US", { hourCycle: "h23" });
+  return date.toDateString() === new Date().toDateString() ? time : `${day} ${time}`;
+}
+
+/** Quotes a word for bash and zsh, so that a copied command cannot be subverted by a name. */
+export function quote(word) {
+  if (/^[\w@%+:,./-]+$/.test(word)) return word;
+  if (toText(word) === word && !/[\n\t]/.test(word)) return `'${word.replaceAll("'", "'\\''")}'`;
+  return `$'${word.replace(/[\\']/g, "\\$&").replace(/[\n\t]/g, escapeCharacter)}'`;
+}
+
+// ---- components ----------------------------------------------------------------------------------
+
+export function hrefOf(view, params = {}) {
+  const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value)).toString();
+  return `#${view}${query && "?"}${query}`;
+}
+
+export const link = (text, view, params) => h("a", { href: hrefOf(view, params) }, text);
+export const badge = (state, tone = toneOf(state)) => h("span", { class: `badge ${tone}` }, state ?? NONE);
+export const mono = (text) => h("code", {}, text);
+export const muted = (...text) => h("span", { class: "muted" }, text);
+export const nowrap = (...text) => h("span", { class: "nowrap" }, text);
+export const note = (...text) => h("p", { class: "note" }, text);
+export const time = (ms) => nowrap(formatTime(ms));
+export const block = (text) => h("pre", { tabindex: 0 }, text);
+export const details = (summary, text) => h("details", {}, h("summary", {}, summary), block(text));
+
+export const heading = (...parts) =>
+  h("h1", {}, parts.map((part, i) => [i > 0 && h("span", { class: "separator" }, "/"), part]));
+
+/** Shows the CLI command for an action. `words` are its arguments, which this function quotes. */
+export function command(label, ...words) {
+  return h("div", { class: "command" }, muted(label),
+    h("code", {}, ["moonkeeper", ...words.map((word) => quote(String(word)))].join(" ")),
+    navigator.clipboard &&
+      h("button", { type: "button", "data-copy": "", "aria-label": `Copy: ${label}` }, "Copy"));
+}
+
+export function panel(title, body, { aside, commands = [] } = {}) {
+  const footer = commands.filter(Boolean);
+  return h("section", { class: "panel", "aria-label": title },
+    h("div", { class: "panel-head" }, h("h2", {}, title), aside),
+    body,
+    footer.length > 0 && h("div", { class: "panel-foot" }, footer));
+}
+
+/** Returns render(result), or an explanation if the result of api.attempt() is an error. */
+export function unlessFailed(result, render) {
+  if (!failed(result)) return render(result);
+  return note(result.code === "denied" ? "Not permitted: " : "Not available: ", result.message);
+}
+
+/**
+ * Creates a table, or a note if there are no rows.
+ * @param columns Titles separated by "|". A title that starts with ">" is aligned to the right.
+ * @param rows Arrays of cells. See also keyed().
+ */
+export function table(columns, rows, empty) {
+  if (rows.length === 0) return note(empty);
+  const titles = columns.split("|");
+  const align = (i) => ({ class: titles[i].startsWith(">") && "number" });
+  return h("div", { class: "scroll" }, h("table", {},
+    h("thead", {}, h("tr", {}, titles.map((title, i) => h("th", align(i), title.replace(/^>/, ""))))),
+    h("tbody", {}, rows.map((row) =>
+      h("tr", { "data-key": row.key }, row.map((cell, i) => h("td", align(i), cell ?? NONE)))))));
+}
+
+/** Identifies a row, so that it keeps its state when other rows are added or removed. */
+export const keyed = (key, row) => Object.assign(row, { key });
+
+/** Creates a row of figures from [label, value, detail, tone] entries. */
+export function tiles(...entries) {
+  return h("dl", { class: "tiles" }, entries.map(([label, value, detail, tone]) =>
+    h("div", {}, h("dt", {}, label), h("dd", { class: `figure ${tone ?? ""}` }, value ?? NONE),
+      h("dd", { class: "muted" }, detail))));
+}
+
+/** Creates a form that opens a view with its fields as parameters. Fields are [name, label, value]. */
+export function form(view, action, ...fields) {
+  return h("form", { "data-view": view },
+    fields.map(([name, label, value]) =>
+      h("label", {}, muted(label), h("input", { name, value, autocomplete: "off", spellcheck: "false" }))),
+    h("button", {}, action));
+}

@@ -1,0 +1,223 @@
+#!/usr/bin/env python3
+"""Tests the dashboard in headless Chromium, through `moonkeeper ui` on a cluster with TLS and tokens."""
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import unittest
+import urllib.parse
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from browser import Browser  # noqa: E402
+from cluster import Cluster  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
+from secured import SETTINGS, rpc, users  # noqa: E402
+from ui_command import serve_ui  # noqa: E402
+
+TIMEOUT = 60
+APPS = """{ script = "bundled:cron", config = { jobs = {
+    { name = "report", schedule = "@yearly", argv = { "sh", "-c", "echo '<b>no database</b>'; exit 3" } } } } },
+  { script = "bundled:worker", config = { workers = { { name = "indexer", argv = { "sleep", "600" } } } } }"""
+SHOP = """local mk = require "moonkeeper"
+mk.singleton("vip", function() end)
+mk.kv.subscribe("orders", "orders/", function() end)
+mk.task.spawn(function() mk.lock.with("migration", function() mk.task.event():wait() end) end)
+mk.on("shop.fail", function() error "out of stock" end, { name = "checkout" })
+mk.task.spawn(function()
+  for _ in mk.kv.watch "fail" do mk.emit "shop.fail" end
+end)
+"""
+HOSTILE_NAMES = ['<img src=x onerror="document.title=1">', "<script>alert(1)<!--", "'; touch x; '$(id)",
+                 "a&b=c#d?%00+", "__proto__", "line\nbreak\x1b", "\u202egpj.exe", "x" * 900]
+
+
+@unittest.skipUnless(shutil.which("chromium"), "chromium is not installed")
+class Dashboard(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.browser = cls.enterClassContext(Browser())
+
+    def setUp(self):
+        self.browser.emulate(1280, 900)
+        self.addCleanup(self.browser.open, "about:blank")
+
+    def tearDown(self):
+        self.assertEqual(self.browser.errors, [])
+        self.assertEqual([url for url in self.browser.urls if not url.startswith("http://127.0.0.1:")], [])
+
+    def start(self, n):
+        """Starts a cluster with some work, and opens the dashboard as an administrator."""
+        self.cluster = self.enterContext(Cluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
+        self.node = self.cluster.wait_settled(TIMEOUT)
+        self.token = users(self.node, "add", "operator", "--admin")
+        path = os.path.join(self.cluster.directory, "shop.lua")
+        with open(path, "w") as f:
+            f.write(SHOP)
+        self.cli("apps", "deploy", "shop", path, "--trial", "0")
+        self.log_in(self.token)
+
+    def cli(self, *args):
+        done = moonkeeper("--timeout", "30s", *args, env={"MOONKEEPER_TOKEN": self.token}, timeout=120)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    def log_in(self, token):
+        url = self.enterContext(serve_ui({"MOONKEEPER_TOKEN": token}))
+        self.base = url.partition("#")[0]
+        self.browser.open(url)
+        self.expect("#connection", "live")
+        self.assertNotIn("code", self.browser.evaluate("location.href"))
+
+    def visit(self, view, **params):
+        self.browser.open(f"{self.base}#{view}?{urllib.parse.urlencode(params)}")
+
+    def expect(self, where, pattern):
+        """Waits for text in the panel with this title, or in the element that this selector matches."""
+        selector = f'[aria-label="{where}"]' if where[0].isupper() else where
+        deadline = time.monotonic() + TIMEOUT
+        while not re.search(pattern, self.browser.text(selector)):
+            self.assertLess(time.monotonic(), deadline, f"no {pattern!r} in {where}: {self.browser.text()}")
+            time.sleep(0.1)
+
+    def activate(self, selector, text):
+        """Activates the element with this text by keyboard."""
+        self.browser.evaluate(f"[...document.querySelectorAll({json.dumps(selector)})]"
+                              f".find((element) => element.textContent === {json.dumps(text)}).focus()")
+        self.browser.press_enter()
+
+    def assert_fits_a_phone(self):
+        self.browser.emulate(360, 740)
+        self.assertLessEqual(self.browser.evaluate("document.documentElement.scrollWidth"), 360)
+        self.browser.emulate(1280, 900)
+
+    def test_leader_crash_lost_quorum_and_total_outage(self):
+        self.start(3)
+        self.expect(".tiles", r"(Healthy|Warning) .* Leader n\d .* 3 of 3")  # A loaded host causes warnings.
+        self.expect("Nodes", r"moonkeeper transfer n\d")
+        self.expect("#banner", "^$")
+
+        old = self.cluster.wait_settled(TIMEOUT)
+        old.kill()
+        self.visit("events")
+        self.expect("History", rf"after {old.name} crashed \(cause: crash\)")
+        self.visit("overview")
+        self.expect("Timeline", r"Leader n\d n\d .*Singleton vip n\d")
+
+        *victims, survivor = self.cluster.nodes
+        for node in victims:
+            node.kill(guardian=True)
+        self.expect("#banner", f"cannot reach a leader.* local copy on {survivor.name}")
+        self.expect(".tiles", "Unavailable .* Leader None .* 1 of 3")
+        self.expect("Problems", "Start the missing nodes.* no_quorum")
+        self.expect("Nodes", "n1 unreachable")
+        self.assert_fits_a_phone()
+        self.visit("work")
+        self.expect("Cron jobs", "report @yearly")
+        self.visit("overview")
+        self.expect(".tiles", "1 of 3")
+
+        survivor.kill(guardian=True)
+        self.expect("#banner", r"Cannot reach the cluster.* The data below is from \d\d:\d\d:\d\d")
+        self.expect(".tiles", "Health Unknown .* Leader Unknown .* 0 of 3")
+        self.expect("#connection", "stale")
+
+        for node in self.cluster.nodes:
+            node.start()
+        self.expect(".tiles", r"Leader n\d .* 3 of 3")
+        self.expect("#connection", "live")
+
+    def test_work_and_apps(self):
+        self.start(1)
+        self.activate("#tabs a", "Work")
+        for panel, pattern in (("Cron jobs", "report @yearly"), ("Workers", "indexer running n1"),
+                               ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
+                               ("Subscriptions", "orders orders/ shop")):
+            self.expect(panel, pattern)
+        self.assert_fits_a_phone()
+
+        self.cli("cron", "run", "report")
+        self.activate("main a", "report")
+        self.expect("Runs", r"moonkeeper cron run report .* failed n1 .* exit code 3")
+        self.activate("summary", "exit code 3")
+        self.cli("cron", "run", "report")
+        self.expect(".tiles", "2 failed")
+        self.expect("tbody tr:last-child", "<b>no database</b>")  # The output is still open, and has the focus.
+        self.assertEqual(self.browser.evaluate("document.activeElement.tagName"), "SUMMARY")
+
+        self.cli("kv", "put", "fail", "now")
+        self.visit("overview")
+        self.expect("Problems", "job report did not succeed.* moonkeeper cron history report")
+        background = "getComputedStyle(document.body).backgroundColor"
+        light = self.browser.evaluate(background)
+        self.browser.emulate(1280, 900, "dark")
+        self.assertNotEqual(self.browser.evaluate(background), light)
+
+        self.visit("apps")
+        self.expect("Versions by node", "shop running v1")
+        self.activate("main a", "shop")
+        self.expect("Errors", "out of stock .* stack traceback: .*shop.lua:5")
+        self.expect("Hooks", "n1 shop.fail checkout on 1 1")
+        self.expect("Versions", "v1 current .* operator")
+        self.expect("Log", "singleton acquired")
+        self.assert_fits_a_phone()
+
+        self.log_in(users(self.node, "add", "viewer", "--observe"))
+        self.visit("work")
+        self.expect("Cron jobs", "Not permitted: .*read cron/jobs/")
+        self.expect("Singletons", "vip shop running n1")
+        self.visit("app", name="shop")
+        self.expect("Log", "Not permitted: .*admin")
+
+    def test_hostile_keys_and_records(self):
+        self.start(1)
+        client = rpc(self.node, self.token)
+        self.addCleanup(client.close)
+        odd = {"toString": 1, "state": {"toString": 1}, "last": 7, "counts": "x", "argv": [{}], "output": ["<i>"],
+               "succeeded_ms": 1e300, "schedule": {"toString": 1}}
+        records = {"cron/jobs/odd": odd, "cron/jobs/number": 5, "worker/workers/odd": odd, "tasks/task/01": odd}
+        records.update({f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)})
+        records.update({f"many/{i:03}": i for i in range(250)})
+        records["large"] = 2**63 - 1
+        for key, value in records.items():
+            client.call("propose", "kv", "set", {"key": key, "value": value})
+
+        self.visit("work")
+        self.expect("Tasks", "toString")
+        self.visit("keys")
+        self.expect("Contents", "many/ directory .*x/ directory")
+        self.visit("key", key="large")
+        self.expect("Value", str(records["large"]))
+        self.visit("keys", prefix="many/")
+        self.expect("Contents", "199 key .*Next page")
+        self.activate("main a", "Next page")
+        self.expect("Contents", "Lease 200 key .* 249 key")
+
+        self.visit("keys", prefix="x/")
+        self.expect("Contents", re.escape(r"line\u000abreak\u001b") + ".*" + re.escape(r"\u202egpj.exe"))
+        self.assert_fits_a_phone()
+        self.assertEqual(self.browser.evaluate("document.querySelectorAll('main :is(img, script)').length"), 0)
+        links = self.browser.evaluate("[...document.querySelectorAll('td a')].map((a) => a.href)")
+        self.assertEqual(len(links), len(HOSTILE_NAMES))
+        for link, name in zip(links, sorted(HOSTILE_NAMES)):
+            self.browser.open(link)
+            self.expect("Value", re.escape(records["x/" + name]))
+            self.assert_fits_a_phone()
+            command = self.browser.evaluate("document.querySelector('.command code').textContent")
+            shell = subprocess.run(["bash", "-c", 'moonkeeper() { printf "%s|" "$@"; }; ' + command], text=True,
+                                   capture_output=True, cwd=self.cluster.directory,
+                                   env={"LC_ALL": "C.UTF-8", "PATH": os.defpath}, encoding="utf-8")
+            self.assertEqual(shell.stdout, f"kv|get|x/{name}|")
+
+    def test_a_node_serves_the_dashboard(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)
+        self.browser.open(f"http://127.0.0.1:{node.http}/")
+        self.expect(".tiles", "Leader n1 .* 1 of 1")
+        node.kill(guardian=True)
+        self.expect("#banner", "Cannot reach the cluster")
+        self.expect(".tiles", "Leader Unknown")
+
+
+if __name__ == "__main__":
+    main()
