@@ -1,7 +1,6 @@
 #include "daemon/events.h"
 
 #include <inttypes.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/queue.h>
@@ -12,9 +11,12 @@
 
 enum {
     STREAMS_MAX = 64,
-    RECENT_MAX = 64, /* events */
-    POLL_INTERVAL_US = 1000000,
+    RECENT_MAX = 64,          /* events */
+    TICK_US = 1000000,        /* interval for closing the streams of removed users */
+    TICKS_PER_KEEPALIVE = 15, /* prevents proxy idle timeouts */
 };
+
+static const char keepalive[] = ": keepalive\n\n";
 
 struct stream {
     LIST_ENTRY(stream) entry;
@@ -25,30 +27,13 @@ struct stream {
     bool disconnected; /* client disconnected */
 };
 
-/* One status poll of all members. Freed after the last reply, so it may outlive daemon_events. */
-struct status_poll {
-    struct daemon_events *events; /* NULL once closed */
-    uint32_t expected;            /* outstanding replies */
-    struct buffer nodes;          /* encoded maps */
-    uint32_t nodes_count;
-    struct buffer hooks; /* an encoded array */
-};
-
-/* A pending status request to one member. */
-struct status_request {
-    struct status_poll *status_poll;
-    char id[MEMBER_NAME_MAX + 1];
-};
-
 struct daemon_events {
-    struct node *node;
     struct daemon_access *access;
-    char id[MEMBER_NAME_MAX + 1]; /* copied because late replies may outlive the node */
     struct loop_timer *timer;
     LIST_HEAD(, stream) streams;
     unsigned streams_count;
     struct share_pool slots;          /* streams per user */
-    struct status_poll *status_poll;  /* in progress, or NULL */
+    unsigned ticks;                   /* timer calls since the last keepalive */
     uint64_t first_id, next_id;       /* IDs increase across restarts */
     struct buffer recent[RECENT_MAX]; /* ring of recent encoded events, indexed by ID */
 };
@@ -140,93 +125,6 @@ static void replay_recent(struct daemon_events *e, struct http_call *call, uint6
     }
 }
 
-/* ---- cluster status -------------------------------------------------------------------------- */
-
-static void send_cluster_status(struct daemon_events *e, struct status_poll *status_poll)
-{
-    struct buffer value = {0}, text = {0};
-    write_map(&value, 3);
-    write_text(&value, "reported_by");
-    write_text(&value, e->id);
-    write_text(&value, "nodes");
-    write_array(&value, status_poll->nodes_count);
-    buffer_add_bytes(&value, buffer_bytes(&status_poll->nodes));
-    write_text(&value, "hooks");
-    write_raw(&value, buffer_bytes(&status_poll->hooks));
-    buffer_add_format(&text, "event: cluster\n");
-    add_data(&text, buffer_bytes(&value));
-    send_all(e, buffer_bytes(&text));
-    buffer_close(&value);
-    buffer_close(&text);
-}
-
-static void complete_request(struct status_poll *status_poll)
-{
-    if (--status_poll->expected > 0) {
-        return;
-    }
-    if (status_poll->events != NULL) {
-        send_cluster_status(status_poll->events, status_poll);
-        status_poll->events->status_poll = NULL;
-    }
-    buffer_close(&status_poll->nodes);
-    buffer_close(&status_poll->hooks);
-    free(status_poll);
-}
-
-static void on_status(void *ctx, const struct node_reply *reply)
-{
-    struct status_request *q = ctx;
-    struct status_poll *status_poll = q->status_poll;
-    if (reply->err == ERR_OK) {
-        write_raw(&status_poll->nodes, reply->result);
-    } else { /* Report only the ID. */
-        write_map(&status_poll->nodes, 1);
-        write_text(&status_poll->nodes, "id");
-        write_text(&status_poll->nodes, q->id);
-    }
-    status_poll->nodes_count++;
-    free(q);
-    complete_request(status_poll);
-}
-
-static void on_hooks(void *ctx, const struct node_reply *reply)
-{
-    struct status_poll *status_poll = ctx;
-    if (reply->err == ERR_OK) {
-        write_raw(&status_poll->hooks, reply->result);
-    } else {
-        write_array(&status_poll->hooks, 0);
-    }
-    complete_request(status_poll);
-}
-
-static void request_status(struct daemon_events *e, struct status_poll *status_poll, const char *id)
-{
-    struct status_request *q = NEW(struct status_request);
-    struct buffer params = {0};
-    q->status_poll = status_poll;
-    snprintf(q->id, sizeof q->id, "%s", id);
-    write_array(&params, 1);
-    write_text(&params, id);
-    node_call(e->node, bytes_of_string("status"), buffer_bytes(&params), on_status, q);
-    buffer_close(&params);
-}
-
-/* Relies on node_call() never invoking its callback synchronously. */
-static void poll_cluster(struct daemon_events *e)
-{
-    const struct membership *members = node_members(e->node);
-    struct status_poll *status_poll = NEW(struct status_poll);
-    status_poll->events = e;
-    status_poll->expected = members->count + 1;
-    e->status_poll = status_poll;
-    for (uint32_t i = 0; i < members->count; i++) {
-        request_status(e, status_poll, members->at[i].name);
-    }
-    node_call(e->node, bytes_of_string("hooks"), bytes_of(NULL, 0), on_hooks, status_poll);
-}
-
 static void on_timer(void *ctx)
 {
     struct daemon_events *e = ctx;
@@ -234,10 +132,11 @@ static void on_timer(void *ctx)
     if (e->streams_count == 0) {
         return; /* The next subscriber restarts the timer. */
     }
-    if (e->status_poll == NULL) {
-        poll_cluster(e);
+    if (++e->ticks >= TICKS_PER_KEEPALIVE) {
+        e->ticks = 0;
+        send_all(e, bytes_of_string(keepalive));
     }
-    loop_timer_set(e->timer, POLL_INTERVAL_US);
+    loop_timer_set(e->timer, TICK_US);
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -264,18 +163,16 @@ void daemon_events_stream(struct daemon_events *e, struct http_call *call, const
     e->streams_count++;
     http_set_header(call, "Cache-Control", "no-store");
     http_stream(call, 200, "text/event-stream", on_disconnect, s);
+    s->disconnected = !http_stream_write(call, bytes_of_string(keepalive)); /* fails for HEAD */
     replay_recent(e, call, from);
     loop_timer_set(e->timer, 0);
 }
 
-struct daemon_events *daemon_events_new(struct loop *loop, struct node *node,
-                                        struct daemon_access *access)
+struct daemon_events *daemon_events_new(struct loop *loop, struct daemon_access *access)
 {
     struct daemon_events *e = NEW(struct daemon_events);
     e->access = access;
     e->slots.capacity = STREAMS_MAX;
-    e->node = node;
-    snprintf(e->id, sizeof e->id, "%s", node_name(node)); /* The node may not be a member yet. */
     struct clock_port clock = loop_clock();
     e->first_id = e->next_id = (uint64_t)clock_wall_ms(&clock);
     LIST_INIT(&e->streams);
@@ -292,9 +189,6 @@ void daemon_events_close(struct daemon_events *e)
     for (struct stream *s = LIST_FIRST(&e->streams); s != NULL; s = next) {
         next = LIST_NEXT(s, entry);
         end_stream(s);
-    }
-    if (e->status_poll != NULL) {
-        e->status_poll->events = NULL;
     }
     for (unsigned i = 0; i < RECENT_MAX; i++) {
         buffer_close(&e->recent[i]);

@@ -1,10 +1,7 @@
 /* Streams node events as server-sent events, for clients such as `curl -N`.
  *
  * Every hook event except commits is sent under its own name with an ID. New clients first receive
- * the recent events, or those after Last-Event-ID.
- *
- * A "cluster" event, sent on connect and every second, carries the status of all reachable members
- * and this node's hooks. */
+ * the recent events, or those after Last-Event-ID. */
 #ifndef MK_DAEMON_EVENTS_H
 #define MK_DAEMON_EVENTS_H
 
@@ -17,9 +14,8 @@
 struct daemon_events;
 
 /* access is used to recheck subscribers' permissions. */
-struct daemon_events *daemon_events_new(struct loop *loop, struct node *node,
-                                        struct daemon_access *access);
-/* Closes all streams and ignores later node replies. Accepts NULL. */
+struct daemon_events *daemon_events_new(struct loop *loop, struct daemon_access *access);
+/* Closes all streams. Accepts NULL. */
 void daemon_events_close(struct daemon_events *e);
 
 /* Publishes an event. Arguments are as in node_observer.event. */

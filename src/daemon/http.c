@@ -585,7 +585,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
         return e;
     }
     h->converter = converter_new(o->loop, o->node);
-    h->events = daemon_events_new(o->loop, o->node, o->access);
+    h->events = daemon_events_new(o->loop, o->access);
     h->changes = daemon_changes_new(o->loop, o->node, o->access);
     *out = h;
     return ERR_OK;

@@ -63,10 +63,11 @@ class WithCluster(unittest.TestCase):
         while True:
             line = response.readline().decode()
             self.assertNotEqual(line, "", "the stream has ended")
-            if line == "\n":
+            if line == "\n" and fields:
                 return dict(fields, data=json.loads(fields["data"]))
-            name, value = line.rstrip("\n").split(": ", 1)
-            fields[name] = value
+            if line[0] not in "\n:":  # A keepalive is a comment.
+                name, value = line.rstrip("\n").split(": ", 1)
+                fields[name] = value
 
     def until(self, response, name):
         while True:
@@ -293,28 +294,18 @@ class Http(WithCluster):
         self.assertLessEqual({"/dashboard/style.css", "/dashboard/api.js"}, seen)
         self.assert_error(self.request(self.follower, "GET", "/dashboard/../status"), 404, "not_found")
 
-    def test_past_events_precede_cluster_state(self):
+    def test_past_events_are_replayed(self):
         stream = self.watch(self.follower)
-        elected = self.until(stream, "leader_elected")
+        first, second = self.next_event(stream), self.next_event(stream)
+        elected = self.until(self.watch(self.follower), "leader_elected")
         self.assertEqual(elected["data"]["fields"]["leader_id"], self.leader.name)
         self.assertGreaterEqual(elected["data"]["term"], 1)
-        state = self.until(stream, "cluster")["data"]
-        self.assertEqual(state["reported_by"], self.follower.name)
-        self.assertEqual(sorted((x["id"], x["role"]) for x in state["nodes"]),
-                         sorted((x.name, "leader" if x is self.leader else "follower")
-                                for x in self.cluster.nodes))
-        self.assertEqual(state["hooks"], [])
-        again = self.watch(self.follower, {"Last-Event-ID": elected["id"]})
-        while True:  # Earlier events must not be repeated.
-            event = self.next_event(again)
-            if event["event"] == "cluster":
-                break
-            self.assertGreater(int(event["id"]), int(elected["id"]))
+        self.assertEqual(self.next_event(self.watch(self.follower, {"Last-Event-ID": first["id"]})), second)
 
     def test_event_stream_limit(self):
         streams = [self.watch(self.follower) for _ in range(64)]
         self.assert_error(self.request(self.follower, "GET", "/events"), 503, "busy")
-        self.until(streams[63], "cluster")
+        self.until(streams[63], "leader_elected")
         for stream in streams:
             stream.connection.close()
             stream.close()
@@ -387,9 +378,10 @@ class LiveEvents(WithCluster):
     def test_leader_change_is_streamed(self):
         watcher = next(x for x in self.cluster.nodes if x not in (self.leader, self.follower))
         stream = self.watch(watcher)
-        self.until(stream, "cluster")
+        term = self.leader.status()["term"]
         self.leader.kill()
-        elected = self.until(stream, "leader_elected")["data"]
+        while (elected := self.until(stream, "leader_elected")["data"])["term"] <= term:
+            pass  # The stream starts with past events.
         self.assertNotEqual(elected["fields"]["leader_id"], self.leader.name)
 
 
