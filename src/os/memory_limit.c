@@ -27,22 +27,24 @@ static uint64_t read_limit(const char *path)
 }
 
 /* Returns the lowest limit from group up to the root. Overwrites group. */
-static uint64_t hierarchy_limit(const char *mount, char *group, const char *file)
+static uint64_t hierarchy_limit(const char *root, const char *mount, char *group, const char *file)
 {
     uint64_t limit = UINT64_MAX;
     for (char *end = group + strcspn(group, "\n"); end != NULL; end = strrchr(group, '/')) {
         char path[2 * PATH_MAX];
         *end = '\0';
-        snprintf(path, sizeof path, "%s%s/%s", mount, group, file);
+        snprintf(path, sizeof path, "%s%s%s/%s", root, mount, group, file);
         limit = smaller(limit, read_limit(path));
     }
     return limit;
 }
 
-static uint64_t cgroup_limit(void)
+uint64_t memory_limit_cgroup_bytes(const char *root)
 {
     static const char v1[] = ":memory:", v2[] = "0::";
-    FILE *file = fopen("/proc/self/cgroup", "re");
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/proc/self/cgroup", root);
+    FILE *file = fopen(path, "re");
     if (file == NULL) {
         return UINT64_MAX;
     }
@@ -51,11 +53,12 @@ static uint64_t cgroup_limit(void)
     while (fgets(line, sizeof line, file) != NULL) {
         char *controller = strstr(line, v1);
         if (strncmp(line, v2, strlen(v2)) == 0) {
-            limit =
-                smaller(limit, hierarchy_limit("/sys/fs/cgroup", line + strlen(v2), "memory.max"));
+            limit = smaller(
+                limit, hierarchy_limit(root, "/sys/fs/cgroup", line + strlen(v2), "memory.max"));
         } else if (controller != NULL) {
-            limit = smaller(limit, hierarchy_limit("/sys/fs/cgroup/memory", controller + strlen(v1),
-                                                   "memory.limit_in_bytes"));
+            limit =
+                smaller(limit, hierarchy_limit(root, "/sys/fs/cgroup/memory",
+                                               controller + strlen(v1), "memory.limit_in_bytes"));
         }
     }
     fclose(file);
@@ -73,6 +76,6 @@ uint64_t memory_limit_bytes(void)
 {
     long pages = sysconf(_SC_PHYS_PAGES);
     uint64_t physical = pages > 0 ? (uint64_t)pages * (uint64_t)sysconf(_SC_PAGESIZE) : UINT64_MAX;
-    return smaller(smaller(physical, cgroup_limit()),
+    return smaller(smaller(physical, memory_limit_cgroup_bytes("")),
                    smaller(resource_limit(RLIMIT_DATA), resource_limit(RLIMIT_AS)));
 }

@@ -7,5 +7,8 @@
 /* Returns the minimum of physical memory, RLIMIT_DATA, RLIMIT_AS and the limits of the process's
  * cgroup (v1 or v2) and its ancestors. Limits that cannot be read are ignored. Blocking. */
 uint64_t memory_limit_bytes(void);
+/* Returns only the cgroup limit, or UINT64_MAX if there is none. Reads /proc and /sys below the
+ * directory root, which is "" except in tests. Blocking. */
+uint64_t memory_limit_cgroup_bytes(const char *root);
 
 #endif
