@@ -85,7 +85,7 @@ static void send_value(void *ctx, const struct node_reply *encoded)
 {
     if (encoded->err == ERR_OK) {
         http_reply(ctx, 200, json_type, encoded->result);
-    } else { /* any command has already been applied, so the error must not be retryable */
+    } else { /* the command, if any, has already been applied, so the error must not be retryable */
         http_fail(ctx, 500, ERR_OUTCOME_UNKNOWN, encoded->message);
     }
 }

@@ -55,7 +55,7 @@ STAILQ_HEAD(call_items, call);
 struct served;
 STAILQ_HEAD(served_items, served);
 
-/* Something that the client of a streaming response has done. */
+/* A client event on a streaming response. */
 struct stream_event {
     uint64_t request;
     enum { STREAM_READ, STREAM_SENT, STREAM_HALF_CLOSED, STREAM_DISCONNECTED } kind;

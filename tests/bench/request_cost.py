@@ -104,6 +104,10 @@ def measure_deletion(bench):
     lease = bench.client.call("propose", "kv", "lease_grant", {"ttl_ms": 90000})["id"]
     bench.fill((f"app/{i}".ljust(1024, "\0") for i in range(1024)), value=1, lease=lease)
     bench.measure("revoke 1,024 long keys", "propose", "lease_revoke", once=True, id=lease)
+    bench.call("propose", "delete_range", {"prefix": "app/value/"})
+    for i in range(55):
+        bench.fill([f"app/z/{i}"], value=MEGABYTE)
+    bench.measure("delete 55 MB", "propose", "delete_range", once=True, prefix="app/z/")
 
 
 def main():
