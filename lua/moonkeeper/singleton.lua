@@ -17,7 +17,7 @@ local task = require "moonkeeper.task"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
-local RETRY_MS, WATCH_MS = 100, 30000
+local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
 local VACANCY_MS = 3000 -- time without a holder, beyond that needed for checks, that counts as a problem
 local NAME_BYTES_MAX = 200
 
@@ -39,21 +39,33 @@ local function publish()
   core.publish_singletons(list)
 end
 
+-- Returns the description of a vacancy, or nil if there is no evidence for one. The local record alone is
+-- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
+local function describe_vacancy(self)
+  local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
+  if self.current or record and record.value and record.value ~= self.node then return nil end
+  if record then
+    local reason = not self.healthy and self.check_failure or self.failure or "its lease is unavailable"
+    return ("singleton %s is not running on any node; on this node, %s"):format(self.name, reason)
+  end
+  local health = core.request "health"
+  return health and not health.has_leader
+    and ("singleton %s may not be running; this node has no leader"):format(self.name) or nil
+end
+
 local function monitor_vacancy(self)
   local key, held_ms = "singleton/" .. self.name, core.now_ms()
   local _ <close> = setmetatable({}, { __close = function() core.health.clear(key) end })
   local limit_ms = VACANCY_MS + (self.check and self.rise * self.interval_ms or 0)
   while true do
     local node = self.records.holder and self.records.holder.value
-    if self.current or node and node ~= self.node then
-      held_ms = core.now_ms()
+    if self.current or node and node ~= self.node then held_ms = core.now_ms() end
+    local cause = core.now_ms() - held_ms >= limit_ms and describe_vacancy(self)
+    if cause then
+      core.health.report(key, { cause = cause,
+        remedy = "Make sure that the cluster has a quorum and that one node passes the health check" })
+    else
       core.health.clear(key)
-    elseif core.now_ms() - held_ms >= limit_ms then
-      local reason = not self.healthy and self.check_failure or self.failure or "its lease is unavailable"
-      core.health.report(key, {
-        cause = ("singleton %s is not running on any node; on this node, %s"):format(self.name, reason),
-        remedy = "Make sure that the cluster has a quorum and that one node passes the health check",
-      })
     end
     task.sleep(VACANCY_MS // 6)
   end

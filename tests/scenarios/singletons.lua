@@ -157,6 +157,22 @@ t.describe("singleton", function()
       { { name = "web", state = "unhealthy", holder = "n3", token = token } })
   end, SEEDS)
 
+  t.it("is not reported as vacant by a former holder whose disk hangs", function()
+    local c <close>, holder = start_service { checks = true }
+    make_leader(c, holder % 3 + 1)
+    set(c, "sick/n" .. holder, "fail")
+    c:run_for(100)
+    c:disk(holder, "stall", { ms = 60000 })
+    local successor = expect_takeover(c, 2, 15000)
+    for _ = 1, 12 do
+      c:run_for(1000)
+      t.eq(has_problem(c, holder, "singleton web"), false)
+    end
+    c:isolate(successor)
+    c:run_for(15000)
+    t.ok(has_problem(c, successor, "singleton web may not be running; this node has no leader"))
+  end, SEEDS)
+
   t.it("moves after a reload and backs off after errors", function()
     local c <close> = start_service { options = { prefer = { "n1" } } }
     c:allow_errors "service error"
