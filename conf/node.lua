@@ -29,7 +29,7 @@ return {
   -- peer = "127.0.0.1:7118",
   -- host = "moon1.example.com",
 
-  -- Complete advertised addresses, for NAT that also translates ports.
+  -- Advertised addresses including ports, for use behind a NAT device that also translates ports.
   -- advertise = { peer = "203.0.113.1:17118", client = "203.0.113.1:17117", http = "203.0.113.1:17119" },
 
   -- Listen addresses for MessagePack-RPC clients (default: from `members`) and HTTP ("off" disables
@@ -44,9 +44,9 @@ return {
   -- with `openssl rand -hex 32`. It is not needed after bootstrap or to join with a token.
   -- secret = "...",
 
-  -- Alternatively, the secret can be in a file or in MOONKEEPER_SECRET. Such a secret requires a
-  -- deadline, after which a node with an empty data directory needs a join token. See "Bootstrapping
-  -- and joining with start" in README.md.
+  -- Alternatively, the secret can be supplied in a file or in MOONKEEPER_SECRET. In that case, a deadline
+  -- (bootstrap_until) is required, after which a node with an empty data directory needs a join token.
+  -- See "Bootstrapping and joining with start" in README.md.
   -- secret_file = "/run/secrets/bootstrap",
   -- bootstrap_until = "2027-01-31T12:00:00Z",
   -- join_token_file = "/run/secrets/join",
@@ -60,7 +60,8 @@ return {
   -- },
 
   -- By default, local-only listeners require no token, but only root and the node's own user can
-  -- run programs or change the cluster. If true, all other users need a token for every request.
+  -- run programs or change the cluster. If this option is true, all other users need a token for every
+  -- request.
   tokens = false,
   open_metrics = false, -- If true, /metrics requires no token.
 
@@ -75,7 +76,7 @@ return {
   -- https_proxy = "http://proxy.example.com:3128",
   -- no_proxy = "localhost,127.0.0.0/8,.example.com", -- "*" disables all proxies
 
-  -- Directory for the log, term, vote and node identity. Each node needs its own. A node that loses
+  -- Directory for the log, term, vote and node identity. Each node needs its own directory. A node that loses
   -- this directory must not restart under the same ID, because it has lost its votes and
   -- acknowledged entries.
   data_dir = "data/n1",
@@ -85,7 +86,7 @@ return {
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 
-  -- A leader whose disk stalls keeps leading for this long and then transfers leadership.
+  -- A leader whose disk stalls remains the leader for this period and then transfers leadership.
   disk_timeout_ms = 10000,
 
   -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an

@@ -27,7 +27,7 @@ local function label_of(node)
   return response and response.status == 200 and response.body or nil
 end
 
--- Waits until every running node serves the label, or none if it is nil.
+-- Waits until every running node serves `label`. If `label` is nil, waits until no node serves a label.
 local function expect_label(c, label)
   for _, node in ipairs(c:nodes()) do
     wait(c, ("%s should serve %s"):format(node, label), function()
@@ -56,7 +56,8 @@ local function starts(c, label)
   return found
 end
 
--- Deploys the label "one" and runs the cluster until all nodes have "two" on trial.
+-- Deploys the version labeled "one", then deploys "two" and waits until its trial period has begun on
+-- all nodes.
 local function begin_trial(c)
   t.eq(deploy(c, { label = "one" }), 1)
   t.eq(c:deploy("app", DIRECTORY, { config = { label = "two" }, wait = false }), 2)
@@ -73,7 +74,7 @@ local function local_app(config)
 end
 
 t.describe("a deployment", function()
-  t.it("switches one node at a time, the leader last", function()
+  t.it("updates one node at a time and updates the leader last", function()
     local c <close> = start()
     wait(c, "all members should be online", function()
       return #c:events { name = "node_online", node = c:wait_leader().id } == 3
@@ -97,7 +98,7 @@ t.describe("a deployment", function()
     t.eq(#starts(c, "one"), 2)
   end)
 
-  t.it("finishes if the leader dies before its turn", function()
+  t.it("finishes if the leader crashes before it is updated", function()
     local c <close> = start()
     t.ok(c:deploy("app", DIRECTORY, { config = { label = "one" }, trial_ms = 1000, wait = false }))
     c:crash(c:leader().id, { host = true })
@@ -105,7 +106,7 @@ t.describe("a deployment", function()
     expect_label(c, "one")
   end)
 
-  t.it("keeps ten versions, including those that work", function()
+  t.it("retains ten versions and does not evict working versions in favor of failed ones", function()
     local c <close> = start { n = 1 }
     deploy(c, { label = "one" }, 0)
     deploy(c, { label = "two" }, 0)
@@ -163,7 +164,7 @@ t.describe("a rollback", function()
     end)
   end
 
-  t.it("follows a crash of all nodes, which do not start the version again", function()
+  t.it("occurs after all nodes crash, and the failed version is not started again", function()
     local c <close> = start()
     begin_trial(c)
     for id = 1, 3 do c:crash(id, { host = true }) end
@@ -173,7 +174,7 @@ t.describe("a rollback", function()
     t.eq(#starts(c, "two"), 3)
   end)
 
-  t.it("follows a node that hangs", function()
+  t.it("occurs when a node hangs", function()
     local c <close> = start()
     begin_trial(c)
     local hung = c:leader().id
@@ -184,7 +185,7 @@ t.describe("a rollback", function()
     expect_label(c, "one")
   end)
 
-  t.it("cancels a rollout, during which other deployments are rejected", function()
+  t.it("cancels a rollout in progress, which blocks other deployments", function()
     local c <close> = start()
     begin_trial(c)
     expect_failure("is being rolled out", deploy(c, { label = "three" }))
@@ -192,11 +193,11 @@ t.describe("a rollback", function()
     expect_label(c, "one")
   end)
 
-  t.it("has time to commit when an accepted version crashes the node", function()
+  t.it("can be committed even if an accepted version keeps crashing the node", function()
     local c <close> = start { n = 1 }
     deploy(c, { label = "one" })
     deploy(c, { label = "two" })
-    wait(c, "the node should delay its apps", function()
+    wait(c, "the node should delay the start of its apps", function()
       if label_of(c:node(1)) == "two" then c:crash(1, { auto_restart = true }) end
       return has_problem(c:node(1), "app_crash_loop")
     end)
@@ -223,7 +224,7 @@ t.describe("a local app", function()
     c:crash(1, { host = true })
     c:start()
     expect_label(c, "one")
-    wait(c, "the node should report it", function() return has_problem(c:node(1), "app_fallback") end)
+    wait(c, "the fallback should be reported", function() return has_problem(c:node(1), "app_fallback") end)
     t.eq(c:reload(1, local_app { label = "two" })[1].outcome, "reloaded")
     wait(c, "the problem should clear", function() return not has_problem(c:node(1), "app_fallback") end)
   end)
@@ -240,7 +241,7 @@ t.describe("a leader without an app", function()
     wait(c, "leadership should move", function() return c:leader() == other end)
   end)
 
-  t.it("remains the leader unless another voter runs a strict superset", function()
+  t.it("remains the leader unless another voter runs a strict superset of its apps", function()
     local c <close> = start()
     local leader, term = c:leader(), c:leader():term()
     t.ok(leader:reload { scripts = { { script = SCRIPT, name = "other" } } })

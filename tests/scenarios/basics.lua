@@ -43,7 +43,7 @@ t.describe("two nodes", function()
     return c
   end
 
-  t.it("start as followers, elect a leader and exchange heartbeats at the set interval", function(mode)
+  t.it("start as followers, elect a leader and exchange heartbeats at the configured interval", function(mode)
     local c <close> = start_two_nodes(mode, { prevote = false })
     local function role(id) return c:node(id):role() end
     local function is_bootstrapped() return role(1) ~= "learner" and role(2) ~= "learner" end
@@ -126,7 +126,7 @@ t.describe("three nodes", function()
     return c
   end
 
-  t.it("elect a leader and keep it", function(mode)
+  t.it("elect a leader that remains stable", function(mode)
     local c <close> = start_three_nodes(mode)
     local leader = c:wait_leader()
     local term = leader:term()
@@ -173,7 +173,7 @@ t.describe("three nodes", function()
     c:check()
   end, BOTH)
 
-  t.it("commit with one follower isolated, but not with both", function(mode)
+  t.it("commit entries when one follower is isolated, but not when both are", function(mode)
     local c <close> = start_three_nodes(mode)
     commit_value(c, "101", 3)
     local leader = c:leader()

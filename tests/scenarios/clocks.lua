@@ -160,7 +160,7 @@ t.describe("an acknowledgment", function()
 end)
 
 t.describe("a node that has just started", function()
-  t.it("returns busy for local reads until it has caught up", function(mode)
+  t.it("rejects local reads with a busy error until it has caught up", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     t.ok(c:wait_leader():propose("kv", "set", { key = "a", value = 1 }))

@@ -1,4 +1,4 @@
--- A background task that dies from an error is a lasting health problem.
+-- A background task that terminates with an error is reported as a persistent health problem.
 local t = require "moonkeeper.test"
 
 local function start(source)

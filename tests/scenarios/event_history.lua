@@ -1,4 +1,4 @@
--- The event history: causes of leader changes, the other sources, limits and persistence.
+-- Tests of the event history: causes of leader changes, other event sources, limits and persistence.
 local t = require "moonkeeper.test"
 
 local DEPLOYED = "tests/scenarios/scripts/deployed"
@@ -16,7 +16,7 @@ end
 
 local function name_of(node) return "n" .. node.id end
 
--- Returns the events that a node knows and whose fields have the wanted values.
+-- Returns the events in a node's history whose fields match the values in `wanted`.
 local function find(node, wanted)
   local found = {}
   for _, event in ipairs(t.ok(node:eval 'return require("moonkeeper.core").request "events"').events) do
@@ -90,7 +90,7 @@ t.describe("event history", function()
     t.eq(#find(other, { message = "before" }), 1)
   end)
 
-  t.it("is returned to a node that crashed before saving it", function()
+  t.it("is restored from peers on a node that crashed before saving it", function()
     local c <close>, leader, other = start()
     c:run_for(5000)
     other:eval 'mk.history.record("custom", "unsaved")'
@@ -112,7 +112,7 @@ t.describe("event history", function()
     wait_for(c, node, { kind = "problem_resolved", code = "history_not_saved" })
   end)
 
-  t.it("collapses repetitions and problems that several nodes report", function()
+  t.it("merges repeated events, and identical problems reported by several nodes", function()
     local c <close>, leader, other = start()
     for i = 1, 5 do leader:eval('mk.history.record("custom", "attempt " .. ..., { subject = "a" })', i) end
     leader:eval 'mk.history.record("custom", "another subject", { subject = "b" })'
@@ -138,7 +138,7 @@ t.describe("event history", function()
     t.lt(node:eval 'return #mk.fs.read ".mk-history"', 193 * 1024)
   end)
 
-  t.it("lists singleton moves and membership changes", function()
+  t.it("lists singleton ownership changes and membership changes", function()
     local c <close>, leader, other = start { spares = 1 }
     local source = 'singleton = mk.singleton("vip", function() end) return true'
     other:eval(source)

@@ -1,4 +1,4 @@
--- A node is ready only while it makes progress, and transient delays raise no problem.
+-- A node is ready only while it makes progress, and transient delays are not reported as problems.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 
@@ -45,7 +45,7 @@ end
 local function write(node) return node:propose("kv", "set", { key = "k", value = 1 }) end
 
 t.describe("readiness", function()
-  t.it("ends when the disk of an idle node hangs", function()
+  t.it("is lost when the disk of an idle node hangs", function()
     local c <close> = t.cluster {}
     local leader, follower = start(c)
     c:disk(follower.id, "stall", { ms = 20000 })
@@ -59,7 +59,7 @@ t.describe("readiness", function()
     t.eq({ #events, events[1].resolved, events[2].resolved }, { 2, false, true })
   end, SIM)
 
-  t.it("ends on the leader when the disks of both followers hang", function()
+  t.it("is lost on the leader when the disks of both followers hang", function()
     local c <close> = t.cluster {}
     local leader, a, b = start(c)
     c:disk(a.id, "stall", { ms = 30000 })
@@ -70,7 +70,7 @@ t.describe("readiness", function()
     wait_healthy(c)
   end, SIM)
 
-  t.it("ends on a follower that cannot send to the leader", function()
+  t.it("is lost on a follower that cannot send messages to the leader", function()
     local c <close> = t.cluster {}
     local leader, follower = start(c)
     c:cut(follower.id, leader.id)
@@ -81,7 +81,7 @@ t.describe("readiness", function()
     wait_healthy(c)
   end, SIM)
 
-  t.it("survives a failed link between followers, which both report it", function()
+  t.it("is unaffected by a failed link between followers, and both report the failure", function()
     local c <close> = t.cluster {}
     local _, a, b = start(c)
     c:cut(a.id, b.id)
@@ -91,7 +91,7 @@ t.describe("readiness", function()
     end
   end, SIM)
 
-  t.it("survives long round trips, short stalls, pauses and elections without an alarm", function()
+  t.it("is unaffected by high latency, short stalls, pauses and elections, which raise no alert", function()
     local c <close> = t.cluster { latency_ms = { 90, 110 } }
     local leader, a, b = start(c)
     local since_ms = c:now_ms()
@@ -110,7 +110,7 @@ t.describe("readiness", function()
 end)
 
 t.describe("a node without a leader", function()
-  t.it("ends a client's blocking query, but not a script's", function()
+  t.it("aborts blocking queries from clients, but not those from scripts", function()
     local c <close> = t.cluster {}
     local leader, follower = start(c)
     local options = { read = "local", changed_from = t.ok(write(follower)).version, timeout_ms = 60000 }
@@ -154,7 +154,7 @@ t.describe("a script's problem", function()
     wait_healthy(c)
   end, SIM)
 
-  t.it("expires after an uncaught error, even if the script is idle", function()
+  t.it("that was caused by an uncaught error expires even if the script is idle", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
     local node = c:wait_leader()

@@ -22,7 +22,7 @@ t.describe("a transaction", function()
     t.eq(found, { before = 2, after = 0 })
   end, { modes = { "sim", "real" } })
 
-  t.it("rejects a fencing token on a single operation with a usage hint", function(mode)
+  t.it("rejects a fencing token on an individual operation and shows the correct usage", function(mode)
     t.match(eval_on_single_node(mode, [[
       local _, err = pcall(mk.kv.txn, { { op = "set", key = "a", value = 1, fence = 7 } })
       return err

@@ -75,7 +75,7 @@ t.describe("mk.kv.list", function()
 end)
 
 t.describe("a revision", function()
-  t.it("is rejected if it is in the future or beyond limits.history_bytes", function()
+  t.it("is rejected if it is in the future or was evicted because of limits.history_bytes", function()
     t.eq(eval([[
       local old = fill(100, "old")
       local new = fill(100, "new")
@@ -103,7 +103,7 @@ t.describe("a revision", function()
 end)
 
 t.describe("a cursor", function()
-  t.it("outlives the eviction and compaction of its revision", function()
+  t.it("remains valid after its revision is evicted and compacted", function()
     t.eq(eval([[
       local old = fill(1100, "old")
       assert(mk.kv.delete(key_of(1100)))
@@ -140,7 +140,7 @@ t.describe("a cursor", function()
     t.ok(open >= 5 and open <= 11, open .. " cursors retain 100 kB each")
   end, SIM)
 
-  t.it("does not make an entry that exceeds the history available to watches", function()
+  t.it("does not let watches read an entry that is larger than the history limit", function()
     local replies = eval [[
       local request = require("moonkeeper.core").request
       for i = 1, 17 do assert(mk.kv.set(key_of(i), ("x"):rep(1000000))) end
@@ -170,7 +170,7 @@ t.describe("a cursor", function()
     ]], "expired")
   end, SIM)
 
-  t.it("returns its share of the budget when it is closed or abandoned", function()
+  t.it("releases its share of the memory budget when it is closed or abandoned", function()
     local c <close> = t.cluster { n = 1, limits = { range_bytes = 1 << 20 } }
     c:start()
     local node = c:wait_leader()
@@ -187,7 +187,7 @@ t.describe("a cursor", function()
   end, { modes = { "sim" }, timeout_ms = 120000 })
 end)
 
-t.it("a listing in a transaction is complete, or the transaction has no effect", function()
+t.it("a transaction either returns a complete listing or has no effect", function()
   t.eq(eval [[
     fill(1100, 0)
     local complete = assert(mk.kv.txn { { op = "list", prefix = "k/00" } })[1]

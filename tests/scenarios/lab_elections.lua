@@ -5,7 +5,7 @@ local lab = require "lib.lab"
 local SEEDS = 20
 
 t.describe("leader election", function()
-  t.it("the first leader stays in place when there are no faults", function()
+  t.it("the first leader remains the leader when there are no faults", function()
     local c <close> = lab.cluster(3)
     lab.check_one_leader(c)
     c:run_until(function() return (pcall(lab.check_same_term, c)) end, 1000, "all terms match")

@@ -1,4 +1,4 @@
--- Log compaction with a snapshot every ten entries and no trailing log retained.
+-- Log compaction with a snapshot every ten entries and no log entries retained before the snapshot.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
@@ -13,7 +13,7 @@ local function next_command()
   return "command " .. serial
 end
 
--- A leader retains entries for a silent follower for up to four election timeouts.
+-- A leader retains entries for an unresponsive follower for up to four election timeouts.
 local function check_log_bytes(c)
   c:run_until(function()
     for id = 1, c.n do

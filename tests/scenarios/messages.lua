@@ -280,7 +280,7 @@ t.describe("presence", function()
 end)
 
 t.describe("a quorum", function()
-  t.it("is lost on an isolated leader and regained when it finds a leader", function(mode)
+  t.it("is reported as lost by an isolated leader, and as regained when that node rejoins", function(mode)
     local c <close> = cluster(mode)
     c:start()
     local leader = c:wait_leader()

@@ -1,4 +1,4 @@
--- Functions as mock programs and servers, and network presets.
+-- Tests of network presets and of mock programs and servers that are implemented as Lua functions.
 local t = require "moonkeeper.test"
 
 t.describe("a mock function", function()
@@ -22,7 +22,7 @@ t.describe("a mock function", function()
 
   t.requires "sim"
 
-  t.it("decides the outcome of each run", function()
+  t.it("determines the outcome of each program run", function()
     local c <close> = t.cluster { n = 2 }
     local count = 0
     c:program("count", function(node, argv)
@@ -38,7 +38,7 @@ t.describe("a mock function", function()
     t.ok(c:node(1):eval 'return mk.exec.run({ "daemon" }, { timeout_ms = 1000 }).timed_out')
   end)
 
-  t.it("outlives a caller that crashes", function()
+  t.it("keeps running after its caller crashes", function()
     local c <close> = t.cluster { n = 2 }
     local finished = 0
     local function crash_caller(node)

@@ -1,4 +1,4 @@
--- Figures 7 and 8 of the Raft paper. (Figure 16 is tests/bench/elections.)
+-- Figures 7 and 8 of the Raft paper. (Figure 16 is reproduced by tests/bench/elections.)
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
@@ -10,8 +10,8 @@ local function only_candidate(c, id)
   c:drop(id, nil, 0, { type = "vote" })
 end
 
--- Forces the election of node `id`. It campaigns often enough to outpace the other nodes' terms,
--- while leaving time for vote replies to arrive.
+-- Forces the election of node `id`. The node starts elections often enough for its term to overtake
+-- those of the other nodes, while leaving time for vote replies to arrive.
 local function elect(c, id)
   only_candidate(c, id)
   local node, next_ms = c:node(id), c:now_ms()
@@ -30,7 +30,7 @@ local function wait_for_all(c, index, count)
     ("entry %d on %d nodes"):format(index, count))
 end
 
--- Commits a value on `count` nodes under leader `id`. A node that denied its vote can depose the
+-- Commits a value on `count` nodes under leader `id`. A node that refused to grant its vote can depose the
 -- new leader before the first heartbeat arrives, so the election is repeated if necessary.
 local function commit(c, id, value, count)
   local give_up_ms = c:now_ms() + 60000

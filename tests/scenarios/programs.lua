@@ -28,7 +28,7 @@ local function cluster()
 end
 
 t.describe("a worker on the leader", function()
-  t.it("is exclusive under crashes, pauses and partitions", function()
+  t.it("never runs on two nodes at once under crashes, pauses and partitions", function()
     local c <close> = cluster()
     c:program("worker", { ignores_stop = true })
     c:start()
@@ -120,7 +120,7 @@ t.describe("a process started by a deferred function in while_leader", function(
 end)
 
 t.describe("mk.exec.run in simulation", function()
-  t.it("returns the declared result and fails for an undeclared program", function()
+  t.it("returns the configured result, and fails for a program that is not defined", function()
     local c <close> = t.cluster { n = 1 }
     c:program("greet", { run_ms = 50, code = 2, stdout = "hello", stderr = "oh" })
     c:program("hang", { stop_ms = 10 })
@@ -135,7 +135,7 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("greet")[1].arguments, "me")
   end, { modes = { "sim" } })
 
-  t.it("runs os.execute and io.popen as the program sh", function()
+  t.it("handles os.execute and io.popen by running the simulated program sh", function()
     local c <close> = t.cluster { n = 1 }
     c:program("sh", { run_ms = 50, code = 2, stdout = "3 files\nin all\n" })
     c:start()

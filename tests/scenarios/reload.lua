@@ -63,7 +63,7 @@ t.describe("reload", function()
     t.eq(t.ok(c:reload(1, { scripts = { script }, force = true }))[1].outcome, "reloaded")
   end, { modes = { "sim", "real" } })
 
-  t.it("a commit hook receives past entries only with from_index", function(mode)
+  t.it("a commit hook receives past entries only if from_index is set", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local node = c:wait_leader()
@@ -87,7 +87,7 @@ t.describe("reload", function()
     c:program("entry", { stop_ms = 100 })
     c:start()
     c:run_until(function() return #c:programs "entry" == 2 end, 10000, "both entries start")
-    -- Returns the outcome and all programs so far, with stopped ones in parentheses.
+    -- Returns the outcome of the reload and all programs started so far, with stopped ones in parentheses.
     local function reload(entries, label)
       local app = t.ok(c:reload(1, { scripts = scripts, config = { entries = entries, label = label } }))[1]
       local words = { app.outcome }
@@ -123,7 +123,7 @@ t.describe("reload", function()
     c:run_until(function() return value(c, "duty") == "n1" end, 10000, "the other script runs")
   end, { modes = { "sim", "real" } })
 
-  t.it("a leader-only process stays exclusive under reloads and random faults", function(mode)
+  t.it("a leader-only process never runs twice concurrently under reloads and random faults", function(mode)
     local worker = { scripts = { { script = "tests/scenarios/scripts/worker.lua", name = "worker" } } }
     local c <close> = t.cluster { n = 3, mode = mode, scripts = worker.scripts }
     c:program("worker", { stop_ms = 400 })

@@ -1,4 +1,4 @@
--- What hooks and watches see after a restart, and how watches resume.
+-- Tests which entries hooks and watches receive after a restart, and how watches resume.
 local t = require "moonkeeper.test"
 
 local SIM = { modes = { "sim" }, seeds = 5 }
@@ -38,7 +38,7 @@ t.describe("after a restart", function()
     t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
-  t.it("entries that replace an uncommitted tail are new", function()
+  t.it("entries that replace an uncommitted log tail are delivered as new entries", function()
     local c <close> = t.cluster { scripts = SCRIPTS }
     c:start()
     local old = c:wait_leader()
@@ -68,7 +68,7 @@ t.describe("after a restart", function()
   end, SIM)
 end)
 
-t.it("a watch marks its last change of each transaction", function()
+t.it("a watch flags the last change that it receives from each transaction", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
   local flags = t.ok(c:wait_leader():eval [[

@@ -18,7 +18,8 @@ end
 
 local function last(c) return t.ok(c:wait_leader(10 * MINUTE):eval "return (mk.kv.get 'backup/last')") end
 
--- Returns the cause of the script's health problem, if any. The simulated clocks may also be reported.
+-- Returns the cause of the script's health problem, if any. Ignores clock_skew problems, which the
+-- simulated clocks can cause.
 local function reported(c)
   for _, problem in ipairs(c:wait_leader():status().problems) do
     if problem.code ~= "clock_skew" then return problem.cause end

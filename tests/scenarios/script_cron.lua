@@ -70,7 +70,7 @@ t.describe("cron", function()
     t.eq(c:programs("sh")[1].arguments, "a-2024-01-01T13:00:00Z {other}")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("drops a finished record immediately when the history is full", function(mode)
+  t.it("deletes the record of a finished run immediately when the history is full", function(mode)
     local jobs = { { name = "a", schedule = "* * * * *", history = 1, overlap = "queue" } }
     local c <close> = cron.cluster(mode, jobs)
     c:program("job", { run_ms = 1.5 * MINUTE })
@@ -154,7 +154,7 @@ t.describe("cron, after a period without a leader,", function()
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("runs all missed slots sequentially with run_all", function(mode)
+  t.it("runs all missed slots sequentially with missed = run_all", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "run_all" })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 ok", "13:00 ok", "13:30 ok", "14:00 ok", "14:30 ok",
       "15:00 ok" })
@@ -163,7 +163,7 @@ t.describe("cron, after a period without a leader,", function()
     for i = 2, 7 do t.ge(runs[i].started_ms, runs[i - 1].ended_ms) end
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("runs no missed slot with skip", function(mode)
+  t.it("does not run missed slots with missed = skip", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "skip" })
     t.eq(cron.states(c, "a")[7], "15:00 missed")
     t.eq(#c:programs "job", 1)
@@ -383,7 +383,7 @@ t.describe("cron, when the leader cannot claim a slot,", function()
 end)
 
 t.describe("cron and clocks", function()
-  t.it("leaders whose clocks are an hour apart start no slot twice", function(mode)
+  t.it("no slot is started twice by leaders whose clocks are an hour apart", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all",
       overlap = "queue" } })
     c:program("job", { run_ms = 1000 })
@@ -439,7 +439,7 @@ t.describe("cron and clocks", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("a slot run while the clock was ahead is not repeated after its record is trimmed", function(mode)
+  t.it("a slot that ran while the clock was ahead is not repeated after its record is trimmed", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
@@ -450,10 +450,10 @@ t.describe("cron and clocks", function()
     cron.set_clocks(c, "2024-01-01 12:10")
     c:run_for(40 * MINUTE)
     cron.check_starts(c, 0)
-    t.ge(#c:programs "job", 43) -- Slots skipped by the jump run when they come due.
+    t.ge(#c:programs "job", 43) -- Slots that the clock step skipped still run when they are due.
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("repeated clock steps repeat no slot and keep the job record bounded", function(mode)
+  t.it("after many clock steps, no slot has run twice and the job record is still bounded", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     c:start()
@@ -492,7 +492,7 @@ t.describe("cron and clocks", function()
     end
   end
 
-  t.it("jobs continue without repeats across leaders whose clocks are years apart", function(mode)
+  t.it("jobs keep running and no slot is repeated when leaders' clocks are years apart", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
@@ -536,7 +536,7 @@ t.describe("cron and clocks", function()
       c:start()
       c:run_for(4 * HOUR)
       t.eq(cron.states(c, "a"), states)
-      t.eq(#cron.runs(c, "b"), 4) -- An hourly job follows elapsed time.
+      t.eq(#cron.runs(c, "b"), 4) -- An hourly job runs once per elapsed hour.
     end
   end, { modes = SIM, timeout_ms = DAY })
 end)
@@ -593,7 +593,7 @@ t.describe("cron configuration", function()
     t.eq(#c:programs "job", before + 10)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("a changed schedule starts from now, and a removed job keeps its history", function(mode)
+  t.it("a changed schedule applies only to future slots, and a removed job keeps its history", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
     c:program("job", { run_ms = 10 })
     cron.set_clocks(c, "2024-01-01 12:05")

@@ -11,7 +11,7 @@ local OPTIONS = { seeds = 2, timeout_ms = 600000 }
 
 local function start(script, config, programs)
   local c = t.cluster { n = 3, scripts = { "bundled:" .. script }, config = config,
-    limits = { segment_bytes = 65536 } } -- A full disk is noticed when the next segment is needed.
+    limits = { segment_bytes = 65536 } } -- A full disk is detected when the next segment is needed.
   for name, behavior in pairs(programs) do c:program(name, behavior) end
   c:start()
   c:wait_leader()
@@ -200,7 +200,7 @@ t.describe("a cron run", function()
     t.gt(metric(c, old, 'cron_last_success_timestamp_seconds{app="cron",name="a"}'), 0)
   end, OPTIONS)
 
-  t.it("that fails triggers one notification, and so does its recovery", function()
+  t.it("that fails triggers one notification, and the job's recovery triggers another", function()
     local c <close> = t.cluster { n = 3, scripts = {
       { script = "bundled:cron", config = { jobs = { job "a" } } },
       { script = "bundled:notify", config = { argv = { "page" }, events = { "health_change" } } },
@@ -218,7 +218,7 @@ t.describe("a cron run", function()
     end
   end, OPTIONS)
 
-  t.it("that no leader would start is reported", function()
+  t.it("is reported as unscheduled if the leader is not running cron", function()
     local c <close> = start("cron", { jobs = { job "a" } }, {})
     local follower = unload_leader(c)
     wait_problem(c, follower, "cron/a/scheduler", "job a is not being scheduled")
@@ -232,7 +232,7 @@ t.describe("a worker", function()
     return { name = name, argv = { name, argument }, sticky = sticky, restart_ms = 100, give_up_after = 3 }
   end
 
-  t.it("that is sticky stays through pauses and transfers, and moves when its node fails", function()
+  t.it("that is sticky stays on its node during pauses and transfers, and moves if the node fails", function()
     local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { stop_ms = 100 } })
     local node = singleton.wait_for(c, "a").node
     disturb(c, node)
@@ -274,11 +274,11 @@ t.describe("a worker", function()
       t.eq({ #runs, runs[1].code }, { 2, 0 })
       t.ne(runs[2].node, node)
       c:run_for(6000)
-      t.eq(find_problem(c, node, "worker/a"), nil, "a report based on the node's outdated record")
+      t.eq(find_problem(c, node, "worker/a"), nil, "no problem is reported from the node's outdated record")
     end, OPTIONS)
   end
 
-  t.it("is changed node by node without overlapping itself or restarting the others", function()
+  t.it("is reconfigured node by node without overlapping runs or restarts of other workers", function()
     local function config(changed) return { workers = { worker "a", worker("b", true), changed } } end
     local c <close> = start("worker", config(worker "w"), { a = {}, b = {}, w = { stop_ms = 500 } })
     for version, sticky in ipairs { false, true, true, false, true, false } do
@@ -295,11 +295,11 @@ t.describe("a worker", function()
     t.eq({ #c:programs "a", #c:programs "b" }, { 1, 1 })
   end, OPTIONS)
 
-  t.it("whose record wrongly says that it is running is reported", function()
+  t.it("is reported as not running even if its stale record shows it as running", function()
     local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
     local node, running = singleton.wait_for(c, "a").node, 'worker_running{app="worker",name="a"}'
     c:run_until(function() return metric(c, node, running) == 1 end, 10000, "the metric")
-    c:isolate(node) -- The node can neither update the record nor see its successor's.
+    c:isolate(node) -- The node can neither update the record nor read the new leader's record.
     wait_problem(c, node, "worker/a", "worker a is not running")
     t.eq(metric(c, node, running), 0)
     c:connect(node)
@@ -325,7 +325,7 @@ t.describe("a task", function()
     t.eq({ task().state, #c:programs "a" }, { "done", 1 })
   end, OPTIONS)
 
-  t.it("is not left on a node with a hung disk, which gets tasks again after it recovers", function()
+  t.it("is moved off a node with a hung disk, and the node receives tasks again after recovery", function()
     local c <close> = start("tasks", config, { a = { run_ms = 100 } })
     c:run_for(2000)
     t.ok(c:transfer(1))

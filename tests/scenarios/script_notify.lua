@@ -1,4 +1,4 @@
--- The bundled notify script delivers each cluster event until the receiver accepts it.
+-- The bundled notify script retries the delivery of each cluster event until the receiver accepts it.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 
@@ -90,7 +90,7 @@ t.describe("a notification accepted just before the lease expires", function()
     local term = leader:term()
     t.ok(c:add(4, { voter = false }))
     c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first notification")
-    c:isolate(leader.id) -- The response arrives, but the acceptance cannot commit.
+    c:isolate(leader.id) -- The response arrives, but the delivery record cannot be committed.
     c:run_for(2850) -- The lease expires early to allow for drift; no election starts before 2950 ms.
     for id = 1, 3 do
       if id ~= leader.id then c:disk(id, "slow", { ms = 200 }) end
@@ -120,7 +120,7 @@ t.describe("a leader that loses its quorum", function()
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("is reported by the survivor if a majority crashes", function(mode)
+  t.it("is reported by the surviving node if a majority crashes", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
@@ -196,7 +196,7 @@ t.describe("membership changes", function()
 end)
 
 t.describe("a burst of events", function()
-  t.it("is rate limited, and the excess is summarized", function()
+  t.it("is rate limited, and the excess events are summarized", function()
     local c <close> = notices.cluster("sim",
       config { rate_limit = 3, window_ms = 40000, events = { "leader_elected" } })
     c:http_server(notices.URL)
@@ -426,7 +426,7 @@ t.describe("a command that crashes the leader", function()
 end)
 
 t.describe("a custom prefix", function()
-  t.it("is protected before the first event is stored", function(mode)
+  t.it("is write-protected before the first event is stored", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" }, prefix = "alerts" })
     c:http_server(notices.URL, {})
     c:start()

@@ -24,7 +24,7 @@ local function send(node, method, age, opts)
 end
 
 t.describe("a request to any node", function()
-  t.it("succeeds once stored on a majority and eventually reaches every node", function(mode)
+  t.it("succeeds once it is stored on a majority, and eventually reaches every node", function(mode)
     local c <close> = cluster(mode)
     for id = 1, 3 do
       for _, method in ipairs { "GET", "POST" } do

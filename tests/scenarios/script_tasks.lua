@@ -17,7 +17,7 @@ t.describe("tasks", function()
     for _, run in ipairs(runs) do t.ne(run.node, leader.id, "followers are preferred") end
   end, { seeds = 4, modes = { "sim" } })
 
-  t.it("finish when the state quota is exhausted, but cannot be submitted", function(mode)
+  t.it("still finish when the state quota is exhausted, but new ones are rejected", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     c:program("verbose", { run_ms = 1000, stdout = ("x"):rep(3000) })
@@ -43,7 +43,7 @@ t.describe("tasks", function()
     c:run_until(function() return tasks.count(c, "done") == 6 end, 10000, "all are done")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("run on a node with the required label, even if it is the leader", function(mode)
+  t.it("run on a node with the required label, even if that node is the leader", function(mode)
     local c <close> = tasks.cluster(mode, { nodes = { n2 = { labels = { "gpu" } } } })
     tasks.start(c)
     for round = 1, 2 do
@@ -131,7 +131,7 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode)
     c:set_wall(nil, 1700000000000)
     local leader = tasks.start(c)
-    c:set_wall(leader.id, 1700000000000 - 3600000) -- The followers' clocks set the retry time.
+    c:set_wall(leader.id, 1700000000000 - 3600000) -- The retry time is computed from the followers' clocks.
     tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
   end, { seeds = 3, modes = { "sim" } })
 
@@ -189,7 +189,8 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     for retries = 0, 2 do
-      for _, how in ipairs { {}, { auto_restart = true } } do -- detected by the leader, or on restart
+      -- The crash is detected either by the leader or when the node restarts.
+      for _, how in ipairs { {}, { auto_restart = true } } do
         local before = #c:programs("hangs")
         local id = tasks.submit(c, { argv = { "hangs" }, retries = retries })
         c:run_until(function()

@@ -1,11 +1,11 @@
--- bundled:vip with the default timeouts, against a model of `ip` and the kernel.
+-- Tests bundled:vip with the default timeouts against a model of `ip` and the kernel.
 local t = require "moonkeeper.test"
 
 t.requires "sim" -- for c:program()
 
 local OPTIONS = { seeds = 3, timeout_ms = 300000 }
 local A, B = "10.0.0.100", "2001:db8::100"
-local LATE_MS = 1100 -- The kernel removes an expired address at most this late.
+local LATE_MS = 1100 -- Maximum delay before the kernel removes an expired address.
 
 local function entry(address, settings)
   settings = settings or {}
@@ -57,7 +57,8 @@ function Network:count_periods(address)
   local count, previous = 0, nil
   for _, period in ipairs(self.periods) do
     if period.address == address then
-      t.le(previous and previous.until_ms or 0, period.from_ms, "the previous holder has lost " .. address)
+      t.le(previous and previous.until_ms or 0, period.from_ms,
+        "the previous holder no longer has " .. address)
       count, previous = count + 1, period
     end
   end
@@ -95,7 +96,7 @@ local function new_network(addresses)
   return net
 end
 
--- Returns a network in which n1 holds A, and n2 is next.
+-- Returns a network in which n1 holds A, and n2 is the next preferred node.
 local function start(settings, other)
   settings = settings or {}
   settings.prefer = { "n1", "n2" }
@@ -125,7 +126,7 @@ t.describe("vip", function()
   end
 
   for _, fault in ipairs { "pause", "isolate" } do
-    t.it("expires in the kernel before the lease if the removal fails: " .. fault, function()
+    t.it("is expired by the kernel before the lease ends if its removal fails: " .. fault, function()
       local net <close>, c = start()
       net.failing[1], net.late_ms = "flush", LATE_MS
       t.ok(c:transfer(2))
@@ -138,7 +139,7 @@ t.describe("vip", function()
     end, OPTIONS)
   end
 
-  t.it("stays through elections, a stalled disk and 2 s without a quorum", function()
+  t.it("stays on its node during elections, a stalled disk and 2 s without a quorum", function()
     local net <close>, c = start()
     t.ok(c:transfer(2))
     c:crash(2, { host = true })
@@ -161,7 +162,7 @@ t.describe("vip", function()
     t.ok(net:find(A, 1))
   end, OPTIONS)
 
-  t.it("is withdrawn without a quorum", function()
+  t.it("is withdrawn when the quorum is lost", function()
     local net <close>, c = start()
     c:partition({ 1 }, { 2 }, { 3 })
     c:run_for(8000)
@@ -195,7 +196,7 @@ t.describe("vip", function()
     end, OPTIONS)
   end
 
-  t.it("removes a stale address without a quorum", function()
+  t.it("removes a stale address even if there is no quorum", function()
     local net <close> = new_network { entry(B) }
     net:assign(3, B, math.huge)
     t.ok(net.c:start(3))

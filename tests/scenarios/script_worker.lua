@@ -75,7 +75,7 @@ t.describe("worker", function()
     t.le(at[9] - at[8] - 600, 160)
   end)
 
-  t.it("moves leadership away from a host on which it keeps failing", function()
+  t.it("transfers leadership away from a host on which the program keeps failing", function()
     local c <close> = cluster { restart_ms = 100, give_up_after = 3 }
     c:program("web")
     c:start()
@@ -149,7 +149,7 @@ t.describe("worker", function()
     return #killed
   end
 
-  t.it("is disabled after crashing leaders, until its record is deleted", function()
+  t.it("is disabled after it crashes several leaders, until its record is deleted", function()
     local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = {
       avoid_ms = 300000, workers = { { name = "good", argv = { "good" } },
         { name = "poison", argv = { "poison" } } } } }
@@ -187,7 +187,7 @@ t.describe("worker", function()
     singleton.wait_for(c, "fixed")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("is resumed when a node that seemed to have crashed answers again", function()
+  t.it("is resumed when a node that appeared to have crashed responds again", function()
     local c <close> = cluster { give_up_after = 1 }
     c:program("web")
     c:start()
@@ -199,7 +199,7 @@ t.describe("worker", function()
     c:run_until(function() return #c:programs("web") == 2 end, 3000, "the next attempt")
   end)
 
-  t.it("moves after exits that follow an attempt lost to a pause", function()
+  t.it("moves to another node if it fails after a pause interrupted the previous attempt", function()
     local c <close> = cluster { give_up_after = 1 }
     c:program("web")
     c:start()

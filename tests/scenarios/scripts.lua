@@ -34,7 +34,7 @@ t.describe("scripts in a cluster", function()
     return function() return took_ms end
   end
 
-  t.it("a node elected during shutdown starts no leader work and transfers leadership", function(mode)
+  t.it("a node elected during shutdown transfers leadership without starting leader-only work", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/slow_shutdown.lua" } }
     c:start()
     local follower = c:wait_leader().id % 3 + 1
@@ -111,7 +111,7 @@ t.describe("scripts in a cluster", function()
     local first = c:wait_leader()
     local before
     c:run_until(function()
-      before = value(c, "terms") -- A loaded host may have had more than one election.
+      before = value(c, "terms") -- On a heavily loaded host, there may have been more than one election.
       return before and before >= 1
     end, 10000, "the first increment")
     c:crash(first.id)

@@ -31,12 +31,13 @@ local function make_leader(c, id)
   c:run_for(100)
 end
 
--- Waits for a run and checks that its predecessor had stopped and was cleaned up.
+-- Waits for a run and checks that the previous run had stopped and been cleaned up before the new one
+-- started.
 local function expect_takeover(c, number, timeout_ms)
   local new, old, undo = wait_for_run(c, number, timeout_ms), c:programs("work")[number - 1], nil
   for _, run in ipairs(c:programs "undo") do undo = run.arguments == old.arguments and run or undo end
-  t.le(t.ok(old.ended_ms), t.ok(undo, "the cleanup ran").started_ms, "cleanup follows the work")
-  t.le(t.ok(undo.ended_ms), new.started_ms, "the next holder follows the cleanup")
+  t.le(t.ok(old.ended_ms), t.ok(undo, "the cleanup ran").started_ms, "the cleanup starts after the work ends")
+  t.le(t.ok(undo.ended_ms), new.started_ms, "the next holder starts after the cleanup")
   t.gt(tonumber(new.arguments), tonumber(old.arguments), "tokens increase")
   return new.node
 end
@@ -53,7 +54,7 @@ local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value
 t.describe("singleton", function()
   for _, fault in ipairs { "crash", "stop" } do
     for offset, role in ipairs { "leader", "follower" } do
-      t.it(("moves at once after a %s of a %s"):format(fault, role), function()
+      t.it(("fails over immediately after a %s of the %s that holds it"):format(fault, role), function()
         local c <close>, holder = start_service()
         make_leader(c, (holder + offset - 2) % 3 + 1)
         local since_ms = c:now_ms()
@@ -82,7 +83,7 @@ t.describe("singleton", function()
     end, SEEDS)
   end
 
-  t.it("continues through elections, pauses and faults of its own disk", function()
+  t.it("keeps running during elections, pauses and disk faults on its node", function()
     local c <close>, holder = start_service()
     for _, leader in ipairs { holder, holder % 3 + 1 } do
       for _, disk in ipairs { "stall", "full" } do
@@ -119,13 +120,13 @@ t.describe("singleton", function()
     expect_takeover(c, 2, 5000)
   end, SEEDS)
 
-  t.it("restarts at once in a cluster of one node", function()
+  t.it("restarts immediately in a single-node cluster", function()
     local c <close> = start_service(nil, 1)
     c:crash(1, { auto_restart = true })
     expect_takeover(c, 2, 2000)
   end, SEEDS)
 
-  t.it("waits for the TTL after a restart without an exit proof", function()
+  t.it("waits for the TTL to expire if its node restarts without an exit proof", function()
     local c <close>, holder = start_service()
     c:crash(holder, { host = true })
     c:restart(holder)
@@ -134,7 +135,7 @@ t.describe("singleton", function()
     wait_for_run(c, 2, 5000)
   end, SEEDS)
 
-  t.it("follows health and preference, and reports when it runs nowhere", function()
+  t.it("is placed by health and node preference, and is reported when no node runs it", function()
     local c <close>, holder = start_service { checks = true, options = { prefer = { "n3", "n1" } } }
     t.eq(holder, 3)
     set(c, "sick/n3", "fail")
@@ -187,7 +188,7 @@ t.describe("singleton", function()
     t.ok(has_problem(c, 1, "service error"))
   end, SEEDS)
 
-  t.it("stop waits for the grace period and for cleanup in reverse order", function()
+  t.it("stop() waits for the grace period and runs cleanup commands in reverse order", function()
     local c <close> = new_cluster()
     c:program("work", { ignores_stop = true })
     t.ok(c:node(1):eval [[
@@ -213,7 +214,7 @@ t.describe("singleton", function()
     end
   end, SEEDS)
 
-  t.it("rejects settings that do not fit in the TTL", function()
+  t.it("rejects timeouts that do not fit within the TTL", function()
     local c <close> = new_cluster { n = 1 }
     local function failure(source) return tostring(select(2, c:node(1):eval(source))) end
     t.match(failure "mk.singleton('a', print, { ttl_ms = 2000, grace_ms = 2000 })", "do not fit")
@@ -239,7 +240,7 @@ t.describe("early release", function()
     return c:node(id):eval "mk.lock.acquire('a', { timeout_ms = 200 }) ~= nil"
   end
 
-  t.it("a shutdown runs the deferred functions under a lock", function()
+  t.it("a shutdown runs the deferred functions of a lock holder", function()
     local c <close> = new_cluster()
     hold_lock(c, 1)
     c:stop(1)
@@ -260,7 +261,7 @@ t.describe("early release", function()
     t.ok(is_lock_free(c, 2))
   end, SEEDS)
 
-  t.it("failed cleanup after a crash delays only its own lease", function()
+  t.it("a failed cleanup after a crash delays the release of only the affected lease", function()
     local c <close>, holder = start_service()
     make_leader(c, holder)
     hold_lock(c, holder)
@@ -277,17 +278,18 @@ t.describe("early release", function()
   end, SEEDS)
 
   for _, recovers in ipairs { true, false } do
-    t.it("failed cleanup keeps the lease until " .. (recovers and "a retry works" or "it expires"), function()
-      local c <close>, holder = start_service { checks = true }
-      c:program("undo", { run_ms = 5, code = 3 })
-      set(c, "sick/n" .. holder, "fail")
-      c:run_for(4000)
-      t.ok(has_problem(c, holder, "failed: exit status 3"))
-      if recovers then c:program("undo", { run_ms = 5 }) end
-      expect_takeover(c, 2, recovers and 1000 or 9000)
-      t.ok(recovers or c:now_ms() - c:programs("undo")[1].started_ms > 8900, "the lease expired")
-      c:run_for(500)
-      t.eq(has_problem(c, holder, "cleanup command"), not recovers)
-    end, SEEDS)
+    t.it("failed cleanup keeps the lease until " .. (recovers and "a retry succeeds" or "it expires"),
+      function()
+        local c <close>, holder = start_service { checks = true }
+        c:program("undo", { run_ms = 5, code = 3 })
+        set(c, "sick/n" .. holder, "fail")
+        c:run_for(4000)
+        t.ok(has_problem(c, holder, "failed: exit status 3"))
+        if recovers then c:program("undo", { run_ms = 5 }) end
+        expect_takeover(c, 2, recovers and 1000 or 9000)
+        t.ok(recovers or c:now_ms() - c:programs("undo")[1].started_ms > 8900, "the lease expired")
+        c:run_for(500)
+        t.eq(has_problem(c, holder, "cleanup command"), not recovers)
+      end, SEEDS)
   end
 end)

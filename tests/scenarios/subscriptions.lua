@@ -98,7 +98,7 @@ t.describe("a subscription", function()
     t.eq(problem_codes(c), {})
   end, SIM)
 
-  t.it("accepts the handler's own writes when it is full", function()
+  t.it("accepts the handler's own writes even when the backlog is full", function()
     local c <close> = start_subscriber { max_bytes = 200 }
     t.ok(set(c, "o/a", "echo"))
     t.err("quota_exceeded", set(c, "o/b"))
@@ -106,7 +106,7 @@ t.describe("a subscription", function()
     t.ok(set(c, "o/b"))
   end, SIM)
 
-  t.it("reports dropped changes as a gap at their position", function()
+  t.it("reports dropped changes as a gap at the position where they were dropped", function()
     local c <close> = start_subscriber { max_bytes = 200, on_full = "drop", batch = 1 }
     for _, key in ipairs { "o/a", "o/b", "o/c" } do t.ok(set(c, key)) end
     t.ok(c:propose("kv", "delete", { key = "o/b" }))
@@ -125,7 +125,7 @@ t.describe("a subscription", function()
     t.eq(drain(c)[1][1].err, "too_large")
   end, { modes = { "sim" } })
 
-  t.it("stays deleted until it is created again", function()
+  t.it("is not recreated automatically after it is deleted", function()
     local c <close> = start_subscriber { retry_max_ms = 500 }
     t.ok(set(c, "o/a"))
     t.ok(c:propose("kv", "unsubscribe", { name = "orders" }))
@@ -137,7 +137,7 @@ t.describe("a subscription", function()
     t.eq(summarize(drain(c)), "+o/b")
   end, SIM)
 
-  t.it("covers a write that immediately follows the call", function()
+  t.it("includes a write made immediately after mk.kv.subscribe returns", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
     t.eq(t.ok(c:wait_leader():eval [[

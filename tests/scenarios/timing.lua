@@ -1,4 +1,5 @@
--- Tolerance of delays with the default timeouts, and elections that must not wait for a timeout.
+-- Tests that the default timeouts tolerate delays, and that certain elections start without waiting for
+-- a timeout.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -32,7 +33,7 @@ local function severity_of(node, code)
   end
 end
 
-t.it("a worker survives 400 ms pauses at a round trip of 200 ms", function()
+t.it("a worker survives 400 ms pauses with a round-trip time of 200 ms", function()
   local c <close> = worker_cluster { latency_ms = { 90, 110 } }
   local term = c:leader():term()
   for id = 1, 3 do
@@ -90,7 +91,7 @@ t.describe("a leader with a stalled disk", function()
   end, { seeds = 5 })
 end)
 
-t.it("disks that are slower than the election timeout still elect a leader", function()
+t.it("a leader is elected even if disk latency exceeds the election timeout", function()
   local c <close> = t.cluster {}
   c:start()
   local leader = c:wait_leader()
@@ -100,7 +101,7 @@ t.it("disks that are slower than the election timeout still elect a leader", fun
   write(c:wait_leader(30000), 20000)
 end, { seeds = 10 })
 
-t.describe("status warns when half of the margin is used", function()
+t.describe("status warns when half of the timing margin is consumed", function()
   t.it("by round trips", function()
     local c <close> = t.cluster { latency_ms = { 190, 200 } }
     c:start()

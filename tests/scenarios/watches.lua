@@ -41,7 +41,7 @@ t.describe("watches", function()
     t.eq(result, { "small/x", "too_large", false })
   end, { modes = { "sim" } })
 
-  t.it("a failure of the shared task is reported, and new watches work", function(mode)
+  t.it("a failure of the task shared by all watches is reported, and new watches still work", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:allow_errors "injected"
     c:start()
@@ -109,14 +109,14 @@ t.describe("watches", function()
     t.eq(seen, { gap = 1, set = 128, synced = 1 })
   end, { modes = { "sim" } })
 
-  t.it("a backlog larger than the memory limit becomes a gap and a full listing", function(mode)
+  t.it("a backlog larger than the memory limit is replaced by a gap event and a full listing", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     t.ok(c:wait_leader():propose("mk.quota", "set", { bytes = 256 << 20 }))
     local seen = t.ok(c:wait_leader():eval([[
       local seen = { set = 0 }
       local changes <close> = mk.kv.watch("w/")
-      for i = 1, 100 do assert(mk.kv.set("w/" .. i, ("x"):rep(900000))) end -- an application has 64 MB
+      for i = 1, 100 do assert(mk.kv.set("w/" .. i, ("x"):rep(900000))) end -- the memory limit is 64 MB
       for ev in changes do
         seen[ev.type] = (seen[ev.type] or 0) + 1
         if ev.type == "synced" then return seen end
@@ -299,7 +299,7 @@ t.describe("watches", function()
     return ends
   ]], { want = { "canceled", "returned", "killed" } }), { modes = { "sim" } })
 
-  t.it("a watch from an earlier index causes no duplicates on other watches", eval_test([[
+  t.it("a watch that starts at an earlier index causes no duplicate events on other watches", eval_test([[
     local now <close> = mk.kv.watch("w/")
     local first = assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
       { op = "set", key = "w/b", value = 1 } })
@@ -373,7 +373,7 @@ t.describe("watches", function()
     return { synced, count > 3, stale }
   ]], { keys = 30000, want = { true, true, 0 } }), { modes = { "sim" }, seeds = 3 })
 
-  t.it("10,000 watches can start concurrently with an initial listing", eval_test([[
+  t.it("10,000 watches that request an initial listing can start concurrently", eval_test([[
     local synced, seen, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
       mk.task.spawn(function()

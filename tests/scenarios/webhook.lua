@@ -21,7 +21,7 @@ local function elections(c)
 end
 
 t.describe("webhook.lua", function()
-  t.it("posts each election once when the receiver accepts it", function(mode)
+  t.it("posts one notification per election if the receiver accepts it", function(mode)
     local c <close> = cluster(mode)
     c:http_server(URL, { status = 204, latency_ms = { 1, 20 } })
     c:start()

@@ -114,7 +114,8 @@ function t.fail(message) end
 ---@field mode t.Mode
 local Cluster = {}
 
----Creates a cluster without starting it. Declare it with <close> to stop and check it on exit.
+---Creates a cluster without starting it. Declare it with <close> to stop it and check its invariants at
+---the end of the block.
 ---@async
 ---@param options t.ClusterOptions?
 ---@return t.Cluster
@@ -281,14 +282,14 @@ function Cluster:disk(id, kind, opts) end
 ---@alias t.HttpRequest {method: string, url: string, path: string, headers: table<string, string>, body: string}
 ---@alias t.HttpResponse {status: integer?, headers: table<string, string>?, body: string?}
 
----Defines a simulated program for mk.exec. A function is called in a new task whenever the program
----starts; argv[1] is the program name.
+---Defines a simulated program for mk.exec. If `behavior` is a function, it is called in a new task
+---whenever the program starts; argv[1] is the program name.
 ---@async
 ---@param name string
 ---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[]): t.ProgramResult?
----@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Valid only after a function.
+---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Only if `behavior` is a function.
 function Cluster:program(name, behavior, opts) end
----Returns the simulated program runs in start order.
+---Returns the runs of simulated programs in the order in which they started.
 ---@async
 ---@param name string?
 ---@return t.Run[]
@@ -299,8 +300,8 @@ function Cluster:programs(name) end
 ---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
 ---A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
 ---of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
----A function is called in a new task for each request that the server processes.
----@param opts table? After a function: latency_ms, failure_rate, down and blocked_nodes.
+---If `behavior` is a function, it is called in a new task for each request that the server processes.
+---@param opts table? Only if `behavior` is a function: latency_ms, failure_rate, down and blocked_nodes.
 function Cluster:http_server(url, behavior, opts) end
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
 ---and `delivered` is true if the response reached a client that was still waiting.
@@ -313,8 +314,9 @@ function Cluster:now_ms() end
 ---@async
 ---@param ms number
 function Cluster:run_for(ms) end
----Runs until pred returns a true value and returns that value. Fails the test on timeout. The
----polling interval is 1 ms (20 ms in real mode) or 0.1% of the elapsed wait, whichever is longer.
+---Runs the cluster until pred returns a true value, and then returns that value. Fails the test on
+---timeout. The polling interval is 1 ms (20 ms in real mode) or 0.1% of the elapsed wait, whichever is
+---longer.
 ---@async
 ---@generic T
 ---@param pred fun(): T?
@@ -360,7 +362,7 @@ function Cluster:submit(bytes, opts) end
 ---@return integer, string?
 function Cluster:committed(index) end
 
----Starts a spare, adds it as a learner, and promotes it once it has caught up.
+---Starts a spare node, adds it as a learner, and promotes it once it has caught up.
 ---@async
 ---@param id integer
 ---@param opts { timeout_ms: number?, voter: boolean? }? Default timeout: 5000 per change. voter = false skips promotion.

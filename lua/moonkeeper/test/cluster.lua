@@ -31,7 +31,7 @@ local function must(...)
 end
 
 -- Sleeps between polls. The interval grows to 0.1% of the elapsed wait, so that waiting for a
--- simulated week stays cheap.
+-- simulated week takes little CPU time.
 local function poll_delay(c, start_ms)
   core.sleep(math.max(c.poll_ms, (core.now_ms() - start_ms) // 1000))
 end
@@ -193,7 +193,7 @@ function Cluster:partition(...)
   end
 end
 
--- Removes all cuts, delays and drop rules.
+-- Restores all disconnected links and removes all delay and drop rules.
 function Cluster:heal()
   self.isolated, self.cuts = {}, {}
   must("cluster_heal", self.number)
@@ -246,7 +246,7 @@ end
 
 -- Mocks -------------------------------------------------------------------------------------------
 
--- Returns a copy of the options of a mock. If its behavior is a function, also returns a handler ID.
+-- Returns a copy of a mock's options. If `behavior` is a function, also returns a handler ID.
 local function prepare_mock(c, method, behavior, opts, handle)
   local given, has_handler = {}, type(behavior) == "function"
   if has_handler then
@@ -270,7 +270,7 @@ function Cluster:program(name, behavior, opts)
   try("cluster_program", self.number, name, given, handler)
 end
 
--- Returns the simulated program runs in start order, optionally filtered by name.
+-- Returns the runs of simulated programs in the order in which they started, optionally filtered by name.
 function Cluster:programs(name)
   local runs = {}
   for _, run in ipairs(try("cluster_programs", self.number)) do
@@ -419,7 +419,8 @@ function Cluster:submit(bytes, opts)
   return nil, err or core.error("not_leader", "there is no leader")
 end
 
--- Returns the number of running nodes that have applied an entry, and its submitted payload.
+-- Returns the number of running nodes that have applied an entry, and the payload that was submitted
+-- for the entry.
 function Cluster:committed(index)
   local count, bytes = 0, nil
   for _, node in ipairs(self.members) do
@@ -444,7 +445,7 @@ local function change_members(c, method, opts, ...)
   return try("node_call", c.number, leader.id, method, params)
 end
 
--- Starts a spare if necessary, adds it as a learner, and promotes it unless opts.voter is false.
+-- Starts a spare node if necessary, adds it as a learner, and promotes it unless opts.voter is false.
 function Cluster:add(id, opts)
   check.options("add", opts)
   local node = self:node(id)
@@ -562,7 +563,7 @@ end
 
 function Node:reload(opts) return self.cluster:reload(self.id, opts) end
 
--- Runs Lua source on the node and restores nils and error objects in its results.
+-- Runs Lua source on the node and returns its results, preserving nil values and error objects.
 function Node:eval(source, ...)
   local results, err = control(self, "eval", source, ...)
   if not results then return nil, err end

@@ -11,14 +11,16 @@ function mocks.register(c, fn)
   return #handlers
 end
 
--- A handler can be waiting when its cluster is closed, which makes its remaining requests fail.
+-- If a cluster is closed while a handler is waiting, the handler's remaining requests fail. Such errors
+-- are ignored.
 local function run_handler(id, number, node_id, input)
   local c = handlers[id].cluster
   local ok, err = pcall(handlers[id].fn, c:node(node_id), input, number)
   if not ok and not c.closed then error(err, 0) end
 end
 
--- Runs each call as a task in the enclosing scope, so that an error fails the test. Does not return.
+-- Runs each call to a mock as a task in the enclosing scope, so that an error fails the test. Does not
+-- return.
 function mocks.serve()
   while true do
     for _, call in ipairs(assert(core.request "mock_calls")) do

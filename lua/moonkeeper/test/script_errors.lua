@@ -1,5 +1,5 @@
--- Fails a test in which a script raised an uncaught error that the test did not allow. The verdict is
--- applied after the test has ended, so pcall cannot suppress it.
+-- Fails a test in which a script raised an uncaught error that the test did not allow. The failure is
+-- recorded after the test has ended, so pcall cannot suppress it.
 local core = require "moonkeeper.core"
 
 local script_errors = {}
@@ -39,8 +39,8 @@ local function describe(event)
     event.time_ms / 1000, event.where, event.message, event.traceback ~= "" and event.traceback .. "\n" or "")
 end
 
--- Returns the final report of a test. A failed test keeps its own message in addition to the error,
--- which is often the cause.
+-- Returns the final report of a test. If the test has already failed, the report contains both the
+-- original failure message and the script error, which often caused the failure.
 function script_errors.amend(report)
   for _, c in ipairs(clusters) do
     if not c.closed then script_errors.collect(c) end

@@ -1,6 +1,6 @@
--- The cron script under random faults. A slot never starts more often than its retries allow and is
--- skipped only by policy. Each process has its slot as an argument, so the simulator's records
--- identify every start.
+-- The cron script under random faults. A slot is never started more often than the retry limit allows,
+-- and is skipped only as the configured policy requires. Each process receives its slot as an argument, so
+-- the simulator's records identify every start.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local cron = require "lib.cron"
@@ -9,7 +9,7 @@ local singleton = require "lib.singleton"
 -- Checks that the run records cover consecutive slots and match the processes that were started.
 -- Returns the number of records.
 local function check_runs(c, name, runs, retries, policy)
-  local starts, refunded = {}, {} -- refunded: attempts refunded after a shutdown
+  local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
   for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
   for _, run in ipairs(singleton.check(c, name)) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"

@@ -34,7 +34,7 @@ local function has_successful_run(runs)
 end
 
 t.describe("tasks under random faults", function()
-  t.it("all complete, and runs of an exclusive task never overlap", function(mode)
+  t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 4, rebalance_ms = 2000, lock_ms = 2000,
       move_after_ms = 100 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })

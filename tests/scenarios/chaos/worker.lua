@@ -5,7 +5,7 @@ local chaos = require "lib.chaos"
 local singleton = require "lib.singleton"
 
 t.describe("a leader-only worker under random faults", function()
-  t.it("is exclusive and eventually runs", function(mode)
+  t.it("never runs on two nodes at once and eventually starts", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, scripts = { "tests/scenarios/scripts/worker.lua" } }
     local stubborn = math.random(3) == 1
     c:program("worker", { ignores_stop = stubborn, stop_ms = not stubborn and 400 or nil })
@@ -15,7 +15,7 @@ t.describe("a leader-only worker under random faults", function()
     singleton.check(c, "worker")
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
-  t.it("is exclusive and eventually runs under the bundled worker script", function(mode)
+  t.it("never runs on two nodes at once and eventually starts with bundled:worker", function(mode)
     local workers = {
       { name = "a", argv = { "a" }, stop_ms = 300, restart_ms = 50, well_after_ms = 2000 },
       { name = "b", argv = { "b" }, stop_ms = 300, restart_ms = 50, restart_max_ms = 1000,
@@ -35,7 +35,7 @@ t.describe("a leader-only worker under random faults", function()
     end
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
-  t.it("is exclusive when a leader steps down before its lease expires", function(mode)
+  t.it("never runs on two nodes at once when a leader steps down before its lease expires", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false,
       scripts = { "tests/scenarios/scripts/worker.lua" } }
     c:program("worker", { ignores_stop = true })
@@ -58,7 +58,7 @@ t.describe("a leader-only worker under random faults", function()
     c:program("worker")
     c:start()
     local rounds = 0
-    repeat -- A single round misses the overlap for about 2 in 1,000 seeds.
+    repeat -- A single round fails to produce an overlap for about 2 in 1,000 seeds.
       rounds = rounds + 1
       chaos.run(c, { seconds = 60, faults = { "pause", "partition", "isolate" } })
     until rounds == 5 or singleton.overlap(c:programs("worker"))

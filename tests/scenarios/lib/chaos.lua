@@ -2,9 +2,9 @@
 --
 --   chaos.run(c, { seconds = 60 })
 --
--- The seed determines the fault schedule. Each node and the network have at most one active fault,
--- but any number of nodes can be faulty together. Clock drift stays within the 10% that leases
--- tolerate, so all lease guarantees must hold.
+-- The seed determines the fault schedule. At most one fault is active on each node and one on the
+-- network, but any number of nodes can be faulty at the same time. Clock drift stays within the 10%
+-- that leases tolerate, so all lease guarantees must hold.
 local mk = require "moonkeeper"
 
 local chaos = {}
@@ -60,7 +60,7 @@ local node_faults = {
     begin = function(c, id, random) c:skew(id, 0, random(-CLOCK_PPM_MAX, CLOCK_PPM_MAX)) end,
     finish = function(c, id) c:skew(id, 0, 0) end,
   },
-  transfer = { -- to this node, or to a node that the leader selects
+  transfer = { -- transfers leadership to this node or to a node that the leader selects
     begin = function(c, id, random) c:transfer(random(1, 3) > 1 and id or nil, { timeout_ms = 1000 }) end,
     finish = function() end,
   },
@@ -81,7 +81,7 @@ local network_faults = {
     local ids = shuffled(c, random)
     local first = random(1, c.n - 1)
     local left, right = table.move(ids, 1, first, 1, {}), table.move(ids, first + 1, c.n, 1, {})
-    if random(1, 3) == 1 then right[#right + 1] = left[1] end -- One node bridges both sides.
+    if random(1, 3) == 1 then right[#right + 1] = left[1] end -- One node is connected to both sides.
     c:partition(left, right)
   end,
   cut = function(c, random) -- one direction of a link, or of all links of a node

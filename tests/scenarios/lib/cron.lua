@@ -1,4 +1,4 @@
--- Helpers for cron tests: cluster setup, run records and checks of process starts.
+-- Helpers for cron tests: cluster setup, run records and checks on the processes that were started.
 local t = require "moonkeeper.test"
 
 local cron = { MINUTE = 60 * 1000, HOUR = 3600 * 1000, DAY = 24 * 3600 * 1000 }
@@ -64,7 +64,7 @@ function cron.settle(c, job, count, ms)
   end, ms or cron.HOUR, ("%d finished runs of %s"):format(count, job))
 end
 
--- Checks that no slot exceeded its retries and no attempt started twice. Returns the number of
+-- Checks that no slot exceeded its retry limit and no attempt started twice. Returns the number of
 -- starts per slot.
 function cron.check_starts(c, retries)
   local starts, attempts = {}, {}

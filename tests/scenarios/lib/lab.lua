@@ -1,5 +1,5 @@
 -- Helpers for the lab_*.lua scenarios, which replicate opaque commands. The scenarios are modeled
--- on the well-known test suite for student Raft implementations.
+-- on the Raft test suite of MIT's course 6.824 (Distributed Systems).
 local t = require "moonkeeper.test"
 
 local lab = {}
@@ -16,14 +16,14 @@ function lab.cluster(n, network, more)
     for key, value in pairs(given) do options[key] = value end
   end
   local c = t.cluster(options)
-  -- Independent delays reorder the requests.
+  -- Each request is delayed independently, which reorders the requests.
   if network == lab.unreliable then c:delay(nil, nil, 0, 26, { type = "requests" }) end
   c:start()
   return c
 end
 
 -- Delays two thirds of the replies by 200 + rand(0..rand(0..1999)) ms. The inner bound is chosen
--- once per link and call, so call this function repeatedly.
+-- once per link on each call, so call this function repeatedly.
 function lab.reorder_replies(c)
   for from = 1, c.n do
     for to = 1, c.n do

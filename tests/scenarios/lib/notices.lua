@@ -45,7 +45,8 @@ function notices.logged(c)
   return found
 end
 
--- Returns a map from event ID to the time at which a node first applied its acceptance.
+-- Returns a map from event ID to the time at which a node first applied the entry that marks the event
+-- as accepted.
 function notices.committed(c)
   local at = {}
   for _, request in ipairs(c:http_requests()) do
@@ -55,9 +56,9 @@ function notices.committed(c)
   return at
 end
 
--- Checks that a node never resends a notification under the same token after receiving its
--- acceptance, even if the acceptance could not commit. Do not use this check in tests that pause
--- nodes, because the task can then be canceled before it processes the response.
+-- Checks that a node never resends a notification under the same token after the receiver has
+-- acknowledged it, even if the delivery record could not be committed. Do not use this check in tests
+-- that pause nodes, because the task can then be canceled before it processes the response.
 function notices.check_no_resend(c)
   local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do
@@ -71,7 +72,7 @@ function notices.check_no_resend(c)
 end
 
 -- Checks that every stored event was delivered or summarized, and that none was resent after its
--- acceptance committed. late_ms is the maximum request latency. Returns the number of accepted
+-- delivery record was committed. late_ms is the maximum request latency. Returns the number of accepted
 -- events.
 function notices.check(c, late_ms)
   local logged = c:run_until(function()

@@ -80,7 +80,7 @@ function kinds.channel(out) write(out, "channel(at, %d, %d)", random(5), random(
 function kinds.every(out, rank) enclose(out, rank, "every(at, %d, %d, ", ms(20, 1000), random(3)) end
 function kinds.after(out, rank) enclose(out, rank, "after(at, %d, ", ms(1, 1000)) end
 
--- Handlers and hooks emit no calls or ticks, which would recurse forever.
+-- No calls or ticks are generated inside handlers and hooks, because they would cause infinite recursion.
 function kinds.call(out)
   if not out.in_handler then write(out, "call(at, %q, %q, %d)", "n" .. random(3), "ask", ms(10, 4000)) end
 end

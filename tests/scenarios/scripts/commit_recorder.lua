@@ -1,5 +1,5 @@
--- Records the generation that received each commit under seen/NODE/KEY, and duplicates under
--- twice/NODE/KEY.
+-- Records in seen/NODE/KEY which script generation received each commit. Duplicate deliveries are
+-- recorded in twice/NODE/KEY.
 local mk = require "moonkeeper"
 
 local seen = mk.metrics.counter("seen_total")

@@ -1,4 +1,4 @@
--- Stores the leader's ID and the number of hours that it has been leader in kv.
+-- Writes the leader's ID and the duration of its leadership, in hours, to the key-value store.
 local mk = require "moonkeeper"
 mk.while_leader("duty", function(lead)
   mk.kv.set("duty", mk.info().id)

@@ -1,4 +1,4 @@
--- Counts the events of two commit hooks: one starts at the next commit, and one replays the whole
+-- Counts the events received by two commit hooks: one starts at the next commit, and one replays the whole
 -- log.
 local mk = require "moonkeeper"
 

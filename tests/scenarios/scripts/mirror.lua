@@ -16,7 +16,8 @@ mk.task.spawn(function()
       last = math.max(last, ev.index)
     else
       if synced then
-        assert(ev.index >= last, "duplicate or reordered event") -- a transaction has one index
+        -- All changes in a transaction have the same index.
+        assert(ev.index >= last, "duplicate or reordered event")
         last = ev.index
       end
       collected[ev.key] = ev.type == "set" and ev.value or nil

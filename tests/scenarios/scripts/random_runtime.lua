@@ -3,7 +3,7 @@
 -- and blocks as arguments, and events report lock grants, block exits and violations.
 --
 -- The first argument of each operation, `at`, is its context: { locks, blocks }, plus the enclosing
--- scope and leadership, if any.
+-- scope and while_leader handle, if any.
 local mk = require "moonkeeper"
 local task = mk.task
 
@@ -67,7 +67,7 @@ local function check_canceled()
   end
 end
 
--- Runs a block and reports its exit. Its processes must have exited by then, unless this task was
+-- Runs a block and reports its exit. The block's processes must have exited by then, unless this task was
 -- canceled.
 local function block(at, more, call)
   more.block = unique()
@@ -156,7 +156,7 @@ function ops.channel(_, count, capacity)
   sender:cancel()
 end
 
--- A timer belongs to the enclosing scope or leadership and runs in that context. Other timers
+-- A timer created inside a scope or a while_leader block belongs to it and runs in its context. Other timers
 -- belong to the application; their number is capped because they could be created faster than they
 -- finish.
 local pending = 0

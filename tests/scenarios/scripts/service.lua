@@ -1,5 +1,6 @@
 -- Runs "work" as a singleton with the cleanup command "undo". The configuration holds the singleton's
--- options. The keys sick/NODE and broken/NODE make the check and the function fail.
+-- options. The keys sick/NODE and broken/NODE make the health check and the singleton's function fail,
+-- respectively.
 local mk = require "moonkeeper"
 
 local function flag(name) return mk.kv.get(name .. "/" .. mk.info().id, { read = "local" }) end

@@ -2,7 +2,8 @@
 -- leader work starts.
 local mk = require "moonkeeper"
 
--- The delays differ because a transfer to a node that exits at the same moment must time out.
+-- The delays differ so that the nodes do not exit together. A leadership transfer to a node that is
+-- exiting would have to wait for its timeout.
 local DELAYS_MS = { n1 = 1000, n2 = 1200, n3 = 1500 }
 
 mk.on("shutdown", function()

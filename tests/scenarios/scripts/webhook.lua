@@ -1,4 +1,4 @@
--- webhook.lua: posts each election to a webhook (the guide's example as a single hook)
+-- webhook.lua: posts each election result to a webhook (the guide's example as a single hook)
 local mk = require "moonkeeper"
 mk.on("leader_elected", function(ev)
   mk.log.info("leader elected", { leader = ev.leader_id, term = ev.term })

@@ -1,5 +1,5 @@
--- Sends a request to the test server when this node applies the acceptance of a notification. Used
--- by tests/scenarios/lib/notices.lua.
+-- Sends a request to the test server when this node applies the log entry that marks a notification as
+-- accepted. Used by tests/scenarios/lib/notices.lua.
 local mk = require "moonkeeper"
 
 mk.on("commit", function(ev)

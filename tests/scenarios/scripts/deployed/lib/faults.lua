@@ -15,7 +15,7 @@ function faults.singleton() mk.singleton("work", function() error "singleton wor
 
 function faults.spin() mk.task.spawn(function() while true do end end) end
 
--- Raises an error and then rejects any reload.
+-- Spawns a task that fails, and registers an on_reload callback that rejects every reload.
 function faults.on_reload()
   mk.on_reload(error)
   mk.task.spawn(error, "task failed")
