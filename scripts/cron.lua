@@ -8,8 +8,8 @@
 --   skipped   the previous run was still in progress
 --   missed    there was no leader at the scheduled time, and the policy does not catch up
 --
--- A started run has its own lease and stays on its node. All other state is replicated, so any new
--- leader can take over.
+-- Once started, a run has its own lease and remains on the node that started it. All other state is
+-- replicated, so any new leader can take over.
 --
 --   cron.scheduler   the leader's set of jobs
 --   cron.job         scheduling loop for one job
@@ -55,7 +55,7 @@ local settings = mk.config.declare {
 }
 
 local configured = {} -- options by job name
-local current -- scheduler of this node's most recent leadership
+local current -- scheduler created when this node last became leader
 
 local health = monitor.start(settings, configured, function() return current and current:describe() end)
 

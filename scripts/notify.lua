@@ -126,7 +126,7 @@ function Sender:deliver(item)
   return wait_ms
 end
 
--- Returns true if the event repeats the last one that was delivered about its subject.
+-- Returns true if the event is a duplicate of the last delivered event with the same subject.
 local function is_repeated(event, finished)
   for i = #finished, 1, -1 do
     local earlier = finished[i].value

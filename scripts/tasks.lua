@@ -24,8 +24,8 @@ local tables = require "tasks.tables"
 
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
-    -- Anyone who can write these keys can run programs. Nodes identify the keys to protect by this
-    -- prefix.
+    -- Anyone who can write these keys can run programs. Nodes use the "tasks" prefix to determine which keys
+    -- to protect.
     if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
   end },
   slots = { type = "integer", min = 1, default = 4 },
@@ -108,7 +108,7 @@ local function announce()
   end
 end
 
--- Republishes the offer if it is overwritten by a late write of the previous process or by hand.
+-- Republishes this node's offer if it is overwritten manually or by a delayed write from before a restart.
 local offer_changed = mk.task.event()
 
 local function announce_loop()

@@ -3,7 +3,7 @@
 --
 -- Each address is a singleton. Two independent mechanisms withdraw it before the lease expires: a cleanup
 -- command, which runs even if the node is killed or stopped, and the address's lifetime in the kernel,
--- which needs no process at all.
+-- which does not depend on any running process.
 --
 --   vip.address     parsing of IPv4 and IPv6 addresses
 --   vip.check       health check that decides whether this node can hold an address
@@ -19,7 +19,7 @@ local RENEW_MS = 500
 -- The kernel removes an expired address up to 1.1 s late, and `ip` takes time to start. Rounding the
 -- lifetime down to whole seconds reserves up to another second.
 local LATENESS_MS = 1200
-local LAST_SECOND_MS = 1100 -- usable time at which the last whole second is added to the lifetime
+local LAST_SECOND_MS = 1100 -- remaining usable lease time at which the address lifetime is last extended
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
 local function find_duplicate(entries)
@@ -57,8 +57,8 @@ local function announce(vip)
   end
 end
 
--- Sets the lifetime of the address after each renewal of the lease. If renewals stop, sets it once more to
--- regain the time that was lost to rounding.
+-- Sets the lifetime of the address after each renewal of the lease. If renewals stop, sets the lifetime one
+-- more time to use the fraction of a second that was lost by rounding down.
 local function hold(vip, held)
   vip.expires_ms, vip.announce_error = 0, nil -- These fields are meaningful only while the lease is held.
   interface.defer_removal(vip)
@@ -68,7 +68,7 @@ local function hold(vip, held)
     local seconds = usable_ms // 1000
     if seconds > 0 then
       assert(interface.assign(vip, seconds))
-      if mk.time.now_ms() >= vip.expires_ms then -- The address is new, or it had expired.
+      if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
         if announcer then announcer:cancel() end
         announcer = mk.task.spawn(announce, vip)
         monitor.count_assignment(vip)

@@ -45,7 +45,7 @@ local me = mk.info().id
 
 local function given_up_key(node) return settings.prefix .. "/given_up/" .. node end
 
--- Returns an online voter that has not recently given up on a worker.
+-- Returns an online voter on which no worker has recently failed repeatedly.
 local function find_failover_node()
   for _, peer in ipairs(mk.raft.status().peers) do
     if peer.id ~= me and peer.voter and peer.online then
@@ -96,7 +96,8 @@ local function run(worker, state)
   return reason, process:tail()
 end
 
--- Runs one attempt, which is refunded on a graceful stop. Must be called in a dedicated task.
+-- Runs one attempt. An attempt that is stopped gracefully does not count as a failure. Must be called in a
+-- dedicated task.
 local function run_attempt(worker, state)
   probation.begin(worker.name, state.losses)
   local finished = false
@@ -105,7 +106,7 @@ local function run_attempt(worker, state)
   end)
   local reason, output = run(worker, state)
   finished = true
-  state:clear_losses() -- The node survived the attempt.
+  state:clear_losses() -- The attempt did not crash the node.
   return reason, output
 end
 
@@ -114,7 +115,7 @@ local function backoff_ms(worker, count)
 end
 
 -- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until the
--- worker's key is deleted, or until one of the nodes turns out not to have crashed.
+-- worker's key is deleted, or until a probe shows that one of the nodes did not crash.
 local function suspend(worker, state)
   local until_ms = state.suspended_until_ms -- cluster time
   if not until_ms then

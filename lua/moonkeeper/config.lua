@@ -262,7 +262,7 @@ end
 
 local action_types = { key = "string", start = "function", stop = "function", update = "function" }
 
--- Starts an instance for each element of a list setting and follows changes to the list.
+-- Starts an instance for each element of a list setting and updates the instances when the list changes.
 function config.reconcile(setting, actions)
   names.check_options(actions, action_types, 2)
   if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then

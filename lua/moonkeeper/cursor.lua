@@ -3,7 +3,8 @@ local core = require "moonkeeper.core"
 
 local cursor = {}
 
---- A range read in progress. It pins a snapshot on the node until its last page is read or it is closed.
+--- A cursor over a key range. It pins a snapshot on the node until the last page is read or the cursor is
+--- closed.
 ---@class mk.Cursor
 ---@field page table The latest reply. Its `cursor` field is nil on the last page.
 local Cursor = {}
@@ -16,8 +17,8 @@ function cursor.open(args, opts)
   return setmetatable({ page = page }, Cursor)
 end
 
---- Moves to the next page and returns it, or nil and an error. Only the first call on a prepared cursor
---- has arguments, which are the position to read at.
+--- Moves to the next page and returns it, or nil and an error. The arguments specify the read position and
+--- are passed only in the first call on a prepared cursor.
 function Cursor:advance(revision, changes)
   local page, err = core.request("range_next", self.page.cursor, self.page.offset, revision, changes)
   self.page = page or self.page

@@ -89,7 +89,8 @@ local function read(p, stream, ms)
   return data, err
 end
 
--- Returns the end of the output, or nil. After the exit, waits until all output has been logged.
+-- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
+-- logged.
 function Process:tail()
   for _, logged in pairs(self.exited.is_set and self.logged or {}) do logged:wait() end
   if not self.recent or #self.recent == self.offset.stdout + self.offset.stderr then return self.recent end

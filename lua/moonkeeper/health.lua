@@ -5,8 +5,8 @@ local task = require "moonkeeper.task"
 local watch = require "moonkeeper.watch"
 
 local INTERVAL_MS = 5000
-local RECHECK_MS = 1000 -- interval while a delayed problem is present or the result is unknown
-local COALESCE_MS = 200 -- delay that lets a burst of changes share one check
+local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the result is unknown
+local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 
 local health = { report = core.health.report, clear = core.health.clear }
 

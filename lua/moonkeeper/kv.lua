@@ -14,7 +14,8 @@ local function extend(base, extra)
   return extra
 end
 
--- Options that are passed as arguments. All others are options of the proposal or the read.
+-- These options are passed to the state machine as arguments. All other options apply to the proposal or read
+-- request itself.
 local arguments = { if_version = "number", lease = true, previous = "boolean", keep_lease = "boolean",
   limit = "number", compare = "table", otherwise = "table", reserve = "boolean",
   revision = "number", after = "string", keys_only = "boolean" }
@@ -48,7 +49,7 @@ local function split_options(opts, args)
   return args, proposal
 end
 
--- Lets the writes of a subscription handler use the reserves by default. Otherwise, a full backlog or quota
+-- Lets the writes of a subscription handler use reserved space by default. Otherwise, a full backlog or quota
 -- would prevent the handler from finishing the batch that frees the space.
 local function add_reserve(args)
   args.reserve = subscription.is_in_handler()
@@ -68,7 +69,7 @@ local function add_range(keys, args)
   return args
 end
 
--- Like the query "get", at the revision in opts.
+-- Equivalent to the "get" query, but reads at the revision given in opts.
 local function get_at_revision(key, opts)
   local page, err = core.request("range", split_options(opts, { key = key }))
   if not page then return nil, err end

@@ -94,7 +94,7 @@ function Lease:bind_process(process) core.call_atomic(bind_process, self, proces
 -- ---- renewal -------------------------------------------------------------------------------------
 
 local function extend(self, until_ms)
-  -- Once the deadline has passed, supervisors may have acted on it.
+  -- An expired deadline cannot be extended, because the supervisors may already have enforced it.
   if not self:valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
@@ -114,9 +114,10 @@ local function request_renewal(self, method)
   core.call_atomic(extend, self, requested_ms + budget.local_ttl_ms(math.min(ttl_ms, self.ttl_ms)))
 end
 
--- Renews the lease and returns true, or returns false once that is impossible. An ordinary proposal
--- completes when this node applies it, which a full or stalled disk can prevent, so retries also ask the
--- leader. A standby does not do that, because such a node would not notice that its turn has come.
+-- Renews the lease and returns true, or returns false if it can no longer be renewed. An ordinary proposal
+-- completes only when this node applies it, which a full or stalled disk can prevent, so retries are also
+-- sent as remote proposals to the leader. A standby does not use remote proposals, because a node that cannot
+-- apply entries would not detect that it can take over.
 function Lease:renew()
   local renewal, pending = self.renewal, nil
   while self:valid() and not self.owner:done() do
@@ -193,7 +194,8 @@ local function new_lease(ttl_ms, opts)
   return setmetatable({
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms, renew_ms = opts.renew_ms,
     description = "the lease", owner = core.current(), granted_ms = core.now_ms(),
-    is_bound = not core.runs_as_user(), -- A lease that is granted for a client only expires.
+    -- A lease granted on behalf of a client is not released early when the node exits.
+    is_bound = not core.runs_as_user(),
     processes = {}, cleanups = {}, cleanup_ms = 0,
     inner = {}, -- leases whose work is nested in this lease's work, by ID
     ended = task.event(), changed = task.event(), released = task.event(),

@@ -56,10 +56,10 @@ local function scan_page(held, prefix, limit, after)
   return last, page.next ~= core.null and page.next or nil
 end
 
--- Returns a preceding ticket, or false if ours is first, and whether at least FRONT_SIZE keys
--- precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found
--- without a full scan. Otherwise any earlier ticket is sufficient. `old` is a previous result that
--- is known to still exist.
+-- Returns two values: a ticket that precedes ours (false if ours is first), and whether at least FRONT_SIZE
+-- keys precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found without
+-- a full scan. Otherwise any earlier ticket is sufficient. `old` is a previous result that is known to still
+-- exist.
 local function find_predecessor(held, prefix, old)
   local before, after
   repeat

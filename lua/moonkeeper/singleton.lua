@@ -4,7 +4,8 @@
 --   lock/singleton/NAME/ready/RANK    exists while the node at this position of `prefer` is eligible
 --
 -- A node attaches both keys to the same lease. It claims the vacant holder key unless a better ranked node
--- is ready, and it resigns when one becomes ready. Nodes that are not preferred write nothing as they wait.
+-- is ready, and it resigns when one becomes ready. Nodes that are not listed in `prefer` do not write any
+-- keys while they wait.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
@@ -18,7 +19,8 @@ local task = require "moonkeeper.task"
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
 local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
-local VACANCY_MS = 3000 -- time without a holder, beyond that needed for checks, that counts as a problem
+-- A problem is reported if there is no holder for this long, in addition to the time that health checks need.
+local VACANCY_MS = 3000
 local NAME_BYTES_MAX = 200
 
 local singletons = {} -- of this application, in order of creation
@@ -87,7 +89,7 @@ local function find_preferred(self)
   end
 end
 
--- Resigns if necessary, and wakes the campaign.
+-- Releases the singleton if necessary, and wakes the task that tries to acquire it.
 local function on_change(self)
   local held, preferred, record = self.current, find_preferred(self), self.records.holder
   local reason = ineligibility(self) or preferred and ("the preferred node %s is ready"):format(preferred)
@@ -221,7 +223,8 @@ local function should_campaign(self)
   return is_stopped(self) or self.healthy and (self.is_preferred or can_claim(self))
 end
 
--- Announces that this node is ready. Returns true when it is this node's turn, or false to start over.
+-- Announces that this node is ready, and waits until it can claim the singleton or becomes ineligible.
+-- Returns false if the announcement fails or the lease is lost.
 local function wait_as_preferred(self, lease)
   if not kv.set(self.prefix .. "ready/" .. self.rank, self.node, { lease = lease, reserve = true }) then
     return false
@@ -281,13 +284,13 @@ local Singleton = {}
 Singleton.__index = Singleton
 Singleton.__name = "singleton"
 
--- Returns the argument of the singleton's function while this node is the holder, or nil.
+-- Returns the mk.Held object if this node is the holder, or nil otherwise.
 function Singleton:held() return self.current and self.current:valid() and self.current or nil end
 
 -- Returns true, or false and the reason for the last failed check.
 function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
 
--- Withdraws this node, and waits until its work and cleanup have finished.
+-- Withdraws this node as a candidate and waits until its work and cleanup have finished.
 function Singleton:stop()
   self.stopped = true
   on_change(self)

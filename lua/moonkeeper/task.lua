@@ -67,7 +67,7 @@ function task.with_timeout(ms, fn, ...)
     return unwrap_results(child, table.unpack(results, 1, results.n))
   end
   child:cancel("with_timeout")
-  core.wait_task(child) -- Unlike join, this lets errors during unwinding be logged.
+  core.wait_task(child) -- Unlike join, wait_task allows errors raised during unwinding to be logged.
   return nil, core.error("timeout", "timed out after " .. ms .. " ms")
 end
 

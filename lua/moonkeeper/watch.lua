@@ -87,8 +87,9 @@ end
 
 -- Discards pending events and forces a new listing. `index` is the last known log entry.
 --
--- bundled:etcd resumes from the history instead of listing, and reads two fields for that purpose. No change
--- before `first_lost_index` was lost, and `is_compacted` means that the history lacks the start index.
+-- bundled:etcd resumes from the history instead of listing, and reads two fields for that purpose.
+-- `first_lost_index` is the earliest index whose changes may have been lost, and `is_compacted` is true if
+-- the start index is no longer in the history.
 local function mark_gap(watch, index)
   if watch.lost then return end
   local oldest = watch.queue[watch.queue.first]
@@ -227,7 +228,7 @@ local function add(watch, from)
 end
 
 -- The reaper closes the watches of finished tasks. It first runs when this generation of the script
--- becomes active, so watches also wait for it during a reload.
+-- becomes active, so during a reload, watches also wait for it to start.
 local reaper
 local reaper_started = task.event()
 
@@ -468,7 +469,7 @@ end
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then return nil end
-  -- The follower does not advance over entries that change no watched key.
+  -- The follower's position does not advance past entries that do not change a watched key.
   local batch <close>, next_index, compacted = core.changes(self.prefix, from, 0)
   if not batch or compacted then return from - 1 end
   return (batch:next() or next_index) - 1

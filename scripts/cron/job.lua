@@ -16,7 +16,7 @@ Job.__index = Job
 
 local job = {}
 
--- Creates a job whose options are configured[name]. Without options, the job counts as removed.
+-- Creates a job whose options are configured[name]. If that entry is nil, the job is treated as removed.
 function job.new(lead, settings, name, configured)
   return setmetatable({
     lead = lead, settings = settings, name = name, configured = configured,

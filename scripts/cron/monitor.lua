@@ -30,7 +30,7 @@ local function export(name, state)
   set("cron_running", state.running and 1 or 0)
   for _, outcome in ipairs(OUTCOMES) do
     local count = as_count(as_table(state.counts)[outcome])
-    -- Rare outcomes appear on first use, because the number of series is limited.
+    -- Rare outcomes are exported only after they first occur, because the number of series is limited.
     if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
   end
 end

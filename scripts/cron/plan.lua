@@ -32,7 +32,7 @@ end
 
 -- Decides the state of each due slot. `now` is { ms, considered_ms, is_running, queued = count,
 -- is_known = function(slot_ms) }. Returns:
---   1. A list of { slot_ms, after_ms, state }, oldest first. No slot lies between the two times.
+--   1. A list of { slot_ms, after_ms, state }, oldest first. There is no slot between after_ms and slot_ms.
 --   2. The number of older slots omitted because of the history limit.
 --   3. Whether to kill the current run.
 function plan.decide(options, slots, now)

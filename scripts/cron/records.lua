@@ -145,7 +145,7 @@ function Records:rewind(now_ms)
     mk.log.warn("cron: clock moved backward; resuming from the current time",
       { job = self.options.name, clock = format_time(now_ms), before = format_time(state.considered_ms) })
   end
-  -- Slots that were missed because the clock was ahead are in the future again.
+  -- Slots that were marked as missed while the clock was ahead may now be in the future.
   for i = #self.all, 1, -1 do
     local record = self.all[i]
     local slot_ms = record.value.slot_ms
@@ -183,7 +183,7 @@ function Records:claim(record, lease_id)
     { op = "set", key = self.active_key, value = lease_id, lease = lease_id, if_version = 0 })
 end
 
--- Asks the node of the running attempt to stop it.
+-- Requests termination of the running attempt by setting the `kill` flag in its record.
 function Records:request_kill()
   local record = self:running()
   record.value.kill = true
@@ -210,7 +210,7 @@ local function describe_exit(value)
     or ("exited with code %s"):format(value.code)
 end
 
--- Adds an attempt that did not succeed, or a slot that did not run, to the event history.
+-- Records an unsuccessful attempt, or a slot that did not run, in the event history.
 local function record_event(name, value, state)
   local has_run = value.state == "running"
   local message = has_run
@@ -233,7 +233,8 @@ function Records:summarize_attempt(value, outcome, is_retrying)
 end
 
 -- Finishes a run or queues it for a retry. is_planned indicates a shutdown or a restart of the
--- application, which refunds the attempt. A job without retries is never started twice.
+-- application, in which case the attempt does not count toward the retry limit. A job without retries is
+-- never started twice.
 function Records:complete(record, state, is_planned)
   local value, now_ms = record.value, mk.time.wall_ms()
   mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = self.options.name, slot = value.slot,

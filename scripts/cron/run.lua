@@ -19,7 +19,7 @@ Run.__index = Run
 local run = {}
 
 local pending = mk.task.channel(64)
-local results_topic -- on which the leader stores the results of other nodes
+local results_topic -- topic on which other nodes send results for the leader to store
 local stop_reason = "the cron application was stopped or restarted"
 
 local function expand_argv(argv, values)
@@ -28,9 +28,10 @@ local function expand_argv(argv, values)
   return out
 end
 
--- Returns the log index of the claim, which is the attempt's fencing token, or nil if it failed. An
--- error is inconclusive, because the leadership can end between the commit and the reply. A node
--- that cannot find out within lease_ms gives up, because its lease would block the job.
+-- Returns the log index of the claim, which is the attempt's fencing token, or nil if it failed. After an
+-- error, the claim may still have been committed, because leadership can be lost between the commit and the
+-- reply. If the node cannot determine the outcome within lease_ms, it abandons the attempt, because its lease
+-- would otherwise block the job.
 function Run:claim()
   local ok, err = pcall(self.records.claim, self.records, self.record, self.lease.id)
   local index = self.records.version
@@ -54,7 +55,8 @@ function Run:await_kill()
   self.process:stop()
 end
 
--- Runs the program and returns the outcome and, unless the exit status explains it, the reason.
+-- Runs the program and returns the outcome. Also returns a reason if the exit status does not explain the
+-- outcome.
 function Run:execute()
   local o, env = self.options, {}
   local values = { job = o.name, slot = self.slot, attempt = tostring(self.attempt) }
@@ -73,7 +75,7 @@ function Run:execute()
   return status.code == 0 and "ok" or "failed"
 end
 
--- Stops the process if necessary and describes the attempt.
+-- Stops the process if necessary and returns the result of the attempt.
 function Run:collect_result()
   local result = { state = self.state, reason = self.reason, err = self.err }
   if not result.state then
@@ -99,15 +101,16 @@ local function store_result(key, result)
   return done and true, err
 end
 
--- A node with a full or hung disk cannot complete a write. Without the leader's help, it would keep
--- the lease of a finished run, and the job would never run again.
+-- A node with a full or hung disk cannot complete a write. If the leader did not store the result on its
+-- behalf, the node would keep the lease of a finished run, and the job would never run again.
 local function store_result_on_leader(key, result)
   local leader = mk.raft.status().leader_id
   return leader and leader ~= mk.info().id
     and mk.cluster.call(leader, results_topic, { key = key, result = result }, 2 * REPORT_MS)
 end
 
--- Tries to store the result of a claimed attempt for the leader. Returns false if a retry is needed.
+-- Tries to store the result of a claimed attempt for the leader to process. Returns false if a retry is
+-- needed.
 function Run:try_report()
   if not self.token or self.is_reported then return true end
   self.result = self.result or self:collect_result()
@@ -148,7 +151,7 @@ function Run:main()
   self.lease, self.claim_error = lease, err or self.claim_error
   if not lease then return end
   lease:run(self.work, self)
-  self:report() -- Even a late result adds the exit status and the output to the record.
+  self:report() -- A late result is still used to add the exit status and output to the record.
 end
 
 -- Starts the next attempt of a queued record and waits until it is claimed. Raises an error if the

@@ -1,4 +1,4 @@
--- The leader's set of jobs. It follows the configuration and routes key changes to each job.
+-- Manages the jobs on the leader. Applies configuration changes and routes key changes to each job.
 local mk = require "moonkeeper"
 local job = require "cron.job"
 
@@ -24,7 +24,7 @@ function Scheduler:watch(kind)
   end
 end
 
--- Starts the loops of jobs that have left the configuration but still have work to record.
+-- Starts the loops of jobs that were removed from the configuration but whose state must still be updated.
 function Scheduler:adopt_removed_jobs()
   for _, item in ipairs(assert(mk.kv.list(self.settings.prefix .. "/jobs/"))) do
     local state = item.value
@@ -37,7 +37,8 @@ end
 -- Tells the scheduler that a job was added, changed or removed. May be called from any task.
 function Scheduler:reconfigure(name) self.notices:send { name = name } end
 
--- Returns a table with `true` for each job that is being scheduled, or else its last error.
+-- Returns a table that maps each job name to true if the job is being scheduled, or to its last error
+-- otherwise.
 function Scheduler:describe()
   local states = {}
   for name, instance in pairs(self.lead:valid() and not self.lead:is_lost() and self.jobs or {}) do

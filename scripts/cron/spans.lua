@@ -1,5 +1,5 @@
--- Sorted lists of disjoint intervals (from_ms, to_ms]. Coverage never shrinks: when a list exceeds
--- its size limit, neighboring intervals are merged.
+-- Sorted lists of disjoint intervals (from_ms, to_ms]. When a list exceeds its size limit, neighboring
+-- intervals are merged instead of discarded, so a time that is covered remains covered.
 local mk = require "moonkeeper"
 
 local SPANS_MAX = 50

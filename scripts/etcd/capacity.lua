@@ -19,14 +19,14 @@ end
 
 local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user, -claim.units) end }
 
---- Raises an error if the user is at its limit. As with other resources, a user may hold only as
---- much as remains free.
+--- Raises an error if the user is at its limit. As with other resources, the limit is reached when the user's
+--- usage is at least as large as the remaining free capacity.
 ---@param user string? nil for clients that need no token.
 function capacity.check(user)
   if (totals_by_user[user] or 0) >= UNITS_MAX - total then messages.raise { code = "busy" } end
 end
 
---- Returns a claim, which must be assigned to a <close> variable.
+--- Reserves capacity for a user. The result must be assigned to a <close> variable.
 function capacity.claim(user, units)
   local claim = setmetatable({ user = user, units = units }, Claim)
   core.call_atomic(add_units, user, units)

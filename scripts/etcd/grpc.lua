@@ -8,7 +8,7 @@ local grpc = {}
 -- Clients that receive this error authenticate again.
 local INVALID_TOKEN = { grpc_code = 16, message = "etcdserver: invalid auth token" }
 
--- The command that replaces an unimplemented method, or all such methods of a service.
+-- Maps each unimplemented method or service to the equivalent moonkeeper subcommand.
 local EQUIVALENTS = {
   ["etcdserverpb.Auth"] = "users",
   ["etcdserverpb.Cluster"] = "members",

@@ -68,8 +68,9 @@ function read.message(value, field) return read_message(value, field.type) end
 
 local LARGE_BODY_BYTES, LONG_STRING_BYTES = 128 << 10, 1024
 
--- Replaces the long strings of a JSON text without escapes by placeholders that contain an escape.
--- Returns the new text and the strings by placeholder.
+-- Replaces long strings in a JSON text with placeholders. The text must not contain escape sequences; each
+-- placeholder contains one and therefore cannot match a real string. Returns the new text and a map from
+-- placeholders to the original strings.
 local function extract_long_strings(text)
   local parts, strings, copied, close = {}, {}, 1, 0
   while close do
@@ -127,7 +128,7 @@ local function frame_result() return '{"result":', "}\n" end
 
 local function frame_plain() return "", "" end
 
--- Answers all requests before responding, so that an error can determine the HTTP status.
+-- Processes all requests before sending the response, so that an error can determine the HTTP status.
 local function answer_each(method, requests, req)
   local lines = {}
   for i, request in ipairs(requests) do

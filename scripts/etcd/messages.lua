@@ -55,7 +55,7 @@ function messages.raise(err)
   messages.fail(3, err.message)
 end
 
--- Passes on the result of a request to the node, or raises its error.
+-- Returns the result of a request to the node, or raises its error.
 function messages.check(result, err) return result or messages.raise(err) end
 
 function messages.propose(command, args) return messages.check(mk.raft.propose("kv", command, args)) end
@@ -63,7 +63,7 @@ function messages.propose(command, args) return messages.check(mk.raft.propose("
 function messages.query(name, args, opts) return messages.check(mk.raft.query("kv", name, args, opts)) end
 
 -- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
--- tell.
+-- verify the token.
 function messages.user_of(token)
   local name, err = mk.http.user_of(token)
   if err and err.code ~= "denied" then messages.fail(14, err.message) end
@@ -96,7 +96,7 @@ function messages.record(item, key)
     mod_revision = item.version, version = item.changes, lease = item.lease }
 end
 
--- Passes on the result of an operation that buffers a response, or raises its error.
+-- Returns the result of an operation that buffers a response, or raises its error.
 function messages.check_buffered(result, err)
   if result then return result end
   if err.code ~= "too_large" then messages.raise(err) end
@@ -111,7 +111,7 @@ function messages.records(req, type_name, field)
   return list
 end
 
--- The key in a kv record for each field of a KeyValue.
+-- Maps each KeyValue field to the corresponding field of a kv record.
 local RECORD_KEYS = messages.record { key = "key", value = "value", created = "created",
   version = "version", changes = "changes", lease = "lease" }
 

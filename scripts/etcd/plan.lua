@@ -1,9 +1,10 @@
 -- Executes an etcd transaction as one kv transaction plus cursors.
 --
--- Comparisons, writes and reads of single keys run in the state machine. Ranges can be too large for that
--- or need the node's history, so each gets a prepared cursor, which is read after the commit at the
--- position of the range among the writes. A range that cannot be served is detected when it is prepared.
--- It becomes an "abort" operation, so the transaction has no effect if it takes that branch.
+-- Comparisons, writes and reads of single keys run in the state machine. A range read can be too large for
+-- the state machine or can require the node's history, so it uses a prepared cursor instead. The cursor is
+-- read after the commit and sees only the writes that precede the range read in the transaction. A range that
+-- cannot be served is detected when it is prepared. It becomes an "abort" operation, so the transaction has
+-- no effect if it takes that branch.
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -11,10 +12,10 @@ local range = require "etcd.range"
 
 local plan = {}
 
-plan.DELETE_MAX = 1000 -- keys that kv deletes per operation
+plan.DELETE_MAX = 1000 -- maximum number of keys that one kv operation can delete
 
--- The remainder of the response limit is for the results of the state machine, and for keys that other
--- clients write between the preparation and the commit.
+-- The rest of the maximum response size is reserved for the results of the state machine, and for keys that
+-- other clients write between the preparation and the commit.
 local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
 local OUT_OF_RANGE, RESOURCE_EXHAUSTED = 11, 8
 
@@ -225,8 +226,9 @@ local function exceeds_machine_limits(err)
   return err.code == "rejected" and (err.message:find "^invalid %a+ result" or err.message:find "instruction")
 end
 
--- Executes a valid TxnRequest and returns its response. If the values of its single keys are too large for
--- the state machine, which then changes nothing, a second attempt reads them with cursors.
+-- Executes a valid TxnRequest and returns its response. If the results of its single-key operations exceed
+-- the limits of the state machine, the transaction has no effect and is retried with cursors to read those
+-- keys.
 function plan.execute(request, req)
   local response, err = try_execute(request, req, true)
   if err and exceeds_machine_limits(err) then response, err = try_execute(request, req, false) end

@@ -70,7 +70,8 @@ end
 function range.copy_pages(records, list)
   messages.add_records(list, records.page.items)
   while records.page.cursor do
-    records.page.items = nil -- Many waiting requests must not exhaust the Lua heap.
+    -- Free the page before waiting, so that concurrent requests do not exhaust the Lua heap.
+    records.page.items = nil
     messages.add_records(list, messages.check(records:advance()).items)
   end
   records.page.items = nil
@@ -89,7 +90,8 @@ function range.handle(request, req)
   end
   local records <close> = messages.check(cursor.open(range.arguments(request), opts))
   local first, kvs = records.page, messages.records(req, "RangeResponse", "kvs")
-  if first.cursor then -- Otherwise, concurrent large responses could all fail halfway.
+  -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory partway.
+  if first.cursor then
     local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
     messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))
   end

@@ -10,11 +10,12 @@ local protobuf = require "moonkeeper.protobuf"
 
 local transport = {}
 
-local STALL_MS = 30000 -- time for which a client that does not read may hold a large response
+local STALL_MS = 30000 -- maximum time to retain a large response for a stalled client
 local STREAM_REQUEST_BYTES_MAX = 4096
 local LEADER_POLL_MS = 500
 
--- A token may be unknown only because the node was catching up. Clients then must retry instead of giving up.
+-- A valid token can be rejected while the node is catching up. In that case, the client must receive a
+-- retryable error.
 local function reject_unauthenticated(req)
   local token = req.headers.authorization
   if token and messages.user_of((token:gsub("^Bearer ", ""))) then
@@ -60,7 +61,7 @@ local function run_unary(method, req, request, frame)
 end
 
 --- Runs a unary method and returns its response as transport.encode does. A handler sets
---- req.committed_at when it has written, so that a later failure is not mistaken for a rejection.
+--- req.committed_at after it commits a write, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
@@ -109,7 +110,7 @@ local function run_handler(method, stream)
   end, stream)
 end
 
-local cached_health, next_poll_ms = nil, 0 -- shared, so that many streams cause only one request
+local cached_health, next_poll_ms = nil, 0 -- shared by all streams to avoid duplicate requests
 
 local function is_stale()
   if mk.time.now_ms() >= next_poll_ms then
@@ -144,7 +145,7 @@ function transport.run_stream(method, req, receive, send, frame)
     req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
     mutex = setmetatable({ slot = mk.task.channel(1) }, Mutex),
   }, Stream)
-  req.headers = nil -- They can be larger than the rest of the stream's state.
+  req.headers = nil -- The headers can use more memory than the rest of the stream's state.
   return (select(2, messages.try(req.requires_leader and run_with_leader or run_handler, method, stream)))
 end
 

@@ -7,7 +7,7 @@ local range = require "etcd.range"
 local txn = {}
 
 local OPERATIONS_MAX = 128
-local DEPTH_MAX = 10 -- levels of transactions that the arguments and results of kv can represent
+local DEPTH_MAX = 10 -- maximum transaction nesting depth that kv arguments and results can represent
 
 -- ---- request validation -------------------------------------------------------------------------
 

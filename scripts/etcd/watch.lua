@@ -10,13 +10,14 @@ local range = require "etcd.range"
 
 local watch = {}
 
-local REVISIONS_PER_TURN = 64 -- sent by one watch before the others on its stream
-local BATCH_BYTES = 32 << 10 -- size at which a message of past revisions is complete
+local REVISIONS_PER_TURN = 64 -- revisions that a watch sends before yielding to other watches on its stream
+local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- unanswered requests per stream
 local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
-local EVENT_TYPES = { set = 0, delete = 1 } -- also the numbers of the filters that exclude them
+-- The filter that excludes an event type has the same numeric value as the type.
+local EVENT_TYPES = { set = 0, delete = 1 }
 
 ---@class etcd.Session
 ---@field stream etcd.Stream
@@ -66,14 +67,14 @@ end
 
 local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
 
--- Records that no event precedes a revision. Otherwise, an idle watch would resume after a gap from a
--- revision that the history no longer has.
+-- Records that there are no unsent events before a revision. Otherwise, after a gap, an idle watch would try
+-- to resume from a revision that is no longer in the history.
 local function skip_to(watcher, revision)
   watcher.next_revision = math.max(watcher.next_revision, revision or 0)
 end
 
 -- Adds the next change to a list of events if it matches. Returns the change's revision and whether
--- it is the last of that revision. Returns nil after a gap, and nil and an error if there is none.
+-- it is the last of that revision. Returns nil after a gap, or nil and an error if no change is available.
 local function add_next_event(watcher, events)
   local change, err = watcher.changes:next(0)
   if not change or change.type == "gap" then return nil, err end
@@ -90,8 +91,8 @@ local function write_events(session, watcher, events, revision, is_fragment)
     fragment = is_fragment }
 end
 
--- Adds the events of the next revision, which are available together, and sends them if they need
--- fragments. Returns the revision, or fails as add_next_event does.
+-- Adds the events of the next revision, all of which become available at the same time. Sends them
+-- immediately if the response must be fragmented. Returns the revision, or fails as add_next_event does.
 local function add_revision(session, watcher, events)
   local is_fragmented = false
   while true do
@@ -150,7 +151,7 @@ local function close_watcher(session, watcher, response)
   session.stream:write(response)
 end
 
--- Sends events until the watch is closed, fails or has a gap. Returns the error in the second case.
+-- Sends events until the watch is closed, fails or has a gap. Returns the error if the watch failed.
 local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
@@ -159,7 +160,7 @@ local function send_events(session, watcher)
     changes:wait()
     local is_intact, err = send_available(session, watcher)
     if not is_intact then return err and err.code ~= "timeout" and err end
-    if not err then mk.task.sleep(0) end -- More is available, but other tasks may need the lock.
+    if not err then mk.task.sleep(0) end -- More events are available, but other tasks may need the lock.
   end
 end
 
@@ -293,7 +294,7 @@ local function handle_request(session, request)
   end
 end
 
---- Raises the error that the JSON gateway reports with an HTTP status.
+--- Validates the first request of a stream, so that the JSON gateway can report an error as an HTTP status.
 function watch.check(request)
   authorize(request.create_request or messages.fail(3, "expected a create_request"))
 end

@@ -14,7 +14,7 @@ local function clamp(value, min, max)
   return math.type(value) == "integer" and math.max(min, math.min(value, max)) or min
 end
 
--- Loads the retry state at the start of a leadership.
+-- Loads the retry state when this node becomes leader.
 function backoff.new(lead, settings, key, process)
   local self = setmetatable({ lead = lead, settings = settings, key = key, process = process,
     pause_ms = settings.retry_ms, -- delay after the next failure
@@ -76,7 +76,8 @@ function Backoff:failed(after_ms)
   return wait_ms
 end
 
--- Refunds an attempt that was interrupted by the end of the leadership.
+-- Marks an attempt that was interrupted by a leader change as stopped, so that it is not counted as a leader
+-- failure.
 function Backoff:close()
   if self.is_trying then self:write("stopped", 0) end
 end

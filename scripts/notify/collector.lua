@@ -6,7 +6,7 @@ local receiver = require "notify.receiver"
 local collector = {}
 
 -- Retries until the event is recorded. Followers wait briefly because the leader usually records it
--- first. Events below the watermark are skipped, since a lagging node reports old membership events.
+-- first. Events below the watermark are skipped, because a lagging node can report old membership events.
 local function record(settings, keys, event)
   if not mk.raft.is_leader() then mk.task.sleep(math.random(20, 60)) end
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
@@ -45,7 +45,8 @@ function collector.start(settings, keys)
   for _, name in ipairs(settings.events) do
     local replay = name == "leader_elected" or name == "term_change" or nil
     mk.on(name, function(ev)
-      local channel = events.is_urgent(ev) and urgent or queue -- The queue can be waiting for a quorum.
+      -- Urgent events bypass the queue, which may be blocked waiting for a quorum.
+      local channel = events.is_urgent(ev) and urgent or queue
       channel:send(events.describe(ev))
     end, { name = "notify", replay = replay })
   end

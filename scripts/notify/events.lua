@@ -36,8 +36,8 @@ local texts = {
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", "code", "severity",
   "subject", "cause", "remedy", "resolved" }
 
--- Returns true if the event indicates that this node may be unable to commit it. The lack of a
--- leader is already covered by quorum_lost.
+-- Returns true if the event reports a condition that may prevent this node from committing the event. The
+-- lack of a leader is already covered by quorum_lost.
 function events.is_urgent(ev)
   if ev.name ~= "health_change" then return ev.name == "quorum_lost" end
   return ev.severity == "critical" and not ev.resolved and ev.code ~= "no_quorum" and ev.code ~= "no_leader"

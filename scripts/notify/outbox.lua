@@ -142,8 +142,8 @@ function Outbox:summarize(pending)
   self:commit(ops)
 end
 
--- Deletes the oldest finished events in batches. A term and index watermark prevents them from
--- being recorded again.
+-- Deletes the oldest finished events in batches. A watermark, which consists of a term and a log index,
+-- prevents them from being recorded again.
 function Outbox:trim(finished)
   local keep = self.settings.keep
   if #finished <= keep + math.min(keep, BATCH) then return end

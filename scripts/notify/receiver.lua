@@ -16,7 +16,7 @@ function receiver.check_headers(headers)
   end
 end
 
--- Client errors that invite a retry: Request Timeout, Too Early and Too Many Requests.
+-- Retryable client errors: Request Timeout, Too Early and Too Many Requests.
 local TEMPORARY = { [408] = true, [425] = true, [429] = true }
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After

@@ -38,7 +38,7 @@ local function dispatch(settings, id, value)
   return run_program(value.argv or kind.argv, timeout_ms, settings.stop_ms, id, value)
 end
 
--- Returns the changes to the task.
+-- Runs the attempt and returns the changes to apply to the task record.
 local function run(settings, id, value)
   local ok, outcome, succeeded = pcall(dispatch, settings, id, value)
   mk.task.checkpoint() -- Raises an error if this task was canceled.

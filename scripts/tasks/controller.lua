@@ -64,7 +64,8 @@ function Controller:step()
   return soonest
 end
 
--- Two kinds of nodes get no new tasks but keep their running ones as long as they answer:
+-- The following nodes are not assigned new tasks, but keep their running tasks as long as they respond to
+-- probes:
 --
 --   * A node that was briefly unreachable several times, and is reported as offline for up to 30 s.
 --   * A stale node, such as one with a full disk, which is online but cannot see its assignments.

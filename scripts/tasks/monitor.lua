@@ -10,7 +10,8 @@ local function keep_later(latest, kind, task)
   if not latest[kind] or latest[kind].version < task.version then latest[kind] = task end
 end
 
--- Returns two tables by kind: the task that finished last, and the one that succeeded last.
+-- Returns two tables indexed by kind: the most recently finished tasks and the most recently successful
+-- tasks.
 local function find_latest(store)
   local finished, succeeded = {}, {}
   for _, task in pairs(store.by_id) do

@@ -43,7 +43,7 @@ function plan.survey(settings, view)
   return survey
 end
 
--- Returns true if the offer includes the task's label and kind.
+-- Returns true if a node's offer includes the label and kind that the task requires.
 local function fits(settings, value, offer)
   local label = kinds.option(settings, value, "label")
   return (not label or tables.has(offer.labels, label))
@@ -68,8 +68,8 @@ local function after_failure(settings, value)
   return { state = "queued", failures = failures, node = mk.null, not_before_ms = not_before_ms }
 end
 
--- Returns the changes to a task after an attempt. A lost attempt counts as a failure, so that a
--- task that crashes its node is not retried forever. `lost` stays set until the next attempt ends.
+-- Returns the changes to apply to a task record after an attempt. A lost attempt counts as a failure, so that
+-- a task that crashes its node is not retried forever. `lost` stays set until the next attempt ends.
 function plan.after_attempt(settings, value, outcome, succeeded)
   local changes = succeeded and { state = "done" } or after_failure(settings, value)
   for _, name in ipairs { "code", "signal", "result", "output", "error", "lost" } do
@@ -111,7 +111,7 @@ local function decide_queued(settings, task, survey, now_ms)
   if err then return { state = "failed", error = err, ended_ms = now_ms } end
   local wait_ms = pause_left_ms(settings, value)
   if wait_ms > 0 then return nil, wait_ms end
-  if not survey.has_capacity then return nil end -- Avoids a node search per queued task.
+  if not survey.has_capacity then return nil end -- Avoids searching the nodes for every queued task.
   local node = plan.choose_node(settings, value, survey)
   return node and { state = "assigned", node = node, attempt = value.attempt + 1, assigned_ms = now_ms,
     error = mk.null }

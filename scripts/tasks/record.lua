@@ -98,7 +98,8 @@ local function fail_oversized(value)
   })
 end
 
--- The quota reserve is for state changes. Large results would exhaust it and stop every bundled script.
+-- The quota reserve is intended for changes to a task's state. Large results would exhaust it and stop every
+-- bundled script.
 local function fit_for_reserve(value)
   if #mk.msgpack.encode { result = value.result, output = value.output } <= RESERVE_PAYLOAD_MAX then
     return value

@@ -1,4 +1,5 @@
--- Parses IP addresses into a canonical form, so that all spellings of an address name the same singleton.
+-- Parses IP addresses into a canonical form, so that all representations of an address map to the same
+-- singleton.
 local address = {}
 
 local function parse_decimal(text, max)

@@ -16,7 +16,7 @@ check.rule = { type = "table", fields = {
   return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
 end }
 
--- Removing a member's own address as stale would disconnect that member.
+-- Rejects the peer address of a member, because removing it as a stale address would disconnect that member.
 local function check_members(vip)
   local members, err = mk.cluster.members()
   if not members then return nil, "cannot list the members: " .. tostring(err) end
@@ -41,8 +41,8 @@ local function check_service(service)
   return run(("`%s`"):format(service.argv[1]), service.argv)
 end
 
--- Steps that must succeed once, before this node becomes a candidate. A preferred node that lacks the
--- permission would otherwise take the address from a working holder over and over.
+-- Steps that must succeed once, before this node becomes a candidate. Otherwise, a preferred node without
+-- permission to configure the interface would repeatedly take the address from a healthy holder.
 local function prepare(vip)
   for _, step in ipairs { check_members, interface.check_permission, interface.remove_stale } do
     local ok, reason = step(vip)

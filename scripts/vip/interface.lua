@@ -15,7 +15,7 @@ local function removal(vip) return { "ip", "address", "flush", "dev", vip.interf
 -- Registers the removal of the address as a cleanup command. Raises an error on failure.
 function interface.defer_removal(vip) mk.exec.defer(removal(vip), { timeout_ms = REMOVAL_TIMEOUT_MS }) end
 
--- Removes the address if it is present although this node does not hold it.
+-- Removes the address if it is still configured on a node that does not hold the singleton.
 function interface.remove_stale(vip)
   local found, err = run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
   if not found or found == "" then return found, err end
@@ -28,7 +28,8 @@ function interface.assign(vip, seconds)
   local lifetime = tostring(seconds)
   local argv = { "ip", "address", "replace", vip.cidr, "dev", vip.interface, "valid_lft", lifetime }
   -- Without these IPv6 options, the node's own connections could use the address as their source, duplicate
-  -- address detection would delay a failover, and the host's route to the subnet would expire with it.
+  -- address detection would delay a failover, and the host's route to the subnet would expire with the
+  -- address.
   local options = vip.is_ipv6 and { "preferred_lft", "0", "nodad", "noprefixroute" }
     or { "preferred_lft", lifetime }
   return run_ip(table.move(options, 1, #options, #argv + 1, argv))

@@ -1,5 +1,5 @@
--- Health problems and metrics of the addresses on this node. mk.singleton itself reports an address that
--- no node holds, an error of the holder and a failed removal.
+-- Health problems and metrics of the addresses on this node. Unassigned addresses, errors on the holder and
+-- failures to remove an address are reported by mk.singleton.
 local mk = require "moonkeeper"
 
 local INTERVAL_MS = 1000

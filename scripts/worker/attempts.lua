@@ -1,7 +1,7 @@
 -- Replicated state of a worker. Each attempt is recorded before it starts, so that it counts even
 -- if it crashes the node. The fields are:
 --
---   failures      consecutive attempts on this node that did not become healthy
+--   failures      consecutive attempts on this node in which the worker did not become healthy
 --   losses        consecutive node failures during startup
 --   suspects      process IDs, by node, of the losses that are not yet known to be crashes
 --   exits         exits on any node since the worker was last healthy
@@ -28,8 +28,9 @@ end
 
 local function count(value) return math.type(value) == "integer" and value >= 0 and value or 0 end
 
--- Asks the suspects whether they have crashed. A node that answers from the same process was only
--- paused or partitioned, so its loss no longer counts. A silent node remains a suspect.
+-- Probes each suspect node to determine whether it crashed. If the node still has the same process ID, it was
+-- only paused or partitioned, so the failure is no longer counted. A node that does not respond remains
+-- suspect.
 function Attempts:review_losses()
   for node, process in pairs(self.suspects) do
     local reply = node == mk.info().id and probe or probe.ask(node)
@@ -59,8 +60,9 @@ function attempts.new(owner, prefix, worker)
   return self
 end
 
--- Returns true if the worker may be running under the other kind of owner. A leadership and a
--- singleton do not exclude each other, and both exist while a change to `sticky` is rolled out.
+-- Returns true if the worker may be running under the other kind of owner. Ownership by the leader and
+-- ownership through a singleton are not mutually exclusive, and both are in use while a change to `sticky` is
+-- rolled out.
 function Attempts:has_rival(record)
   if type(record) ~= "table" or record.state ~= "running" then return false end
   if (record.ticket == nil) == (self.owner.ticket == nil) then return false end
@@ -74,7 +76,8 @@ function Attempts:has_rival(record)
   return not reply or reply.tokens[self.name] == record.token
 end
 
--- Returns the stored record or nil. Retries on errors and waits while the record belongs to a rival.
+-- Returns the stored record or nil. Retries on errors and waits while the worker may be running under the
+-- other kind of owner.
 function Attempts:fetch()
   while true do
     local record, version = mk.kv.get(self.key)
@@ -126,7 +129,7 @@ function Attempts:record_exit(reason, output)
   self:write "waiting"
 end
 
--- Refunds an attempt that was stopped gracefully.
+-- Removes a gracefully stopped attempt from the failure count.
 function Attempts:refund()
   self.failures = math.max(0, self.failures - 1)
   self:write "stopped"

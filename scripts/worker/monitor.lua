@@ -1,5 +1,5 @@
--- Health problems and metrics of the workers. Every node compares the replicated records with what
--- the nodes named in them are running.
+-- Health problems and metrics of the workers. Every node compares the replicated records with the workers
+-- that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
 local probe = require "worker.probe"
 
@@ -46,8 +46,8 @@ local function survey(prefix)
   return records, running
 end
 
--- Returns true if this node's records are outdated although the cluster has a leader. The other
--- nodes then report any real problem.
+-- Returns true if this node's records are stale even though the cluster has a leader. In that case, any
+-- actual problem is reported by the other nodes.
 local function is_lagging()
   local status = mk.health.status() or {}
   return status.has_leader and status.is_stale

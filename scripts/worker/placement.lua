@@ -1,6 +1,7 @@
 -- Decides where a worker runs: on the leader, or on the holder of a singleton if it is sticky.
 --
--- Both kinds pass an owner to the supervising function. It represents the right to run the worker:
+-- In both cases, the supervising function receives an owner object, which represents the right to run the
+-- worker:
 --
 --   token         fencing token
 --   term, ticket  Raft term of the leadership, or key that exists while the singleton is held
@@ -34,15 +35,15 @@ local function start_on_leader(worker, supervise)
   return function() hook:remove() end
 end
 
--- Returns true if the worker is not running and its node cannot follow the log, for example because
+-- Returns true if the worker is not running and its node cannot keep up with the log, for example because
 -- its disk is full. The node would keep the singleton but could not record the next attempt.
 local function is_stranded(owner)
   if owner.process and not owner.process:wait(0) then return false end
   return (mk.health.status() or {}).is_stale
 end
 
--- To move, the holder fails its health check until it has lost the singleton. The checks that it
--- must then pass give the other nodes time to take over.
+-- To move the worker, the holder deliberately fails its health check until it has lost the singleton. It must
+-- then pass several checks to become eligible again, which gives the other nodes time to take over.
 local function start_sticky(prefix, worker, supervise)
   local grace_ms = worker.stop_ms + REFUND_MS
   local current -- most recent ownership on this node: { held, owner, is_moving }

@@ -7,7 +7,7 @@ local WAIT_MAX_MS = 60000 -- keeps a failing worker from blocking the others ind
 
 local probation = { trying = {}, waiting = {}, changed = mk.task.event() }
 
--- Returns true if this worker can start now. Workers with fewer losses go first.
+-- Returns true if this worker can start now. Workers with fewer node failures start first.
 local function is_next(name, losses)
   if next(probation.trying) then return false end
   for other, other_losses in pairs(probation.waiting) do
@@ -16,7 +16,7 @@ local function is_next(name, losses)
   return true
 end
 
--- Waits until the worker can start. It stays on probation until probation.finish(name) is called.
+-- Waits until the worker can start. The worker remains on probation until probation.finish(name) is called.
 function probation.begin(name, losses)
   local until_ms = mk.time.now_ms() + WAIT_MAX_MS
   mk.task.defer(function() probation.finish(name) end)

@@ -1,5 +1,5 @@
--- Lets nodes ask each other which workers they are running. The replicated record cannot answer
--- that, because a node that has lost its lease can no longer update it.
+-- Lets nodes ask each other which workers they are running. The replicated record is not a reliable source
+-- for this information, because a node that has lost its lease can no longer update it.
 local mk = require "moonkeeper"
 
 local TIMEOUT_MS = 1000

@@ -1,6 +1,6 @@
 -- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is { path, files, config }.
 -- `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the main script or
--- "bundled:NAME". All functions raise a message on failure.
+-- "bundled:NAME". On failure, all functions raise an error whose value is a string.
 local BYTES_MAX = 512 * 1024 -- The state machine enforces the same limit.
 
 local bundle = {}
@@ -16,7 +16,7 @@ local function read(fs, path)
   return text or raise("%s", message)
 end
 
--- Returns the relative paths of the modules and state machines that the source names with literals.
+-- Returns the relative paths of the modules and state machines that the source refers to in string literals.
 local function find_dependencies(text)
   local paths = {}
   for module in text:gmatch "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']" do

@@ -1,4 +1,4 @@
--- Control loop that follows the mk.apps state machine and runs one further loop for each deployed app.
+-- Control loop that monitors the mk.apps state machine and runs a separate loop for each deployed app.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
@@ -8,10 +8,10 @@ local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
 
 local desired = {} -- Result of the "list" query.
 local deployments_seen = 0
-local instances = {} -- The apps that have a loop, by name.
+local instances = {} -- Apps with a running control loop, indexed by name.
 local has_started = false
 
--- Delays the start of deployed apps if the previous processes all exited soon after starting them.
+-- Delays the start of deployed apps if the node has repeatedly exited soon after starting them.
 -- The cluster then stays available for long enough to commit a rollback.
 local function delay_after_crashes()
   local crashes = tonumber(core.fs.read(CRASHES_FILE) or "") or 0

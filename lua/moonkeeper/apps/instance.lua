@@ -22,7 +22,7 @@ function Instance:app()
   return app and app.kind == "deployed" and app or nil
 end
 
---- Returns false until this process has tried to start the app, if it is going to.
+--- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
 function Instance:has_started() return self.has_tried or self.loaded_id or not host.state().deployed_apps end
 
 local function build_spec(version, encoded)
@@ -64,8 +64,8 @@ function Instance:unload()
   if self:app() and host.load(self.name, nil) then self.loaded_id = nil end
 end
 
--- Loads an accepted version. A version that is being rolled back must not prevent this, for example
--- with a failing mk.on_reload callback, so it is stopped first if a regular reload fails.
+-- Loads an accepted version. If a regular reload fails during a rollback, for example because of an error in
+-- an mk.on_reload callback, the outgoing version is stopped and the load is retried.
 function Instance:load_accepted(version)
   local app = self:app()
   local is_rollback = app and self.loaded_id and self.loaded_id > version.id
@@ -81,7 +81,7 @@ function Instance:set_failure(version, failure)
       (failure:gsub("\nstack traceback:.*", ""))))
 end
 
---- Takes one step toward running an accepted version, or toward stopping the app if version is nil.
+--- Performs the next step required to run an accepted version, or to stop the app if version is nil.
 ---@return integer? delay_ms Time until the next step is due.
 function Instance:converge(version)
   local state, app = host.state(), self:app()

@@ -4,7 +4,8 @@ local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
--- A difference must persist for this long, because nodes do not start or reload simultaneously.
+-- A difference between the nodes' apps must persist for this long before leadership is transferred, because
+-- nodes do not start or reload simultaneously.
 local CONFIRM_MS = 2000
 
 local situation, backoff
@@ -26,7 +27,8 @@ local function running_apps(status, deployed)
   return names
 end
 
--- Returns the number of names that only `theirs` contains, or 0 unless it is a superset of `ours`.
+-- Returns the number of names that are in `theirs` but not in `ours`. Returns 0 if `theirs` is not a superset
+-- of `ours`.
 local function count_additional(ours, theirs)
   local count = 0
   for name in pairs(ours) do
@@ -71,7 +73,8 @@ local function transfer_if_needed()
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 
--- Returns a string that changes with the events after which a transfer is most likely to be needed.
+-- Returns a summary of the term, the app state and the online voters. A transfer is most likely to be needed
+-- after this summary changes.
 local function describe_situation(term)
   local state = host.state()
   local parts = { term, state.reloads, state.deployments, state.failed_apps }

@@ -33,7 +33,8 @@ local function update_records(specs)
   records = updated
 end
 
--- Saves a running app once it has settled. Returns the delay in ms until the next attempt, or nil.
+-- Saves a copy of a running app once it has started successfully. Returns the delay in ms until the next
+-- attempt, or nil.
 local function save(name, app, record)
   if record.serial ~= app.serial then record.serial, record.since_ms = app.serial, core.now_ms() end
   if record.saved and record.saved.content == app.content then return nil end

@@ -31,8 +31,8 @@ Backoff.__index = Backoff
 --- Returns the time in ms until the next attempt is due.
 function Backoff:remaining_ms() return math.max(0, self.due_ms - core.now_ms()) end
 
---- Schedules the next attempt and returns its delay in ms. The delay doubles each time, unless no
---- attempt has been needed for a while.
+--- Schedules the next attempt and returns its delay in ms. The delay doubles with each attempt, and is reset
+--- if the previous attempt was due more than BACKOFF_MAX_MS ago.
 function Backoff:postpone()
   local now_ms = core.now_ms()
   if now_ms - self.due_ms > BACKOFF_MAX_MS then self.delay_ms = 0 end

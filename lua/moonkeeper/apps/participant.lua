@@ -1,5 +1,5 @@
--- This node's part in the rollouts of one app. Each step is derived from the replicated rollout, and
--- every command is idempotent, so a request with an unknown outcome is simply repeated.
+-- Performs this node's steps in the rollouts of one app. Each step is derived from the replicated rollout,
+-- and every command is idempotent, so a request with an unknown outcome is simply repeated.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
@@ -24,7 +24,7 @@ function Participant:send(rollout, command, args)
   return core.request("propose", "mk.apps", command, args) ~= nil
 end
 
--- Like send(), but does nothing if the command has been applied and the rollout has not been read since.
+-- Like send(), but does nothing if a command has already been applied since the rollout was last read.
 function Participant:send_once(rollout, command, args)
   rollout.is_answered = rollout.is_answered or self:send(rollout, command, args)
 end
@@ -67,7 +67,7 @@ function Participant:report(rollout, state)
   return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
 end
 
--- Loads the new version. Heartbeats continue, because the old version may take long to stop.
+-- Loads the new version. Heartbeats continue, because the old version may take a long time to stop.
 function Participant:switch(app)
   local trial = self.trial
   local heartbeats = core.spawn_work(function()
@@ -78,7 +78,7 @@ function Participant:switch(app)
   trial.loaded_ms, trial.failure = loaded and core.now_ms() or nil, failure
 end
 
--- Returns the reason to reject the version that this node has claimed, or nil.
+-- Returns the reason why the version on trial has failed on this node, or nil.
 function Participant:find_failure(node)
   if node.incarnation ~= INCARNATION then return "the node crashed or was restarted during the trial" end
   if not self.trial.loaded_ms then return nil end
@@ -108,7 +108,7 @@ function Participant:report_progress(rollout)
   return self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
 end
 
---- Takes one step of a rollout.
+--- Performs one step of a rollout.
 ---@param app table { current, candidate, rollout } from the state machine.
 ---@return integer delay_ms Time until the next step is due.
 function Participant:step(app)

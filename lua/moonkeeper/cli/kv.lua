@@ -27,8 +27,8 @@ end
 
 -- ---- put, del ------------------------------------------------------------------------------------
 
--- Returns the arguments and options of a command that changes a key. A lock fence is an argument, and a
--- leadership fence is an option.
+-- Returns the arguments and options of a command that changes a key. The fencing token of a lock is passed as
+-- an argument, and a leadership token is passed as an option.
 local function prepare_change(key, flags)
   if not flags.fence then return { key = key } end
   local token, lock = cli.parse_fence(flags.fence)
@@ -84,7 +84,7 @@ end
 
 -- ---- list ----------------------------------------------------------------------------------------
 
--- Formats anything other than text as JSON, and shortens the result at a character boundary.
+-- Formats non-text values as JSON and truncates the result at a character boundary.
 local function to_cell(value)
   local is_text = type(value) == "string" and value ~= "" and utf8.len(value) and not value:find "\0"
   local text = is_text and value or cli.to_json(value)

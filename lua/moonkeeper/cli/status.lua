@@ -27,7 +27,8 @@ end
 local function is_transient(problem) return TRANSIENT_PROBLEMS[problem.code] end
 local function is_failure(problem) return problem.severity ~= "warning" end
 
--- The members learn the result of an election at different times. Waits briefly for the slower ones.
+-- Members learn the result of an election at different times, so this function waits briefly until all of
+-- them have learned it.
 local function collect_settled()
   local cluster = survey.collect()
   for _ = 1, SETTLE_ATTEMPTS do

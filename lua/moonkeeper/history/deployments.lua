@@ -1,5 +1,5 @@
--- Derives records from successive results of the "list" query of the mk.apps state machine. A state
--- that lasts for less than one query, such as a rollback that is undone at once, is not recorded.
+-- Derives records from successive results of the "list" query of the mk.apps state machine. A state that
+-- begins and ends between two queries, such as a rollback that is undone immediately, is not recorded.
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.history.store"
 

@@ -22,7 +22,8 @@ function Journal.is_before(a, b)
   return (a.node or "") < (b.node or "")
 end
 
--- Of two records with the same ID, the one with more repetitions wins, and then the earlier observation.
+-- If two records have the same ID, the one with the higher repetition count takes precedence. Ties are
+-- resolved in favor of the earlier record.
 local function supersedes(new, old)
   if new.count ~= old.count then return new.count > old.count end
   return Journal.is_before(new, old)

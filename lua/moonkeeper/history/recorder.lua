@@ -31,7 +31,7 @@ local function on_leader_elected(ev)
     id = "leader/" .. ev.term, source = "leader", kind = "leader_elected", time_ms = ev.time_ms,
     subject = ev.leader_id, term = ev.term, message = "",
   }
-  store.share() -- This node may just have joined the cluster or regained contact with it.
+  store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
 local function record_loss(ev, leader, cause, reason)
@@ -119,6 +119,6 @@ for event, fn in pairs {
 end
 core.spawn_work(function()
   local started_ms = core.wall_ms() - core.info().uptime_ms
-  store.wait_loaded() -- A restart loop is then recognized as a repetition.
+  store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
   record_node_event("node_started", ("%s started (version %s)"):format(NODE, core.info().version), started_ms)
 end)

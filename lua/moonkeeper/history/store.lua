@@ -1,4 +1,4 @@
--- This node's journal, its file, and its exchange with the other members.
+-- Maintains this node's journal, saves it to a file, and exchanges records with the other members.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.history.journal"
@@ -8,7 +8,7 @@ local FILE, FORMAT = ".mk-history", 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
 local MESSAGE_BYTES_MAX = 400
 local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
--- The delays batch changes and keep this work out of the way of an election.
+-- These delays allow changes to be batched and prevent this work from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
 local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
 
@@ -96,7 +96,7 @@ local function wake_sender(id)
   return peers[id]
 end
 
---- Starts or retries sending to all members.
+--- Starts or retries the transfer of records to all members.
 function store.share()
   for _, member in ipairs(core.members()) do
     if not member.is_self then core.call_atomic(wake_sender, member.id) end
@@ -154,10 +154,10 @@ function store.record(record)
   store.share()
 end
 
---- Waits until the records of earlier processes have been read.
+--- Waits until the records saved before the node restarted have been loaded.
 function store.wait_loaded() loaded:wait() end
 
---- Tries for a short time to save and send all records.
+--- Saves and sends all records, giving up after SHUTDOWN_MS.
 function store.flush()
   task.with_timeout(SHUTDOWN_MS, task.scope, function()
     for id in pairs(peers) do task.spawn(send, id) end

@@ -3,7 +3,8 @@ local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.history.journal"
 
 local BYTES_MAX = 250 * 1024 -- The list must fit in one message between nodes.
-local FAILOVER_MS = 5000 -- A leader's loss is listed separately if no successor is elected in this time.
+-- The loss of a leader is listed as a separate event if no successor is elected within this time.
+local FAILOVER_MS = 5000
 local SAME_PROBLEM_MS = 30000 -- Reports of one problem by different nodes are merged within this time.
 
 local CAUSES = {
@@ -23,8 +24,8 @@ end
 
 -- ---- leadership ----------------------------------------------------------------------------------
 
--- Returns the list of { elected, lost } in term order. The leader's own account of its loss takes
--- precedence over an exit proof, which also follows a shutdown or a disk failure.
+-- Returns the list of { elected, lost } in term order. The cause that the leader itself reported takes
+-- precedence over an exit proof, because an exit proof is also sent after a shutdown or a disk failure.
 local function list_terms(records)
   local terms, by_number = {}, {}
   for _, record in ipairs(records) do
@@ -41,8 +42,8 @@ local function list_terms(records)
   return terms
 end
 
--- If the leader never stepped down and a later process has replaced it, it must have crashed together with
--- its guardian. This test uses terms, because the clocks of the nodes can differ.
+-- If the leader's node restarted without having stepped down, both the node and its guardian must have
+-- crashed. This test uses terms, because the clocks of the nodes can differ.
 local function find_cause(term, first_terms)
   if term.lost then return term.lost.cause end
   return (first_terms[term.elected.subject] or 0) > term.elected.term and "crash" or "unknown"

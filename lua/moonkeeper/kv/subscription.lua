@@ -19,7 +19,7 @@ local INTEGER_OPTIONS = {
 local OPTION_TYPES = { on_full = { "reject", "drop" } }
 for name in pairs(INTEGER_OPTIONS) do OPTION_TYPES[name] = "number" end
 
--- Errors that repeating a request cannot resolve.
+-- Errors that are not retryable.
 local PERMANENT = { conflict = true, fenced = true, invalid = true, not_found = true, quota_exceeded = true,
   too_large = true }
 
@@ -58,7 +58,7 @@ end
 
 -- ---- delivery ------------------------------------------------------------------------------------
 
--- The delivery of one subscription during one leadership.
+-- Delivers the changes of one subscription until this node loses leadership.
 local Consumer = {}
 Consumer.__index = Consumer
 
@@ -181,7 +181,7 @@ function subscription.subscribe(name, prefix, handler, opts)
   if core.runs_as_user() then
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
   end
-  -- Start recording now, so that the subscription covers the writes that follow this call.
+  -- Start recording changes now, so that the subscription covers the writes that follow this call.
   core.notify("propose", "kv", "subscribe", { name = name, prefix = prefix, app = app, if_absent = true,
     max_bytes = settings.max_bytes, on_full = settings.on_full }, {})
   return core.while_leader("subscription:" .. name, function(lead)

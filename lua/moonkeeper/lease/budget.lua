@@ -6,7 +6,8 @@
 -- grace period, and its cleanup commands run in the reserve.
 local budget = {}
 
--- Returns the local duration of a lease. The holder's clock may be 10% slow and the leader's 10% fast.
+-- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
+-- slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
 
 -- Returns the reserve for commands with this total timeout, including time for killed processes to exit.
@@ -17,8 +18,8 @@ local function window_ms(settings, cleanup_ms)
   return budget.local_ttl_ms(ttl_ms) - (settings.grace_ms or 0) - budget.reserve_ms(ttl_ms, cleanup_ms)
 end
 
--- Returns a TTL whose renewal window is at least outage_ms. A long grace period widens the window to the
--- share that find_error() requires.
+-- Returns a TTL whose renewal window is at least outage_ms. If the grace period is long, the window is
+-- extended to the minimum fraction of the TTL that find_error() requires.
 function budget.ttl_for(outage_ms, grace_ms)
   return (math.max(outage_ms, grace_ms // 7 + 1) + grace_ms) * 11 // 9 + 1
 end

@@ -27,8 +27,9 @@ local function start_supervisor(lease, command)
   if command.is_due then core.process_signal(handle, "KILL") end
 end
 
--- The guardian regards a killed supervisor as a failed command until its handle is released. Releasing it
--- before the replacement has started would allow an early release of the lease without this command.
+-- The guardian treats a killed supervisor as a failed command until its handle is released. If the handle
+-- were released before the replacement started, the lease could be released early without the command having
+-- run.
 local function replace_supervisor(lease, command)
   local killed = command.handle
   if not pcall(start_supervisor, lease, command) then return false end
@@ -62,23 +63,24 @@ local function supervise(lease, command)
   if status < 0 then report_failure(command, "its supervisor was killed") end
   if status == 0 then core.health.clear(problem_key(command)) end
   command.failed = status ~= 0
-  lease:finish() -- If the supervisor reached its deadline, the holder may not have noticed yet.
+  lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
   command.finished:set()
   local outermost = lease
   while outermost.outer do outermost = outermost.outer end
-  -- Enclosing leases remain bound to the cleanup proof, which the guardian knows only through a command.
+  -- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
+  -- command, so one command is kept until the outermost lease is released.
   if not command.failed then outermost.proof_keeper = outermost.proof_keeper or command end
   local owner = outermost.proof_keeper == command and outermost or lease
   owner.released:wait()
 end
 
 -- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases
--- them. The renewal that does so also makes room for the new command.
+-- them. The binding is made by a renewal, which also extends the lease to allow time for the new command.
 local function bind_to_cleanup_proof(lease)
   if lease.outer then bind_to_cleanup_proof(lease.outer) end
   local proof = lease.proof or lease.outer and lease.outer.proof
     or assert(retry_while_busy(core.request, "cleanup_proof"))
-  lease.proof = lease.proof or proof -- Another task may have been faster.
+  lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
   repeat
     if not lease:renew() then error(core.error("fenced", "cannot defer the command: the lease was lost")) end
   until lease.has_cleanup_proof

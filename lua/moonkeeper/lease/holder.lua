@@ -70,7 +70,7 @@ end
 local function work(lease, fn, ...)
   core.defer(function()
     core.cancel_children("lease released")
-    core.join_children() -- This also stops their processes.
+    core.join_children() -- This also stops the processes of the child tasks.
   end)
   local results = table.pack(pcall(fn, ...))
   lease.results = (results[1] or not lease.stop_error) and results or nil
@@ -90,7 +90,8 @@ end
 -- Propagates errors of fn.
 function holder.run(lease, fn, ...)
   if lease.work then error("cannot run a second function under the same lease", 2) end
-  -- A lease that is requested later, for example by a shutdown hook, can still be used.
+  -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
+  -- still be used.
   local err = ended and lease.granted_ms < ended.at_ms and ended.err
     or lease:remaining_ms() <= (lease.grace_ms or 0) and lost_error(lease)
   if err then

@@ -88,8 +88,8 @@ local function advance(st, name, now_ms)
   end
 end
 
--- Wraps a command that a node sends about a rollout. A command for a finished rollout has no effect.
--- These commands are exempt from the quota, so that a rollout can always end.
+-- Wraps the handler of a rollout command that is sent by a node. A command for a finished rollout has no
+-- effect. These commands are exempt from the quota, so that a rollout can always end.
 local function rollout_command(fields, handle)
   return function(st, args, meta)
     mk.only(args, "name id " .. fields)
@@ -167,7 +167,7 @@ local function next_deadline(rollout)
   return deadline, owner
 end
 
--- Returns the rollout with the earliest deadline as its app name and that deadline.
+-- Returns the app name and deadline of the rollout that expires first.
 local function next_to_expire(st)
   local first, first_deadline
   for name, rollout in pairs(st.rollouts) do
@@ -224,7 +224,7 @@ local function find_or_add_app(st, name)
 end
 
 -- { name, bundle, hash, origin, trial_ms?, timeout_ms? } -> { version, id, unchanged? }: stores a
--- version and starts its rollout. timeout_ms is the time for which a node may remain silent.
+-- version and starts its rollout. timeout_ms is the maximum time to wait for a node to report.
 local function deploy(st, args, meta)
   mk.only(args, "name bundle hash origin trial_ms timeout_ms")
   local name, bundle = check_name(args.name), check_text("bundle", args.bundle, BUNDLE_BYTES_MAX)

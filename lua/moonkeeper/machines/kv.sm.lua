@@ -305,7 +305,7 @@ end
 
 -- { ttl_ms =, id =, group = }: creates a lease that expires unless it is renewed within ttl_ms. The default
 -- ID is the index of this entry or, if that is taken, an ID from a reserved range. The leases of a group can
--- be revoked together. Users other than administrators revoke only their own.
+-- be revoked together. Non-administrators can revoke only their own leases.
 local function lease_grant(st, args, meta)
   only(args, "ttl_ms id group proof")
   local ttl_ms, id, member = args.ttl_ms, args.id, member_prefix(args)
@@ -490,7 +490,7 @@ end
 
 -- ---- fences --------------------------------------------------------------------------------------
 
--- Returns false if the token cannot have been issued yet. Tokens are log indexes, so a valid token
+-- Returns false if the token is too high to have been issued. Tokens are log indexes, so a valid token
 -- must be less than the current index. If a lock with this name is held, the token must also not
 -- exceed the holder's token, which is the index of the oldest ticket.
 local function is_issued(st, name, token, meta)
@@ -936,7 +936,7 @@ local function check_list(value, name)
   return value or {}
 end
 
--- A listing cannot be continued within its transaction, so it must be complete up to its limit.
+-- A listing in a transaction cannot be paginated, so it must return all requested keys in one page.
 local function list_complete(st, args, meta)
   local limit = args.limit
   if limit == nil and not args.count_only then

@@ -124,7 +124,7 @@ function Lead:on(event, fn, opts) end
 function Lead:every(ms, fn) end
 
 ---@class mk.LeadOptions
----@field grace_ms number? Time that a leadership transfer waits for the work to stop. Default: 2000.
+---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
 ---@field settle_ms number? Start delay after `leader_ready`. Default: 0.
 ---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 60 s.
 
@@ -451,7 +451,7 @@ function Watch:next(ms) end
 ---@async
 function Watch:wait() end
 -- Returns a log index up to which `next` has returned every change, or nil while the watch is
--- catching up. No call of `next` may be in progress.
+-- catching up. Must not be called while a call to `next` is in progress.
 ---@async
 ---@return integer? index
 function Watch:progress() end
@@ -477,7 +477,7 @@ function Watch:close() end
 ---@class mk.SubscribeOptions
 ---@field batch integer? Maximum number of changes per call, up to 1000. A larger transaction forms its own batch. Default: 100.
 ---@field max_bytes integer? Size limit of the backlog. Default: 16 MiB.
----@field on_full "reject"|"drop"|nil Whether a write that does not fit fails or is reported as a gap. Default: "reject".
+---@field on_full "reject"|"drop"|nil If the backlog is full, fail writes or report a gap. Default: "reject".
 ---@field retry_ms integer? Delay before the first retry, which doubles after each failure. Default: 100.
 ---@field retry_max_ms integer? Maximum retry delay. Default: 30000.
 
@@ -608,15 +608,15 @@ function Lease:wait_renewal(ms) end
 ---@param fn async fun(...): ...
 ---@return any ...
 function Lease:run(fn, ...) end
--- Revokes the lease and deletes its keys. Work with a grace period or cleanup commands is stopped first,
--- and the call does not wait for that.
+-- Revokes the lease and deletes its keys. If the work under the lease has a grace period or cleanup commands,
+-- the work is stopped first, and the call returns without waiting for it to stop.
 ---@async
 ---@return boolean? done, mk.Error? err
 function Lease:revoke() end
 
 ---@class mk.LeaseOptions: mk.ProposeOptions
----@field grace_ms integer? Time between canceling and killing the function of `lease:run`.
----@field renew_ms integer? Renewal interval. Default: a third of the TTL, or a tenth with grace or cleanup.
+---@field grace_ms integer? Time that the `lease:run` function has to stop after it is canceled.
+---@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
 
 mk.lease = {}
 -- Creates a lease that is renewed for as long as the current task runs.
@@ -625,8 +625,8 @@ mk.lease = {}
 ---@param opts mk.LeaseOptions?
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
--- Returns a TTL that lets work continue for `outage_ms` after the last renewal and then still leaves
--- it `grace_ms` to stop. The result does not allow for cleanup commands.
+-- Returns a TTL that lets work continue for `outage_ms` after the last renewal and allows a further
+-- `grace_ms` for the work to stop. The result does not allow for cleanup commands.
 ---@param outage_ms integer
 ---@param grace_ms integer
 ---@return integer
@@ -678,11 +678,11 @@ function mk.lock.with(name, opts, fn) end
 ---@class mk.SingletonOptions
 ---@field check (async fun(): any, any)? Health check. False, nil, an error or a timeout counts as a failure. A second result describes the failure.
 ---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
----@field rise integer? Consecutive successes that make a node healthy, also at startup. Default: 2.
----@field fall integer? Consecutive failures that make a node unhealthy. Default: 2.
----@field prefer string[]? Node IDs, best first. Unlisted nodes rank last. By default, the holder stays.
+---@field rise integer? Consecutive successes required to become healthy, even at startup. Default: 2.
+---@field fall integer? Consecutive failures required to become unhealthy. Default: 2.
+---@field prefer string[]? Node IDs in order of preference. Unlisted nodes rank last. Default: no preference.
 ---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
----@field grace_ms integer? Time between canceling and killing. Default: 2000, at most a fifth of the TTL.
+---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
 
 ---@class mk.Held
@@ -690,22 +690,24 @@ function mk.lock.with(name, opts, fn) end
 ---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
 ---@field key string Key that names the holder. Its creation index is the token.
 local Held = {}
--- Returns true if the singleton is guaranteed to be held, which includes the grace period.
+-- Returns true if the singleton is guaranteed to be held. It is still held during the grace period.
 ---@return boolean
 function Held:valid() end
--- Returns how long the lease will remain valid if it is not renewed, including grace and cleanup.
+-- Returns how long the lease will remain valid if it is not renewed, including the grace period and the time
+-- reserved for cleanup commands.
 ---@return integer
 function Held:remaining_ms() end
 
 ---@class mk.Singleton
 local Singleton = {}
--- Returns the argument of the singleton's function if this node is the holder, or nil.
+-- Returns the `mk.Held` object if this node is the holder, or nil otherwise.
 ---@return mk.Held?
 function Singleton:held() end
 -- Returns true if this node passes the health check, or false and the reason.
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
--- Withdraws this node and waits for its work and cleanup to finish. The name can then be reused.
+-- Withdraws this node as a candidate and waits for its work and cleanup to finish. The name can then be
+-- reused.
 ---@async
 function Singleton:stop() end
 
@@ -1013,8 +1015,8 @@ function mk.config.on_change(fn) end
 ---@field stop fun(instance: any, is_removed: boolean) stops a removed or changed entry; may wait
 ---@field update fun(instance: any, entry: table)? applies a change instead of stop and start
 
--- Starts each entry of a list setting. When the list changes, stops and starts only the affected
--- entries. If an action fails, restores the previous list and rejects the change. A change to any
+-- Starts an instance for each entry of a list setting. When the list changes, stops and starts only the
+-- affected instances. If an action fails, restores the previous list and rejects the change. A change to any
 -- other setting restarts the application. Use either this function or `mk.config.on_change`.
 ---@param setting string name of a top-level setting
 ---@param actions mk.ReconcileActions
@@ -1120,7 +1122,7 @@ mk.health = {}
 ---@field cause string description of what is wrong, shortened to 1 KiB
 ---@field remedy string? action that the operator should take
 
--- Adds a problem to this node's health, replacing the app's previous report with the same key. Fails
+-- Reports a health problem on this node, replacing the app's previous report with the same key. Fails
 -- with `too_large` if the app already has 256 problems.
 ---@param key string
 ---@param report mk.HealthReport
@@ -1133,7 +1135,7 @@ function mk.health.clear(key) end
 
 ---@class mk.Monitor
 local Monitor = {}
--- Runs the check soon, without waiting for the interval.
+-- Schedules the check to run without waiting for the interval to elapse.
 function Monitor:wake() end
 
 -- Calls check every `interval_ms` (default: 5000) and after changes to the keys under `prefix`, for
@@ -1148,7 +1150,7 @@ function mk.health.monitor(check, opts) end
 ---@class mk.HealthStatus
 ---@field ready boolean true if there is no critical problem, as in `/readyz`
 ---@field has_leader boolean true if the node can exchange messages with a leader
----@field is_stale boolean true if the node has been unable to follow the log for a few seconds
+---@field is_stale boolean true if the node has been unable to keep up with the log for a few seconds
 ---@field problems table[]? list of `{ code, severity, subject, cause, remedy }`; absent in a task that runs as a user without the `observe` permission
 
 -- Returns the health of this node.

@@ -13,7 +13,7 @@ local NODE_STATES = { loading = "loading", running = "running", confirmed = "run
 
 local fs = { list = cli.list_lua_files }
 
--- Reads at most FILE_BYTES_MAX, which is enough to exceed the size limit of a bundle.
+-- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
 function fs.read(path)
   local file <close>, open_error = io.open(path, "rb")
   if not file then return nil, "cannot read " .. open_error end
@@ -32,8 +32,9 @@ local function fetch_current_config(name)
   return config
 end
 
--- Returns the first error in a bundle, or nil. If the configuration refers to values on the nodes, the main
--- chunk cannot run here, and the first node of the rollout validates the configuration instead.
+-- Returns the first error in a bundle, or nil. If the configuration refers to files or environment variables
+-- on the nodes, the main chunk cannot run in the client, and the first node of the rollout validates the
+-- configuration instead.
 local function lint(name, app)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
@@ -72,7 +73,7 @@ end
 
 -- ---- rollout -------------------------------------------------------------------------------------
 
--- Prints the lines of progress that are not yet in the set `printed`.
+-- Prints the progress messages that are not yet in the set `printed`.
 local function print_progress(rollout, printed)
   local function print_once(line)
     if not printed[line] then cli.note("  " .. line) end

@@ -123,7 +123,7 @@ local function runs_version(status, name, version)
   return app.version == version and app.state == "running"
 end
 
--- Returns the reason why a node cannot run the version, or nil if it may yet do so.
+-- Returns the reason why a node cannot run the version, or nil if no such reason is known.
 local function find_obstacle(status, name, version)
   for _, problem in ipairs(status.problems) do
     local is_relevant = version and problem.code == "app_not_deployed" and problem.subject == name

@@ -4,9 +4,9 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 
 local DEFAULT_LINES = 100
 local POLL_MS = 500
-local PAGES_MAX = 32 -- per member and poll; twice the size of a node's history
+local PAGES_MAX = 32 -- pages read from each member per poll; twice the amount that a node retains
 
--- Quotes text that matches the pattern or could control the terminal.
+-- Quotes text that matches the pattern or could contain terminal control sequences.
 local function quote(text, pattern)
   return (text:find(pattern) or not utf8.len(text)) and ("%q"):format(text):gsub("\n", "n") or text
 end

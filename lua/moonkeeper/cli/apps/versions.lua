@@ -2,7 +2,7 @@
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 
--- An app that crashes nodes leaves the cluster unavailable for several seconds at a time.
+-- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
 local OUTAGE_MS, RETRY_MS = 60000, 200
 local OUTAGE_ERRORS = {
   unreachable = true, timeout = true, not_leader = true, outcome_unknown = true, shutdown = true, busy = true,
@@ -52,7 +52,7 @@ function versions.history(args)
   end
 end
 
--- Waits for the nodes to follow a committed change, and prints its result.
+-- Waits for the nodes to apply a committed change, and prints the result.
 local function finish(name, result, summary)
   if not inventory.await_version(name, result.version) then
     cli.fail("rejected", "the change is committed, but some nodes have not applied it", "moonkeeper status")
