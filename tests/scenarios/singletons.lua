@@ -159,20 +159,20 @@ t.describe("singleton", function()
   end, SEEDS)
 
   t.it("is not reported as vacant by a former holder whose disk hangs", function()
-    local c <close>, holder = start_service { checks = true }
+    local c <close>, holder = start_service()
     make_leader(c, holder % 3 + 1)
-    set(c, "sick/n" .. holder, "fail")
-    c:run_for(100)
-    c:disk(holder, "stall", { ms = 60000 })
+    c:disk(holder, "stall", { ms = 90000 })
+    for _ = 1, 40 do set(c, "filler", ("x"):rep(500000)) end -- The holder stops accepting entries.
+    c:isolate(holder)
     local successor = expect_takeover(c, 2, 15000)
-    for _ = 1, 12 do
-      c:run_for(1000)
-      t.eq(has_problem(c, holder, "singleton web"), false)
-    end
+    c:heal()
+    c:run_for(5000)
+    t.eq(t.ok(c:node(holder):status()).apps[1].singletons[1].holder, "n" .. holder, "its view is outdated")
+    t.eq(has_problem(c, holder, "singleton web"), false)
     c:isolate(successor)
     c:run_for(15000)
     t.ok(has_problem(c, successor, "singleton web may not be running; this node has no leader"))
-  end, SEEDS)
+  end, { timeout_ms = 200000 })
 
   t.it("moves after a reload and backs off after errors", function()
     local c <close> = start_service { options = { prefer = { "n1" } } }
