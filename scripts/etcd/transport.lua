@@ -105,9 +105,11 @@ end
 local function run_handler(method, stream)
   capacity.check(stream.req.user)
   local _ <close> = capacity.claim(stream.req.user, capacity.STREAM)
-  mk.task.scope(method.stream or function()
+  if method.stream then
+    mk.task.scope(method.stream, stream)
+  else -- A scope would start a new task, which delays the first request until after later calls.
     for request in stream.receive do stream:send(method.each(request, stream.req)) end
-  end, stream)
+  end
 end
 
 local cached_health, next_poll_ms = nil, 0 -- shared by all streams to avoid duplicate requests
