@@ -154,16 +154,6 @@ static void admit_message(struct grpc_stream *st, size_t size)
     }
 }
 
-/* Sends the window updates that became due when the client accepted the smaller initial window.
- * nghttp2 compares the consumed input with the window only when more input is consumed. */
-static void update_windows(struct grpc_session *s)
-{
-    struct grpc_stream *st;
-    TAILQ_FOREACH (st, &s->streams, link) {
-        nghttp2_session_consume_stream(s->http2, st->id, 0);
-    }
-}
-
 /* ---- call queue ------------------------------------------------------------------------------ */
 
 static void set_queued(struct grpc_stream *st, bool is_queued)
@@ -563,9 +553,7 @@ static int on_data(nghttp2_session *http2, uint8_t flags, int32_t id, const uint
 
 static int on_frame(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
 {
-    if (frame->hd.type == NGHTTP2_SETTINGS && (frame->hd.flags & NGHTTP2_FLAG_ACK) != 0) {
-        update_windows(ctx);
-    }
+    (void)ctx;
     struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, frame->hd.stream_id);
     if (st == NULL || (frame->hd.type != NGHTTP2_HEADERS && frame->hd.type != NGHTTP2_DATA)) {
         return 0;
