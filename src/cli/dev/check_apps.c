@@ -48,13 +48,23 @@ static void add_unchecked_note(const struct config_app *app,
     }
 }
 
+static const char *text_or(const char *text, const char *placeholder)
+{
+    return text != NULL && text[0] != 0 ? text : placeholder;
+}
+
+/* Runs the main chunk of an app. Placeholders replace the missing fields of node, because
+ * mk.info() always has them on a real node. */
 static enum err dry_run(const struct script_app *app, const struct script_node *node,
                         const struct script_limits *limits, struct script_check_result *out)
 {
     const struct clock_port clock = loop_clock();
     const struct script_check check = {
         .app = *app,
-        .node = *node,
+        .node = {.id = text_or(node->id, "n1"),
+                 .addr = text_or(node->addr, "127.0.0.1:7118"),
+                 .version = MK_VERSION,
+                 .cluster = text_or(node->cluster, "moonkeeper")},
         .limits = *limits,
         .clock = &clock,
         .entropy = system_entropy(),
@@ -65,17 +75,14 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
 
 enum err check_app(const struct script_app *app, struct script_check_result *out)
 {
-    const struct script_node node = {.id = "n1", .addr = "", .version = MK_VERSION, .cluster = ""};
-    return dry_run(app, &node, &(struct script_limits){0}, out);
+    return dry_run(app, &(struct script_node){0}, &(struct script_limits){0}, out);
 }
 
 int check_apps(const struct cli *cli, const char *path, const struct config *config,
                struct buffer *notes)
 {
-    const struct script_node node = {.id = config->id,
-                                     .addr = config->address,
-                                     .version = MK_VERSION,
-                                     .cluster = config->cluster};
+    const struct script_node node = {
+        .id = config->id, .addr = config->address, .cluster = config->cluster};
     const struct script_limits limits = config_script_limits(config);
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < config->apps_count; i++) {
