@@ -145,6 +145,12 @@ static share_id identify_http(void *ctx, const char *authorization)
     return share_id_of(&user);
 }
 
+static bool can_verify_http(void *ctx, const char *authorization)
+{
+    struct user user = user_unauthenticated;
+    return find_bearer(ctx, authorization, &user, NULL) != ERR_BUSY;
+}
+
 static uint64_t users_version(void *ctx)
 {
     const struct daemon_access *a = ctx;
@@ -156,6 +162,7 @@ const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
     a->authenticator = (struct authenticator){.ctx = a,
                                               .identify_rpc = identify_rpc,
                                               .identify_http = identify_http,
+                                              .can_verify_http = can_verify_http,
                                               .version = users_version};
     return a->requires_tokens ? &a->authenticator : NULL;
 }

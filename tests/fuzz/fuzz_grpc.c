@@ -42,13 +42,13 @@ static void ignore(void *ctx)
     (void)ctx;
 }
 
-static size_t on_headers(void *ctx, const struct grpc_stream *stream)
+static struct grpc_message_limit on_headers(void *ctx, const struct grpc_stream *stream)
 {
     (void)ctx;
     struct buffer headers = {0};
     grpc_stream_write_headers(stream, &headers);
     buffer_close(&headers);
-    return MESSAGE_BYTES_MAX;
+    return (struct grpc_message_limit){.bytes_max = MESSAGE_BYTES_MAX};
 }
 
 static void on_call(void *ctx, struct grpc_stream *stream, struct bytes message)

@@ -280,7 +280,8 @@ class LeaderLoss(GrpcTest):
             node.start()
             wait_until(lambda: node.status() and https_request(node, "GET", "/version")[0] == 200, 60, "the script")
             client = self.connect(node.http, token=token, tls=True)
-            for method, fields in ("Range", {"key": b"a"}), ("Authenticate", {"name": "app", "password": token}):
+            for method, fields in (("Range", {"key": b"a"}), ("Authenticate", {"name": "app", "password": token}),
+                                   ("Put", {"key": b"a", "value": bytes(10000)})):  # above public_body_bytes
                 with self.assert_status(14, "cannot verify the token yet"):
                     client.call(method, **fields)
             self.assertEqual(https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503)

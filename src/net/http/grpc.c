@@ -50,7 +50,7 @@ struct grpc_stream {
     size_t header_bytes;
 
     struct fifo in;
-    size_t message_bytes_max;
+    struct grpc_message_limit limit;
     size_t unconsumed_bytes;   /* input for which the window has not been reopened */
     size_t large_bytes;        /* share of the large message budget */
     size_t wanted_large_bytes; /* share that the stream is waiting for */
@@ -371,11 +371,13 @@ static void process_input(struct grpc_stream *st)
     if (in.size > 0 && in.data[0] != 0) {
         fail_stream(st, GRPC_UNIMPLEMENTED,
                     "cannot read the request: compression is not supported");
-    } else if (size > st->message_bytes_max) {
+    } else if (size > st->limit.bytes_max && st->limit.is_provisional) {
+        fail_stream(st, GRPC_UNAVAILABLE, "cannot verify the token yet; try another node");
+    } else if (size > st->limit.bytes_max) {
         char message[128];
         snprintf(message, sizeof message,
                  "request is too large: the message has %zu bytes, and this client's limit is %zu",
-                 size, st->message_bytes_max);
+                 size, st->limit.bytes_max);
         fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
     } else if (in.size >= PREFIX_BYTES + size) {
         deliver_message(st, bytes_of(in.data + PREFIX_BYTES, size));
@@ -461,7 +463,7 @@ static void end_headers(struct grpc_stream *st)
     if (s->run.size > 0) {
         add_header(st, RUN_HEADER, slice_bytes(s->run));
     }
-    st->message_bytes_max = s->options.on_headers(s->options.ctx, st);
+    st->limit = s->options.on_headers(s->options.ctx, st);
     st->wants_message = true;
 }
 

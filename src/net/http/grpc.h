@@ -40,12 +40,19 @@ struct grpc_call_callbacks {
     void (*on_cancel)(void *call);
 };
 
+struct grpc_message_limit {
+    size_t bytes_max;
+    /* The limit may be low only because the client's token cannot be verified yet. A larger message
+     * then fails with a status that clients retry. */
+    bool is_provisional;
+};
+
 struct grpc_session_options {
     size_t header_bytes_max; /* per stream */
     struct bytes run;        /* value of RUN_HEADER for all calls; copied; may be empty */
     void *ctx;
-    /* Called when a stream's headers are complete. Returns its maximum message size. */
-    size_t (*on_headers)(void *ctx, const struct grpc_stream *stream);
+    /* Called when a stream's headers are complete. Returns the limit of its messages. */
+    struct grpc_message_limit (*on_headers)(void *ctx, const struct grpc_stream *stream);
     /* Starts a call, which the callee must accept or finish. message is valid until it returns. */
     void (*on_call)(void *ctx, struct grpc_stream *stream, struct bytes message);
     /* Reports that grpc_session_send() may have new output. Must not call it directly. */

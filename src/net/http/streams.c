@@ -308,7 +308,7 @@ static void enforce_input_limits(struct connection *s)
 /* ---- HTTP/2 ---------------------------------------------------------------------------------- */
 
 /* Authenticates the connection, and returns the message size limit for the new stream. */
-static size_t on_grpc_headers(void *ctx, const struct grpc_stream *stream)
+static struct grpc_message_limit on_grpc_headers(void *ctx, const struct grpc_stream *stream)
 {
     struct connection *s = ctx;
     const struct http_streams_options *o = &s->set->options;
@@ -321,9 +321,12 @@ static size_t on_grpc_headers(void *ctx, const struct grpc_stream *stream)
             s->revoked = false;
         }
     }
-    bool is_public =
-        o->authenticator != NULL && (token == NULL || s->user == SHARE_UNAUTHENTICATED);
-    return is_public ? o->public_bytes_max : o->body_bytes_max;
+    const struct authenticator *a = o->authenticator;
+    bool is_public = a != NULL && (token == NULL || s->user == SHARE_UNAUTHENTICATED);
+    return (struct grpc_message_limit){
+        .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
+        .is_provisional = is_public && token != NULL && !a->can_verify_http(a->ctx, token),
+    };
 }
 
 static void on_grpc_call(void *ctx, struct grpc_stream *stream, struct bytes message)
