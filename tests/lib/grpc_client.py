@@ -113,8 +113,8 @@ class Stream:
 
 class Channel:
     """One connection, which can receive 2 GiB. `window` is the receive window of each stream."""
-    def __init__(self, port, tls=False, window=WINDOW_MAX, timeout=60):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout)
+    def __init__(self, port, tls=False, window=WINDOW_MAX, timeout=60, host="127.0.0.1"):
+        self.socket = socket.create_connection((host, port), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -189,7 +189,7 @@ class Hosts(Cluster):
         inside round_trip(). Packets to and from the test itself are not affected."""
         ip("tuntap", "add", "delay", "mode", "tun", "vnet_hdr")
         ip("link", "set", "delay", "txqueuelen", "10000", "up")
-        ip("rule", "add", "iif", "bridge", "table", "1")
+        ip("rule", "add", "iif", "bridge", "table", "1", "priority", "2")
         ip("route", "add", "default", "dev", "delay", "table", "1")
         for setting, value in (("ip_forward", 1), ("conf/all/rp_filter", 0), ("conf/delay/rp_filter", 0),
                                ("conf/bridge/rp_filter", 0)):
@@ -208,6 +208,16 @@ class Hosts(Cluster):
                 yield
             finally:
                 process.kill()
+
+    @contextlib.contextmanager
+    def drop_packets(self, source, target):
+        """Drops the packets from one host to another. Requires route_through_delay()."""
+        rule = "from", source.host, "to", target.host, "priority", "1", "blackhole"
+        ip("rule", "add", *rule)
+        try:
+            yield
+        finally:
+            ip("rule", "delete", *rule)
 
     def __enter__(self):
         return self

@@ -35,7 +35,7 @@ return {
 
 
 def load(node):
-    client = Client(f"127.0.0.1:{node.client}", 5.0)
+    client = Client(node.address(), 5.0)
     client.call("load", MACHINE, timeout=10.0)
     client.close()
 
@@ -70,7 +70,7 @@ class Writer(threading.Thread):
 
 def order_on(node):
     """Returns the node's copy of the list, using local reads."""
-    client = Client(f"127.0.0.1:{node.client}", 5.0)
+    client = Client(node.address(), 5.0)
     out, step = [], 2000
     while True:
         part = client.call("query", "journal", "slice",

@@ -84,9 +84,12 @@ class Prober(threading.Thread):
     def run(self):
         while not self.stopping.wait(INTERVAL):
             self.receive()
-            for address, requests in self.requests.items():
-                requests.append((time.monotonic(), set()))
-                self.send(address, len(requests) - 1)
+            self.send_requests()
+
+    def send_requests(self):
+        for address, requests in self.requests.items():
+            requests.append((time.monotonic(), set()))
+            self.send(address, len(requests) - 1)
 
     def __enter__(self):
         self.start()
