@@ -21,6 +21,8 @@ Usage: ./do COMMAND
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
   swarm [--seeds N]     Run randomized fault-injection simulations
       --liveness        Check instead that delays and pauses do not interrupt work
+  endurance [--for 10m] Run workloads on three emulated hosts under random faults; requires root
+      --seed N          Repeat a sequence of faults
   reference             Regenerate the reference documentation
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
   package               Build a Debian package in build/package/
@@ -227,6 +229,13 @@ do_swarm() {
     exec build/moonkeeper test --swarm "$@"
 }
 
+do_endurance() {
+    # shellcheck disable=SC2086
+    install_packages $test_packages
+    build_binary
+    exec tests/endurance/run.py build/moonkeeper "$@"
+}
+
 do_mutate() {
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages
@@ -271,6 +280,7 @@ coverage) do_coverage "$@" ;;
 lint) do_lint "$@" ;;
 bench) do_bench "$@" ;;
 swarm) do_swarm "$@" ;;
+endurance) do_endurance "$@" ;;
 mutate) do_mutate "$@" ;;
 reference) do_reference ;;
 package) do_package ;;

@@ -1,0 +1,83 @@
+"""Checks of outage reporting and of memory use."""
+import collections
+import contextlib
+import os
+import time
+
+from workloads import Activity
+
+OUTAGE_S = 15
+SUSPECT_S = 3  # time without progress after which `status` is polled
+REPLIES_MIN = 8
+MEMORY_LIMIT_KIB = 256 << 10
+# The growth is meaningful only if the first half of the run fills the history and includes snapshots.
+GROWTH_RUN_S = 1800
+GROWTH_FACTOR, GROWTH_KIB, GROWTH_DESCRIPTORS = 1.1, 8 << 10, 32
+
+
+class OutageMonitor(Activity):
+    """Fails if a service makes no progress for OUTAGE_S and `status` reports nothing in that period.
+
+    The period must contain several replies, so that a stall of the test itself does not count."""
+    interval_s = 1
+
+    def __init__(self, administrator, services, log):
+        super().__init__("status")
+        self.administrator, self.services, self.log = administrator, services, log
+        self.report_times = collections.defaultdict(float)  # time of the last report, by service
+        self.start_times = collections.deque(maxlen=REPLIES_MIN)  # of the latest commands
+        self.longest = collections.defaultdict(float)  # seconds without progress, by service
+        self.reported = set()  # (service, start time) of the outages longer than OUTAGE_S
+
+    def step(self):
+        start_time = time.monotonic()
+        if all(start_time - service.progress_time < SUSPECT_S for service in self.services):
+            return
+        status = self.administrator.run("status")
+        self.log(f"status exited with {status.returncode}\n{status.stdout}{status.stderr}", echo=False)
+        self.start_times.append(start_time)
+        for service in self.services:
+            if status.returncode != 0 or service.outage_warning and service.outage_warning in status.stdout:
+                self.report_times[service.name] = time.monotonic()
+            self.check(service.name, service.progress_time, status.stdout)
+
+    def check(self, name, progress_time, output):
+        now, silent_since = self.start_times[-1], max(progress_time, self.report_times[name])
+        replies = sum(start_time > silent_since for start_time in self.start_times)
+        assert now - silent_since <= OUTAGE_S or replies < REPLIES_MIN, \
+            f"{name} has made no progress for {now - progress_time:.0f} s, but status does not report it:\n{output}"
+        self.longest[name] = max(self.longest[name], now - progress_time)
+        if now - progress_time > OUTAGE_S and self.report_times[name] > progress_time:
+            self.reported.add((name, progress_time))
+
+
+class MemoryMonitor(Activity):
+    """Limits the memory of all nodes, and detects growth on the host that is never restarted."""
+    interval_s = 5
+
+    def __init__(self, hosts, survivor, log):
+        super().__init__("memory")
+        self.hosts, self.survivor, self.log = hosts, survivor, log
+        self.samples = []  # (KiB, open descriptors) of the survivor
+
+    def step(self):
+        for host in self.hosts.nodes:
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The node is down.
+                kib, descriptors = host.private_kib(), len(os.listdir(f"/proc/{host.node_pid()}/fd"))
+                self.log(f"{host.name} uses {kib} KiB and {descriptors} descriptors", echo=False)
+                assert kib < MEMORY_LIMIT_KIB, f"{host.name} uses {kib} KiB"
+                if host is self.survivor:
+                    self.samples.append((kib, descriptors))
+
+    def check_growth(self, seconds):
+        """Compares the peaks of the two halves of the run, and returns a summary."""
+        middle = len(self.samples) // 2
+        (old_kib, old_descriptors), (kib, descriptors) = (
+            map(max, zip(*half)) for half in (self.samples[:middle], self.samples[middle:]))
+        summary = (f"{self.survivor.name} peaked at {old_kib >> 10} MiB and {old_descriptors} descriptors in the "
+                   f"first half, and at {kib >> 10} MiB and {descriptors} in the second")
+        if seconds < GROWTH_RUN_S:
+            return f"{summary} (growth is not checked in runs shorter than {GROWTH_RUN_S // 60} minutes)"
+        assert kib <= old_kib * GROWTH_FACTOR + GROWTH_KIB, f"memory is growing: {summary}"
+        assert descriptors <= old_descriptors + GROWTH_DESCRIPTORS, f"descriptors are leaking: {summary}"
+        return summary
