@@ -68,7 +68,7 @@ void manager_on_reload(struct script_host *host, const struct reload *reload)
 bool manager_is_catching_up(const struct script_host *host)
 {
     const struct manager *m = host->manager;
-    return m != NULL && m->deployments > 0 && !m->caught_up;
+    return m != NULL && !m->caught_up && (m->deployments > 0 || host->view.is_catching_up);
 }
 
 void manager_close(struct script_host *host)

@@ -32,7 +32,8 @@ void manager_notify(struct script_host *host);
 void manager_on_deployment(struct script_host *host);
 /* Records the start of a reload of the configuration. */
 void manager_on_reload(struct script_host *host, const struct reload *reload);
-/* Returns true if deployed apps exist that this process has not yet tried to start. */
+/* Returns true if this process has not yet tried to start the deployed apps, or has not yet applied
+ * enough of the log to know whether there are any. */
 bool manager_is_catching_up(const struct script_host *host);
 void manager_close(struct script_host *host);
 

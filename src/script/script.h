@@ -381,8 +381,9 @@ struct script_view {
     uint64_t last_applied;
     uint64_t last_index;
     uint32_t quorum;
-    bool leader_ready; /* leader has applied its no-op entry */
-    uint64_t token;    /* fencing token of this leadership; 0 when not leader */
+    bool is_catching_up; /* the node has not yet applied what was committed before it started */
+    bool leader_ready;   /* leader has applied its no-op entry */
+    uint64_t token;      /* fencing token of this leadership; 0 when not leader */
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
      * no lease. */
     uint64_t lease_until_us;

@@ -10,7 +10,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
-from command import BINARY, environment, main  # noqa: E402
+from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
 from grpc_client import WINDOW_MAX, GrpcError, prefixed  # noqa: E402
 from secured import request as https_request, secured_cluster, users  # noqa: E402
@@ -295,6 +295,19 @@ class Startup(GrpcTest):
         cluster.set_apps(f'{{ script = "{script}" }}')
         with cluster, self.assert_status(14, "still starting"):
             self.connect(cluster.nodes[0].http, token="not yet known").call("Range", key=b"a")
+
+    def test_calls_are_retryable_until_the_deployed_apps_are_known(self):
+        with Cluster(BINARY, n=2) as cluster:
+            node = cluster.wait_leader(60)
+            deployment = moonkeeper("apps", "deploy", "etcd", "bundled:etcd", "--trial", "0", timeout=120,
+                                    env={"MOONKEEPER_DATA_DIR": node.data})
+            self.assertEqual(deployment.returncode, 0, deployment.stderr)
+            for each in cluster.nodes:
+                each.kill(guardian=True)
+            node.start()
+            wait_until(lambda: (status := node.status()) and "no_quorum" in str(status["problems"]), 60, "the problem")
+            with self.assert_status(14, "still starting"):
+                self.connect(node.http).call("Range", key=b"a")
 
 
 if __name__ == "__main__":

@@ -369,7 +369,7 @@ class Starting(unittest.TestCase):
                 while statuses <= {None, 503}:
                     statuses.add(request("/late"))
                 self.assertLessEqual(statuses, {None, 200, 503})
-            self.assertEqual(request("/never"), 404)
+            wait_until(lambda: request("/never") == 404, 60, "the node to catch up")
 
 
 class LiveEvents(WithCluster):

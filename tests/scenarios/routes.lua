@@ -6,6 +6,7 @@ local function cluster(mode, n)
   local c = t.cluster { n = n or 1, mode = mode, scripts = { "tests/scenarios/scripts/routes.lua" } }
   c:start()
   c:wait_leader()
+  c:run_until(function() return c:node(1):http("GET", "/missing").status == 404 end, 5000, "n1 has caught up")
   return c, c:node(1)
 end
 

@@ -34,6 +34,7 @@ void catch_up_round(struct node *n)
     }
     if (n->stuck.at != 0) { /* A stuck node cannot advance further. */
         c->done = true;
+        n->view_stale = true;
         catch_up_limit_replay(n, n->apply.last_applied);
         return;
     }
@@ -43,6 +44,7 @@ void catch_up_round(struct node *n)
               raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
               (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
     if (c->done) {
+        n->view_stale = true;
         catch_up_limit_replay(n, applied); /* The rest of the log was uncommitted at startup. */
     }
 }
