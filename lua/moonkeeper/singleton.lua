@@ -47,7 +47,9 @@ local function describe_vacancy(self)
   local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
   if self.current or record and record.value and record.value ~= self.node then return nil end
   if record then
-    local reason = not self.healthy and self.check_failure or self.failure or "its lease is unavailable"
+    local reason = not self.healthy and self.check_failure or self.failure
+      or record.value and "the lease of a previous process has not expired yet"
+      or "its lease is unavailable"
     return ("singleton %s is not running on any node; on this node, %s"):format(self.name, reason)
   end
   local health = core.request "health"

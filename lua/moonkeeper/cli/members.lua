@@ -40,12 +40,17 @@ end
 
 local function promote(id) print_members(cli.call("members_promote", id, cli.timeout_ms())) end
 
-local function count_voters(members)
-  local count = 0
+-- Returns the number of voters and the number of learners. Open invitations count as neither.
+local function count_roles(members)
+  local voters, learners = 0, 0
   for _, member in ipairs(members) do
-    if member.voter then count = count + 1 end
+    if member.voter then
+      voters = voters + 1
+    elseif not member.invited then
+      learners = learners + 1
+    end
   end
-  return count
+  return voters, learners
 end
 
 local function remove(id)
@@ -59,9 +64,10 @@ local function remove(id)
     cli.exit(exit_code)
   end
   print_members(members)
-  if count_voters(members) == 2 then
-    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. To add a third: "
-      .. "moonkeeper invite")
+  local voters, learners = count_roles(members)
+  if voters == 2 then
+    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. (learners > 0
+      and "Check with moonkeeper members that a learner is promoted." or "To add a third: moonkeeper invite"))
   end
 end
 

@@ -151,8 +151,8 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
                config.data_dir, utc_text(found.wall_ms, time), found.last.index, config.id,
                config.cluster);
         print_review(&review);
-        puts("next, start this node and add the others with new data directories: moonkeeper "
-             "invite");
+        puts("next, start this node and join the others with new data directories, using the token "
+             "from moonkeeper init or moonkeeper invite");
     }
     restore_review_close(&review);
     config_close(&config);

@@ -64,8 +64,8 @@ static bool replaces_live_member(struct node *n, const struct member_change *w,
     bool wrong = w->kind == MEMBER_CHANGE_REPLACE && m != NULL && is_alive(n, m);
     if (wrong) {
         err_format(errmsg, ERR_CONFLICT,
-                   "%s is still running. Stop it first, or add the new host (moonkeeper invite) "
-                   "and then remove %s",
+                   "%s is still running, or failed only seconds ago. Stop it and try again, or add "
+                   "the new host (moonkeeper invite) and then remove %s",
                    w->name, w->name);
     }
     return wrong;
