@@ -2,7 +2,7 @@
 -- they survive leader changes and do not depend on the leader running this script.
 local mk = require "moonkeeper"
 
-local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS = 30000, 2000, 5000
+local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
 
 local OUTCOMES = { "ok", "failed", "timeout", "killed", "interrupted", "skipped", "missed" }
 local HELP = {
@@ -55,11 +55,22 @@ local function describe_failure(name, failure)
   }
 end
 
+local function describe_waiting(name, state)
+  if as_count(state.queued) == 0 or as_table(state.last).state ~= "skipped" then return nil end
+  return {
+    severity = "warning", after_ms = WAITING_MS,
+    cause = ("job %s is behind schedule because its next run is waiting for a retry or for the lease of an "
+      .. "earlier run"):format(name),
+    remedy = "See moonkeeper cron history " .. name,
+  }
+end
+
 -- A run that hangs does not fail, but it prevents all later runs.
 local function describe_overrun(name, state)
+  if type(state.running) ~= "table" then return describe_waiting(name, state) end
   local expected_waiting = state.overlap == "kill" and 1 or 0
   local is_blocking = as_table(state.last).state == "skipped" or as_count(state.queued) > expected_waiting
-  if type(state.running) ~= "table" or not is_blocking then return nil end
+  if not is_blocking then return nil end
   return {
     severity = "warning",
     cause = ("job %s is behind schedule because its run %s is still in progress on %s")

@@ -152,6 +152,10 @@ function Run:main()
   if not lease then return end
   lease:run(self.work, self)
   self:report() -- A late result is still used to add the exit status and output to the record.
+  -- After a loss of the quorum, the new leader extends all leases. This one would needlessly block the job.
+  if lease:is_lost() and self.result and (self.result.code or self.result.signal) then
+    mk.raft.propose("kv", "lease_revoke", { id = lease.id })
+  end
 end
 
 -- Starts the next attempt of a queued record and waits until it is claimed. Raises an error if the

@@ -136,6 +136,33 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
+  t.it("does not block the job after its lease was lost together with the quorum", function()
+    local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 60000 } })
+    request(c, "a")
+    singleton.wait_for(c, "a")
+    c:partition({ 1 }, { 2 }, { 3 })
+    c:run_for(25000)
+    c:heal()
+    c:run_until(function()
+      c:run_for(POLL_MS)
+      return c:leader() and cron.runs(c, "a")[1].state == "interrupted"
+    end, 20000, "the result")
+    request(c, "a")
+    c:run_for(3000) -- The new leader has extended the lease by far more than this.
+    t.eq(#singleton.check(c, "a"), 2)
+  end, OPTIONS)
+
+  t.it("that cannot start is reported when later runs are skipped", function()
+    local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
+    t.ok(c:propose("kv", "set", { key = "cron/active/a", value = 1 })) -- as left by a failed host
+    c:run_for(1000)
+    request(c, "a")
+    request(c, "a")
+    wait_problem(c, 1, "cron/a/overrun", "job a is behind schedule because its next run is waiting")
+    t.ok(c:propose("kv", "delete", { key = "cron/active/a" }))
+    wait_resolved(c, 1, "cron/a/overrun")
+  end, OPTIONS)
+
   for name, fail_disk in pairs(disk_faults) do
     t.it(("finishes and does not block the job when its node has a %s disk"):format(name), function()
       local c <close> = start("cron", { jobs = { job("a", { overlap = "queue" }) } },
