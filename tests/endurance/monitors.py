@@ -2,6 +2,7 @@
 import collections
 import contextlib
 import os
+import statistics
 import time
 
 from workloads import Activity
@@ -70,12 +71,14 @@ class MemoryMonitor(Activity):
                     self.samples.append((kib, descriptors))
 
     def check_growth(self, seconds):
-        """Compares the peaks of the two halves of the run, and returns a summary."""
+        """Compares the two halves of the run, and returns a summary. It uses the median number of descriptors,
+        because faults leave abandoned connections for a while."""
         middle = len(self.samples) // 2
         (old_kib, old_descriptors), (kib, descriptors) = (
-            map(max, zip(*half)) for half in (self.samples[:middle], self.samples[middle:]))
-        summary = (f"{self.survivor.name} peaked at {old_kib >> 10} MiB and {old_descriptors} descriptors in the "
-                   f"first half, and at {kib >> 10} MiB and {descriptors} in the second")
+            (max(kib for kib, _ in half), statistics.median_high(count for _, count in half))
+            for half in (self.samples[:middle], self.samples[middle:]))
+        summary = (f"{self.survivor.name} peaked at {old_kib >> 10} MiB in the first half and {kib >> 10} MiB in the "
+                   f"second, with a median of {old_descriptors} and {descriptors} descriptors")
         if seconds < GROWTH_RUN_S:
             return f"{summary} (growth is not checked in runs shorter than {GROWTH_RUN_S // 60} minutes)"
         assert kib <= old_kib * GROWTH_FACTOR + GROWTH_KIB, f"memory is growing: {summary}"
