@@ -420,12 +420,29 @@ static void stopped_supervisor_resumes_at_deadline(void **state)
     supervisor_free(s);
 }
 
+/* Sends SIGSTOP and waits until it has taken effect. */
+static void suspend(pid_t pid)
+{
+    char path[64], state = 0;
+    snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
+    for (uint64_t until_us = now_us() + TIMEOUT_US; state != 'T'; usleep(1000)) {
+        assert_true(now_us() < until_us);
+        kill(pid, SIGSTOP);
+        FILE *stat = fopen(path, "re");
+        assert_non_null(stat);
+        assert_int_equal(fscanf(stat, "%*d (%*[^)]) %c", &state), 1);
+        fclose(stat);
+    }
+}
+
 static void stopped_supervisor_resumes_when_owner_exits(void **state)
 {
     (void)state;
     struct tracker tracker = tracker_new();
     pid_t owner = start_owner(&tracker, process_tree_script(&tracker), UINT64_MAX, SIGCONT);
-    kill(child_of(owner), SIGSTOP);
+    pid_t monitor = child_of(owner);
+    suspend(monitor);
+    suspend(child_of(monitor));
     kill(owner, SIGKILL);
     tracker_wait_exited(&tracker);
     kill_owner(owner);
