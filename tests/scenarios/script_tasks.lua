@@ -198,13 +198,14 @@ t.describe("tasks", function()
           local last = runs[#runs]
           if #runs > before and not last.ended_ms and c:node(last.node):alive() then
             c:crash(last.node, how)
-            c:run_for(3000)
+            c:run_for(how.auto_restart and 3000 or 15000) -- The leader waits for move_after_ms.
             if not how.auto_restart then c:restart(last.node) end
           end
           return tasks.get(c, id).state == "failed"
         end, 60000, "the task fails")
         t.eq(#c:programs("hangs") - before, 1 + retries)
-        t.match(tasks.get(c, id).error, "while running the task")
+        t.match(tasks.get(c, id).error,
+          how.auto_restart and "crashed while running the task" or "was lost while running the task")
       end
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 600000 })
