@@ -23,7 +23,7 @@
 struct cron {
     uint64_t minutes;
     uint32_t hours;
-    uint32_t days;     /* bit 1 is the first of the month */
+    uint32_t days;     /* bit 1 is the first day of the month */
     uint32_t months;   /* bit 1 is January */
     uint32_t weekdays; /* bit 0 is Sunday */
     bool either_day;   /* match days OR weekdays instead of AND */

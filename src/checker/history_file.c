@@ -16,7 +16,7 @@ struct event {
     enum event_type type;
     enum history_function function;
     struct bytes key, value, expected;
-    bool has_pair; /* the value was [expected value] */
+    bool has_pair; /* the value field was an [expected value] pair */
 };
 
 struct parser {

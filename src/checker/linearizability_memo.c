@@ -24,9 +24,10 @@ enum { ENTRY_WORDS = sizeof(struct entry) / sizeof(uint64_t), SLOTS_MIN = 1024 }
 struct lin_memo {
     uint64_t *arena;
     size_t words, words_capacity; /* word 0 is not used */
-    uint64_t *slots;              /* offset of the first entry with a hash; 0: free */
-    size_t slots_count;           /* a power of two */
-    size_t hashes;                /* slots in use */
+    /* Offset of the first entry in each hash chain; 0 if the slot is free. */
+    uint64_t *slots;
+    size_t slots_count; /* a power of two */
+    size_t hashes;      /* slots in use */
     size_t memory_max_bytes;
 };
 

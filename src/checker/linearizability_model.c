@@ -30,7 +30,7 @@ struct register_part {
     /* The first three fields below have one list per observed value. If the partition contains
      * appends, the first two have a single list each. */
     struct lin_list known_readers; /* known readers, by return */
-    struct lin_list writers;       /* writers of observable values, by invocation */
+    struct lin_list writers;       /* writers of observable values, in invocation order */
     struct lin_list readers;       /* all readers, by invocation */
     struct lin_list overwriters;   /* known writers, by return */
     uint32_t *visible_until;       /* per operation: last event at which its write can be visible */

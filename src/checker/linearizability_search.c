@@ -31,19 +31,20 @@ struct frame {
 struct search {
     const struct lin_model *model;
     void *part;
-    struct lin_operation *operations; /* known, then unknown, each by invocation */
+    /* Operations with known outcomes, then the others; each group is in invocation order. */
+    struct lin_operation *operations;
     uint32_t known_count, count;
 
     /* Unplaced operations: */
-    struct lin_list waiting; /* by invocation; heads: known, unknown */
-    struct lin_list returns; /* known ones by return */
-    struct lin_list kinds;   /* one list for each kind, by return; unknown ones after known ones */
+    struct lin_list waiting; /* in invocation order; one list each for known and unknown ones */
+    struct lin_list returns; /* those with known outcomes, in return order */
+    struct lin_list kinds;   /* one list per kind, in return order, with unknown outcomes last */
     uint32_t known_left;
 
     /* Per known operation, the number of operations invoked before it returned. */
     uint32_t *known_before, *unknown_before;
     uint64_t *placed;         /* bits, by known operation */
-    uint64_t *placed_unknown; /* bits, by unknown operation, from 0 */
+    uint64_t *placed_unknown; /* one bit per operation with an unknown outcome, numbered from 0 */
 
     lin_state state;
     /* If the last operation placed has an unknown outcome and has not been observed yet, this is

@@ -15,11 +15,12 @@ enum output { OUTPUT_TABLE, OUTPUT_JSON, OUTPUT_SIMPLE };
 
 /* Global options, from flags and the environment. */
 struct cli {
-    const char *program;              /* shell-quoted argv[0], for example commands */
-    const char *subcommand;           /* "kv get", for messages */
-    const char *node;                 /* current node when iterating over members, or NULL */
-    const char *endpoints;            /* "host:port,host:port"; NULL: the default */
-    const char *token;                /* authentication token; NULL: anonymous or host owner */
+    const char *program;    /* shell-quoted argv[0], used in suggested commands */
+    const char *subcommand; /* "kv get", for messages */
+    const char *node;       /* current node when iterating over members, or NULL */
+    const char *endpoints;  /* "host:port,host:port"; NULL: the default */
+    /* Authentication token; NULL for an anonymous client or the host's owner. */
+    const char *token;
     const struct tls_hashes *trusted; /* trusted node keys; NULL: no TLS */
     enum output output;
     uint64_t timeout_ms;

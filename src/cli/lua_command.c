@@ -80,7 +80,7 @@ static void push_definition(lua_State *L, const char *name)
 static const char *string_field(lua_State *L, int index, const char *name)
 {
     lua_getfield(L, index, name);
-    const char *text = lua_tostring(L, -1); /* stays alive in the table */
+    const char *text = lua_tostring(L, -1); /* the table keeps the string alive */
     lua_pop(L, 1);
     return text;
 }

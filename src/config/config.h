@@ -102,7 +102,7 @@ struct config {
     bool prevote;
     bool check_quorum;
     bool fast_failover;
-    bool insecure;     /* listen beyond loopback without TLS and tokens */
+    bool insecure;     /* allow listening on non-loopback addresses without TLS or tokens */
     bool tokens;       /* Require tokens on loopback addresses too. */
     bool open_metrics; /* Serve metrics without requiring a token. */
     bool core_dumps;   /* Core dumps delay failover. */

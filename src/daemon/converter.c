@@ -10,7 +10,7 @@
 #include "os/disk_thread.h"
 
 enum {
-    INLINE_BYTES_MAX = 8 << 10, /* a few milliseconds at worst */
+    INLINE_BYTES_MAX = 8 << 10, /* converting this much takes at most a few milliseconds */
     USER_BYTES_MAX = 1 << 20,
     NICE_INCREMENT = 5,
 };

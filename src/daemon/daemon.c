@@ -137,7 +137,7 @@ static void flush(void *ctx)
 
 static void on_node_stopped(void *ctx, enum err err, const char *message)
 {
-    (void)message; /* the node has logged it */
+    (void)message; /* already logged by the node */
     struct daemon *d = ctx;
     if (err == ERR_NOT_FOUND) { /* The cluster rejected this node, so a restart would not help. */
         d->exit_status = EXIT_ERROR;

@@ -248,7 +248,7 @@ static void add_group(struct http_call *call, const char *command, struct buffer
 
 /* Mapping from HTTP requests to kv operations. */
 static const struct kv_method {
-    const char *path; /* a trailing '/' is followed by a key or lease ID */
+    const char *path; /* if the path ends with '/', a key or lease ID follows it */
     enum http_method method;
     const char *name;    /* kv command or query */
     const char *args[5]; /* parameters passed as arguments; the rest are options */

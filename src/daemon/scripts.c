@@ -24,7 +24,7 @@ enum { REQUESTS_QUEUED_MAX = 1 << 16 }; /* exceeds the host's limit on pending r
 
 /* Environment that lets child processes call this node: "$MOONKEEPER_PROGRAM" kv get x. */
 struct child_env {
-    char program[64]; /* the running executable, even after an upgrade */
+    char program[64]; /* path of the running executable; remains valid after an upgrade */
     char endpoints[sizeof "MOONKEEPER_ENDPOINTS=" + ADDRESS_TEXT_MAX];
     const char *environment[3];
 };

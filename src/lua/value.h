@@ -80,7 +80,7 @@ void value_key_write(struct buffer *out, const struct value_key *key);
 struct value_writer {
     lua_State *L;
     struct buffer *out;
-    size_t end_bytes_max; /* out may not grow beyond this */
+    size_t end_bytes_max; /* maximum size of the output buffer */
     struct errmsg *errmsg;
     /* Charged for every value visited, even if encoding fails. May be NULL. */
     struct meter *meter;

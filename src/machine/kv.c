@@ -625,7 +625,7 @@ struct bytes machines_protected_prefixes(struct machines *m)
 
 bool machine_kv_has_bound_lease(struct state *state, const char *hash)
 {
-    enum { TERMINATOR_BYTES = 2 }; /* of a string component; see st_path.h */
+    enum { TERMINATOR_BYTES = 2 }; /* size of the terminator of a string component; see st_path.h */
     struct buffer path = {0};
     machine_data_prefix(&path, "kv");
     st_path_add(&path,

@@ -20,7 +20,7 @@ struct subscriptions;
 
 /* Scratch buffers. Zero-initialize before use. */
 struct machine_kv {
-    struct buffer path; /* starts with a constant prefix of table_bytes */
+    struct buffer path; /* begins with a constant prefix whose length is table_bytes */
     size_t table_bytes;
     struct buffer record;
     struct buffer items, from;    /* used by list queries */
@@ -63,11 +63,12 @@ uint64_t machine_kv_compacted(const struct state *state);
  * unchanged, if the call must run in Lua. */
 struct machine_kv_call {
     struct state *state;
-    const struct subscriptions *subscriptions; /* writes under their prefixes are left to Lua */
-    uint64_t index;                            /* entry index; last applied index for a query */
+    /* Writes to keys under a subscribed prefix are handled in Lua. */
+    const struct subscriptions *subscriptions;
+    uint64_t index; /* entry index; last applied index for a query */
     struct bytes name;
     struct bytes args;
-    uint64_t limit_bytes; /* state quota; a write that might exceed it is left to Lua */
+    uint64_t limit_bytes; /* state quota; a write that might exceed it is handled in Lua */
 };
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);

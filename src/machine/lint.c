@@ -17,7 +17,7 @@ enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64, GROUP = 50 };
 struct word {
     char name[WORD_MAX];
     char field[WORD_MAX]; /* "": none */
-    size_t at;            /* source offset of the field, or else the name */
+    size_t at;            /* source offset of the field, or of the name if there is no field */
 };
 
 struct lint {

@@ -37,7 +37,7 @@ struct machine_run {
     struct bytes user;     /* borrowed for the run; empty: none */
     struct bytes admin;    /* likewise */
     struct buffer packing; /* scratch: machine/packed.h */
-    struct rng random;     /* seeded from at on first use */
+    struct rng random;     /* seeded from the `at` field on first use */
     bool random_is_seeded;
 };
 

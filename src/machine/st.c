@@ -38,7 +38,7 @@ struct st {
 struct proxy {
     const void *type;
     struct st *st;
-    struct st_table_ref place; /* path points to the bytes below */
+    struct st_table_ref place; /* place.path points to the bytes stored at the end of this struct */
     uint32_t depth;            /* levels below the root */
     uint8_t path[];
 };

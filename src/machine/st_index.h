@@ -17,7 +17,7 @@ struct st_indexes {
         struct bytes table; /* borrowed */
         bool array;
         uint32_t count;
-        uint32_t *offsets; /* start of each element or map key, then the end */
+        uint32_t *offsets; /* start offset of each element or map key, followed by the end offset */
     } entries[ST_INDEX_CACHE_SIZE];
     uint32_t next; /* next slot to evict */
 };

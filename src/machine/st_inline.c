@@ -60,7 +60,7 @@ struct merge_iterator {
     struct st_elements elements;
     const struct value_key *key;
     struct bytes value;
-    bool merged; /* the change has been merged in */
+    bool merged; /* the change has been applied */
     bool has_lookahead;
     struct value_key next_key;
     struct bytes next_value;

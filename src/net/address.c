@@ -44,7 +44,7 @@ static const char *split_host_port(const char *text, const char **host, size_t *
         return close[1] == ':' ? close + 2 : NULL;
     }
     const char *colon = strrchr(text, ':');
-    if (colon == NULL || strchr(text, ':') != colon) { /* none, or a bare IPv6 address */
+    if (colon == NULL || strchr(text, ':') != colon) { /* no port, or a bare IPv6 address */
         *host_size = strlen(text);
         return NULL;
     }

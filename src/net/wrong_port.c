@@ -22,7 +22,8 @@ static enum protocol detect_protocol(struct bytes first)
     if ((a == 0x94 && b == 0x00) || (a == 0x93 && b == 0x02)) {
         return PROTOCOL_RPC;
     }
-    return a == 0 && b == 0 ? PROTOCOL_PEER : PROTOCOL_UNKNOWN; /* the length of a short frame */
+    /* Two zero bytes begin the length prefix of a short peer frame. */
+    return a == 0 && b == 0 ? PROTOCOL_PEER : PROTOCOL_UNKNOWN;
 }
 
 const char *wrong_port_guess(struct bytes first, const char *fallback)

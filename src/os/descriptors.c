@@ -5,8 +5,9 @@
 enum {
     HTTP_MAX = 2048,
     ACCEPTED_MAX = 256,
-    OWN_MAX = 2048,    /* internal use: three per child process, one per script request */
-    CLIENTS_SHARE = 8, /* in sixteenths, used when the limit is too low */
+    /* Descriptors for internal use: three per child process, one per script request. */
+    OWN_MAX = 2048,
+    CLIENTS_SHARE = 8, /* share in sixteenths; applies when the open file limit is too low */
     HTTP_SHARE = 3,
     ACCEPTED_SHARE = 2,
 };

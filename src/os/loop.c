@@ -32,7 +32,7 @@ struct loop {
 
     int wake_fd;
     struct event *wake_event;
-    atomic_bool wake_pending; /* wake_fd has an unread write */
+    atomic_bool wake_pending; /* wake_fd has been signaled but not yet read */
     atomic_bool stopping;
 
     struct alarm alarm;

@@ -38,7 +38,7 @@ struct peer {
 
 /* Cluster configuration and the index of its log entry (thesis §4.1). */
 struct config {
-    raft_index index; /* 0 or the snapshot index for the initial configuration. */
+    raft_index index; /* For the initial configuration, this is 0 or the snapshot index. */
     struct raft_members members;
 };
 

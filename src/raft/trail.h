@@ -25,7 +25,7 @@ struct trail {
     struct raft_pos base;
     raft_index last;
     uint64_t *totals_bytes; /* Ring buffer of cumulative entry sizes. */
-    size_t capacity;        /* power of two; holds base.index and (base.index, last] */
+    size_t capacity;        /* power of two; large enough for base.index and (base.index, last] */
     struct trail_run *runs;
     size_t runs_count;
     size_t runs_capacity;

@@ -23,7 +23,7 @@ struct driver_cluster {
         *reloaded[TARGET_NODES_MAX]; /* script override for node i at [i - 1], or NULL */
     bool has_other_writers; /* scripts or eval may write to kv, so the history is incomplete */
     bool abandoned;         /* skip further checks (failed or already finished) */
-    bool ended;             /* checked and ready to close */
+    bool ended;             /* the cluster has been checked and can be closed */
     struct buffer closed;   /* final timeline lines, saved on close */
     FILE *trace;            /* c:trace() */
 };
@@ -53,7 +53,7 @@ struct driver {
     struct driver_mocks mocks;
     uint64_t deadline_us;
     bool woken; /* the script host has pending work */
-    bool ended; /* the test or load has finished */
+    bool ended; /* the test has finished running, or the file has finished loading */
 };
 
 /* Fails the test. Only the first failure is recorded. */

@@ -137,7 +137,7 @@ struct target_http {
 /* ---- cluster operations ---------------------------------------------------------------------- */
 
 struct target_crash {
-    bool host;         /* also lose the guardian and unsynced data; no exit proof */
+    bool host;         /* also kill the guardian and discard unsynced data; no exit proof is sent */
     bool auto_restart; /* let the guardian restart the node, as in production */
 };
 

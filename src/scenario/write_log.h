@@ -15,7 +15,7 @@ struct write_log {
     const struct entropy_port *entropy;
     const char *cluster;
     const struct membership *first; /* initial members, with IDs */
-    uint32_t node;                  /* index of this node in first */
+    uint32_t node;                  /* index of this node in the initial membership */
     const uint64_t *terms;          /* terms of test entries 1..count */
     uint32_t count;
     uint64_t term; /* current term, >= the last entry's term; no vote is recorded */

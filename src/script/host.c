@@ -157,7 +157,7 @@ enum err script_host_load(struct script_host *host, const struct script_app *spe
     enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
     if (err == ERR_OK) {
         TAILQ_INSERT_TAIL(&host->apps, app, link);
-        host_publish_lists(host); /* list the app before its first run */
+        host_publish_lists(host); /* publish the app before its first run */
     }
     return err;
 }

@@ -133,7 +133,7 @@ struct script_host {
     struct deadlines deadlines;
     struct inbox inbox;
     struct request_table requests; /* pending task requests */
-    uint64_t internal_requests;    /* sent by the host itself */
+    uint64_t internal_requests;    /* pending requests sent by the host itself */
     struct process_list processes; /* child processes of all apps */
     uint64_t process_ids;
     uint64_t app_serials;
@@ -141,8 +141,9 @@ struct script_host {
     bool metrics_changed;           /* changed since last published */
     struct eval_list evals;         /* running evaluations */
     struct reload *reload;          /* reload in progress, or NULL */
-    struct reload *next_reload;     /* waits for a load by the app manager, or NULL */
-    struct manager *manager;        /* NULL without script_host_start_manager() */
+    /* Reload deferred until the app manager finishes its current load, or NULL. */
+    struct reload *next_reload;
+    struct manager *manager; /* NULL without script_host_start_manager() */
     struct handler_list handlers;
     struct call_list calls; /* running inter-node calls */
     struct route_list routes;
@@ -178,7 +179,7 @@ struct script_host {
     uint64_t slice_instructions; /* used when there is no preemption port */
     struct meter string_meter;   /* cost of the current pattern match */
 
-    struct script_view view; /* the host's copy, taken at the start of a run */
+    struct script_view view; /* the host's copy of the view, taken at the start of a run */
     struct leadership leadership;
     atomic_bool leader_work;
     bool shutting_down;

@@ -103,7 +103,7 @@ struct inbox {
     uint64_t feed;         /* current feed ID; other feeds are ignored */
     uint64_t commits_last; /* index of the last commit accepted or skipped in this feed; 0: none */
     uint32_t commits_held; /* accepted and not yet released */
-    size_t commits_bytes;  /* total size of held commits */
+    size_t commits_bytes;  /* number of commits accepted and not yet released */
     uint32_t commits_max;
     bool commits_rejected;         /* the current feed has overflowed */
     struct commit_filters filters; /* of all commit hooks */

@@ -13,15 +13,16 @@ struct manager {
     bool deployed_apps;          /* this node runs deployed apps */
     bool event_history;          /* this node keeps an event history */
     bool suspended;              /* see struct script_reload */
-    bool caught_up;              /* the deployed apps have been started once */
+    bool caught_up;              /* the initial startup of the deployed apps is complete */
     /* Event counters. */
-    uint64_t revision;    /* calls of manager_notify() */
-    uint64_t deployments; /* changes of the mk.apps state machine; 0 until it is installed */
-    uint64_t reloads;     /* reloads of the configuration */
-    uint64_t restarts;    /* forced reloads */
+    uint64_t revision; /* calls of manager_notify() */
+    /* Number of changes to the mk.apps state machine; 0 until it is installed. */
+    uint64_t deployments;
+    uint64_t reloads;  /* reloads of the configuration */
+    uint64_t restarts; /* forced reloads */
 
     struct task_list waiters; /* tasks waiting for the next revision */
-    uint64_t load_request;    /* request that waits for the current load */
+    uint64_t load_request;    /* request that is waiting for the current load to finish */
 };
 
 /* All of these functions accept a host without a manager. */

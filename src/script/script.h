@@ -153,7 +153,7 @@ void script_host_kill(struct script_host *host);
 
 enum script_app_kind {
     SCRIPT_APP_LOCAL,    /* listed in the node's configuration */
-    SCRIPT_APP_FALLBACK, /* the saved copy of a local app that has failed */
+    SCRIPT_APP_FALLBACK, /* saved copy of a local app, used when that app has failed */
     SCRIPT_APP_DEPLOYED, /* stored in the mk.apps state machine */
     SCRIPT_APP_EVAL,     /* created by script_host_eval() */
     SCRIPT_APP_MANAGER,  /* created by script_host_start_manager() */
@@ -324,7 +324,7 @@ struct script_commit {
     uint64_t index;
     uint64_t term;
     uint64_t feed;       /* from the last "commit_resume" */
-    struct slice entry;  /* the entry as logged, undecoded (wire/entry.h) */
+    struct slice entry;  /* the raw log entry (wire/entry.h) */
     bool has_result;     /* the fields below are valid (result still cached) */
     enum err err;        /* reason the command was rejected */
     bool repeated;       /* duplicate command that was not reapplied */
@@ -383,7 +383,7 @@ struct script_view {
     uint32_t quorum;
     bool is_catching_up; /* the node has not yet applied what was committed before it started */
     bool leader_ready;   /* leader has applied its no-op entry */
-    uint64_t token;      /* fencing token of this leadership; 0 when not leader */
+    uint64_t token;      /* fencing token of the current leadership term; 0 if not the leader */
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
      * no lease. */
     uint64_t lease_until_us;

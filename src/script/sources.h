@@ -12,7 +12,7 @@
 #include "script/script.h"
 
 struct sources {
-    uint64_t spec_hash; /* covers the paths and the code in the app's specification */
+    uint64_t spec_hash; /* hash of the paths and the code in the app's specification */
     bool is_deployed;
     bool is_stale; /* a file changed between two reads */
     uint32_t files_count;

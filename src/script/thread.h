@@ -10,8 +10,9 @@
 struct app;
 
 enum thread_flag {
-    THREAD_TASK = 1,    /* the base of a task: scripts cannot resume or close it */
-    THREAD_WAITING = 2, /* yielded to the scheduler: scripts cannot resume or close it */
+    THREAD_TASK = 1, /* a task's main coroutine, which scripts cannot resume or close */
+    /* The coroutine has yielded to the scheduler; scripts cannot resume or close it. */
+    THREAD_WAITING = 2,
     THREAD_CLOSING = 4, /* running <close> handlers; cannot yield */
 };
 

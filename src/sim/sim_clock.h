@@ -14,7 +14,7 @@
 /* Embedded in the host. */
 struct sim_clock {
     const struct world *world;
-    int32_t rate_ppm;      /* +100000: runs 10 % fast */
+    int32_t rate_ppm;      /* +100000 makes the clock run 10% fast */
     uint64_t base_true_us; /* reference point in true time */
     uint64_t base_boot_us; /* boot clock at the reference point */
     int64_t base_wall_us;  /* wall clock at the reference point */

@@ -30,7 +30,7 @@ struct link {
     uint64_t receiver;   /* generation of the receiving process */
     uint64_t last_arrival_us;
     uint32_t head, tail;                        /* frames in order */
-    uint32_t due;                               /* queued frames held back by a cut */
+    uint32_t due;                               /* number of queued frames delayed by a cut link */
     struct sim_net_drop drops[SIM_FRAME_COUNT]; /* at most one rule per type */
     uint32_t drops_count;
     struct sim_net_late delays[SIM_FRAME_COUNT];

@@ -48,7 +48,8 @@ struct sim_net_options {
     bool datagrams;
     struct sim_net_rule rule;        /* initial rule for all paths */
     struct sim_span reconnect_delay; /* delay after a failed connection attempt */
-    struct sim_span break_after;     /* how long a connection survives a cut or a silent host */
+    /* Time until a connection fails when its link is cut or the remote host is unresponsive. */
+    struct sim_span break_after;
 };
 
 /* Host callbacks. They run from the simulation loop, never reentrantly from a sim_net call. */

@@ -10,7 +10,7 @@
 enum {
     SLACK_BYTES = 16 << 20,   /* minimum growth in unused memory before a pass starts */
     STEP_BYTES = 1 << 20,     /* copied per step */
-    LEAF_COST_BYTES = 8 << 10 /* cost of visiting a leaf, in the same unit */
+    LEAF_COST_BYTES = 8 << 10 /* cost of visiting a leaf, expressed in bytes copied */
 };
 
 /* Sets d->next to the lower bound of the leaf after the path. Returns false at the last leaf. */

@@ -62,8 +62,9 @@ enum err inspect_entries(const struct inspection *i, uint64_t lo, uint64_t hi,
 
 struct inspected_snapshot {
     char file[INSPECT_NAME_BYTES];
-    struct store_snapshot info; /* borrowed; if it cannot be read, only last is set */
-    enum err corruption;        /* ERR_OK if the inspected part is valid. */
+    /* Borrowed; if the snapshot cannot be read, only info.last is set. */
+    struct store_snapshot info;
+    enum err corruption; /* ERR_OK if the inspected part is valid. */
     struct errmsg errmsg;
 };
 /* Calls each() for every snapshot, in order. Reads only the headers unless verify is set. Errors:

@@ -135,7 +135,7 @@ struct store_entry {
  * prefix of this sequence. */
 struct store_write {
     uint64_t write_seq; /* Assigned by the caller; must increase. */
-    bool hard_state;    /* term and vote are given */
+    bool hard_state;    /* the term and vote fields are valid */
     uint64_t term;
     uint64_t vote;
     uint64_t truncate_from; /* First index to remove, above the base; 0 for none. */

@@ -32,7 +32,7 @@ struct log_report {
     bool verify;
 
     uint32_t snapshots_count;
-    uint32_t corrupt_count;  /* counts both the log and snapshots */
+    uint32_t corrupt_count;  /* number of corruption errors in the log and the snapshots */
     struct buffer snapshots; /* MessagePack maps */
     struct buffer entries;   /* MessagePack maps */
     uint64_t entries_count;

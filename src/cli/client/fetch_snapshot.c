@@ -10,7 +10,7 @@
 
 enum {
     WAIT_MS = 1000,              /* server-side timeout per request */
-    SAVE_MAX_US = 600 * 1000000, /* total time allowed for saving */
+    SAVE_MAX_US = 600 * 1000000, /* total time allowed for saving the snapshot */
     PAUSE_US = 100000,
 };
 

@@ -26,7 +26,7 @@ enum {
     PUMP_MS = 2,
     POLL_MS = 50,
     SETTLE_MS = 350, /* time for the nodes' log lines to arrive */
-    READ_MS = 4000,  /* time to read the output of a step on a terminal */
+    READ_MS = 4000,  /* pause that lets the user read the output of each step on a terminal */
     PORTS_STEP = 100,
     PORT_MAX = 65000,
 };

@@ -14,7 +14,7 @@ struct load_options {
     uint32_t connections;
     uint32_t depth; /* in-flight requests per connection */
     uint64_t duration_us;
-    uint64_t requests; /* request limit, with sequential keys; 0: unlimited */
+    uint64_t requests; /* number of requests to send, using sequential keys; 0: unlimited */
     uint32_t value_bytes;
     uint32_t keys;    /* number of distinct keys */
     bool lease_reads; /* kv get with lease reads; otherwise kv set */

@@ -8,7 +8,7 @@
 struct script_watch {
     const struct local_options *options; /* borrowed */
     struct buffer paths;                 /* a sequence of NUL-terminated paths */
-    uint64_t fingerprint;                /* of the files at the last poll */
+    uint64_t fingerprint;                /* fingerprint of the files at the last poll */
     bool is_changing;
     uint64_t next_poll_us;
 };

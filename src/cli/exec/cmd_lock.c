@@ -41,7 +41,7 @@ struct lock {
     uint64_t lease;                  /* 0: none */
     uint64_t lease_us;               /* current TTL: ttl_us, or longer while queued */
     char prefix[NAME_MAX_BYTES + 8]; /* "lock/NAME/" */
-    char ticket[KEY_MAX_BYTES];      /* our key; "": none yet */
+    char ticket[KEY_MAX_BYTES];      /* key of our ticket; empty until it is created */
     char predecessor[KEY_MAX_BYTES]; /* preceding ticket; "" if first in the queue */
     uint64_t predecessor_version;
     bool is_far;     /* at least NEAR tickets are ahead */

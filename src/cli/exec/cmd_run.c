@@ -26,8 +26,9 @@ enum {
     STOP_MS = 5000,
     REFRESH_US = 1000000,        /* member list refresh interval */
     REFRESH_TIMEOUT_US = 500000, /* refresh timeout; the watchdog is not serviced meanwhile */
-    TICK_US = 1000000,           /* maximum age of a watchdog ping when it is read */
-    CLOSED_US = 20000,           /* poll interval while awaiting a magic close */
+    TICK_US = 1000000,           /* maximum delay before a watchdog ping is read */
+    /* Poll interval while waiting for the watchdog to be disarmed by a "magic close". */
+    CLOSED_US = 20000,
     RELEASE_US = 10000000,
     COMMAND_BYTES_MAX = 4 << 20,
 };

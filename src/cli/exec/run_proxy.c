@@ -72,7 +72,7 @@ struct node {
     struct upstream upstream;
     uint64_t next_us;    /* next probe time */
     uint64_t probed_us;  /* time of the oldest unanswered probe, or 0 */
-    uint64_t unready_us; /* time since which the node has reported that it is not ready, or 0 */
+    uint64_t unready_us; /* time at which the node began reporting that it is not ready, or 0 */
     bool probe_sent;     /* a probe is pending on this connection */
 };
 

@@ -122,8 +122,8 @@ struct run {
     struct supervision *hold;
     struct supervisor *supervisor;
     struct supervisor_event end; /* FAILED or ENDED */
-    uint64_t stop_at_us;         /* time to send SIGTERM unless the lease is renewed */
-    uint64_t stop_by_us;         /* time to send SIGKILL once stopping */
+    uint64_t stop_at_us;         /* time at which SIGTERM is sent unless the lease is renewed */
+    uint64_t stop_by_us;         /* time at which SIGKILL is sent if the command is being stopped */
     bool stopping;
 };
 

@@ -46,7 +46,8 @@ struct supervision {
     void (*release)(struct supervision *h);
 
     struct retry *retry;
-    struct supervisor *ended; /* finished supervisor, kept until release; may be NULL */
+    /* Supervisor that has exited, kept until the lease is released; may be NULL. */
+    struct supervisor *ended;
     /* Set by acquire and renew. */
     enum supervise_state state;
     uint64_t token;

@@ -26,7 +26,7 @@ void machine_sandbox_open(lua_State *L);
 /* Returns the deterministic length used by `#` and the table library. [-0, +0, e] */
 lua_Integer machine_length(lua_State *L, int index);
 
-/* Push the library. [-0, +1, m] */
+/* Each of these functions pushes a library. [-0, +1, m] */
 void machine_base_push(lua_State *L);
 void machine_string_push(lua_State *L);
 void machine_table_push(lua_State *L);

@@ -16,7 +16,7 @@ enum {
     SUBSCRIPTION_FIELDS = 12,
     ROW_FIELDS = 5,
     FIELD_BYTES_MAX = SUBSCRIPTION_NAME_BYTES_MAX + 32,
-    BATCH_BYTES_MAX = 256 << 10, /* does not apply to the first row */
+    BATCH_BYTES_MAX = 256 << 10, /* the first row of a batch may exceed this limit */
 };
 
 /* ---- state keys: the caller closes the returned buffer --------------------------------------- */

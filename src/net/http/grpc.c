@@ -16,8 +16,9 @@ enum {
     PREFIX_BYTES = 5, /* compression flag and message length */
     /* The windows of all streams total 16 MiB, which is within the server's input limit. */
     STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
-    LARGE_WINDOW_BYTES = 64 << 10, /* window of a stream that is admitted to the budget below */
-    LARGE_BYTES_MAX = 4 << 20,     /* budget for messages that exceed a stream's window */
+    /* Window size for a stream that has a share of LARGE_BYTES_MAX. */
+    LARGE_WINDOW_BYTES = 64 << 10,
+    LARGE_BYTES_MAX = 4 << 20, /* budget for messages that exceed a stream's window */
     CONNECTION_WINDOW_BYTES = 4 << 20,
     STREAM_OVERHEAD_BYTES = 512, /* estimated size of a stream, here and in nghttp2 */
     HEADER_OVERHEAD_BYTES = 32,  /* RFC 9113 §6.5.2 */
@@ -39,7 +40,7 @@ struct grpc_stream {
     enum { STREAM_OPENING, STREAM_CALL, STREAM_FINISHED } state;
     const struct grpc_call_callbacks *callbacks;
     void *call;
-    bool is_queued;       /* has its first message and is in session->queue */
+    bool is_queued;       /* the first message has arrived and the stream is in session->queue */
     bool is_unanswered;   /* counts toward session->unanswered */
     size_t counted_bytes; /* contribution to usage.received_bytes */
 
@@ -67,7 +68,7 @@ struct grpc_session {
     struct slice run;
     nghttp2_session *http2;
     TAILQ_HEAD(, grpc_stream) streams;
-    TAILQ_HEAD(, grpc_stream) queue; /* streams that are waiting to become calls, oldest first */
+    TAILQ_HEAD(, grpc_stream) queue; /* streams whose calls have not started yet, oldest first */
     unsigned unanswered;             /* calls whose first output has not been serialized */
     struct grpc_usage usage;
     size_t large_bytes;

@@ -62,7 +62,7 @@ struct grpc_session_options {
 struct grpc_usage {
     uint32_t calls;        /* accepted and not yet ended */
     uint64_t ended_calls;  /* cumulative */
-    size_t received_bytes; /* buffered messages, and the streams that are not calls */
+    size_t received_bytes; /* memory used by buffered messages and by streams that have no call */
     size_t unsent_bytes;   /* queued response data */
     uint64_t sent_bytes;   /* response data; cumulative */
 };

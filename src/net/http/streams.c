@@ -33,7 +33,7 @@ enum {
 struct connection {
     struct http_streams *set;
     struct bufferevent *bev; /* owned by the evhttp connection */
-    UT_hash_handle hh;       /* by bev, in order of arrival */
+    UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
     bool attached;           /* close callback installed */
     void *call;              /* current request, or NULL */
     bool evicted;            /* shut down and excluded from the totals */

@@ -37,7 +37,7 @@ struct http_streams_options {
     size_t received_bytes_max; /* total size of pending requests */
     size_t unsent_bytes_max;   /* total size of unsent responses */
     uint32_t request_ms;       /* time limit for receiving a request */
-    bool encrypted;            /* with TLS: nothing may be written to the socket directly */
+    bool encrypted;            /* TLS is in use, so direct writes to the socket are not allowed */
     const struct authenticator *authenticator; /* may be NULL */
     size_t header_bytes_max;
     size_t body_bytes_max;

@@ -31,7 +31,7 @@ struct recipient {
     struct address_list to; /* Empty until the host name has been resolved. */
     int lookup_fd;          /* -1 if no lookup is in progress */
     uint64_t lookup_us;
-    uint32_t unsent; /* number of most recent notices that await delivery */
+    uint32_t unsent; /* number of undelivered notices, which are always the most recent ones */
     int fd;          /* connection in progress, or -1 */
     uint64_t due_us; /* next retry or connect timeout; 0 after a delivery */
 };

@@ -75,7 +75,7 @@ struct link_out {
     struct address_list candidates; /* Resolved addresses for the current series of attempts. */
     struct loop_timer *timer;       /* backoff, handshake timeout or ping, depending on state */
     struct frame_reader reader;
-    struct frame_queue queue;        /* admitted by the window, or urgent */
+    struct frame_queue queue;        /* frames that are urgent or fit in the send window */
     struct frame_queue backlog;      /* waiting for the window */
     struct frame_queue low_priority; /* sent only when the backlog is empty */
     struct window window;

@@ -180,7 +180,8 @@ bool rpc_connection_has_capacity(struct rpc_connection *c)
 
 static bool can_dispatch(struct rpc_connection *c)
 {
-    if (c->class == RPC_CLASS_UNAUTHENTICATED) { /* logging in must work on a full server */
+    if (c->class == RPC_CLASS_UNAUTHENTICATED) {
+        /* Clients must be able to log in even when the server is at capacity. */
         return c->in_flight < UNAUTHENTICATED_CALLS_MAX &&
                rpc_connection_unsent(c) < UNAUTHENTICATED_BYTES_MAX;
     }
@@ -217,7 +218,8 @@ void rpc_connection_resume(struct rpc_connection *c)
 static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
 {
     if (c->class == RPC_CLASS_UNAUTHENTICATED) {
-        rpc_server_identify(c); /* a member's TLS key needs no login */
+        /* A client that presents a member's TLS key does not have to log in. */
+        rpc_server_identify(c);
     }
     size_t bytes_max = c->class == RPC_CLASS_UNAUTHENTICATED ? UNAUTHENTICATED_BYTES_MAX
                                                              : c->server->options.frame_bytes_max;
@@ -283,7 +285,7 @@ static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_
         buffer_add(&c->in, input.data + used, input.size - used);
     }
     if (c->in.size == 0 && c->in.capacity > 0) {
-        buffer_close(&c->in); /* idle connections hold no memory */
+        buffer_close(&c->in); /* free the buffer of an idle connection */
     }
     rpc_server_account_input(c);
 }
@@ -390,7 +392,8 @@ static void process_input(struct rpc_connection *c)
     }
     if (c->backlog) {
         c->backlog = false;
-        if (stream_has_more(&c->stream)) { /* epoll does not report what TLS has read ahead */
+        /* epoll does not report data that the TLS layer has already buffered. */
+        if (stream_has_more(&c->stream)) {
             mark_ready(c);
         }
     } else {

@@ -441,7 +441,8 @@ static void tick(void *ctx)
             missed_login_deadline(c, now_us)) {
             rpc_connection_close(c);
         } else if (c->paused && socket_peer_closed(c->stream.fd)) {
-            rpc_connection_report_eof(c); /* a paused connection is not read */
+            /* The server does not read from a paused connection, so EOF is detected here. */
+            rpc_connection_report_eof(c);
         }
     }
     if (s->full) {

@@ -53,7 +53,7 @@ struct rpc_connection {
     bool closing; /* the client has sent EOF, possibly after requests that are still unread */
     bool closed;
     bool eof;        /* EOF received; replies may still be sent */
-    bool dirty;      /* on server->dirty: has output for the end of this round */
+    bool dirty;      /* on the server->dirty list; output is flushed at the end of this round */
     bool blocked;    /* waiting for the socket to become writable */
     bool paused;     /* reading suspended by backpressure */
     bool discarding; /* discarding input after a rejected request */
@@ -95,7 +95,7 @@ struct rpc_server {
     uint32_t connections_count; /* open */
     uint32_t in_flight;
     uint64_t unsent;   /* total unsent reply bytes */
-    bool throttled;    /* a connection is waiting for unsent to drop */
+    bool throttled;    /* a connection is paused until the unsent byte count decreases */
     bool full;         /* hard limit reached; close stalled connections */
     uint64_t buffered; /* total bytes of incomplete messages */
     uint64_t rejected_total;

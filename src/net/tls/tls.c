@@ -15,8 +15,8 @@ enum {
     RECORD_BYTES = 16 * 1024, /* maximum plaintext per TLS record */
     WRITE_BYTES = 8 * RECORD_BYTES,
     READ_BYTES = 64 * 1024,
-    RECORDS_PER_READ_MAX = 512, /* a record may hold a single byte */
-    KEY_UPDATES_MAX = 128,      /* per connection; a key lasts for hundreds of gigabytes */
+    RECORDS_PER_READ_MAX = 512, /* needed because a record can be as small as one byte */
+    KEY_UPDATES_MAX = 128,      /* per connection; one key can encrypt hundreds of gigabytes */
     UNSENT_BYTES_MAX = 1 << 20,
     CERTIFICATES_BYTES_MAX = 16 * 1024,
 };

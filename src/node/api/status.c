@@ -213,7 +213,8 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_bool_field(out, "saving", n->snapshot_take.saving);
     write_bool_field(out, "installing", node_is_installing_snapshot(n));
     write_u64_field(out, "first_index", n->compacted_index + 1);
-    write_u64_field(out, "log_bytes", disk.log_bytes); /* on disk, beyond the snapshot */
+    /* Size of the log on disk after the snapshot. */
+    write_u64_field(out, "log_bytes", disk.log_bytes);
 }
 
 /* Writes the application list from script_host_apps(). */

@@ -23,7 +23,7 @@ struct peer_link;
 /* ---- snapshot_meta.c ------------------------------------------------------------------------- */
 
 struct snapshot_meta {
-    struct membership members; /* as of the snapshot's last entry */
+    struct membership members; /* membership as of the snapshot's last entry */
     int64_t cluster_time_ms;   /* Timestamps of that entry. */
     int64_t wall_ms;
     struct bytes last_changes; /* See kv_history_write_last(). Borrowed from the encoded input. */

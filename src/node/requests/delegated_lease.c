@@ -14,7 +14,7 @@
 enum { MARGIN_US = 10000 }; /* Time allowed for killing the holder's processes. */
 
 _Static_assert((int)RAFT_DELEGATED_MAX_US == (int)EXIT_PROOF_DELEGATED_MAX_US,
-               "an exit proof must be able to state any delegated time");
+               "an exit proof must be able to represent any delegated lease duration");
 
 /* Extends a lease as far as the leader lease allows. Returns the duration for the holder, or 0. The
  * recorded expiration assumes that the holder has the slowest clock and this node the fastest. */

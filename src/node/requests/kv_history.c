@@ -30,7 +30,7 @@ struct change_header {
 /* Block of consecutive changes, each preceded by its header. */
 struct history_block {
     TAILQ_ENTRY(history_block) link;
-    raft_index last; /* index of its last change */
+    raft_index last; /* log index of the last change in this block */
     size_t used, size;
     uint8_t bytes[];
 };

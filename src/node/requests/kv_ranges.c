@@ -9,7 +9,7 @@
 #include "wire/writer.h"
 
 enum {
-    CURSORS_MAX = 4096, /* enforced through a minimum charge per cursor */
+    CURSORS_MAX = 4096, /* enforced by charging a minimum amount of memory for each cursor */
     LIST_DEFAULT = 100, /* as in kv.sm.lua */
 };
 
@@ -178,7 +178,8 @@ static enum err keep_cursor(struct node *n, struct kv_cursor *c, struct errmsg *
                           "cannot read the range: this node is installing a snapshot. Retry later");
     }
     if (c->id == 0) {
-        c->id = entropy_u64(n->ports.entropy) >> 11 | 1; /* nonzero, and exact as a JSON number */
+        /* The ID is nonzero and exactly representable as a JSON number. */
+        c->id = entropy_u64(n->ports.entropy) >> 11 | 1;
     }
     if (c->revision + 1 < n->history.pinned) {
         kv_history_pin(&n->history, c->revision + 1);

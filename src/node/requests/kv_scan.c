@@ -47,7 +47,7 @@ static void set_prefix_end(struct kv_scan *s, struct bytes prefix)
     }
     if (prefix.size == 0) {
         buffer_add_bytes(&s->hi, buffer_bytes(&s->history->prefix));
-        buffer_add_u8(&s->hi, UINT8_MAX); /* after all records; see machine/st_path.h */
+        buffer_add_u8(&s->hi, UINT8_MAX); /* sorts after all records; see machine/st_path.h */
         return;
     }
     buffer_add_bytes(&s->scratch, prefix);

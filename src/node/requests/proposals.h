@@ -26,8 +26,9 @@ struct pending {
     uint64_t seq;
     struct slice content; /* State machine name followed by the payload. */
     size_t machine_size;
-    uint64_t instructions;                              /* Estimated cost. */
-    struct share_claim bytes_claim, instructions_claim; /* in the pools of struct proposals */
+    uint64_t instructions; /* Estimated cost. */
+    /* This proposal's claims on the pools in struct proposals. */
+    struct share_claim bytes_claim, instructions_claim;
     struct wheel_timer deadline;
     uint64_t sent_us;
     uint32_t sends;        /* If 0, the command cannot have committed. */

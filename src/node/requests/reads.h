@@ -42,7 +42,8 @@ struct pending_read {
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
     share_id user;
-    struct share_claim bytes_claim, future_claim; /* in the pools of struct reads */
+    /* This read's claims on the pools in struct reads. */
+    struct share_claim bytes_claim, future_claim;
     uint64_t users_version; /* node_users_generation() at the last permission check */
     TAILQ_ENTRY(pending_read) review_link;
 };
@@ -59,11 +60,12 @@ struct reads {
     uint32_t count;
     uint64_t query_bytes;
     uint64_t next_token;
-    uint64_t request_token;         /* Token of the outstanding request to the leader, or 0. */
-    uint64_t retry_us;              /* Next time to retry the fresh queue. */
-    struct share_pool bytes_pool;   /* all reads, weighted by size */
-    struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
-    TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
+    uint64_t request_token;        /* Token of the outstanding request to the leader, or 0. */
+    uint64_t retry_us;             /* Next time to retry the fresh queue. */
+    struct share_pool bytes_pool;  /* all reads, weighted by size */
+    struct share_pool future_pool; /* reads that wait for an index beyond the next log entry */
+    /* Users with reads that are ready to run, in round-robin order. */
+    TAILQ_HEAD(, read_lane) lanes;
     TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
     uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
     const char *stale_reason;       /* See reads_set_stale(). */
@@ -73,7 +75,8 @@ struct reads {
 struct read_request {
     enum read_kind kind;
     enum read_level level;
-    struct bytes query; /* write_query() in methods.c; empty for reads that have no arguments */
+    /* Encoded by write_query() in methods.c; empty for reads that have no arguments. */
+    struct bytes query;
     raft_index index;   /* Minimum index to wait for, or 0. */
     bool awaits_change; /* Block until the result's version differs from version. */
     uint64_t version;

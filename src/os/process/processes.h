@@ -14,8 +14,9 @@ struct guardian_page;
 struct log;
 
 struct processes_options {
-    const struct log *log;      /* borrowed */
-    struct guardian_page *page; /* lists cleanup commands; NULL disables them */
+    const struct log *log; /* borrowed */
+    /* Records cleanup commands; if NULL, cleanup commands are disabled. */
+    struct guardian_page *page;
     /* Completes a port call on the process thread. Takes ownership of the result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);

@@ -45,7 +45,7 @@ struct supervisor_spec {
      * variables. */
     const char *const *environment;
     const char *cwd;  /* NULL: inherit */
-    const int *stdio; /* three descriptors above 2; NULL: inherit */
+    const int *stdio; /* three descriptors, each greater than 2; NULL: inherit */
     uint64_t deadline_us;
     uint64_t stop_us; /* delay between stop_signal and SIGKILL for leftover processes */
     int stop_signal;
@@ -60,7 +60,7 @@ struct supervisor_spec {
     /* If the owner dies before supervisor_free(), this binary is run with these arguments
      * (including argv[0]) and the owner's environment once the tree has exited. May be NULL. */
     const char *const *cleanup_argv;
-    const int *scopes_fd; /* from scopes_join(), above 2; NULL: none */
+    const int *scopes_fd; /* descriptor from scopes_join(), greater than 2; NULL: none */
     struct supervisor_deferral deferral;
 };
 

@@ -32,13 +32,14 @@ enum {
     RESTART_DELAY_US = 1000000, /* gives descendants time to exit before a restart */
 };
 
-enum { STDIO = 3 }; /* the program's stdio is saved at 3 to 5; see detach_from_owner() */
+/* The program's stdio is saved in descriptors 3 to 5; see detach_from_owner(). */
+enum { STDIO = 3 };
 
 struct supervisor_state {
     struct supervisor_shared *shared;
     char **argv, **environment, **cleanup_argv, *cwd;
     int owner_fd;
-    int signal_fd; /* above 2 until the program runs */
+    int signal_fd; /* kept above the stdio descriptors until the program starts */
     timer_t timer;
     pid_t monitor;      /* original parent */
     int tty_signal;     /* pending terminal signal, or 0 */

@@ -41,7 +41,7 @@ struct lane {
     TAILQ_HEAD(delayed, delayed_frame) delayed; /* sorted by due_us */
     uint64_t last_due_us[LINK_STREAMS];         /* preserves order within each stream */
     size_t delayed_bytes;
-    struct frame_queue queue; /* due but not yet written */
+    struct frame_queue queue; /* frames whose delay has elapsed but that are not yet written */
     struct loop_timer *timer; /* fires when the first delayed frame is due */
     bool read_paused;         /* reading paused for backpressure */
     bool blocked;             /* waiting for the socket to become writable */

@@ -20,7 +20,7 @@ struct real_timeline {
     int64_t wall_ms;
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
-    struct line ring[LINES_KEPT]; /* the oldest is at begin % LINES_KEPT */
+    struct line ring[LINES_KEPT]; /* the oldest line is at index begin % LINES_KEPT */
     uint64_t begin, end;
 };
 
@@ -112,7 +112,8 @@ void real_timeline_log(struct real_timeline *t, uint64_t time_us, uint32_t node,
         /* Timestamps are truncated to milliseconds. Round up so that a line never precedes its
          * cause. */
         stamp_us += 999;
-        time_us = stamp_us < time_us ? stamp_us : time_us; /* but never later than the read time */
+        /* The timestamp must not be later than the time at which the line was read. */
+        time_us = stamp_us < time_us ? stamp_us : time_us;
     }
     char message[LINE_MAX], name[24];
     snprintf(name, sizeof name, " node=n%" PRIu32, node); /* redundant with the line prefix */

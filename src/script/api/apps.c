@@ -229,7 +229,7 @@ static int host_load(lua_State *L)
         app_set_uncaught(old, NULL, NULL);
     }
     host->manager->load_request = request_begin(L);
-    host->reload = reload_new(&reload); /* reload_step() starts it outside this task. */
+    host->reload = reload_new(&reload); /* reload_step() starts the reload outside this task. */
     return request_await(L, UINT64_MAX, on_loaded);
 }
 

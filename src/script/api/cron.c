@@ -16,7 +16,7 @@ static const char zones_key;
 
 struct schedule {
     struct cron cron;
-    const struct time_zone *zone; /* anchored by the first user value */
+    const struct time_zone *zone; /* kept alive by a reference in the first user value */
 };
 enum { SCHEDULE_UV_ZONE = 1, SCHEDULE_UV_SPEC, SCHEDULE_UV_COUNT = 2 };
 

@@ -21,7 +21,7 @@
 struct lua_spool {
     struct spool spool; /* must be first */
     const ProtobufCFieldDescriptor
-        *field; /* field whose elements it holds, or NULL for a message */
+        *field; /* repeated field stored in this spool; NULL for a message */
     bool is_json;
 };
 

@@ -24,7 +24,7 @@ struct feed_cursor {
     uint64_t position;   /* window position of the next item */
     uint64_t next_index; /* lowest log index still to deliver */
     bool skips_replay;   /* the hook did not request a start index */
-    bool parked;         /* does not pin the window */
+    bool parked;         /* this cursor does not keep commits in the window */
     uint64_t id;         /* subscription ID reported to the observer */
 };
 

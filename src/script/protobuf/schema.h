@@ -5,7 +5,7 @@
 #include <protobuf-c/protobuf-c.h>
 
 enum {
-    PROTOBUF_DEPTH_MAX = 24,       /* levels of nested messages, as JSON_DEPTH_MAX */
+    PROTOBUF_DEPTH_MAX = 24,       /* maximum message nesting depth, like JSON_DEPTH_MAX */
     PROTOBUF_VALUES_MAX = 1 << 16, /* field values in a decoded message, at all levels */
 };
 

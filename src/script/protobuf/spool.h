@@ -31,7 +31,7 @@ struct spool {
     share_id user;
     STAILQ_HEAD(, spool_block) blocks;
     size_t size;           /* unread bytes */
-    size_t reserved_bytes; /* charged to the budget, but not yet added */
+    size_t reserved_bytes; /* bytes charged to the budget but not yet added to the spool */
     struct share_claim reservation;
 };
 

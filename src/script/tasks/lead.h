@@ -37,7 +37,7 @@ struct lead {
     uint64_t grace_us;
     uint64_t settle_us;
     enum lead_on_error on_error;
-    uint64_t done_token; /* token under which the hook must not run again */
+    uint64_t done_token; /* the hook must not run again with this fencing token */
     uint64_t token;      /* token of the current or last run */
     uint64_t term;
     uint64_t retry_us;

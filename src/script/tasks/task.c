@@ -408,7 +408,8 @@ enum task_wake task_wake_reason(lua_State *L)
 
 void task_join_wait(struct task *self, struct task *other, bool handles_error)
 {
-    task_unhold(other); /* a staged app's main chunk may join a held task */
+    /* The main chunk of a staged app may join a task that is held until activation. */
+    task_unhold(other);
     self->handles_error = handles_error;
     task_enqueue_waiter(self, &other->joiners);
 }

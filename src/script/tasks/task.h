@@ -63,12 +63,12 @@ struct task {
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
     uint64_t created_us;
-    bool is_timer; /* starts the callbacks of an mk.timer */
+    bool is_timer; /* this task starts the callbacks of an mk.timer */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
     struct slice principal;
-    share_id user; /* client whose HTTP request is served; for scheduling */
+    share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct task *parent;
     struct task_list children;
     bool is_scope;         /* owns timers created by descendants */
@@ -103,7 +103,8 @@ struct task {
     char *reply_message;
     struct slice reply;
     struct task_list *wait_queue; /* current wait queue (via join_link), or NULL */
-    bool handles_error;           /* consumes the joined task's error, which is not logged */
+    /* This task handles the joined task's error, so the error is not logged. */
+    bool handles_error;
     struct task_list joiners;
     TAILQ_ENTRY(task) join_link;
 
@@ -112,12 +113,12 @@ struct task {
     char cancel_reason[TASK_WHERE_MAX];
     bool shielded;       /* running deferred functions, which may block despite cancellation */
     bool kill_requested; /* close the task instead of resuming it */
-    bool raising;        /* killed while unable to yield; every instruction raises */
+    bool raising;        /* killed while unable to yield; every instruction raises an error */
     char kill_reason[TASK_WHERE_MAX];
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
     const char *end_reason;
-    bool overdue;        /* deadline was extended while the children are killed */
+    bool overdue;        /* the deadline was extended to allow time for killing the children */
     uint64_t expires_us; /* lease deadline of the task and its descendants, or 0 */
     uint64_t unwind_us;  /* grace period after cancellation; inherited */
 
@@ -131,8 +132,9 @@ struct task {
 
     uint32_t arguments; /* argument count for the first resume */
     bool failed;        /* function raised an error, stored as the result */
-    bool is_referenced; /* was passed to task_push(), so Lua may hold it or its user values */
-    bool reusable;      /* thread finished cleanly and can be pooled */
+    /* The task was passed to task_push(), so Lua may reference it or its user values. */
+    bool is_referenced;
+    bool reusable; /* thread finished cleanly and can be pooled */
     /* Optional completion callback, called once before the children are reparented. See also
      * completes_early. */
     void (*on_finish)(struct task *task);

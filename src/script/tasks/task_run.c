@@ -368,7 +368,7 @@ static void handle_yield(struct task *task)
     case YIELD_PREEMPT:
         task_make_ready(task);
         break;
-    case YIELD_USER: /* yield from a C module, with no resumer */
+    case YIELD_USER: /* a C module yielded outside any coroutine */
         snprintf(task->kill_reason, sizeof task->kill_reason,
                  "killed: attempt to yield from outside a coroutine");
         kill_now(task);

@@ -49,7 +49,7 @@ enum sim_fs_kind {
     SIM_FS_WRITE = 1 << 1,
     SIM_FS_SYNC = 1 << 2,
     SIM_FS_ALLOCATE = 1 << 3, /* allocate and truncate */
-    SIM_FS_NAMES = 1 << 4,    /* creating, renaming, removing, making a directory */
+    SIM_FS_NAMES = 1 << 4,    /* create, rename, remove and mkdir */
     SIM_FS_SYNC_DIR = 1 << 5,
     SIM_FS_ANY = (1 << 6) - 1,
 };

@@ -25,7 +25,7 @@ struct inode {
     uint64_t size;
     uint8_t **pages; /* NULL pages and bytes past size read as zero */
     size_t pages_count;
-    uint32_t references; /* held by names, open files and changes */
+    uint32_t references; /* references from directory entries, open files and changes */
     const struct fs_file *locked_by;
 };
 

@@ -71,7 +71,8 @@ struct sim_process {
     bool has_exit_proof;
     uint64_t unguarded_incarnation;    /* last incarnation whose guardian was killed */
     LIST_HEAD(, sim_cleanup) cleanups; /* cleanup commands of all incarnations */
-    bool skip_promise_wait;            /* no promises predate this guardian */
+    /* No lease promises were made before this guardian started. */
+    bool skip_promise_wait;
 
     struct node *node;
     struct sim_scripts *scripts;          /* NULL: none */

@@ -56,7 +56,8 @@ static uint32_t find_host_by_address(const struct sim_process *p, const char *ad
 static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t peers_count)
 {
     struct sim_process *p = ctx;
-    uint32_t set = 0, known = 0; /* known: the peer ID matches the host's current disk */
+    /* `known` is the set of hosts whose peer ID matches their current disk. */
+    uint32_t set = 0, known = 0;
     for (uint32_t i = 0; i < peers_count; i++) {
         uint32_t to = find_host_by_address(p, peers[i].address);
         if (to != SIM_NET_HOSTS_MAX) {

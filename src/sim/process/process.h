@@ -83,13 +83,14 @@ struct sim_process_options {
     uint32_t host;
     const raft_id *ids; /* current member ID of each host; borrowed */
     uint32_t hosts;
-    bool keys;                      /* authenticate peers with per-disk keys */
-    struct sim_process *const *all; /* by index; borrowed, filled in before the world runs */
-    struct node_options node;       /* strings are borrowed */
+    bool keys; /* authenticate peers with per-disk keys */
+    /* All hosts, by index; borrowed, and filled in before the simulation starts. */
+    struct sim_process *const *all;
+    struct node_options node; /* strings are borrowed */
     struct sim_clock_setup clock;
     struct sim_disk_rule disk;
     struct sim_span start_time;  /* from fork to open */
-    struct sim_span reap_time;   /* from exit to sending exit proofs */
+    struct sim_span reap_time;   /* delay between process exit and sending the exit proofs */
     struct sim_span round_delay; /* delay before a round ends */
     uint64_t restart_min_us, restart_max_us;
     const struct script_app *scripts; /* loaded on every start; borrowed */

@@ -81,7 +81,7 @@ struct committed {
 struct singleton_model {
     uint64_t token;
     uint32_t host;
-    uint64_t host_crashes; /* at the time of acquisition */
+    uint64_t host_crashes; /* the host's crash count at the time of acquisition */
     uint32_t processes;
     bool needs_cleanup;
 };
@@ -102,8 +102,9 @@ struct safety {
     struct committed *committed; /* by index */
     raft_index committed_count;  /* [1, committed_count] */
     size_t committed_capacity;
-    uint64_t elapsed_us;         /* highest cluster time seen on any node */
-    int64_t min_lead_us;         /* minimum lead of cluster time over the fastest allowed clock */
+    uint64_t elapsed_us; /* highest cluster time seen on any node */
+    /* Minimum amount by which cluster time was ahead of the fastest allowed clock. */
+    int64_t min_lead_us;
     uint64_t work_token;         /* highest fencing token used by a leader-only task */
     uint64_t delegated_until_us; /* world time at which the last delegated lease expires */
     uint32_t delegator; /* host + 1 of the process that delegated it; 0 after that host restarts */

@@ -52,7 +52,7 @@ struct safety_options {
     bool unique_values;             /* no two commands set the same value */
     uint32_t voters;                /* bitmask of initial voters */
     const raft_id *ids;             /* borrowed */
-    struct sim_process *const *all; /* borrowed, filled in before the world runs */
+    struct sim_process *const *all; /* borrowed; filled in before the simulation starts */
     bool leases;                    /* check lease exclusivity (requires bounded drift) */
     uint32_t drift_permille;
     bool leader_work; /* also check exclusivity of leader-only tasks */

@@ -47,7 +47,7 @@
     X(DISK_FAILED, "operations failed with EIO")                                                   \
     X(DISK_NO_SPACE, "writes failed with ENOSPC")                                                  \
     X(REFUSED_CORRUPT, "failed starts: corruption")                                                  \
-    X(REFUSED_OTHER, "failed starts: disk error or full")                                         \
+    X(REFUSED_OTHER, "failed starts: disk error or full disk")                                    \
     X(DUPLICATES, "duplicate commands detected")                                      \
     X(SETS, "sets acknowledged")                                                                   \
     X(GETS, "gets completed")                                                                       \
@@ -68,7 +68,8 @@ enum swarm_knob {
     SWARM_KNOB_TABLE(X)
 #undef X
         SWARM_OWN_KNOBS,
-    SWARM_FAULTS = SWARM_OWN_KNOBS, /* + enum fault: injection count */
+    /* Add an enum fault value to get the injection counter for that fault. */
+    SWARM_FAULTS = SWARM_OWN_KNOBS,
     SWARM_KNOBS = SWARM_OWN_KNOBS + FAULT_COUNT
 };
 

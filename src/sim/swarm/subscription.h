@@ -16,7 +16,7 @@ struct swarm_subscription {
     bool exists, may_drop;
     struct pair_map numbers; /* (log index, 0) -> number of the change, starting at 1 */
     uint64_t written;        /* number of the latest change */
-    uint64_t delivered;      /* highest number that a receipt covers */
+    uint64_t delivered;      /* highest change number covered by a receipt */
     uint64_t acknowledged;
     uint64_t gaps;
 };

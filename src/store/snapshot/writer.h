@@ -14,7 +14,7 @@ struct snapshot_writer {
     const struct state_snapshot *root; /* borrowed */
     struct fs_file *file;              /* NULL unless open. */
     struct state_cursor cursor;
-    bool more;            /* the cursor has a pair */
+    bool more;            /* the cursor points to a key-value pair */
     bool sealed;          /* the footer is staged or written */
     struct buffer staged; /* Encoded data awaiting a write. */
     size_t staged_written;
