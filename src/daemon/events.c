@@ -128,15 +128,14 @@ static void replay_recent(struct daemon_events *e, struct http_call *call, uint6
 static void on_timer(void *ctx)
 {
     struct daemon_events *e = ctx;
-    close_stale_streams(e);
-    if (e->streams_count == 0) {
-        return; /* The next subscriber restarts the timer. */
-    }
     if (++e->ticks >= TICKS_PER_KEEPALIVE) {
         e->ticks = 0;
         send_all(e, bytes_of_string(keepalive));
     }
-    loop_timer_set(e->timer, TICK_US);
+    close_stale_streams(e);
+    if (e->streams_count > 0) { /* Otherwise, the next subscriber restarts the timer. */
+        loop_timer_set(e->timer, TICK_US);
+    }
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
