@@ -167,7 +167,7 @@ def commands(name):
             if command == "wake":
                 continue  # Only the leader proposes this command.
             arguments = re.search(r'only\(args, "([^"]*)"', about[0])
-            given = re.match(r"\{.*? \}:? ?", words) if arguments else None
+            given = re.match(r"\{.*? \}((, | or )\{.*? \})*:? ?", words) if arguments else None
             detail = ", ".join(map(code, arguments[1].split())) if arguments else ""
             if kind == "query":
                 detail = f"query; {detail}" if detail else "query"

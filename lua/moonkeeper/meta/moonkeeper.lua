@@ -471,7 +471,7 @@ function Watch:close() end
 ---@field last boolean Whether this is the last change of its transaction.
 ---@field key string? Affected key ("set" and "delete").
 ---@field value any New value ("set").
----@field err mk.Error? Replaces a value that would need more than a quarter of the script's memory.
+---@field err mk.Error? Set instead of `value` if decoding would use over a quarter of the script's memory.
 ---@field count integer? Number of dropped changes ("gap").
 
 ---@class mk.SubscribeOptions
@@ -1012,8 +1012,8 @@ function mk.config.on_change(fn) end
 ---@class mk.ReconcileActions
 ---@field key string? field that identifies an entry (default: "name")
 ---@field start fun(entry: table): any starts an entry and returns its instance
----@field stop fun(instance: any, is_removed: boolean) stops a removed or changed entry; may wait
----@field update fun(instance: any, entry: table)? applies a change instead of stop and start
+---@field stop fun(instance: any, is_removed: boolean) stops the instance of a removed or changed entry; it may yield
+---@field update fun(instance: any, entry: table)? applies a change without restarting the instance
 
 -- Starts an instance for each entry of a list setting. When the list changes, stops and starts only the
 -- affected instances. If an action fails, restores the previous list and rejects the change. A change to any
@@ -1046,7 +1046,7 @@ function mk.fs.write(path, data, opts) end
 mk.log = {}
 -- Logs a message at debug level.
 ---@param message any
----@param fields table<string, any>? at most 16
+---@param fields table<string, any>? up to 16 key-value pairs to include in the log line
 function mk.log.debug(message, fields) end
 -- Logs a message at info level.
 ---@param message any
