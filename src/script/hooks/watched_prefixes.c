@@ -51,7 +51,11 @@ struct watched_prefix *watched_prefixes_add(struct watched_prefixes *set, struct
         item = alloc_zeroed(1, sizeof *item + size);
         item->size = size;
         memcpy(item->bytes, prefix.data, size);
+/* With sanitizers, GCC warns about a harmless narrowing in uthash's Bloom filter. */
+#pragma GCC diagnostic push
+#pragma GCC diagnostic ignored "-Wconversion"
         HASH_ADD_KEYPTR(hh, set->table, item->bytes, size, item);
+#pragma GCC diagnostic pop
         set->count_by_size[size]++;
         set->sizes |= UINT64_C(1) << size;
     }
