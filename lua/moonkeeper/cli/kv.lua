@@ -78,7 +78,9 @@ end
 local function delete(args, flags)
   local change, options = prepare_change(args[1], flags)
   if not flags.prefix then return propose_change("delete", change, options) end
-  if flags.fence then cli.usage_error "--prefix is not atomic and cannot be combined with --fence" end
+  if flags.fence then
+    cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
+  end
   delete_prefix(args[1])
 end
 

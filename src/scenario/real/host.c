@@ -384,7 +384,7 @@ void host_close(struct host *h)
     detach_node(h);
     if (h->guardian != NULL) {
         pid_t guardian = child_pid(h->guardian);
-        kill(guardian, SIGSTOP); /* prevent a restart while the node is killed */
+        kill(guardian, SIGSTOP); /* keep the guardian from restarting the node */
         pid_t node = process_first_child(guardian);
         if (node > 0) {
             process_kill_and_wait(node);

@@ -255,7 +255,7 @@ static int host_wait(lua_State *L)
     return task_wait(L, until_us, on_woken, 0);
 }
 
-/* notify(): ends all calls of wait() */
+/* notify(): wakes all tasks that are blocked in wait() */
 static int host_notify(lua_State *L)
 {
     manager_notify(get_host(L));
