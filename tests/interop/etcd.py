@@ -110,6 +110,9 @@ class Requests:
         end = self.random.choice([None, None, b"", b"\0", self.random.choice(KEYS), self.random.choice(KEYS)])
         return {"key": self.key(), **({} if end is None else {"range_end": text(end)})}
 
+    def compared_keys(self, target):
+        return self.keys()
+
     def range(self):
         request = {**self.keys(), **self.optional(
             revision=self.read_revision,
@@ -142,7 +145,7 @@ class Requests:
         target, field, make = self.random.choice([
             ("VERSION", "version", lambda: str(self.random.randrange(4))), ("CREATE", "create_revision", self.revision),
             ("MOD", "mod_revision", self.revision), ("VALUE", "value", self.value), ("LEASE", "lease", self.lease)])
-        return {**self.keys(), "target": target, field: make(),
+        return {**self.compared_keys(target), "target": target, field: make(),
                 **self.optional(result=self.of(["EQUAL", "GREATER", "LESS", "NOT_EQUAL", 1]))}
 
     def operations(self, depth):
@@ -189,6 +192,10 @@ class LargeRequests(Requests):
 
     def keys(self):
         return self.span([0, 150, 1500, self.KEY_COUNT])
+
+    def compared_keys(self, target):
+        """Stays within the documented cost limit of comparisons; real/ranges.py tests the limit."""
+        return self.span([0, 150] if target == "VALUE" else [0, 150, 1500])
 
     def delete(self):
         return {**self.span([0, 5, 150]), **self.optional(prev_kv=self.flag)}

@@ -71,6 +71,17 @@ class Ranges(unittest.TestCase):
         self.assertEqual(historical, before)
         self.assertEqual(response["responses"][2]["response_delete_range"]["prev_kvs"], before["kvs"][100:200])
 
+    def test_comparison_over_too_many_keys_is_rejected_without_effect(self):
+        self.fill(9000, b"a")
+
+        def comparison(count):
+            return {"key": key(0), "range_end": key(count), "target": "VALUE", "value": text(b"a")}
+        self.assertTrue(self.post("txn", compare=[comparison(1000)])["succeeded"])
+        write = [put(9999, b"")]
+        _, response = self.gateway.post("kv/txn", {"compare": [comparison(9000)] * 4, "success": write, "failure": write})
+        self.assertIn("instruction limit", response["message"])
+        self.assertNotIn("kvs", self.post("range", key=key(9999)))
+
     def test_range_is_sorted_and_filtered_before_the_limit(self):
         last = self.fill(5000, b"b")
         self.post("txn", success=[put(4000, b"aa"), put(7, b"c")])
