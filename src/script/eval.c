@@ -107,20 +107,24 @@ static void on_eval_finished(struct task *task)
 
 /* ---- startup --------------------------------------------------------------------------------- */
 
-/* Compiles the source as an expression, falling back to a chunk. Stack: [-0, +1 on success]. */
+/* Loads the source after a prefix. Stack: [-0, +2], with the function or error on top. */
+static bool load_with_prefix(lua_State *L, const struct eval *e, const char *prefix)
+{
+    /* The main chunk of the eval app cannot define mk, because it may be preempted. */
+    lua_pushstring(L, strcmp(e->app, EVAL_APP) == 0 ? "mk = require 'moonkeeper'; " : "");
+    lua_pushstring(L, prefix);
+    lua_pushlstring(L, (const char *)e->source.data, e->source.size);
+    lua_concat(L, 3);
+    size_t size;
+    const char *text = lua_tolstring(L, -1, &size);
+    return luaL_loadbufferx(L, text, size, "=eval", "t") == LUA_OK;
+}
+
+/* Compiles the source as an expression, falling back to a chunk. On success, the function is on
+ * top of the stack. Stack: [-0, +2 or +4]. */
 static bool compile(lua_State *L, struct eval *e)
 {
-    lua_pushliteral(L, "return ");
-    lua_pushlstring(L, (const char *)e->source.data, e->source.size);
-    lua_concat(L, 2);
-    size_t size;
-    const char *expression = lua_tolstring(L, -1, &size);
-    if (luaL_loadbufferx(L, expression, size, "=eval", "t") == LUA_OK) {
-        return true;
-    }
-    lua_pop(L, 1);
-    const char *chunk = e->source.size > 0 ? (const char *)e->source.data : "";
-    if (luaL_loadbufferx(L, chunk, e->source.size, "=eval", "t") == LUA_OK) {
+    if (load_with_prefix(L, e, "return ") || load_with_prefix(L, e, "")) {
         return true;
     }
     e->err = err_format(&e->errmsg, ERR_INVALID, "%s", lua_tostring(L, -1));
@@ -172,10 +176,8 @@ static struct app *resolve_app(struct script_host *host, struct eval *e)
 {
     struct app *app = app_find(host, e->app);
     if (app == NULL && strcmp(e->app, EVAL_APP) == 0) {
-        const struct script_app spec = {.name = EVAL_APP,
-                                        .kind = SCRIPT_APP_EVAL,
-                                        .path = EVAL_APP,
-                                        .source = "mk = require 'moonkeeper'"};
+        const struct script_app spec = {
+            .name = EVAL_APP, .kind = SCRIPT_APP_EVAL, .path = EVAL_APP, .source = "return"};
         e->err = script_host_load(host, &spec, &e->errmsg);
         return app_find(host, EVAL_APP);
     }

@@ -7,7 +7,7 @@ t.describe("mk.fs", function()
     c:start()
     c:wait_leader()
     for id = 1, 2 do
-      t.eq(c:node(id):eval("return mk.fs.write('state/id', ...)", "n" .. id), true)
+      t.eq(t.ok(c:node(id):eval("return mk.fs.write('state/id', ...)", "n" .. id)), true)
     end
     local _, code, message = c:node(1):eval("local d, e = mk.fs.read 'other' return d, e.code, tostring(e)")
     t.eq(code, "not_found")
@@ -15,8 +15,8 @@ t.describe("mk.fs", function()
     for _, how in ipairs { {}, { host = true } } do
       c:crash(1, how)
       c:restart(1)
-      t.eq(c:node(1):eval("return mk.fs.read 'state/id'"), "n1")
-      t.eq(c:node(2):eval("return mk.fs.read 'state/id'"), "n2")
+      t.eq(t.ok(c:node(1):eval("return mk.fs.read 'state/id'")), "n1")
+      t.eq(t.ok(c:node(2):eval("return mk.fs.read 'state/id'")), "n2")
     end
   end, { modes = { "sim", "real" }, seeds = 3 })
 
