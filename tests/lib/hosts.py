@@ -138,7 +138,8 @@ class Hosts(Cluster):
         self.binary, self.directory = os.path.abspath(binary), tempfile.mkdtemp(prefix="moonkeeper-hosts-")
         self.nodes, self.tls = [], False
         ip("link", "set", "lo", "up")
-        ip("link", "add", "bridge", "type", "bridge")
+        # By default, a bridge adopts the lowest address of its ports, and a change empties its neighbor cache.
+        ip("link", "add", "bridge", "address", "02:00:00:00:00:fe", "type", "bridge")
         ip("address", "add", "10.0.0.254/24", "dev", "bridge")
         ip("link", "set", "bridge", "up")
         for directory in ("/etc", "/var/lib"):  # Create the mount points.

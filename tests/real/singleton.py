@@ -3,6 +3,7 @@
 
 Most tests use a TTL of ten minutes, so any takeover shows that the lease was released early."""
 import contextlib
+import http.client
 import os
 import pathlib
 import signal
@@ -31,6 +32,8 @@ mk.singleton("web", function()
   mk.exec.spawn({ "flock", "lock", "sh", "-c", "echo work $MOONKEEPER_NODE >> journal; exec sleep 600" },
     { cwd = dir })
 end, { ttl_ms = ttl_ms, grace_ms = 0 })
+-- Process operations are executed in order, so this route returns after all earlier ones.
+mk.http.route("GET", "/barrier", function() return { body = tostring(mk.exec.run { "true" }.code) } end)
 """
 
 
@@ -87,6 +90,9 @@ class Singleton(unittest.TestCase):
         os.kill(next(child for child in children(pid) if not children(child)), signal.SIGKILL)
         wait_until(lambda: "cleanup supervisor replaced" in pathlib.Path(node.log).read_text(), SECONDS,
                    "a new supervisor")
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.http, timeout=SECONDS)) as connection:
+            connection.request("GET", "/barrier")
+            self.assertEqual(connection.getresponse().read(), b"0")
 
     def test_cleanup_precedes_takeover_after_crash_and_shutdown(self):
         holder = self.start()
