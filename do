@@ -40,7 +40,7 @@ log() {
 
 # ---- packages -----------------------------------------------------------------------------------
 
-# Package names for Debian 12 and 13. For NAME|NAME name package is sufficient, and the last one
+# Package names for Debian 12 and 13. For NAME|NAME, either package is sufficient, and the last one
 # is installed if both are missing.
 build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev libevent-dev
     libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev
@@ -53,8 +53,8 @@ package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
 
 is_installed() {
-    for name in $(echo "$1" | tr '|' ' '); do
-        [ "$(dpkg-query -W -f '${Status}' "$name" 2>/dev/null)" != "install ok installed" ] || return 0
+    for choice in $(echo "$1" | tr '|' ' '); do
+        [ "$(dpkg-query -W -f '${Status}' "$choice" 2>/dev/null)" != "install ok installed" ] || return 0
     done
     return 1
 }
