@@ -2,8 +2,7 @@
 """A read-only user and an unauthenticated client attack the leader and a follower. There must be no
 election, and every request of an administrator must succeed.
 
-MK_ATTACK_SECONDS sets the duration (default: 5). Setting it also selects the production election
-timeout instead of the longer one for tests, which requires an otherwise idle machine."""
+MK_ATTACK_SECONDS sets the duration (default: 5)."""
 import base64
 import collections
 import contextlib
@@ -25,7 +24,6 @@ from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 5))
-OPTIONS = {"election": ""} if "MK_ATTACK_SECONDS" in os.environ else {}
 
 
 def etcd_key(key):
@@ -146,7 +144,7 @@ class Attack(unittest.TestCase):
 
     def test_no_election_occurs_and_an_administrator_is_served(self):
         raise_file_limit()
-        with secured_cluster(**OPTIONS) as cluster:
+        with secured_cluster() as cluster:
             leader = cluster.wait_settled()
             admin = users(leader, "add", "boss", "--admin")
             reader = users(leader, "add", "reader", "--read", "app/")
