@@ -68,6 +68,8 @@ struct fault_flip {
     uint32_t host; /* CLUSTER_NO_HOST if none */
     char file[SIM_DISK_NAME_BYTES];
     uint64_t written_bytes;
+    /* Until the file has grown, written_bytes may include stale records of a recycled segment. */
+    bool has_grown;
 };
 
 /* Fault injector state. Must stay valid while the simulation runs. */

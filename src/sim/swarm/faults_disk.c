@@ -109,10 +109,14 @@ static void on_flip_log(void *ctx, uint64_t arg)
     if (is_disk_idle(f)) {
         const struct fault_flip seen = f->flip;
         record_log_position(f);
-        if (strcmp(seen.file, f->flip.file) == 0 && f->flip.written_bytes > seen.written_bytes) {
+        /* Recovery cannot detect corruption in the final batch, so a later batch must exist. */
+        bool is_same_file = strcmp(seen.file, f->flip.file) == 0;
+        bool has_grown = is_same_file && f->flip.written_bytes > seen.written_bytes;
+        if (has_grown && seen.has_grown) {
             flip(f, seen.file, seen.written_bytes);
             return;
         }
+        f->flip.has_grown = has_grown || (is_same_file && seen.has_grown);
     }
     faults_schedule(f, rng_range(&f->rng, 1, f->plan.unit_us / 2), on_flip_log, f->flip.host);
 }
