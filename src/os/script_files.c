@@ -39,8 +39,8 @@ struct script_files {
     char *dir;
     struct queue jobs;
     pthread_t thread;
-    bool started;       /* accessed only by the calling thread */
-    bool stopped;       /* accessed only by the calling thread */
+    pthread_mutex_t lock; /* protects started and stopped */
+    bool started, stopped;
     atomic_bool silent; /* suppresses replies */
 };
 
@@ -268,9 +268,10 @@ static void *thread_main(void *ctx)
 
 /* ---- port operations ------------------------------------------------------------------------- */
 
+/* Starts the thread unless it is running. The caller holds the lock. */
 static bool start(struct script_files *f)
 {
-    if (!f->started && !f->stopped) {
+    if (!f->started) {
         sigset_t all, before;
         sigfillset(&all);
         pthread_sigmask(SIG_BLOCK, &all, &before);
@@ -283,19 +284,23 @@ static bool start(struct script_files *f)
 static void submit(struct script_files *f, uint64_t call, const char *path, bool writes,
                    struct bytes data, int mode)
 {
-    if (f->stopped) {
-        return;
-    }
     struct job *job = NEW(struct job);
     job->call = call;
     job->writes = writes;
     job->mode = mode;
     snprintf(job->path, sizeof job->path, "%s", path);
     job->data = slice_copy(data);
-    if (!start(f) || !queue_push(&f->jobs, job)) {
+    pthread_mutex_lock(&f->lock);
+    bool is_stopped = f->stopped;
+    bool is_queued = !is_stopped && start(f) && queue_push(&f->jobs, job);
+    pthread_mutex_unlock(&f->lock);
+    if (is_queued) {
+        return;
+    }
+    job_free(job);
+    if (!is_stopped) {
         f->options.reply(f->options.ctx, call, ERR_BUSY, "too many pending file operations",
                          (struct slice){0});
-        job_free(job);
     }
 }
 
@@ -318,17 +323,21 @@ struct script_files *script_files_new(const struct script_files_options *options
     f->dir = alloc_string(options->dir);
     f->port = (struct files_port){.ctx = f, .read = read_call, .write = write_call};
     queue_init(&f->jobs, QUEUED_MAX, NULL, NULL);
+    pthread_mutex_init(&f->lock, NULL);
     return f;
 }
 
 void script_files_stop(struct script_files *f)
 {
-    if (f == NULL || f->stopped) {
+    if (f == NULL) {
         return;
     }
+    pthread_mutex_lock(&f->lock);
+    bool is_running = f->started && !f->stopped;
     f->stopped = true;
+    pthread_mutex_unlock(&f->lock);
     atomic_store(&f->silent, true);
-    if (f->started) {
+    if (is_running) {
         queue_shutdown(&f->jobs);
         pthread_join(f->thread, NULL);
     }
@@ -340,6 +349,7 @@ void script_files_free(struct script_files *f)
         return;
     }
     script_files_stop(f);
+    pthread_mutex_destroy(&f->lock);
     queue_close(&f->jobs);
     free(f->dir);
     free(f);

@@ -19,8 +19,8 @@ struct script_files_options {
 };
 
 struct script_files *script_files_new(const struct script_files_options *options);
-/* Finishes queued jobs without replying and joins the thread. Later calls are ignored. Accepts
- * NULL. */
+/* Finishes queued jobs without replying and joins the thread. Later calls are ignored. Another
+ * thread may use the port concurrently. Accepts NULL. */
 void script_files_stop(struct script_files *f);
 /* Stops the thread if it is running and frees the object. Accepts NULL. */
 void script_files_free(struct script_files *f);

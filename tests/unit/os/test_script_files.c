@@ -234,6 +234,37 @@ static void no_replies_are_sent_after_stop(void **state)
     assert_null(queue_pop(&f->replies));
 }
 
+static void discard_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                          struct slice result_take)
+{
+    (void)ctx, (void)call, (void)err, (void)message;
+    slice_close(&result_take);
+}
+
+static void *read_once(void *files)
+{
+    const struct files_port *files_port = script_files_port(files);
+    files_port->read(files_port->ctx, 1, "n");
+    return NULL;
+}
+
+/* The first call starts the file thread. If a concurrent stop missed that thread, freeing the
+ * object would block forever. */
+static void stop_can_race_with_the_first_call(void **state)
+{
+    struct fixture *f = *state;
+    for (int i = 0; i < 1000; i++) {
+        struct script_files *files =
+            script_files_new(&(struct script_files_options){.dir = f->dir, .reply = discard_reply});
+        pthread_t caller;
+        assert_int_equal(pthread_create(&caller, NULL, read_once, files), 0);
+        usleep((useconds_t)(i % 50)); /* Varies the interleaving. */
+        script_files_stop(files);
+        pthread_join(caller, NULL);
+        script_files_free(files);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -246,6 +277,7 @@ int main(void)
         cmocka_unit_test_setup_teardown(stale_temporary_files_are_removed, set_up, tear_down),
         cmocka_unit_test_setup_teardown(calls_run_asynchronously_in_order, set_up, tear_down),
         cmocka_unit_test_setup_teardown(no_replies_are_sent_after_stop, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(stop_can_race_with_the_first_call, set_up, tear_down),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
