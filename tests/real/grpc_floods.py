@@ -4,6 +4,7 @@ make the node buffer without limit."""
 import contextlib
 import itertools
 import os
+import ssl
 import struct
 import sys
 import unittest
@@ -13,7 +14,7 @@ import grpc_client as h2  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
-from secured import secured_cluster, users  # noqa: E402
+from secured import TLS, secured_cluster, users  # noqa: E402
 
 # A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
 TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 3200 },"
@@ -30,6 +31,9 @@ class Floods(unittest.TestCase):
         cls.term = cls.admin.call("Put", key=b"a", value=b"x" * 60000)["header"]["raft_term"]
 
     def tearDown(self):
+        # After a failed write, Python 3.13 can leave an entry in OpenSSL's error queue and then report it
+        # for another connection. Creating a TLS object clears the queue.
+        TLS.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
         self.assertEqual(self.admin.call("Put", key=b"b")["header"]["raft_term"], self.term)
 
     def connect(self, token, **options):
