@@ -56,7 +56,8 @@ class Nat(unittest.TestCase):
         outside = {"MOONKEEPER_TOKEN": token}
         context = ssl.create_default_context(cadata=moonkeeper("certificates", env=outside).stdout)
         for host, offset in offsets.items():
-            self.run_on(host, "status")
+            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT,
+                       f"{host.name} to reach all members")
             done = moonkeeper("kv", "put", "key", "1", "-e", f"{host.host}:{CLIENT + offset}", env=outside)
             self.assertEqual(done.returncode, 0, done.stderr)
             connection = http.client.HTTPSConnection(host.host, HTTP + offset, context=context, timeout=TIMEOUT)
