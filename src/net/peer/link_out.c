@@ -177,7 +177,10 @@ void link_out_set_address(struct link_out *o, const char *address)
 
 void link_out_retry_now(struct link_out *o)
 {
-    if (o->state == LINK_WAITING && o->stats.rejected == ERR_OK) {
+    /* A peer that connects to this node knows its key, so an earlier ERR_DENIED is obsolete. That
+     * happens when two nodes join at the same time. Other rejections would only be repeated. */
+    bool may_succeed = o->stats.rejected == ERR_OK || o->stats.rejected == ERR_DENIED;
+    if (o->state == LINK_WAITING && may_succeed) {
         o->backoff_us = 0;
         loop_timer_set(o->timer, 0);
     }

@@ -1056,6 +1056,21 @@ static void secret_does_not_replace_a_member_key(void **state)
     assert_int_equal(nodes[1].ups + nodes[2].ups, 0);
 }
 
+static void inbound_connection_ends_backoff_after_unknown_key(void **state)
+{
+    (void)state;
+    struct links_options o = default_options(1);
+    o.backoff_max_ms = 600000; /* A regular retry would take several minutes. */
+    open_with(1, &o);
+    open_node(2);
+    nodes[2].key_verdict = ERR_DENIED; /* Node 2 has not yet learned that node 1 joined. */
+    dial(1, 2, port_of(2));
+    run_until(loop, stats_of(1, 2).rejected == ERR_DENIED);
+    nodes[2].key_verdict = ERR_OK;
+    dial(2, 1, port_of(1));
+    run_until(loop, nodes[1].ups == 1 && nodes[2].ups == 1);
+}
+
 static void only_a_member_can_report_a_removal(void **state)
 {
     (void)state;
@@ -1202,6 +1217,7 @@ int main(void)
         TEST(plaintext_peer_is_rejected_and_notified),
         TEST(bootstrap_requires_secret),
         TEST(secret_does_not_replace_a_member_key),
+        TEST(inbound_connection_ends_backoff_after_unknown_key),
         TEST(only_a_member_can_report_a_removal),
         TEST(flood_displaces_its_own_connections),
         TEST(input_before_authentication_is_limited),
