@@ -23,6 +23,8 @@ Usage: ./do COMMAND
       --liveness        Check instead that delays and pauses do not interrupt work
   endurance [--for 10m] Run workloads on three emulated hosts under random faults; requires root
       --seed N          Repeat a sequence of faults
+  fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
+      --seconds N       Set the duration per fuzzer
   reference             Regenerate the reference documentation
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
   package               Build a Debian package in build/package/
@@ -48,7 +50,8 @@ build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3"
-lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
+clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
+lint_packages="$clang_packages clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
 
@@ -242,6 +245,41 @@ do_mutate() {
     exec tests/mutate/mutate.py "$@"
 }
 
+# New inputs and crashing inputs are written to build-fuzz/findings/NAME/.
+do_fuzz() {
+    seconds=120
+    if [ "${1:-}" = --seconds ]; then
+        seconds=${2:?--seconds requires a number}
+        shift 2
+    fi
+    # shellcheck disable=SC2046
+    [ $# -gt 0 ] || set -- $(ls tests/fuzz/corpus)
+    for name in "$@"; do
+        [ -d "tests/fuzz/corpus/$name" ] || {
+            log "./do fuzz: unknown fuzzer \"$name\"; see tests/fuzz/corpus/"
+            exit 2
+        }
+    done
+    # shellcheck disable=SC2086
+    install_packages $build_packages $test_packages $clang_packages
+    build_preset fuzz
+    cmake --build build-fuzz --parallel "$(jobs)" --target fuzzers >&2
+    failed=0
+    for name in "$@"; do
+        dir=build-fuzz/findings/$name
+        mkdir -p "$dir/corpus"
+        if "build-fuzz/tests/fuzz/fuzz_$name" -max_total_time="$seconds" -timeout=30 \
+            -artifact_prefix="$dir/" "$dir/corpus" "tests/fuzz/corpus/$name" >"$dir/log" 2>&1; then
+            echo "$name: $(tail -n 1 "$dir/log")"
+        else
+            echo "$name: failed; see $dir/log"
+            failed=$((failed + 1))
+        fi
+    done
+    echo "$(($# - failed)) passed, $failed failed"
+    [ "$failed" -eq 0 ]
+}
+
 do_reference() {
     do_build
     exec python3 tests/lint/reference.py build/moonkeeper
@@ -282,6 +320,7 @@ bench) do_bench "$@" ;;
 swarm) do_swarm "$@" ;;
 endurance) do_endurance "$@" ;;
 mutate) do_mutate "$@" ;;
+fuzz) do_fuzz "$@" ;;
 reference) do_reference ;;
 package) do_package ;;
 clean) rm -rf build build-* ;;

@@ -1,8 +1,6 @@
 # Every fuzz_<name>.c defines LLVMFuzzerTestOneInput. Its seeds are in corpus/<name>/.
 #
-# With MK_FUZZ (requires clang), each target is a libFuzzer executable:
-#     cmake --preset fuzz
-#     ninja -C build-fuzz fuzzers && build-fuzz/tests/fuzz/fuzz_rpc tests/fuzz/corpus/rpc
+# With MK_FUZZ (requires clang), each target is a libFuzzer executable, which ./do fuzz runs.
 # Otherwise, each target is a test that replays its corpus.
 file(GLOB programs CONFIGURE_DEPENDS fuzz_*.c)
 set(libraries mk_calendar mk_auth mk_sim mk_net mk_node mk_script mk_store mk_state mk_wire mk_raft mk_base)
