@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(moonkeeper VERSION 0.1.0 LANGUAGES C)
+project(moonkeeper VERSION 0.2.0 LANGUAGES C)
 
 set(CMAKE_C_STANDARD 11)
 set(CMAKE_C_STANDARD_REQUIRED ON)
@@ -128,7 +128,7 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/dashboard.png conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
-             conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md SECURITY.md)
+             conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md SECURITY.md COMPATIBILITY.md)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()

@@ -296,7 +296,8 @@ do_package() {
     rm -rf "$dir"
     mkdir -p "$tree"
     mkdir -p "$tree/tests"
-    cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md LICENSE src lua scripts conf "$tree"
+    cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md \
+        COMPATIBILITY.md LICENSE src lua scripts conf "$tree"
     cp tests/README.md "$tree/tests"
     mv "$tree/conf/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"

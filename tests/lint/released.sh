@@ -1,22 +1,53 @@
 #!/bin/sh
-# Checks that any change to a released state machine, even to a comment, increases its version.
-# Clusters store the source and reject different source with the same version.
+# Checks the source against each release in tests/releases.txt, as COMPATIBILITY.md requires.
 set -eu
 cd "$(dirname "$0")/../.."
 
-version() {
+bad=0
+fail() {
+    echo "$*"
+    bad=1
+}
+
+machine_version() {
     sed -n 's/^  version = \([0-9]*\),$/\1/p'
 }
 
-bad=0
-for tag in $(git tag --list 'v*'); do
-    for path in $(git ls-tree -r --name-only "$tag" -- lua/moonkeeper/machines); do
+# Clusters store the source of a state machine and reject different source with the same version,
+# even if only a comment differs.
+check_machines() {
+    for path in $(git ls-tree -r --name-only "$commit" -- lua/moonkeeper/machines); do
         [ -f "$path" ] || continue
-        released=$(git show "$tag:$path" | version)
-        if ! git show "$tag:$path" | cmp -s - "$path" && [ "$(version <"$path")" -le "$released" ]; then
-            echo "$path has changed since $tag: increase its version above $released"
-            bad=1
+        released=$(git show "$commit:$path" | machine_version)
+        if ! git show "$commit:$path" | cmp -s - "$path" &&
+            [ "$(machine_version <"$path")" -le "$released" ]; then
+            fail "$path has changed since $release: increase its version above $released"
         fi
     done
-done
+}
+
+# Prints the name that starts each list item in the generated sections of a reference page.
+documented_names() {
+    # shellcheck disable=SC2016 # The backquotes are Markdown.
+    sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/s/^- \**`\([^`( ]*\).*/\1/p' | sort -u
+}
+
+check_names() {
+    for page in lua/REFERENCE.md conf/REFERENCE.md; do
+        removed=$(git show "$commit:$page" | documented_names |
+            grep -vxF "$(documented_names <"$page")" | paste -sd ' ')
+        [ -z "$removed" ] || fail "$page no longer documents these names from $release: $removed"
+    done
+}
+
+while read -r release commit; do
+    if [ "$release" = "#" ]; then
+        continue
+    elif git cat-file -e "$commit" 2>/dev/null; then
+        check_machines
+        check_names
+    else
+        fail "cannot find commit $commit of release $release; run git fetch --unshallow"
+    fi
+done <tests/releases.txt
 exit "$bad"

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""Tests a rolling upgrade from the oldest compatible commit. Requires root."""
+"""Tests compatibility with the oldest release in tests/releases.txt. Requires root."""
 import os
+import pathlib
 import shutil
 import subprocess
 import sys
@@ -9,29 +10,53 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from command import BINARY, failure, main  # noqa: E402
+from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
+from virtual_ip import checked, create_cluster  # noqa: E402
 
 SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
+TIMEOUT = 60
 
-# The oldest commit whose disk and wire formats are compatible with the current binary.
-OLDEST = "5c4f07d"
+COUNTER = """
+return {
+  name = "counter", version = 1,
+  init = function(st) st.count = 0 end,
+  apply = { add = function(st) st.count = st.count + 1 end },
+  query = { get = function(st) return st.count end },
+}
+"""
+APP = """
+local mk = require "moonkeeper"
+local counter = assert(mk.sm.load "counter.sm.lua")
+mk.kv.subscribe("orders", "orders/", function(changes)
+  for _, change in ipairs(changes) do assert(mk.kv.set("shipped/" .. change.key, true)) end
+end)
+mk.singleton("counter", function()
+  while true do
+    counter:propose "add"
+    mk.task.sleep(50)
+  end
+end, { interval_ms = 100 })
+"""
 
 
-def older_binary():
-    """Returns the binary of commit OLDEST, building it if necessary. MK_OLDER overrides it."""
+def released_binary():
+    """Returns the binary of the oldest release, building it if necessary. MK_OLDER overrides it."""
     if "MK_OLDER" in os.environ:
         return os.path.abspath(os.environ["MK_OLDER"])
-    if subprocess.run(["git", "-C", SOURCE, "cat-file", "-e", OLDEST], stderr=subprocess.DEVNULL, check=False).returncode:
-        raise unittest.SkipTest(f"this checkout has no commit {OLDEST} to upgrade from")
+    lines = pathlib.Path(SOURCE, "tests", "releases.txt").read_text().splitlines()
+    release, commit = next(line.split() for line in lines if not line.startswith("#"))
+    if subprocess.run(["git", "-C", SOURCE, "cat-file", "-e", commit], stderr=subprocess.DEVNULL, check=False).returncode:
+        raise unittest.SkipTest(f"this checkout does not contain commit {commit} of release {release}")
     directory = os.path.join(os.path.dirname(BINARY), "older")
-    build = os.path.join(directory, OLDEST)
+    build = os.path.join(directory, commit)
     if not os.path.exists(os.path.join(build, "moonkeeper")):
         shutil.rmtree(directory, ignore_errors=True)
         source = os.path.join(directory, "source")
         os.makedirs(source)
-        subprocess.run(f"git -C '{SOURCE}' archive {OLDEST} | tar -x -C '{source}'", shell=True, check=True)
+        archive = subprocess.run(["git", "-C", SOURCE, "archive", commit], stdout=subprocess.PIPE, check=True)
+        subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
         for step in (["-S", source, "-B", build, "-G", "Ninja", "-DCMAKE_BUILD_TYPE=Debug"],
                      ["--build", build, "--target", "moonkeeper"]):
             subprocess.run(["cmake", *step], check=True, stdout=subprocess.DEVNULL)
@@ -61,24 +86,75 @@ class Writer(threading.Thread):
 
 
 class Upgrade(unittest.TestCase):
+    """Each test starts with a cluster that was created and filled by the released binary."""
+
     def setUp(self):
-        self.hosts = Hosts(BINARY)
+        self.released = released_binary()
+        self.hosts = Hosts(self.released)
+        self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
+        self.first = self.hosts.nodes[0]
+        create_cluster(self.hosts)
+        app = pathlib.Path(self.hosts.directory, "app.lua")
+        app.write_text(APP)
+        app.with_name("counter.sm.lua").write_text(COUNTER)
+        self.cli("apps", "deploy", "shop", str(app), "--trial", "1s")
+        self.token = self.cli("users", "add", "reader", "--read", "in_").strip()
+        self.cli("kv", "put", "in_snapshot", "1")
+        for host in self.hosts.nodes:
+            checked(host.moonkeeper("snapshot", "save"))
+        self.cli("kv", "put", "in_log", "2")
+        self.orders = 0
 
-    def tearDown(self):
-        self.hosts.__exit__(*failure(self))
+    def cli(self, *arguments):
+        return checked(self.first.moonkeeper(*arguments))
 
-    def test_rolling_upgrade_does_not_stall_writes(self):
-        self.hosts.configure("election_ms = { 4000, 5000 },")
-        self.hosts.start(binary=older_binary())
-        writer = Writer(self.hosts)
+    def count(self):
+        return int(self.cli("query", "counter", "get", "-o", "simple"))
+
+    def assert_data_is_intact_and_work_runs(self):
+        self.assertEqual([self.cli("kv", "get", key, "-o", "simple") for key in ("in_snapshot", "in_log")], ["1", "2"])
+        self.orders += 1
+        self.cli("kv", "put", f"orders/{self.orders}", "1")
+        wait_until(lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode == 0,
+                   TIMEOUT, "the subscription to deliver a change")
+        before = self.count()
+        wait_until(lambda: self.count() > before, TIMEOUT, "the singleton to run")
+
+    def restart_each_node(self, binary, writer):
         for host in self.hosts.nodes:
             self.assertEqual(host.stop(), 0)
-            host.start()
-            self.hosts.wait_settled()
-            wait_until(lambda n=writer.written: writer.written > n + 10, 20, "writes to resume")
+            host.start(binary=binary)
+            self.hosts.wait_settled(TIMEOUT)
+            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
+            wait_until(lambda n=writer.written: writer.written > n + 10, TIMEOUT, "writes to resume")
+            self.assert_data_is_intact_and_work_runs()
+
+    def test_rolling_upgrade_and_downgrade_do_not_stall_writes(self):
+        # With this timeout, a handover that waits for an election stands out even on a slow host.
+        for host in self.hosts.nodes:
+            config = pathlib.Path(host.config)
+            config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
+        writer = Writer(self.hosts)
+        self.restart_each_node(BINARY, writer)
+        self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
+        self.restart_each_node(self.released, writer)
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
+        self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)
         self.assertLess(writer.longest, 4, "a write waited for an election timeout")
+
+    def test_backup_from_release_can_be_restored(self):
+        backup = os.path.join(self.hosts.directory, "cluster.backup")
+        self.cli("backup", backup)
+        for host in self.hosts.nodes:
+            self.assertEqual(host.stop(), 0)
+        self.hosts.binary = BINARY
+        self.first = self.hosts.add()
+        self.cli("init", "--address", self.first.host, "--name", self.first.name)
+        self.cli("restore", backup)
+        self.first.start()
+        wait_until(lambda: self.first.moonkeeper("kv", "get", "in_log").returncode == 0, TIMEOUT, "the restored node")
+        self.assert_data_is_intact_and_work_runs()
 
 
 if __name__ == "__main__":
