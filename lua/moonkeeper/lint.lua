@@ -1,5 +1,5 @@
--- Static checks that precede an app's main chunk: syntax errors and unknown `mk` fields, which would
--- otherwise fail only at run time. The arguments are the main chunk and a map from paths to source.
+-- A static check that precedes an app's main chunk. It finds unknown `mk` fields, which would otherwise
+-- fail only at run time. The arguments are the main chunk and a map from paths to source.
 local main, files = ...
 local core = require "moonkeeper.core"
 
@@ -63,8 +63,6 @@ end
 
 local function check_file(path, text)
   core.reset_budget()
-  local _, syntax_error = load(text:gsub("^\u{feff}", ""):gsub("^#[^\n]*", ""), "@" .. path)
-  if syntax_error then error(syntax_error, 0) end
   local unknown = find_unknown_field(text)
   if unknown then error(path .. ":" .. unknown, 0) end
 end

@@ -70,7 +70,12 @@ static int wrap_with_lint(lua_State *L)
 static int compile(lua_State *L, struct open_args *open_args)
 {
     const struct script_app *spec = open_args->spec;
+    bool should_lint = spec->lint && !is_bundled_path(spec->path);
     int status = sources_compile(L, spec->path, open_args->text);
+    if (status == LUA_OK && should_lint) {
+        /* Compiling a large file in the main task would exceed its CPU budget. */
+        status = sources_check_syntax(L, &thread_app(L)->sources);
+    }
     if (status == LUA_ERRSYNTAX) {
         open_args->err = ERR_INVALID;
     }
@@ -78,7 +83,7 @@ static int compile(lua_State *L, struct open_args *open_args)
         return lua_error(L);
     }
     struct task_spec task = {.kind = TASK_MAIN, .where = "main chunk"};
-    task_spawn(L, &task, spec->lint && !is_bundled_path(spec->path) ? wrap_with_lint(L) : 0);
+    task_spawn(L, &task, should_lint ? wrap_with_lint(L) : 0);
     return 0;
 }
 

@@ -154,6 +154,19 @@ int sources_compile(lua_State *L, const char *path, struct bytes text)
     return status;
 }
 
+int sources_check_syntax(lua_State *L, const struct sources *sources)
+{
+    const struct source_file *file;
+    SLIST_FOREACH (file, &sources->files, link) {
+        int status = sources_compile(L, file->path, slice_bytes(file->text));
+        if (status != LUA_OK) {
+            return status;
+        }
+        lua_pop(L, 1);
+    }
+    return LUA_OK;
+}
+
 static bool has_changed(const struct source_file *file)
 {
     struct buffer text = {0};

@@ -80,6 +80,19 @@ class Apps(unittest.TestCase):
         self.cli("apps", "remove", "app")
         self.assertEqual(self.node.status(TIMEOUT)["apps"], [])
 
+    def test_app_close_to_the_size_limit_is_linted_and_deployed(self):
+        self.create(n=1)
+        self.start()
+        functions = "".join(f"function handler{i}(key)\n  return mk.kv.get(key), 'result {i}'\nend\n" for i in range(7400))
+        self.assertGreater(len(functions), 480 * 1024)
+        self.write("app/init.lua", SERVER + functions + "function last() return mk.kv.gte() end")
+        self.assertIn("unknown field mk.kv.gte", self.deploy(self.script, code=1).stderr)
+        self.write("app/init.lua", SERVER + functions)
+        self.write("app/unused.lua", "local = 1")
+        self.assertIn("app/unused.lua:1:", self.deploy(os.path.dirname(self.script), code=1).stderr)
+        self.deploy(self.script)
+        self.expect_hello("hello ")
+
     def test_referenced_values_stay_out_of_the_log(self):
         self.create(n=1)
         self.start()
