@@ -79,6 +79,18 @@ t.describe("event history", function()
     t.eq(find(leader, { message = "last words" })[1].nodes, { name_of(other) })
   end)
 
+  t.it("forwards the events of a failed node to a member that missed them", function()
+    local c <close>, leader, author = start()
+    local absent = c:node(author.id % 3 + 1)
+    c:run_for(5000)
+    c:isolate(absent.id)
+    author:eval 'mk.history.record("custom", "last words")'
+    wait_for(c, leader, { message = "last words" })
+    c:crash(author.id, { host = true })
+    c:heal()
+    wait_for(c, absent, { message = "last words" })
+  end)
+
   t.it("survives a power loss of all hosts", function()
     local c <close>, leader = start()
     leader:eval 'mk.history.record("custom", "before")'

@@ -6,7 +6,7 @@ local BYTES_MAX = 192 * 1024 -- All records must fit in one message between node
 
 -- Fields:
 --   entries   { record, bytes, revision } by record ID
---   streams   { bytes, entries } by source and app
+--   streams   { name, bytes, entries } by source and app
 --   revision  number of changes
 local Journal = {}
 Journal.__index = Journal
@@ -39,11 +39,13 @@ local function remove(self, entry)
   if stream.bytes == 0 then self.streams[name] = nil end
 end
 
+local function is_larger(a, b) return a.bytes > b.bytes or a.bytes == b.bytes and a.name < b.name end
+
 -- Discards the oldest record of the largest stream, so that a noisy app cannot displace other events.
 local function evict(self)
   local largest, oldest
   for _, stream in pairs(self.streams) do
-    if not largest or stream.bytes > largest.bytes then largest = stream end
+    if not largest or is_larger(stream, largest) then largest = stream end
   end
   for _, entry in pairs(largest.entries) do
     if not oldest or Journal.is_before(entry.record, oldest.record) then oldest = entry end
@@ -57,7 +59,7 @@ local function add(self, record)
   if old then remove(self, old) end
   self.revision = self.revision + 1
   local entry = { record = record, bytes = #core.msgpack.encode(record), revision = self.revision }
-  local stream = self.streams[name] or { bytes = 0, entries = {} }
+  local stream = self.streams[name] or { name = name, bytes = 0, entries = {} }
   self.streams[name], self.entries[record.id], stream.entries[record.id] = stream, entry, entry
   self.bytes, stream.bytes = self.bytes + entry.bytes, stream.bytes + entry.bytes
   while self.bytes > BYTES_MAX do evict(self) end
@@ -67,19 +69,34 @@ end
 --- Adds a record or replaces an older version of it. Returns true if the journal has changed.
 function Journal:add(record) return core.call_atomic(add, self, record) end
 
-local function list(self, node, after)
-  local records = core.array {}
+local function list(self, after, excluded_node)
+  local by_revision, records = {}, core.array {}
   for _, entry in pairs(self.entries) do
-    if entry.revision > after and entry.record.node == (node or entry.record.node) then
-      records[#records + 1] = entry.record
+    if entry.revision > after and entry.record.node ~= excluded_node then
+      by_revision[entry.revision], records[#records + 1] = entry.record, entry.revision
     end
   end
+  table.sort(records)
+  for i, revision in ipairs(records) do records[i] = by_revision[revision] end
   return records, self.revision
 end
 
---- Returns records in no particular order, and the current revision.
----@param node string? Selects the records that this node has created.
+--- Returns records in the order in which they were added, and the current revision. The order must not
+--- depend on pairs(), because simulations must be deterministic.
 ---@param after integer? Selects the records that were added after this revision.
-function Journal:list(node, after) return core.call_atomic(list, self, node, after or 0) end
+---@param excluded_node string? Omits the records that this node has created.
+function Journal:list(after, excluded_node) return core.call_atomic(list, self, after or 0, excluded_node) end
+
+--- Returns the latest record in the stream of `new` for which matches(new, record) is true, or nil. The
+--- caller must not be preemptible.
+function Journal:find_latest(new, matches)
+  local stream, latest = self.streams[stream_name(new)], nil
+  for _, entry in pairs(stream and stream.entries or {}) do
+    if matches(new, entry.record) and (not latest or Journal.is_before(latest, entry.record)) then
+      latest = entry.record
+    end
+  end
+  return latest
+end
 
 return Journal

@@ -53,12 +53,13 @@ end
 
 -- ---- exchange ------------------------------------------------------------------------------------
 
--- Sends this node's new records to a member, or all records if the member's process has received none.
--- Returns true on success.
+-- Sends the new records to a member, or all records if the member's process has received none. Records of
+-- third nodes are included, because those nodes may be unable to reach the member. Returns true on success.
 local function send(id)
   local peer = peers[id]
   local incarnation, sent = peer.incarnation, peer.sent
-  local records, revision = journal:list(sent > 0 and NODE or nil, sent)
+  local records, revision = journal:list(sent, sent > 0 and id or nil)
+  if sent > 0 and #records == 0 then return true end
   if not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS) then
     return false
   end
@@ -109,8 +110,11 @@ local function receive(message, from)
     local peer = core.call_atomic(wake_sender, from)
     peer.incarnation, peer.sent = message.incarnation, 0
   end
-  for _, record in ipairs(message.records) do
-    if journal:add(record) then unsaved:set() end
+  local has_changed = false
+  for _, record in ipairs(message.records) do has_changed = journal:add(record) or has_changed end
+  if has_changed then
+    unsaved:set()
+    store.share()
   end
   return true
 end
@@ -124,17 +128,13 @@ local function summarize(message)
   return line:sub(1, MESSAGE_BYTES_MAX):gsub("[\192-\255][\128-\191]*$", "") .. "..."
 end
 
-local function find_repeated(new)
-  for _, old in ipairs((journal:list(NODE))) do
-    if old.kind == new.kind and old.subject == new.subject and old.app == new.app and old.code == new.code
-      and old.severity == new.severity and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS then
-      return old
-    end
-  end
+local function is_repetition(new, old)
+  return old.subject == new.subject and old.kind == new.kind and old.node == new.node and old.code == new.code
+    and old.severity == new.severity and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
 end
 
 local function complete_and_add(record)
-  local old = not record.id and find_repeated(record)
+  local old = not record.id and journal:find_latest(record, is_repetition)
   if old then
     record.id, record.count, record.first_ms = old.id, old.count + 1, old.first_ms or old.time_ms
   elseif not record.id then
@@ -160,7 +160,9 @@ function store.wait_loaded() loaded:wait() end
 --- Saves and sends all records, giving up after SHUTDOWN_MS.
 function store.flush()
   task.with_timeout(SHUTDOWN_MS, task.scope, function()
-    for id in pairs(peers) do task.spawn(send, id) end
+    for _, member in ipairs(core.members()) do
+      if peers[member.id] then task.spawn(send, member.id) end
+    end
     loaded:wait()
     save()
   end)
