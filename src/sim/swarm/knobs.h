@@ -27,6 +27,7 @@
     X(FAST_FAILOVER_OFF, "without fast failover")                                                  \
     X(SCRIPTS, "scripts on every node")                                                            \
     X(DEPLOYMENTS, "deployments")                                                                  \
+    X(EVENT_HISTORY, "event history")                                                              \
     /* Outcomes: number of occurrences. */                                                                   \
     X(FRAMES_LOST, "frames lost")                                                                  \
     X(FRAMES_DOUBLED, "frames duplicated")                                                            \

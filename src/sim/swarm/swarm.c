@@ -3,6 +3,7 @@
 #include "sim/fs/disk.h"
 #include "sim/swarm/config.h"
 #include "sim/swarm/deployments.h"
+#include "sim/swarm/event_history.h"
 #include "sim/swarm/script.h"
 #include "sim/swarm/subscription.h"
 
@@ -153,6 +154,21 @@ static void check_deployments(struct cluster *c, struct swarm_deployments *deplo
     knobs[SWARM_VERSIONS_FAILED] = deployments->failed;
 }
 
+static void check_event_history(struct cluster *c, struct swarm_event_history *history)
+{
+    enum { TIMEOUT_US = 120000 * MS, STEPS_PER_POLL = 25 };
+    uint64_t until_us = world_now_us(cluster_world(c)) + TIMEOUT_US;
+    for (uint64_t step = 0; safety_violation(cluster_safety(c)) == NULL; step++) {
+        if (step % STEPS_PER_POLL == 0 && swarm_event_history_poll(history, c)) {
+            break;
+        }
+        if (advance_recovery(c) && world_now_us(cluster_world(c)) >= until_us) {
+            safety_fail(cluster_safety(c), 0, "event histories converge",
+                        "the members do not list the same events");
+        }
+    }
+}
+
 /* ---- coverage counters ----------------------------------------------------------------------- */
 
 static void count_options(const struct cluster_options *o, uint64_t *knobs)
@@ -165,6 +181,7 @@ static void count_options(const struct cluster_options *o, uint64_t *knobs)
     knobs[SWARM_CHECK_QUORUM_OFF] = !o->raft.check_quorum;
     knobs[SWARM_FAST_FAILOVER_OFF] = !o->raft.fast_failover;
     knobs[SWARM_SCRIPTS] = o->scripts_count > 0;
+    knobs[SWARM_EVENT_HISTORY] = o->event_history;
 }
 
 static void count_network(struct cluster *c, uint64_t *knobs)
@@ -292,6 +309,8 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
     swarm_script_configure(&script, &script_rng, &d.cluster);
     struct swarm_deployments deployments;
     swarm_deployments_configure(&deployments, &d.cluster);
+    struct swarm_event_history history;
+    swarm_event_history_configure(&history, &d.cluster);
     struct faults faults = {0};
     struct swarm_subscription subscription = {0};
     prepare(&d, options, &faults, &subscription);
@@ -310,8 +329,10 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
         run_recovery(c, &d, result);
         swarm_subscription_finish(&subscription, result->knobs);
         check_deployments(c, &deployments, result->knobs);
+        check_event_history(c, &history);
     }
     swarm_finish(options, c, &d.cluster, faults.count, result, out);
     swarm_script_close(&script);
+    swarm_event_history_close(&history);
     swarm_subscription_close(&subscription);
 }
