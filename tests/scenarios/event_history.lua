@@ -176,6 +176,27 @@ t.describe("event history", function()
     t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
   end)
 
+  t.it("lists failed tasks", function()
+    local kinds = { build = { argv = { "job" }, retries = 0 } }
+    local c <close>, leader, other = start { scripts = { "bundled:tasks" }, config = { kinds = kinds } }
+    c:program("job", { run_ms = 10, code = 3 })
+    t.ok(leader:eval 'return mk.kv.create("tasks/task/", { kind = "build" })')
+    local event = wait_for(c, other, { kind = "run_failed", app = "tasks", subject = "build" })
+    t.eq({ event.severity, event.count }, { "error", 1 })
+    t.match(event.message, "^task [1-9]%d* of kind build failed$")
+  end)
+
+  t.it("lists the exits of a worker as one event", function()
+    local workers = { { name = "daemon", argv = { "job" }, give_up_after = 0 } }
+    local c <close>, leader, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
+    c:program("job", { run_ms = 10, code = 3 })
+    c:run_until(function() return #c:programs "job" >= 3 end, 60000, "two restarts")
+    c:run_for(500)
+    local events = find(other, { kind = "worker_exited", app = "worker", subject = "daemon" })
+    t.eq({ #events, events[1].nodes, events[1].count > 1 }, { 1, { name_of(leader) }, true })
+    t.match(events[1].message, "code 3")
+  end)
+
   t.it("lists each step of a deployment once", function()
     local c <close>, _, other = start()
     c:allow_errors()
