@@ -67,6 +67,14 @@ t.describe("event history", function()
     end)
   end
 
+  t.it("does not report the shutdown of a leader without a successor as a crash", function()
+    local c <close>, node = start { n = 1 }
+    c:stop(1)
+    c:run_for(1000)
+    c:restart(1)
+    t.eq(wait_for(c, node, { kind = "leader_elected", previous = "n1" }).cause, "transfer")
+  end)
+
   t.it("is available without a quorum and includes the nodes that are down", function()
     local c <close>, leader, other = start()
     other:eval 'mk.history.record("custom", "last words")'
@@ -195,6 +203,20 @@ t.describe("event history", function()
     local events = find(other, { kind = "worker_exited", app = "worker", subject = "daemon" })
     t.eq({ #events, events[1].nodes, events[1].count > 1 }, { 1, { name_of(leader) }, true })
     t.match(events[1].message, "code 3")
+  end)
+
+  t.it("lists the reconfiguration and the reload of a local app", function()
+    local function options(schedule)
+      local jobs = { { name = "job", schedule = schedule, argv = { "job" } } }
+      return { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    end
+    local c <close>, leader, other = start(options "@yearly")
+    t.eq(t.ok(leader:reload())[1].outcome, "unchanged")
+    t.eq(t.ok(leader:reload(options "@monthly"))[1].outcome, "reconfigured")
+    wait_for(c, other, { kind = "app_reconfigured", app = "cron" })
+    t.eq(t.ok(leader:reload { force = true })[1].outcome, "reloaded")
+    local event = wait_for(c, other, { kind = "app_reloaded" })
+    t.eq({ event.app, event.nodes, event.count }, { "cron", { name_of(leader) }, 1 })
   end)
 
   t.it("lists each step of a deployment once", function()

@@ -68,13 +68,19 @@ local function on_health_change(ev)
   }
 end
 
-local function on_reload(ev)
+local function record_local_change(ev, kind, format)
   local app = host.app(ev.app)
   if not app or app.kind == "deployed" or app.state == "failed" then return end
   store.record {
-    source = "deployment", kind = "app_reloaded", time_ms = ev.time_ms, app = ev.app,
-    message = ("the local app %s was loaded"):format(ev.app),
+    source = "deployment", kind = kind, time_ms = ev.time_ms, app = ev.app, message = format:format(ev.app),
   }
+end
+
+local function on_reload(ev) record_local_change(ev, "app_reloaded", "the local app %s was loaded") end
+
+-- An app that applies its new configuration in place is not reloaded.
+local function on_config_change(ev)
+  record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
 local function on_submitted(ev)
@@ -86,7 +92,9 @@ local function record_node_event(kind, message, time_ms)
   store.record { source = "node", kind = kind, subject = NODE, message = message, time_ms = time_ms }
 end
 
-local function on_shutdown()
+local function on_shutdown(ev)
+  -- A leader without a successor steps down only after the hooks have ended.
+  if core.status().role == "leader" then record_loss(ev, NODE, "transfer", "shutdown") end
   record_node_event("node_stopped", NODE .. " was shut down")
   store.flush()
 end
@@ -112,8 +120,8 @@ core.handle(host.INSPECT_PREFIX .. "events", get_events)
 for event, fn in pairs {
   leader_elected = on_leader_elected, leader_lost = on_leader_lost, step_down = on_step_down,
   member_added = on_member_change, member_promoted = on_member_change, member_removed = on_member_change,
-  health_change = on_health_change, reload = on_reload, shutdown = on_shutdown,
-  ["moonkeeper.history"] = on_submitted,
+  health_change = on_health_change, reload = on_reload, config_change = on_config_change,
+  shutdown = on_shutdown, ["moonkeeper.history"] = on_submitted,
 } do
   core.on(event, fn, { name = "history" })
 end
