@@ -1,11 +1,31 @@
 -- mk.history: lets an application add events to the cluster's event history. See history/README.md.
+local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
+local submit = require "moonkeeper.history.submit"
+local summarize = require "moonkeeper.history.summarize"
 
 local KIND_BYTES_MAX, SUBJECT_BYTES_MAX = 32, 255
+-- All apps share the recorder's queue, so one app must not be able to fill it.
+local EVENTS_PER_SECOND_MAX = 200
 
 local history = {}
 
 local option_types = { subject = "string", severity = { "info", "warning", "error" } }
+
+local window_end_ms, window_count = math.mininteger, 0
+
+-- Returns false if this app has exceeded its rate, and records that fact once per second.
+local function admit()
+  local now_ms = core.now_ms()
+  if now_ms >= window_end_ms then window_end_ms, window_count = now_ms + 1000, 0 end
+  window_count = window_count + 1
+  if window_count == EVENTS_PER_SECOND_MAX + 1 then
+    local message = ("%s recorded more than %d events per second")
+      :format(core.info().app, EVENTS_PER_SECOND_MAX)
+    submit { source = "script", kind = "events_dropped", severity = "warning", message = message }
+  end
+  return window_count <= EVENTS_PER_SECOND_MAX
+end
 
 function history.record(kind, message, opts)
   opts = opts or {}
@@ -17,9 +37,9 @@ function history.record(kind, message, opts)
   if opts.subject and #opts.subject > SUBJECT_BYTES_MAX then
     error(("subject must be at most %d bytes long"):format(SUBJECT_BYTES_MAX), 2)
   end
-  require "moonkeeper.history.submit" {
-    source = "script", kind = kind, message = message, subject = opts.subject, severity = opts.severity,
-  }
+  if not core.call_atomic(admit) then return end
+  submit { source = "script", kind = kind, message = summarize(message), subject = opts.subject,
+    severity = opts.severity }
 end
 
 return history

@@ -144,16 +144,31 @@ t.describe("event history", function()
     t.eq({ #events, events[1].nodes, events[1].app }, { 1, { "n1", "n2", "n3" }, "eval" })
   end)
 
+  t.it("limits the rate of an app, so that the events of others are not dropped", function()
+    local c <close>, node = start { n = 1 }
+    t.ok(node:eval [[mk.history.record("huge", ("x"):rep(9 << 20))
+      for i = 1, 2000 do mk.history.record("noise", "burst") end
+      require "moonkeeper.history.submit" { source = "singleton", kind = "other", message = "" }
+      return true]])
+    wait_for(c, node, { kind = "other" })
+    t.eq(#wait_for(c, node, { kind = "huge" }).message, 400)
+    t.eq(wait_for(c, node, { kind = "noise" }).count, 199)
+    t.eq(wait_for(c, node, { kind = "events_dropped" }).count, 1)
+    c:run_for(1000)
+    node:eval 'mk.history.record("noise", "later")'
+    wait_for(c, node, { message = "later", count = 200 })
+  end)
+
   t.it("is bounded, and a noisy app displaces only its own events", function()
     local c <close>, node = start { n = 1 }
     node:eval [[for i = 1, 500 do
       mk.history.record("noise", ("é"):rep(1000), { subject = tostring(i) })
-      mk.task.sleep(2)
+      mk.task.sleep(6)
     end]]
-    c:run_for(2000)
+    c:run_for(4000)
     local noise = find(node, { kind = "noise" })
     t.lt(#noise, 500)
-    t.eq({ noise[#noise].subject, utf8.len(noise[1].message) }, { "500", 202 })
+    t.eq({ noise[#noise].subject, utf8.len(noise[1].message) }, { "500", 201 })
     t.eq(#find(node, { kind = "leader_elected" }), 1)
     t.lt(node:eval 'return #mk.fs.read ".mk-history"', 193 * 1024)
   end)

@@ -2,11 +2,11 @@
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.history.journal"
+local summarize = require "moonkeeper.history.summarize"
 local task = require "moonkeeper.task"
 
 local FILE, FORMAT = ".mk-history", 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
-local MESSAGE_BYTES_MAX = 400
 local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
 -- These delays allow changes to be batched and prevent this work from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
@@ -120,13 +120,6 @@ local function receive(message, from)
 end
 
 -- ---- recording -----------------------------------------------------------------------------------
-
--- Returns the first line of a message, shortened at a character boundary.
-local function summarize(message)
-  local line = message:match "[^\n]*"
-  if #line <= MESSAGE_BYTES_MAX then return line end
-  return line:sub(1, MESSAGE_BYTES_MAX):gsub("[\192-\255][\128-\191]*$", "") .. "..."
-end
 
 local function is_repetition(new, old)
   return old.subject == new.subject and old.kind == new.kind and old.node == new.node and old.code == new.code
