@@ -142,6 +142,20 @@ t.describe("event history", function()
     t.eq({ #events, events[1].count, events[1].message, events[2].count }, { 2, 5, "attempt 5", 1 })
     events = find(other, { code = "app_report" })
     t.eq({ #events, events[1].nodes, events[1].app }, { 1, { "n1", "n2", "n3" }, "eval" })
+    t.eq(#events[1].merged_ids, 2)
+  end)
+
+  t.it("lists the recurrence of a problem that another node reported earlier", function()
+    local c <close>, leader, other = start()
+    local report = 'mk.health.report("key", { cause = "broken" })'
+    other:eval(report)
+    for _, source in ipairs { report, 'mk.health.clear "key"', report } do
+      c:run_for(2000)
+      leader:eval(source)
+    end
+    c:run_for(2000)
+    local events = find(other, { code = "app_report" })
+    t.eq({ events[#events].kind, events[#events].nodes }, { "problem", { name_of(leader) } })
   end)
 
   t.it("limits the rate of an app, so that the events of others are not dropped", function()
@@ -250,5 +264,24 @@ t.describe("event history", function()
     for i, event in ipairs(find(other, { source = "deployment" })) do kinds[i] = event.kind end
     t.eq(table.concat(kinds, " "), ("deploy_started deploy_succeeded "):rep(2)
       .. "deploy_started deploy_failed rollback app_removed")
+  end)
+end)
+
+t.describe("following the event history", function()
+  t.it("reports each occurrence and each known cause once", function()
+    local is_new = require "moonkeeper.history.changes" ()
+    for i, step in ipairs {
+      { true, { id = "a", count = 2 } },
+      { false, { id = "a", count = 1 } }, -- from a node with an older copy
+      { true, { id = "a", count = 3 } },
+      { false, { id = "b", count = 3, merged_ids = { "a" } } }, -- an earlier report has arrived
+      { false, { id = "b", count = 3 } },
+      { true, { id = "leader/2", count = 1, cause = "unknown" } },
+      { true, { id = "leader/2", count = 1, cause = "pause" } },
+      { false, { id = "leader/2", count = 1, cause = "pause" } },
+      { false, { id = "leader/2", count = 1 } }, -- the previous term was discarded
+    } do
+      t.eq(is_new(step[2]), step[1], "step " .. i)
+    end
   end)
 end)

@@ -1,6 +1,7 @@
 -- moonkeeper events: prints the event history.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
+local track_changes = require "moonkeeper.history.changes"
 
 local POLL_MS = 500
 local TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03-29 02:30"'
@@ -34,10 +35,8 @@ end
 -- Prints the selected events that are new, have recurred or have a new cause.
 local function print_new(reader, events)
   for _, event in ipairs(events) do
-    local key = ("%s %d %s"):format(event.id, event.count, event.cause)
     local is_selected = event.time_ms >= reader.since_ms and event.app == (reader.app or event.app)
-    if is_selected and not reader.seen[key] then print_event(event) end
-    reader.seen[key] = true
+    if is_selected and reader.is_new(event) then print_event(event) end
   end
   if not io.stdout:flush() then cli.exit(cli.EXIT_ERROR) end
 end
@@ -62,7 +61,7 @@ local function follow(reader)
 end
 
 local function run(_, flags)
-  local reader = { since_ms = parse_since(flags), app = flags.app, seen = {} }
+  local reader = { since_ms = parse_since(flags), app = flags.app, is_new = track_changes() }
   cli.check(nil, poll(reader))
   local status = cli.request("status", reader.node)
   if status and status.leader == "" then

@@ -91,15 +91,18 @@ end
 
 -- ---- other events --------------------------------------------------------------------------------
 
+-- Reports are merged only if their counts are equal, so that an old report cannot hide a recurrence.
 local function add_other_events(records, events)
   local problems = {} -- the latest event for each state of each problem
   for _, record in ipairs(records) do
     local key = record.source == "health"
-      and table.concat({ record.kind, record.severity, record.code, record.subject }, " ")
+      and table.concat({ record.kind, record.severity, record.code, record.count, record.subject }, " ")
     local same = problems[key]
     if same and record.time_ms - same.time_ms <= SAME_PROBLEM_MS then
       table.insert(same.nodes, record.node)
       table.sort(same.nodes)
+      same.merged_ids = same.merged_ids or core.array {}
+      table.insert(same.merged_ids, record.id)
     elseif record.source ~= "leader" then
       events[#events + 1] = to_event(record)
       if key then problems[key] = events[#events] end

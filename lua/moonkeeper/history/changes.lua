@@ -1,0 +1,21 @@
+-- Detects new events in successive timelines, which may come from different nodes.
+
+--- Returns a function that tests whether an event is new, has recurred or has a new cause. An event
+--- does not qualify again when a node with an older copy returns it, when it loses its cause because older
+--- records were discarded, or when it is merged with the report of another node.
+---@return fun(event: table): boolean
+return function()
+  local counts, causes = {}, {} -- highest count by ID; set of "ID CAUSE"
+  return function(event)
+    local is_new = true
+    for _, id in ipairs { event.id, table.unpack(event.merged_ids or {}) } do
+      local count = counts[id] or 0
+      is_new, counts[id] = is_new and event.count > count, math.max(event.count, count)
+    end
+    if event.cause and event.cause ~= "unknown" then
+      local key = event.id .. " " .. event.cause
+      is_new, causes[key] = is_new or not causes[key], true
+    end
+    return is_new
+  end
+end
