@@ -62,10 +62,17 @@ end
 -- Sends a signal to the process group. KILL is sent to all descendants.
 function Process:kill(signal) core.process_signal(self.handle, signal or "KILL") end
 
+-- Sends the stop signal at most once, because many programs exit immediately on a second one.
+local function request_stop(p)
+  if p.is_stopping then return end
+  p.is_stopping = true
+  p:kill(p.stop_signal)
+end
+
 -- Sends the stop signal, then KILL after stop_ms. Returns the exit status.
 function Process:stop()
   if not self.exited.is_set then
-    self:kill(self.stop_signal)
+    request_stop(self)
     if not self.exited:wait(self.stop_ms) then self:kill() end
   end
   self.exited:wait()
@@ -170,7 +177,7 @@ local function stop_all(owner)
   for _, p in ipairs(stopping) do
     if not p.exited.is_set then
       core.log("info", "stopping process because its owner finished", { program = p.program, pid = p.pid })
-      p:kill(p.stop_signal)
+      request_stop(p)
     end
   end
   for _, p in ipairs(stopping) do p:stop() end

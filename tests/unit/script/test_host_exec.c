@@ -312,6 +312,20 @@ static void process_is_stopped_with_its_task(void **state)
     rig_close(&rig);
 }
 
+/* The kernel can merge signals, so the test counts the calls that send them. */
+static void stop_signal_is_sent_once(void **state)
+{
+    (void)state;
+    EXPECT("local sent = {}\n"
+           "mk.task.spawn(function()\n"
+           "  local p = assert(spawn({ 'sleep', '600' }, { stop_ms = 600000 }))\n"
+           "  local kill = p.kill\n"
+           "  function p.kill(_, signal) sent[#sent + 1] = signal kill(p, signal) end\n"
+           "end):join()\n"
+           "say('sent', table.concat(sent, ' '), 'only')",
+           "sent TERM only");
+}
+
 static void killed_task_leaks_no_process(void **state)
 {
     (void)state;
@@ -445,6 +459,7 @@ int main(void)
         cmocka_unit_test(popen_close_causes_sigpipe),
         cmocka_unit_test(shell_usage_errors_report_script_line),
         cmocka_unit_test(process_is_stopped_with_its_task),
+        cmocka_unit_test(stop_signal_is_sent_once),
         cmocka_unit_test(killed_task_leaks_no_process),
         cmocka_unit_test(shell_command_is_stopped_with_its_task),
         cmocka_unit_test(host_shutdown_leaks_no_process),
