@@ -15,6 +15,8 @@ import time
 
 from msgpack_rpc import Client, RpcError
 
+TIMEOUT = 60  # seconds
+STARTUP_PROBLEMS = "app_starting", "catching_up", "no_quorum", "peer_unreachable"
 
 _reserved = []
 
@@ -123,7 +125,7 @@ class Node:
         """Returns the client address, or the Unix socket path if TCP clients need a token."""
         return f"{self.data}/client.sock" if "tokens = true" in self.cluster.extra else f"127.0.0.1:{self.client}"
 
-    def status(self, timeout=1.0):
+    def status(self, timeout=10.0):
         """Returns the status map, or None if the node does not respond."""
         try:
             client = Client(self.address(), timeout, self.cluster.tls)
@@ -198,7 +200,7 @@ class Cluster:
             for x in self.nodes[:self.first]:
                 x.start()
             for x in self.nodes[:self.first]:
-                wait_until(x.status, 20, f"{x.name} to respond")
+                wait_until(x.status, TIMEOUT, f"{x.name} to respond")
         except BaseException:
             self.__exit__(*sys.exc_info())
             raise
@@ -229,21 +231,49 @@ class Cluster:
         """Returns the leader with the highest term, or None."""
         best = None
         for x in among or self.nodes:
-            status = x.status()
+            status = x.status(1.0)  # The node may be suspended.
             if status and status["role"] == "leader" and (not best or status["term"] > best[1]):
                 best = (x, status["term"])
         return best[0] if best else None
 
-    def wait_leader(self, seconds=10, among=None):
+    def wait_leader(self, seconds=TIMEOUT, among=None):
+        """Waits until a node is the leader and returns it. The other nodes may not have joined yet,
+        and scripts may not be running; see wait_settled()."""
         return wait_until(lambda: self.leader(among), seconds, "a leader")
 
-    def wait_settled(self, seconds=20):
-        """Waits until all nodes follow one leader and have all committed entries. Returns the
-        leader."""
+    def wait_settled(self, seconds=TIMEOUT, among=None, voters=None):
+        """Waits until all nodes follow one leader, have stored and applied its log, have links to
+        all peers, know the same members and addresses, and have started their scripts. If `voters`
+        is set, also waits for that number of voters. Returns the leader."""
         def settled():
-            seen = [x.status() for x in self.nodes]
-            leader = self.leader()
+            leader = self.leader(among)
             status = leader and leader.status()
-            return (status and all(s and (s["leader"], s["term"]) == (leader.name, status["term"]) for s in seen) and
-                    all(peer["match"] and peer["match"] >= status["commit_index"] for peer in status["peers"]) and leader)
-        return wait_until(settled, seconds, "all nodes to follow one leader")
+            return (status and voters in (None, sum(member["voter"] for member in status["members"])) and
+                    all(peer["match"] and peer["match"] >= status["commit_index"] for peer in status["peers"]) and
+                    all(is_settled(x.status(), status) for x in among or self.nodes) and leader)
+        return wait_until(settled, seconds, "all nodes to settle under one leader")
+
+    def wait_applied(self, source):
+        """Waits until all running nodes have applied the entries that `source` has applied."""
+        index = source.status()["last_applied"]
+        for x in self.nodes:
+            if x is not source and x.process is not None and x.process.poll() is None:
+                wait_until(lambda: (status := x.status()) and status["last_applied"] >= index, TIMEOUT,
+                           f"{x.name} to apply entry {index}")
+
+    def wait_offline(self, stopped):
+        """Waits until the other nodes have a leader and have lost their links to the stopped node."""
+        others = [x for x in self.nodes if x is not stopped]
+        self.wait_leader(among=others)
+        wait_until(lambda: not any(peer["online"] for x in others for peer in x.status()["peers"]
+                                   if peer["id"] == stopped.name), TIMEOUT, f"{stopped.name} to be offline")
+
+
+def is_settled(status, leader):
+    """Compares a node's status, which may be None, with an earlier status of the leader."""
+    def members(of):
+        return [(member["id"], member["voter"], member["client"], member["http"]) for member in of["members"]]
+    return (status and (status["leader"], status["term"]) == (leader["id"], leader["term"]) and
+            status["last_applied"] >= leader["last_index"] and members(status) == members(leader) and
+            all(peer["online"] for peer in status["peers"]) and
+            not any(problem["code"] in STARTUP_PROBLEMS for problem in status["problems"]))

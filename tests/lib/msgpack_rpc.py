@@ -6,6 +6,8 @@ import socket
 import ssl
 import struct
 
+TIMEOUT = 30.0  # seconds
+
 
 def pack(v):
     if v is None:
@@ -106,7 +108,7 @@ class Client:
     """An RPC connection that supports out-of-order replies. tls=True enables TLS without server
     verification; a (certificate, key) pair of paths also presents a client certificate."""
 
-    def __init__(self, address, timeout=5.0, tls=False):
+    def __init__(self, address, timeout=TIMEOUT, tls=False):
         if address.startswith("/"):
             self.sock = socket.socket(socket.AF_UNIX)
             self.sock.settimeout(timeout)
@@ -135,7 +137,7 @@ class Client:
         self.sock.sendall(pack([0, self.msgid, method, list(params)]))
         return self.msgid
 
-    def wait(self, msgid, timeout=5.0):
+    def wait(self, msgid, timeout=TIMEOUT):
         self.sock.settimeout(timeout)
         while msgid not in self.replies:
             try:
@@ -155,7 +157,7 @@ class Client:
             raise RpcError(error)
         return result
 
-    def call(self, method, *params, timeout=5.0):
+    def call(self, method, *params, timeout=TIMEOUT):
         return self.wait(self.send(method, *params), timeout)
 
     def close(self):

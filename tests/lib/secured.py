@@ -18,15 +18,18 @@ ENDLESS_QUERY = ["kv", "get", {"key": "app/x"}, {"read": "local", "index": 1 << 
 @contextlib.contextmanager
 def secured_cluster(extra="", **options):
     with Cluster(BINARY, extra=SETTINGS + extra, apps='{ script = "bundled:etcd" }', **options) as cluster:
+        cluster.wait_settled()
         wait_until(lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
                    TIMEOUT, "all nodes to be ready")
         yield cluster
 
 
 def users(node, *arguments):
-    """Runs `moonkeeper users` as the node's owner and returns its output."""
+    """Runs `moonkeeper users` as the node's owner and returns its output once the change is in effect on
+    all running nodes."""
     result = moonkeeper("users", *arguments, env={"MOONKEEPER_DATA_DIR": node.data})
     assert result.returncode == 0, result.stderr
+    node.cluster.wait_applied(node)
     return result.stdout.strip()
 
 

@@ -32,8 +32,7 @@ def create_cluster(hosts):
     for host in others:
         checked(host.moonkeeper("join", token, "--name", host.name))
     hosts.start()
-    wait_until(lambda: sum(member["voter"] for member in first.status(SECONDS)["members"]) == len(hosts.nodes),
-               SECONDS, "all members to be voters")
+    hosts.wait_settled(SECONDS, voters=len(hosts.nodes))
 
 
 def deploy(hosts, addresses):
