@@ -15,6 +15,8 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
+TIMEOUT = 60
+
 SCRIPT = """
 local mk = require "moonkeeper"
 mk.log.info("this is GEN", { generation = mk.info().generation, saved = mk.saved })
@@ -54,10 +56,10 @@ local p = assert(mk.exec.spawn({ "sh", "-c", [[
 
 
 class Reload(unittest.TestCase):
-    def start(self, text, n=1):
+    def start(self, text, extra=""):
         """Starts a cluster with the given script source, or without an application if it is
         None."""
-        self.cluster = Cluster(BINARY, n=n)
+        self.cluster = Cluster(BINARY, n=1, extra=extra)
         self.addCleanup(self.cluster.__exit__, None, None, None)
         self.script = os.path.join(self.cluster.directory, "app.lua")
         if text is not None:
@@ -65,7 +67,7 @@ class Reload(unittest.TestCase):
             tree = os.path.join(self.cluster.directory, "tree")
             self.cluster.set_apps(f'{{ name = "app", script = "{self.script}", lua_path = "{tree}/?.lua" }}')
         self.cluster.__enter__()
-        return self.cluster.wait_leader()
+        return self.cluster.wait_settled()
 
     def write(self, text):
         with open(self.script + ".new", "w") as f:
@@ -83,7 +85,7 @@ class Reload(unittest.TestCase):
             return f.read()
 
     def wait_log(self, node, text):
-        wait_until(lambda: text in self.log(node), 10, text)
+        wait_until(lambda: text in self.log(node), TIMEOUT, text)
 
     def cli(self, node, *args):
         return moonkeeper(*args, "-e", f"127.0.0.1:{node.client}")
@@ -118,7 +120,7 @@ class Reload(unittest.TestCase):
         self.write('require("moonkeeper").log.info("found: " .. require "part")\n')
         for generation in (2, 3):
             self.assertIn("reloaded", self.cli(node, "reload", "--force").stdout)
-            wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, 10, "the module")
+            wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, TIMEOUT, "the module")
 
     def test_reload_reports_each_outcome(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
@@ -171,7 +173,7 @@ class Reload(unittest.TestCase):
 
     def test_failed_reload_keeps_the_old_generation(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
-        wait_until(lambda: self.ready(node) == 200, 10, "the node to be ready")
+        wait_until(lambda: self.ready(node) == 200, TIMEOUT, "the node to be ready")
         self.write("local mk = require 'moonkeeper'\nlocal x = nil + 1\n")
         done = self.cli(node, "reload")
         self.assertEqual(done.returncode, 1)
@@ -193,7 +195,7 @@ class Reload(unittest.TestCase):
 
     def test_failed_new_application_is_reported_until_fixed(self):
         node = self.start(None)
-        wait_until(lambda: self.ready(node) == 200, 10, "the node to be ready")
+        wait_until(lambda: self.ready(node) == 200, TIMEOUT, "the node to be ready")
         self.write("local mk = require 'moonkeeper'\nmk.config.declare { url = { type = 'string' } }\n")
         app = f'{{ name = "app", script = "{self.script}", config = {{ ulr = "x" }} }}'
         self.cluster.set_apps(app)
@@ -238,18 +240,23 @@ class Reload(unittest.TestCase):
         self.cli(node, "reload")  # Returns after the commit hook is registered.
         client = Client(f"127.0.0.1:{node.client}", 5)
         self.addCleanup(client.close)
+
+        def wait_reloads(count):
+            wait_until(lambda: self.log(node).count("application loaded") == count, TIMEOUT, f"{count} reloads")
         for i in range(600):
             client.call("propose", "kv", "set", {"key": f"k{i}", "value": i})
             if i % 60 == 0:
+                wait_reloads(i // 60)  # A signal during a reload would be ignored.
                 self.write(SCRIPT.replace("GEN", str(i)))
                 os.kill(node.guardian_pid(), signal.SIGHUP)
         self.wait_log(node, "key=k599")
         delivered = [line.split("key=")[1].split()[0] for line in self.log(node).splitlines() if "observed" in line]
         self.assertEqual(delivered, [f"k{i}" for i in range(600)])
-        self.assertGreater(self.log(node).count("application loaded"), 3)
+        wait_reloads(10)
 
     def start_programs(self):
-        node = self.start("")
+        # If the lease lapsed on a loaded host, the program would be killed before it records its exit.
+        node = self.start("", "election_ms = { 20000, 21000 },")
         self.output = os.path.join(self.cluster.directory, "program.out")
         return node
 
@@ -263,7 +270,7 @@ class Reload(unittest.TestCase):
                 return []
             with open(self.output) as f:
                 return f.read().split("\n")[:-1]
-        wait_until(lambda: len(lines()) >= len(expected), 10, f"the output {expected}")
+        wait_until(lambda: len(lines()) >= len(expected), TIMEOUT, f"the output {expected}")
         self.assertEqual(lines(), expected)
 
     def test_leader_tasks_never_overlap(self):
