@@ -47,7 +47,7 @@ class Plaintext(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.node = cls.enterClassContext(Cluster(BINARY, apps=APP)).wait_leader()
+        cls.node = cls.enterClassContext(Cluster(BINARY, apps=APP)).wait_settled()
         cls.endpoint = f"127.0.0.1:{cls.node.http}"
 
     def setUp(self):

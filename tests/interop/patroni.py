@@ -27,9 +27,8 @@ class PatroniTest(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }')
         self.cluster.__enter__()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         os.chmod(self.cluster.directory, 0o755)
-        wait_until(lambda: all(m["http"] for x in self.cluster.nodes for m in x.status()["members"]), 10, "addresses")
         endpoints = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
         self.endpoints = endpoints
         self.servers = [Server(self.cluster.directory, f"pg{i + 1}", endpoints) for i in range(3)]

@@ -44,9 +44,10 @@ class Proxies(unittest.TestCase):
         for host in others:
             self.run_on(host, "join", token, "--name", host.name)
         self.hosts.start()
-        wait_until(lambda: sum(m["voter"] for m in first.status()["members"]) == 3, TIMEOUT, "three voters")
+        self.hosts.wait_settled(voters=3)
         self.tokens = {name: self.run_on(first, "users", "add", name, "--write", f"{name}/", "--observe").strip()
                        for name in ("a", "b")}
+        self.hosts.wait_applied(first)
         self.certificates = self.directory / "members.pem"
         self.certificates.write_text(self.run_on(first, "certificates"))
 

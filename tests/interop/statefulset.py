@@ -155,7 +155,7 @@ class StatefulSet(unittest.TestCase):
             wait_until(lambda: (pod.host.status() or {}).get("leader"), TIMEOUT, f"{pod.name} to know a leader")
             for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
                 wait_until(lambda: pod.probe(kind), TIMEOUT, f"the {kind} of {pod.name}")
-        wait_until(lambda: sum(m["voter"] for m in pods[0].host.status()["members"]) == voters, TIMEOUT, "the voters")
+        self.hosts.wait_settled(among=self.hosts.nodes[:voters], voters=voters)
 
     def stop(self, pods):
         self.assertEqual([pod.stop() for pod in pods], [0] * len(pods))
@@ -190,6 +190,7 @@ class StatefulSet(unittest.TestCase):
         self.stop([pod])
         pod.provision_volume()
         self.assert_refused(pod, USAGE, "members replace")
+        self.hosts.wait_offline(pod.host)
         token = re.search(r"mk_.*", self.run_in(self.pods[0], "members", "replace", pod.name))[0]
         self.secrets["join"] = {pod.name: token}
         self.roll_out([pod])

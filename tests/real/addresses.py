@@ -15,7 +15,7 @@ class Addresses(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY)
         self.cluster.__enter__()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
@@ -29,6 +29,7 @@ class Addresses(unittest.TestCase):
 
     def test_unreachable_peer_is_logged_once(self):
         stopped, observer = self.cluster.nodes[0], self.cluster.nodes[1]
+        os.truncate(observer.log, 0)  # A peer that started late has been logged too.
         stopped.stop()
         wait_until(lambda: self.lines(observer, "cannot reach peer"), 20, "the log message")
         stopped.start()
@@ -39,7 +40,6 @@ class Addresses(unittest.TestCase):
 
     def test_removal_that_loses_quorum_is_rejected(self):
         """Without a quorum, the cluster could not even undo the removal."""
-        self.cluster.wait_settled()
         leader = self.cluster.wait_leader()
         dead, other = [x for x in self.cluster.nodes if x is not leader]
         dead.kill(guardian=True)

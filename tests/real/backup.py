@@ -315,12 +315,13 @@ class Restore(unittest.TestCase):
 
     def test_recover_from_last_survivor(self):
         survivor = next(n for n in self.cluster.nodes if n is not self.leader)
-        wait_until(lambda: survivor.status()["last_applied"] >= self.version, 10, "the survivor to catch up")
+        self.cluster.wait_settled()
         rejected = moonkeeper("recover", survivor.data, "--yes")
         self.assertEqual(rejected.returncode, 1)
         self.assertIn("a node is running in", rejected.stderr)
         survivor.kill(guardian=True)
         self.lose([n for n in self.cluster.nodes if n is not survivor])
+        wait_until(lambda: "a node is running in" not in moonkeeper("recover", survivor.data).stderr, 20, "the node to exit")
         rejected = moonkeeper("recover", survivor.data)
         self.assertEqual(rejected.returncode, 1)
         self.assertIn("nothing was changed", rejected.stderr)

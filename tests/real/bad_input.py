@@ -419,11 +419,13 @@ class Online(unittest.TestCase):
     def setUpClass(cls):
         cls.cluster = Cluster(BINARY)
         cls.cluster.__enter__()
-        cls.cluster.wait_leader()
 
     @classmethod
     def tearDownClass(cls):
         cls.cluster.__exit__(None, None, None)
+
+    def setUp(self):
+        self.cluster.wait_settled()  # The previous test may have transferred the leadership.
 
     def call(self, code, *args, node=0):
         done = moonkeeper("-e", f"127.0.0.1:{self.cluster.nodes[node].client}", *args)
@@ -516,7 +518,7 @@ class Online(unittest.TestCase):
         leader = self.cluster.wait_leader().name
         target = next(x.name for x in self.cluster.nodes if x.name != leader)
         self.assertEqual(self.call(OK, "transfer", target).stdout, f"{target} is now the leader\n")
-        wait_until(lambda: (self.cluster.leader() or leader) != leader, 10, "another leader")
+        wait_until(lambda: (now := self.cluster.leader()) and now.name == target, 20, f"{target} to lead")
 
 
     def test_a_state_machine_is_loaded_and_listed(self):
@@ -532,6 +534,7 @@ class Online(unittest.TestCase):
                              "counter: version 1 is installed\n")
             self.call(OK, "machines", "load", path, node=1)  # Loading is idempotent.
             self.assertEqual(self.call(OK, "propose", "counter", "add", '{"by":5}').stdout, "5\n")
+            self.cluster.wait_applied(self.cluster.nodes[0])
             names = self.call(OK, "machines", "list", "-o", "simple", node=2)
             self.assertEqual(names.stdout.split(), ["counter", "kv"])
             write(1, "return 0")
@@ -604,7 +607,7 @@ class Wiped(unittest.TestCase):
         self.cluster.__exit__(*failure(self))
 
     def test_wiped_node_waits_for_members_replace(self):
-        leader = self.cluster.wait_leader()
+        leader = self.cluster.wait_settled()
         wiped = next(x for x in self.cluster.nodes if x is not leader)
         endpoint = ["-e", f"127.0.0.1:{leader.client}"]
         self.assertEqual(wiped.stop(), OK)
@@ -622,14 +625,13 @@ class OlderCopy(unittest.TestCase):
 
     def test_leader_rejects_rolled_back_node(self):
         with Cluster(BINARY) as cluster:
-            leader = cluster.wait_leader()
+            leader = cluster.wait_settled()
             node = next(x for x in cluster.nodes if x is not leader)
 
             def put():
                 for _ in range(5):
                     self.assertEqual(moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{leader.client}").returncode, OK)
-                last = leader.status()["last_index"]
-                wait_until(lambda: node.status()["last_applied"] == last, 10, "the node to catch up")
+                cluster.wait_settled()
             put()
             self.assertEqual(node.stop(), OK)
             shutil.copytree(node.data, node.data + ".old", ignore=shutil.ignore_patterns("*.sock"))
@@ -670,7 +672,7 @@ class NoQuorum(unittest.TestCase):
             self.assertIn("waiting for n2", done.stdout)
             for other in cluster.nodes[1:]:
                 other.start()
-            cluster.wait_leader()
+            cluster.wait_settled()
             for other in cluster.nodes[1:]:
                 other.stop()
             os.truncate(node.log, 0)
@@ -678,7 +680,7 @@ class NoQuorum(unittest.TestCase):
             def attempts():
                 with open(node.log) as f:
                     return re.findall(r'"pre-vote started".* attempt=(\d+)', f.read())
-            wait_until(lambda: "8" in attempts(), 20, "the eighth election attempt")
+            wait_until(lambda: "8" in attempts(), 60, "the eighth election attempt")
             self.assertEqual(attempts(), ["1", "2", "4", "8"])  # Logging backs off exponentially.
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)

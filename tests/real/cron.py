@@ -36,7 +36,7 @@ class Cron(unittest.TestCase):
         listed = ", ".join(jobs(self.out))
         self.cluster.set_apps(f'{{ script = "bundled:cron", config = {{ jobs = {{ {listed} }} }} }}')
         self.cluster.__enter__()
-        return self.cluster.wait_leader()
+        return self.cluster.wait_settled()
 
     def cron(self, node, *args):
         return moonkeeper("cron", *args, "-e", f"127.0.0.1:{node.client}")

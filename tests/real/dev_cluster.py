@@ -121,6 +121,8 @@ class Dev(unittest.TestCase):
             seen = seen[found.end():]
             return found[1]
         first = read_until(rb"(n\d).* became leader")
+        wait_until(lambda: self.status().stdout.count("follower") == 2 and self.status().returncode == 0, 60,
+                   "two followers")
         os.write(terminal, b"kill\n")
         self.assertEqual(read_until(rb"SIGKILL to (n\d)"), first)
         self.assertNotEqual(read_until(rb"(n\d).* became leader"), first)

@@ -22,8 +22,9 @@ class Disaster(unittest.TestCase):
         self.join(self.init(first), others)
         for host in self.hosts.nodes:
             host.start()
-        self.hosts.wait_settled()
+        self.hosts.wait_settled(voters=3)
         self.run_on(first, "kv", "put", "color", "blue")
+        self.hosts.wait_settled()  # Any host may be the only survivor.
 
     def tearDown(self):
         self.hosts.__exit__(*failure(self))
@@ -52,8 +53,7 @@ class Disaster(unittest.TestCase):
             host.heal()
 
     def assert_recovered(self):
-        self.hosts.wait_settled()
-        wait_until(lambda: all(m["voter"] for m in self.hosts.nodes[0].status()["members"]), 20, "all members to be voters")
+        self.hosts.wait_settled(voters=3)
         for host in self.hosts.nodes:
             self.assertEqual(self.run_on(host, "kv", "get", "color", "-o", "simple").strip(), "blue")
 

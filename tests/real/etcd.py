@@ -45,7 +45,7 @@ class OneKeySpace(unittest.TestCase):
         """Patroni does this. After the restart the node has only a snapshot that ends at that
         revision."""
         self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})
-        leader = self.cluster.wait_leader()
+        leader = self.cluster.wait_settled()
         at = next(i for i, node in enumerate(self.cluster.nodes) if node != leader)
         node = self.cluster.nodes[at]
         moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{node.client}")
@@ -118,7 +118,7 @@ class OneKeySpace(unittest.TestCase):
 class Users(unittest.TestCase):
     def test_a_token_is_the_password(self):
         with Cluster(BINARY, n=1, extra="tokens = true,", apps=APP) as cluster:
-            node = cluster.wait_leader()
+            node = cluster.wait_settled()
             token = moonkeeper("users", "add", "patroni", "--write", "service/",
                                env={"MOONKEEPER_DATA_DIR": node.data}).stdout.strip()
             gateway = Gateway(node.http)

@@ -75,13 +75,13 @@ class Failover(unittest.TestCase):
 
     @classmethod
     def run_failovers(cls, c):
-        first = c.wait_leader()
+        first = c.wait_settled()
         cls.first_term = first.status()["term"]
         cls.write("a")
         first.kill()
         cls.wait_leader_after_term(cls.first_term)
         cls.write("b")
-        second = c.wait_leader()
+        second = c.wait_settled()
         term = second.status()["term"]
         assert second.stop() == 0
         cls.wait_leader_after_term(term)

@@ -90,8 +90,10 @@ class FirstStart(unittest.TestCase):
         self.cluster.wait_settled(TIMEOUT)
 
         self.lose(third)
+        self.cluster.wait_offline(third)
         replaced = moonkeeper("members", "replace", third.name, "-e", first.address(), "--timeout", "20s")
         token = re.search(r"mk_\S+", replaced.stdout)[0]
+        os.remove(third.log)
         self.start(third, secret=SECRET, bootstrap_until=until)
         wait_until(lambda: "not_joined" in pathlib.Path(third.log).read_text(), TIMEOUT, "the node to report its state")
         self.assertEqual(third.stop(), 0)

@@ -54,7 +54,7 @@ class GracefulShutdown(unittest.TestCase):
                 status["last_applied"] + 100 > (leader.status() or {"last_applied": 1e9})["last_applied"])
 
     def test_client_fails_over_from_a_node_without_a_leader(self):
-        leader = self.cluster.wait_leader()
+        leader = self.cluster.wait_settled()
         with Cluster(BINARY) as other:
             isolated = other.nodes[0]
             for x in other.nodes[1:]:
@@ -72,7 +72,7 @@ class GracefulShutdown(unittest.TestCase):
             addresses = ",".join(f"127.0.0.1:{x.client}" for x in order)
             while not stop.is_set():
                 done.append(moonkeeper("propose", "kv", "create", '{"prefix":"once/","value":1}', "-e", addresses))
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         stop, done = threading.Event(), []
         threads = [threading.Thread(target=write, args=(i,)) for i in range(3)]
         for thread in threads:
@@ -92,9 +92,7 @@ class GracefulShutdown(unittest.TestCase):
 
     def test_leader_shutdown_causes_no_timeout_or_error(self):
         c = self.cluster
-        leader = c.wait_leader()
-        for x in c.nodes:
-            wait_until(lambda: self.caught_up(x, leader), 10, "all nodes to catch up")
+        leader = c.wait_settled()
         term = leader.status()["term"]
         stop = threading.Event()
         writers = [Writer(c, i, stop) for i in range(WRITERS)]
@@ -136,6 +134,7 @@ class GracefulShutdown(unittest.TestCase):
         self.assertNotIn("exit_proof", lost)
 
     def assert_no_lost_writes(self, writers):
+        self.cluster.wait_settled()  # The reads are local.
         client = RetryingClient(self.cluster.nodes)
         for w in writers:
             for i in range(len(w.acknowledged_ms)):

@@ -35,7 +35,7 @@ class Crashes(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, extra=SLOW)
         self.cluster.__enter__()
-        self.leader = self.cluster.wait_leader(30)
+        self.leader = self.cluster.wait_settled()
         self.others = [x for x in self.cluster.nodes if x is not self.leader]
 
     def tearDown(self):
@@ -87,7 +87,7 @@ class Writer(threading.Thread):
 class GracefulShutdown(unittest.TestCase):
     def test_leadership_transfers_without_client_errors(self):
         with Cluster(BINARY, extra=SLOW) as cluster:
-            leader = cluster.wait_leader(30)
+            leader = cluster.wait_settled()
             others = [x for x in cluster.nodes if x is not leader]
             writer = Writer(others[0])
             writer.start()
@@ -104,7 +104,7 @@ class GracefulShutdown(unittest.TestCase):
 
     def test_simultaneous_shutdown_does_not_block(self):
         with Cluster(BINARY) as cluster:
-            cluster.wait_leader()
+            cluster.wait_settled()
             begin = time.monotonic()
             for x in cluster.nodes:
                 x.process.terminate()

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Tests partitions, host crashes, clock skew and full disks on simulated hosts.
 Requires root."""
+import contextlib
 import json
 import os
 import re
@@ -102,8 +103,11 @@ class ThreeHosts(unittest.TestCase):
             os.chown(host.data, NOBODY, NOBODY)
         self.start()
         for host in self.hosts.nodes:
-            owners = {os.stat(os.path.join(directory, name)).st_uid
-                      for directory, _, names in os.walk(host.data) for name in names}
+            owners = set()
+            for directory, _, names in os.walk(host.data):
+                for name in names:
+                    with contextlib.suppress(FileNotFoundError):  # The node renames its temporary files.
+                        owners.add(os.stat(os.path.join(directory, name)).st_uid)
             self.assertEqual(owners, {NOBODY})
             self.assertEqual(os.stat(f"/proc/{host.node_pid()}").st_uid, NOBODY)
 
@@ -116,6 +120,7 @@ class ThreeHosts(unittest.TestCase):
         self.start('apps = { { script = "bundled:etcd" } },')
         first, second, _ = self.hosts.nodes
         token = first.moonkeeper("users", "add", "a", "--write", "a").stdout.split("@")[0]
+        self.hosts.wait_applied(first)
         watch = subprocess.Popen(second.command(
             [BINARY, "run", "--", "curl", "-sN", "-H", f"Authorization: {token}", "-d", '{"create_request": {"key": "YQ=="}}',
              "http://{http}/v3/watch"]), stdout=subprocess.PIPE)
@@ -153,8 +158,11 @@ class SmallDisks(unittest.TestCase):
             leader.moonkeeper("kv", "put", "k", "x" * 100000, "--timeout", "1s")
             return all(host.status()["disk"]["full"] for host in full)
         wait_until(are_full, 30, "two disks to be full")
-        done = leader.moonkeeper("status")
-        self.assertIn("writes are blocked: the disks of 2 of 3 voters are full", done.stdout)
+
+        def report():
+            done = leader.moonkeeper("status")
+            return "writes are blocked: the disks of 2 of 3 voters are full" in done.stdout and done
+        done = wait_until(report, 30, "the status to report the full disks")
         self.assertEqual(done.returncode, 1)
         for host in full:
             os.remove(os.path.join(host.data, "ballast"))
@@ -195,11 +203,13 @@ class InitAndJoin(unittest.TestCase):
         wait_until(second.status, 20, "the second host to join")
         self.join(third, output)
         self.wait_members(n1=True, n2=True, n3=True)
+        self.hosts.wait_settled()
         self.run_on(third, "kv", "put", "color", "blue")
 
         self.join(self.hosts.add(), self.run_on(second, "invite"))
         # Four voters tolerate one failure, the same as three.
         self.wait_members(n1=True, n2=True, n3=True, n4=False)
+        self.hosts.wait_settled()
         first.crash()
         token = wait_until(lambda: second.run([BINARY, "members", "replace", "n1"]).stdout, 20, "an invitation to replace n1")
         self.wait_members(n2=True, n3=True, n4=True)
@@ -225,6 +235,7 @@ class InitAndJoin(unittest.TestCase):
         self.join(third, output)
         wait_until(second.status, 20, "the second host to join")
         self.wait_members(n1=True, n2=True, n3=True)
+        self.hosts.wait_settled()
         token = self.run_on(first, "users", "add", "deploy", "--write", "deploy/").strip()
         for subcommand in (["reload", "--all"], ["hooks"], ["certificates"]):  # Root on a member host needs no token.
             self.run_on(first, *subcommand)
@@ -232,6 +243,7 @@ class InitAndJoin(unittest.TestCase):
         with open(os.path.join(self.hosts.directory, "ca.pem"), "w", encoding="utf-8") as pem:
             pem.write(self.run_on(first, "certificates"))
         watcher = self.run_on(first, "users", "add", "prometheus", "--observe").strip()
+        self.hosts.wait_applied(first)
         for x in self.hosts.nodes:
             done = subprocess.run(["curl", "-sSf", "--noproxy", "*", "--cacert", pem.name, "-H", f"Authorization: Bearer {watcher}",
                                    f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)

@@ -57,7 +57,7 @@ class Changes(unittest.TestCase):
         raise_file_limit()
         self.cluster = Cluster(BINARY, n=1)
         self.cluster.__enter__()
-        self.node = self.cluster.wait_leader()
+        self.node = self.cluster.wait_settled()
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
@@ -108,7 +108,7 @@ class Changes(unittest.TestCase):
         self.node.stop()
         self.assertRaises((EOFError, OSError, http.client.HTTPException), source.next)
         self.node.start()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         ops = [{"op": "set", "key": f"a/{i}", "value": i} for i in range(3)]
         self.request("POST", "/propose", json.dumps({"machine": "kv", "command": "txn", "args": {"ops": ops}}))
         last = self.put("a/9")

@@ -29,8 +29,6 @@ class WithCluster(unittest.TestCase):
         cls.cluster = Cluster(BINARY, extra='http_names = { "moon.example.com" },')
         cls.cluster.__enter__()
         leader = cls.cluster.wait_settled()
-        wait_until(lambda: all(m["http"] for x in cls.cluster.nodes for m in x.status()["members"]),
-                   10, "all HTTP addresses to be known")
         cls.leader = leader
         cls.follower = next(x for x in cls.cluster.nodes if x is not leader)
 

@@ -59,7 +59,7 @@ class KvWatch(unittest.TestCase):
             node.stop()
         for node in self.cluster.nodes:
             node.start()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         self.assertEqual(json.loads(self.watch("--from", str(read + 1)).stdout.readline())["index"], last)
 
     def test_snapshot_retains_the_changes_of_its_last_entry(self):
@@ -82,7 +82,7 @@ class KvWatch(unittest.TestCase):
             moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{node.client}")
             node.stop()
             node.start()
-            wait_until(node.status, 10, "the node to respond")
+            self.cluster.wait_settled()
             with self.subTest(command=command, count=count):
                 if count is None:  # 5 MB of changes are too large to keep in a snapshot.
                     self.assertEqual(changes(last), {"compacted": last + 1})
@@ -94,6 +94,7 @@ class KvWatch(unittest.TestCase):
         first = self.propose("set", key="a", value="x")
         for _ in range(24):
             self.propose("set", key="a", value="x" * 900_000)
+        self.cluster.wait_settled()
         out, err = self.watch("--from", str(first)).communicate(timeout=20)
         self.assertEqual(out, "")
         self.assertRegex(err, r"changes before revision \d+ have been compacted")

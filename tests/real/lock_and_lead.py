@@ -96,7 +96,7 @@ class WorkerTest(unittest.TestCase):
         with open(self.worker, "w") as file:
             file.write(WORKER)
         self.all = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
-        self.leader = self.cluster.wait_leader()
+        self.leader = self.cluster.wait_settled()
 
     def tearDown(self):
         error = failure(self)
@@ -452,8 +452,7 @@ class LeadTest(WorkerTest):
             self.spawn("transfer", stdout=subprocess.DEVNULL, endpoints=self.endpoint(self.leader))
 
         for fault in kill, transfer, kill, transfer, kill:
-            self.leader = self.cluster.wait_leader()
-            wait_until(lambda: all(node.status() for node in self.cluster.nodes), 10, "all nodes")
+            self.leader = self.cluster.wait_settled()
             holder = Client(self.endpoint(self.leader), 5)
             expiry = wait_until(lambda: self.request_lease(holder), 10, "a leader that is ready")
             term = holder.call("status")["term"]

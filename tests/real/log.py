@@ -8,7 +8,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 WRITES = 40
@@ -167,14 +167,16 @@ class Log(unittest.TestCase):
             writer.start()
             try:
                 lasts = []
-                for _ in range(10):
+
+                def read():
                     done = moonkeeper("log", node.data, "--verify", "-o", "json")
                     self.assertEqual(done.returncode, 0, done.stderr)
                     found = json.loads(done.stdout)
                     self.assertEqual(found["process"], node.node_pid())
                     lasts.append(found["last"]["index"])
+                    return len(lasts) >= 10 and lasts[0] < lasts[-1]
+                wait_until(read, 120, "ten reads of a growing log")
                 self.assertEqual(lasts, sorted(lasts))
-                self.assertLess(lasts[0], lasts[-1])
                 self.assertIn("in use    by process", moonkeeper("log", node.data, "--verify").stdout)
             finally:
                 end.set()

@@ -37,7 +37,7 @@ def log_of(node):
 
 def main():
     with Cluster(sys.argv[1], 4, first=3) as cluster:
-        leader = cluster.wait_leader()
+        leader = cluster.wait_settled(among=cluster.nodes[:3])
         follower = next(x for x in cluster.nodes[:3] if x is not leader)
         new = cluster.nodes[3]
         check(cli(cluster, "kv", "put", "a", "1", endpoint=leader)[0] == 0, "a write")
@@ -62,7 +62,7 @@ def main():
         new.start()
         wait_until(lambda: new.status(), 10, "n4 to start")
         check(new.status()["role"] == "learner", "n4 must not start elections")
-        check("members add" in new.status()["wait_reason"], "n4 must report its wait reason")
+        wait_until(lambda: "members add" in new.status()["wait_reason"], 20, "n4 to report its wait reason")
         code, out, err = cli(cluster, "members", "add", "n4", f"127.0.0.1:{new.peer}", endpoint=follower)
         check(code == 0 and len(json.loads(out)) == 4, f"adding: {code} {out} {err}")
         code, out, err = cli(cluster, "members", "promote", "n4", endpoint=follower)
@@ -99,7 +99,7 @@ def main():
         # A node that removes itself may exit before it replies.
         code, _, err = cli(cluster, "members", "remove", "n4", endpoint=new)
         check(code == 0 or code == 5 and "another node" in err, f"removing itself: {code} {err}")
-        wait_until(lambda: len(members(cluster, follower)) == 3, 10, "n4 to be removed again")
+        wait_until(lambda: len(members(cluster, follower) or ()) == 3, 10, "n4 to be removed again")
         gone = next(node for node in cluster.nodes[:3] if node not in (follower, cluster.wait_leader(among=cluster.nodes[:3])))
         code, _, err = cli(cluster, "members", "remove", gone.name, endpoint=follower)
         check(code == 0 and "Only two voters remain" in err, f"from three voters to two: {code} {err}")

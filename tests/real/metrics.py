@@ -180,7 +180,7 @@ class Metrics(unittest.TestCase):
 class Failover(unittest.TestCase):
     def test_leader_changes_are_counted(self):
         with Cluster(BINARY) as cluster:
-            leader = cluster.wait_leader()
+            leader = cluster.wait_settled()
             node = next(x for x in cluster.nodes if x is not leader)
             name = ("moonkeeper_raft_leader_changes_total", ())
 
@@ -250,7 +250,7 @@ class FailedScripts(unittest.TestCase):
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness")
         self.assertIn('mk.on("leader_elected"', self.cli(node, "hooks").stdout)
         with Cluster(BINARY, n=3) as bare:
-            bare.wait_leader()
+            bare.wait_settled()
             self.assertEqual(self.cli(bare.nodes[0], "hooks").stdout.count("n1, n2, n3 run no scripts."), 1)
             bare.nodes[2].stop()
             for subcommand in ["hooks"], ["reload", "--all"]:

@@ -203,6 +203,7 @@ class PeerAuthentication(unittest.TestCase):
         n1, n2, n3 = self.create(3, first=3)
         self.start(n1, n2)
         wait_until(lambda: "n2 (" not in n1.status(TIMEOUT)["wait_reason"], TIMEOUT, "n1 to contact n2")
+        wait_until(lambda: "n1 (" not in n2.status(TIMEOUT)["wait_reason"], TIMEOUT, "n2 to contact n1")
         self.attack_by_dialing(n1, ids(n2)[1])
         self.attack_by_dialing(n2, ids(n1)[1])
         self.attack_by_listening(n1, n3, 99, expects_new_node=True)

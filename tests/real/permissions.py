@@ -130,7 +130,7 @@ class Tokens(unittest.TestCase):
             f.write(ROUTES)
         cls.cluster.set_apps(f'{{ script = "{script}" }}, {{ script = "bundled:etcd" }}')
         cls.cluster.__enter__()
-        cls.node = cls.cluster.wait_leader()
+        cls.node = cls.cluster.wait_settled()
         cls.owner = Client(cls.node.address())
         with open(USERS) as f:
             cls.owner.call("load", f.read())
@@ -255,7 +255,7 @@ class Tokens(unittest.TestCase):
             f.write('error("because of this")')
         cluster.set_apps(f'{{ script = "{script}" }}')
         with cluster:
-            node = cluster.wait_leader()
+            node = cluster.wait_settled()
             token = add_first_user(node)
             connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
             for header, has_details in ({}, False), ({"Authorization": f"Bearer {token}"}, True):
@@ -506,7 +506,7 @@ class CommandLine(unittest.TestCase):
 
     def test_token_suffices_for_remote_access(self):
         with Cluster(BINARY, n=2, extra="tokens = true,") as cluster:
-            cluster.wait_leader()
+            cluster.wait_settled()
             local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}  # as the node's owner
             self.assertIn("2 of 2 nodes reachable", self.run_as(local, 0, "status").stdout)
             self.assertEqual(self.run_as(local, 0, "users", "list", "-o", "json").stdout, "[]\n")
@@ -515,6 +515,7 @@ class CommandLine(unittest.TestCase):
             for node in cluster.nodes:
                 self.assertIn(f"127.0.0.1:{node.client}", token)
             remote = {"MOONKEEPER_TOKEN": token}
+            cluster.wait_applied(cluster.nodes[0])
             cluster.nodes[0].stop()
             cluster.nodes[0].start()
             for key in "a/1", "b/1":
@@ -529,10 +530,12 @@ class CommandLine(unittest.TestCase):
             self.assertEqual(self.run_as({}, 0, "kv", "get", "a/1", "--token-file", path, "-o", "simple").stdout, "x")
             self.assertIn("is empty", self.run_as(remote, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr)
             nightly = self.run_as(local, 0, "users", "add", "nightly", "--backup", "--observe").stdout.strip()
+            cluster.wait_applied(cluster.nodes[0])
             self.run_as({"MOONKEEPER_TOKEN": nightly}, 0, "backup", cluster.directory)
             self.assertIn('the permission "backup"', self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr)
             self.assertIn("users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr)
             self.run_as(local, 0, "users", "remove", "deploy")
+            cluster.wait_applied(cluster.nodes[0])
             self.assertIn("unknown or revoked token", self.run_as(remote, 1, "kv", "get", "a/1").stderr)
 
 

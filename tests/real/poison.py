@@ -58,7 +58,7 @@ def test_skip_when_all_nodes_are_stuck(binary):
     c = Cluster(binary)
     c.flags = ["--test-poison", "deadly"]
     with c:
-        leader = c.wait_leader()
+        leader = c.wait_settled()
         for i in range(20):
             put(leader, f"k{i}", f"v{i}", 10)
         propose_poison(c, "deadly")

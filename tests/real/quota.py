@@ -28,7 +28,7 @@ class Quota(unittest.TestCase):
         self.cluster = Cluster(BINARY, n=1, extra="tokens = true,")
         self.cluster.set_apps(CRON)
         self.cluster.__enter__()
-        self.node = self.cluster.wait_leader()
+        self.node = self.cluster.wait_settled()
         wait_until(lambda: "jobs/jobs/j" in self.cli("kv", "list", "jobs/"), 20, "cron to start")
 
     def tearDown(self):
@@ -65,7 +65,7 @@ class Quota(unittest.TestCase):
         self.cli("snapshot", "save")
         self.node.stop()
         self.node.start()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         quota = json.loads(self.cli("quota", "show", "-o", "json"))
         self.assertEqual(quota["limit_bytes"], 1 << 40)
         self.assertIn("Add memory", self.cli("status"))

@@ -71,10 +71,8 @@ class RunTest(unittest.TestCase):
         self.started = []
         self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }')
         self.cluster.__enter__()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         self.all = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
-        wait_until(lambda: all(m["http"] for x in self.cluster.nodes for m in x.status()["members"]),
-                   10, "all HTTP addresses to be known")
 
     def tearDown(self):
         error = failure(self)
@@ -317,10 +315,10 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdo
     def test_tls_with_a_token(self):
         """The service authenticates like an etcd client, with a name and a password."""
         with Cluster(BINARY, apps='{ script = "bundled:etcd" }', extra=TLS) as own:
-            own.wait_leader()
-            wait_until(lambda: all(m["http"] for x in own.nodes for m in x.status()["members"]), 10, "addresses")
+            own.wait_settled()
             here = {"MOONKEEPER_DATA_DIR": own.nodes[0].data}
             token = moonkeeper("users", "add", "service", "--write", "a", env=here).stdout.strip()
+            own.wait_applied(own.nodes[0])
             process = subprocess.Popen(
                 [BINARY, "run", "--", sys.executable, "-c", AUTHENTICATE + SERVICE, "a", "sys.stdin.read()"],
                 env=environment({"MOONKEEPER_TOKEN": token, "PASSWORD": token.split("@")[0]}), stdin=subprocess.PIPE,

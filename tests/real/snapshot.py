@@ -8,6 +8,7 @@ must stay bounded.
 
     tests/real/snapshot.py build/moonkeeper [--writes 6000]"""
 import argparse
+import contextlib
 import os
 import signal
 import sys
@@ -73,7 +74,9 @@ def log_bytes(node):
     total = 0
     for directory, _, files in os.walk(node.data):
         if os.path.basename(directory) != "snapshot":
-            total += sum(os.path.getsize(os.path.join(directory, f)) for f in files)
+            for name in files:
+                with contextlib.suppress(FileNotFoundError):  # The node may still be compacting its log.
+                    total += os.path.getsize(os.path.join(directory, name))
     return total
 
 
@@ -157,8 +160,7 @@ def main():
             assert n.stop() == 0, f"{n.name} did not exit cleanly"
         for n in c.nodes:
             n.start()
-        c.wait_leader()
-        wait_until(lambda: all(n.status() for n in c.nodes), 30, "all nodes")
+        c.wait_settled()
         wait_for_equal_states(c.nodes)
         assert state(c.nodes[0])[0] >= before[0]
         for node in c.nodes:

@@ -13,7 +13,7 @@ from command import BINARY, main, moonkeeper  # noqa: E402
 class Subscriptions(unittest.TestCase):
     def test_backlog_is_reported_until_it_is_deleted(self):
         with Cluster(BINARY, n=1) as cluster:
-            node = cluster.wait_leader()
+            node = cluster.wait_settled()
 
             def run(*args):
                 done = moonkeeper(*args, "-e", f"127.0.0.1:{node.client}")

@@ -42,7 +42,7 @@ class Tls(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, extra=TLS)
         self.cluster.__enter__()
-        self.cluster.wait_leader()
+        self.cluster.wait_settled()
         self.keys = ",".join(key_of(x) for x in self.cluster.nodes)
         self.node = self.cluster.nodes[0]
 
@@ -222,6 +222,7 @@ class Tokens(unittest.TestCase):
             cluster.wait_settled()
             here = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}
             token = moonkeeper("users", "add", "deploy", "--write", "a/", env=here).stdout
+            cluster.wait_applied(cluster.nodes[0])
             nodes, keys = token.strip().split("#")
             path = os.path.join(cluster.directory, "token")
             with open(path, "w") as f:  # Simulate a token issued before a restore.

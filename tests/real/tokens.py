@@ -140,7 +140,6 @@ class RemovedMember(TokenTest):
         super().setUp()
         owner = Client(self.node.address())
         self.addCleanup(owner.close)
-        wait_until(lambda: all(m.get("http") for m in owner.call("members")), 20, "all HTTP addresses to be known")
         self.token = self.cli("users", "add", "boss", "--admin")
         self.secret = self.token.split("@")[0]
         self.invitation = self.cli("invite").split()[2]

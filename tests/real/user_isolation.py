@@ -60,7 +60,7 @@ class UserIsolation(unittest.TestCase):
         self.cluster = Cluster(BINARY, n=n, apps=f'{{ name = "app", script = "{script.name}" }}',
                                extra=f"tokens = true, limits = {{ pending = {PENDING} }},")
         self.cluster.__enter__()
-        self.node = self.cluster.wait_leader()
+        self.node = self.cluster.wait_settled()
         self.admin = users(self.node, "add", "boss", "--admin")
         self.user, self.other = self.add_user("user"), self.add_user("other")
         wait_until(lambda: self.get("/readyz", self.admin)[0] == 200, TIMEOUT, "the script to start")

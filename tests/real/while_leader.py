@@ -86,6 +86,7 @@ class WhileLeader(unittest.TestCase):
             f.write(SCRIPT)
         self.cluster.set_apps(f'{{ name = "work", script = "{path}" }}')
         self.cluster.__enter__()
+        self.cluster.wait_settled()
 
     def setUp(self):
         self.start()
