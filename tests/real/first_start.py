@@ -66,6 +66,7 @@ class FirstStart(unittest.TestCase):
                 ("both set", dict(secret=SECRET, secret_file=self.secret_file, bootstrap_until=deadline(600))),
                 ("invalid join token", dict(join_token=SECRET)),
                 ("single line", dict(join_token="mk_a@host:7117\nn2")),
+                ("cannot open the directory", dict(secret=SECRET, data_dir=self.secret_file)),
                 ("set host", dict(join_token="mk_a@host:7117", id="n4", peer="0.0.0.0:7118")),
                 ("advertise.client", dict(advertise_client="0.0.0.0:7117"))):
             with self.subTest(settings=settings):
@@ -80,6 +81,26 @@ class FirstStart(unittest.TestCase):
             self.start(node, secret=SECRET, bootstrap_until=deadline(600))
         wait_until(lambda: "cannot authenticate peer" in pathlib.Path(late.log).read_text(), TIMEOUT, "a rejection")
         self.assertIsNone(self.cluster.leader())
+
+    def test_restart_by_the_guardian_does_not_bootstrap_without_a_deadline(self):
+        self.cluster.first = 1  # A sole member needs neither peers nor the secret to bootstrap.
+        self.cluster.set_apps("")
+        node = self.cluster.nodes[0]
+
+        def wait_for(text):
+            wait_until(lambda: text in str(node.status()), TIMEOUT, repr(text))
+
+        self.start(node, secret=SECRET, bootstrap_until=deadline(600))
+        self.cluster.wait_leader(TIMEOUT)
+        self.assertEqual(node.stop(), 0)
+        self.start(node, secret=SECRET)
+        self.cluster.wait_leader(TIMEOUT)
+        os.rename(node.data, node.data + ".lost")
+        node.kill()
+        wait_for("bootstrap_until has passed or is not set")
+        self.assertEqual(node.stop(), 0)
+        self.start(node, secret=SECRET, bootstrap_until=deadline(600))
+        wait_for("empty the directory")
 
     def test_only_a_single_use_token_replaces_a_member(self):
         first, second, third = self.cluster.nodes

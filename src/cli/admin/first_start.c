@@ -10,9 +10,11 @@
 #include "cli/read_file.h"
 #include "cli/utc.h"
 #include "daemon/provision.h"
+#include "os/posix_fs.h"
 
 /* The limit keeps a distant deadline, or a clock that was reset, from enabling bootstrap forever. */
 enum { WINDOW_HOURS_MAX = 24, HOUR_MS = 3600 * 1000 };
+enum { EXPIRED_MS = 1 }; /* A deadline that has always passed. */
 
 /* A credential that is passed in a file or in an environment variable. */
 struct source {
@@ -107,6 +109,19 @@ static enum err refuse_empty_directory(const struct config *c, const struct firs
                       reason, WINDOW_HOURS_MAX);
 }
 
+/* An inaccessible directory appears to be new, but it must not be reported as lost data. */
+static enum err check_access(const char *data_dir, struct errmsg *errmsg)
+{
+    struct posix_fs *fs = NULL;
+    struct errmsg reason = {""};
+    enum err e = data_dir != NULL ? posix_fs_open_existing(data_dir, &fs, &reason) : ERR_OK;
+    posix_fs_close(fs);
+    return e == ERR_OK || e == ERR_NOT_FOUND
+               ? ERR_OK
+               : err_format(errmsg, ERR_INVALID, "%s; check data_dir, its owner and its mode",
+                            reason.text);
+}
+
 static enum err parse_deadline(const struct config *c, int64_t *until_ms, struct errmsg *errmsg)
 {
     if (c->bootstrap_until == NULL || (utc_parse(c->bootstrap_until, until_ms) && *until_ms > 0)) {
@@ -145,8 +160,14 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
         out->secret = c->secret != NULL ? alloc_string(c->secret) : NULL;
         return ERR_OK;
     }
-    return out->is_new && !out->is_joining ? refuse_empty_directory(c, out, now_ms, errmsg)
-                                           : ERR_OK;
+    if (out->is_new && !out->is_joining) {
+        e = check_access(c->data_dir, errmsg);
+        return e != ERR_OK ? e : refuse_empty_directory(c, out, now_ms, errmsg);
+    }
+    /* The data can still be lost before the guardian restarts the node, and a restart does not
+     * apply these rules again. */
+    out->until_ms = EXPIRED_MS;
+    return ERR_OK;
 }
 
 enum err first_start_check(const struct first_start *f, const struct config *c,

@@ -21,7 +21,7 @@ struct first_start {
     char *join_token; /* NULL if there is none or the directory is not new. */
     char *join_name;  /* Configured node name, or NULL if the cluster assigns one. */
     char *secret;     /* Bootstrap secret; NULL if there is none or it has expired. */
-    int64_t until_ms; /* bootstrap_until as Unix time, or 0 if it is not set. */
+    int64_t until_ms; /* Unix time from which the node must not bootstrap; 0: no limit. */
 };
 
 /* Applies the rules to a configuration before its names are filled in. now_ms is Unix time. The

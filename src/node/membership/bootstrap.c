@@ -257,8 +257,12 @@ const char *node_wait_reason(struct node *n)
     } else if (has_deadline_passed(n)) {
         buffer_add_format(
             &n->scratch,
-            "the data directory is new, and bootstrap_until has passed; restart the "
+            "the data directory is new, and bootstrap_until has passed or is not set; restart the "
             "node with a join token, or restart all initial members with a later time");
+    } else if (f->is_coordinator && f->initial.count == 1) {
+        buffer_add_format(&n->scratch,
+                          "the data directory was created without a cluster; to bootstrap a "
+                          "single-node cluster, stop the node and empty the directory");
     } else if (f->is_coordinator) {
         buffer_add_format(&n->scratch,
                           "the data directory is new; bootstrap requires all initial members to be "
