@@ -165,12 +165,27 @@ enum err identity_read(const struct fs_port *fs, struct store_identity *out, str
     return err;
 }
 
+/* Returns true for a directory whose join has not completed. The cluster assigns the names, so such
+ * a directory has the placeholders from sanitize_name(). */
+static bool is_unnamed(const struct store_identity *id)
+{
+    char cluster[STORE_NAME_BYTES], node[STORE_NAME_BYTES];
+    sanitize_name(NULL, id->cluster_id, cluster);
+    sanitize_name(NULL, id->node_id, node);
+    return id->cluster_id == 0 && strcmp(id->cluster_name, cluster) == 0 &&
+           strcmp(id->node_name, node) == 0;
+}
+
 enum err identity_check(const struct store_options *options, struct store_identity *out,
                         struct errmsg *errmsg)
 {
     enum err err = identity_read(options->fs, out, errmsg);
     if (err != ERR_OK) {
         return err;
+    }
+    if (is_unnamed(out)) {
+        sanitize_name(options->cluster_name, out->cluster_id, out->cluster_name);
+        sanitize_name(options->node_name, out->node_id, out->node_name);
     }
     const char *path = options->fs->v->path(options->fs->ctx);
     if (options->cluster_name != NULL && strcmp(out->cluster_name, options->cluster_name) != 0) {

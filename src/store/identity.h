@@ -25,8 +25,9 @@ enum err identity_write(const struct fs_port *fs, const struct store_identity *i
  * set), ERR_CORRUPT, ERR_VERSION, ERR_IO. */
 enum err identity_read(const struct fs_port *fs, struct store_identity *out, struct errmsg *errmsg);
 
-/* Reads the file and checks its names against options. Errors: ERR_WRONG_CLUSTER, ERR_WRONG_NODE;
- * see also identity_read(). */
+/* Reads the file and checks its names against options. A directory that has neither a cluster nor
+ * names takes the names from options. Errors: ERR_WRONG_CLUSTER, ERR_WRONG_NODE; see also
+ * identity_read(). */
 enum err identity_check(const struct store_options *options, struct store_identity *out,
                         struct errmsg *errmsg);
 

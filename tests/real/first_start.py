@@ -124,6 +124,13 @@ class FirstStart(unittest.TestCase):
         self.lose(third)
         self.assert_refused(third, ERROR, "used up", join_token=token)
 
+        # The failed attempt has initialized the directory, which must not prevent a restore.
+        backup = os.path.join(self.cluster.directory, "cluster.backup")
+        for command in (("backup", backup, "-e", first.address(), "--timeout", "20s"),
+                        ("restore", backup, "-c", third.config)):
+            done = moonkeeper(*command)
+            self.assertEqual(done.returncode, 0, done.stderr)
+
 
 if __name__ == "__main__":
     main()
