@@ -114,10 +114,10 @@ class Pod:
             self.host.process = subprocess.Popen(self.host.command(self.command(CONTAINER["args"])),
                                                  stdout=log, stderr=log)
 
-    def stop(self):
-        """Sends SIGTERM to PID 1 and returns its exit status."""
+    def stop(self, number=signal.SIGTERM):
+        """Sends a signal to PID 1 and returns its exit status."""
         pid = self.host.process.pid
-        os.kill(int(pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGTERM)
+        os.kill(int(pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text()), number)
         return self.host.process.wait(POD["terminationGracePeriodSeconds"])
 
     def probe(self, kind):
@@ -207,13 +207,22 @@ class StatefulSet(unittest.TestCase):
         for pod in (first, second):
             pod.provision_volume()
             self.assert_refused(pod, USAGE, "bootstrap_until has passed")
-        third.start()
-        wait_until(lambda: "cannot join the cluster yet" in third.host.log_text(), TIMEOUT, "a join attempt")
-        self.stop([third])
+        for number in (signal.SIGTERM, signal.SIGINT):
+            third.start()
+            wait_until(lambda: "cannot join the cluster yet" in third.host.log_text(), TIMEOUT, "a join attempt")
+            self.assertEqual(third.stop(number), 0)
 
-    def restore(self, file):
+    def lose_two_volumes(self):
+        self.stop(self.pods)
+        self.secrets.clear()
+        for pod in self.pods[1:]:
+            pod.provision_volume()
+            self.assert_refused(pod, USAGE, "the data directory is empty")
+
+    def rebuild(self, *command):
+        """Runs a command that creates a cluster on the first volume, and joins the other pods."""
         first, *others = self.pods
-        self.run_in(first, "restore", file)
+        self.run_in(first, *command)
         self.roll_out([first], voters=1)
         token = re.search(r"mk_.*", self.run_in(first, "invite", "--hosts", "2"))[0]
         self.secrets["join"] = {pod.name: token for pod in others}
@@ -226,7 +235,10 @@ class StatefulSet(unittest.TestCase):
         self.assert_data_is_intact()
         self.run_in(self.pods[0], "backup", "/tmp/cluster.backup")
         self.lose_all_volumes()
-        self.restore("/tmp/cluster.backup")
+        self.rebuild("restore", "/tmp/cluster.backup")
+        self.assert_data_is_intact()
+        self.lose_two_volumes()
+        self.rebuild("recover", "--yes")
         self.assert_data_is_intact()
 
 

@@ -253,8 +253,10 @@ static enum err join_cluster(struct start *s, struct errmsg *errmsg)
     const struct provision_token token = {.text = s->first.join_token, .name = s->first.join_name};
     /* Joining can wait indefinitely, and a container's PID 1 ignores signals that it does not handle. */
     signal(SIGTERM, exit_on_signal);
+    signal(SIGINT, exit_on_signal);
     enum err e = provision_join(&s->config, token.text != NULL ? &token : NULL, &s->log, errmsg);
     signal(SIGTERM, SIG_DFL);
+    signal(SIGINT, SIG_DFL);
     if (e == ERR_OK) {
         config_close(&s->config);
         e = read_config(s, errmsg);
