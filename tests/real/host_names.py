@@ -42,6 +42,18 @@ class HostNames(unittest.TestCase):
             self.assertEqual(os.listdir(host.etc) + os.listdir(host.data), [])
             self.assertEqual(host.moonkeeper("init", "--address", "localhost").returncode, 0)
 
+    def test_init_rejects_unusable_combinations_of_addresses(self):
+        with Hosts(BINARY, n=1) as hosts:
+            host = hosts.nodes[0]
+            behind_proxy = "--address", "203.0.113.1", "--listen", "127.0.0.1"
+            for flags, message in ((("--address", "0.0.0.0"), "pass the wildcard address to --listen"),
+                                   (("--address", "::"), "pass the wildcard address to --listen"),
+                                   (behind_proxy, "neither TLS nor authentication")):
+                with self.subTest(flags=flags):
+                    self.assertIn(message, host.moonkeeper("init", *flags).stderr)
+                    self.assertEqual(os.listdir(host.etc) + os.listdir(host.data), [])
+            self.assertEqual(host.moonkeeper("init", *behind_proxy, "--insecure").returncode, 0)
+
 
 if __name__ == "__main__":
     in_namespaces()

@@ -117,6 +117,13 @@ static bool is_host(const char *text)
     return valid;
 }
 
+static struct address address_of(const char *host)
+{
+    struct address address = {.port = INITIAL_PORT};
+    snprintf(address.host, sizeof address.host, "%s", host);
+    return address;
+}
+
 /* Returns true for a name other than "localhost" that has only loopback addresses. Debian maps the
  * host's own name to 127.0.1.1, where no other host could reach the node. */
 static bool is_loopback_alias(const char *host)
@@ -152,10 +159,34 @@ static enum err check_host(const char *flag, const char *host, struct errmsg *er
     return ERR_OK;
 }
 
-enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
+static enum err check_addresses(const struct initial_config *f, struct errmsg *errmsg)
 {
     if (check_host("address", f->address, errmsg) != ERR_OK ||
         (f->listen != NULL && check_host("listen", f->listen, errmsg) != ERR_OK)) {
+        return ERR_INVALID;
+    }
+    char text[ADDRESS_TEXT_MAX];
+    const struct address advertised = address_of(f->address);
+    const struct address listen = address_of(f->listen != NULL ? f->listen : f->address);
+    if (config_is_wildcard_address(address_text(&advertised, text))) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid --address \"%s\": other hosts cannot connect to it. Use this "
+                          "host's address, and pass the wildcard address to --listen",
+                          f->address);
+    }
+    if (address_is_loopback(&listen) && !address_is_loopback(&advertised) && !f->insecure) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid --listen \"%s\": a loopback listener uses neither TLS nor "
+                          "authentication, so it must not be published at %s. Listen on another "
+                          "address, or pass --insecure",
+                          listen.host, f->address);
+    }
+    return ERR_OK;
+}
+
+enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
+{
+    if (check_addresses(f, errmsg) != ERR_OK) {
         return ERR_INVALID;
     }
     f->path = f->path != NULL ? f->path : PATHS_CONFIG;
