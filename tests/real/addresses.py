@@ -2,6 +2,7 @@
 """Tests peer addresses and the reporting of unreachable peers."""
 import os
 import re
+import shutil
 import sys
 import time
 import unittest
@@ -37,6 +38,17 @@ class Addresses(unittest.TestCase):
         line, = self.lines(observer, "cannot reach peer")
         self.assertIn("peer=" + stopped.name, line)
         self.assertIn("refused", line)
+
+    def test_members_of_another_cluster_are_reported_without_tls(self):
+        node = self.cluster.nodes[0]
+        self.cluster.wait_settled()
+        node.stop()
+        shutil.rmtree(node.data)
+        self.cluster.first = 1
+        self.cluster.set_apps("")
+        node.start()
+        wait_until(lambda: "foreign_peer" in str(node.status()), 30, "the warning")
+        self.assertIn("keep connecting from 127.0.0.1;", moonkeeper("status", "-e", node.address()).stdout)
 
     def test_removal_that_loses_quorum_is_rejected(self):
         """Without a quorum, the cluster could not even undo the removal."""
