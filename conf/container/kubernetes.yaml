@@ -79,6 +79,9 @@ spec:
   serviceName: nodes
   replicas: 3
   podManagementPolicy: Parallel # The first pod cannot become ready on its own.
+  # A pod is ready as soon as the leader reaches it, but a DNS cache may still give its old address
+  # to another member. This delay lets that entry expire before an update stops the next pod.
+  minReadySeconds: 30
   selector:
     matchLabels:
       app.kubernetes.io/name: moonkeeper
