@@ -6,6 +6,7 @@ import os
 import pathlib
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
@@ -106,11 +107,26 @@ class Proxies(unittest.TestCase):
             self.assertEqual(self.request(port, "PUT", "/kv/b/key", f'"via {port}"', "b"), 200)
             self.assertTrue(any(f"via {port}".encode() in line for line in stream))
 
+    def check_nginx_avoids_a_suspended_node(self):
+        """The kernel still accepts connections and data for a suspended process."""
+        def visit_each_node():
+            for _ in range(2 * len(self.hosts.nodes)):
+                self.assertEqual(self.request(NGINX, "GET", "/status", user="a"), 200)
+
+        pid = self.hosts.others(self.hosts.wait_settled())[0].node_pid()
+        visit_each_node()  # This opens any connections that nginx keeps.
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            visit_each_node()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
     def test_requests_streams_and_failover(self):
         for port in (NGINX, NGINX_DEFAULTS, HAPROXY_READY, HAPROXY_LEADER):
             with self.subTest(port=port):
                 self.check_users_are_kept_apart(port)
                 self.check_changes_are_streamed(port)
+        self.check_nginx_avoids_a_suspended_node()
         self.assertEqual(self.hosts.wait_settled().stop(), 0)
         self.wait_for_routes()
         for port in (NGINX, HAPROXY_READY, HAPROXY_LEADER):
