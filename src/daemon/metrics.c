@@ -94,7 +94,7 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
           number(quota, "used_bytes"));
     gauge(m, "state_diverged_index", "Index at which state divergence was detected, or 0.",
           number(view_get(s, "diverged"), "index"));
-    counter(m, "raft_leader_changes_total", "Leader changes observed by this node.",
+    counter(m, "raft_leader_changes_total", "Terms in which this node has known a leader.",
             (double)node_counters(node)->leader_changes);
     gauge(m, "raft_leader_silence_max_seconds",
           "Longest interval without a message from the leader in this term.",

@@ -172,7 +172,9 @@ static void detect_quorum_loss(struct node *n, const struct raft_note *note)
 static void on_leader_elected(struct node *n, const struct raft_note *note)
 {
     raft_id leader = note->leader_elected.leader;
-    n->counters.leader_changes++;
+    n->counters.leader_changes += note->term != n->hook_events.leader_term;
+    n->hook_events.leader_term = note->term;
+    n->hook_events.leaders_found++;
     emit_quorum_regained(n, leader, note->term);
     log_info(n->ports.log, leader == n->id ? "became leader" : "leader elected",
              log_text("leader", members_name(n, leader)), log_u64("term", note->term));

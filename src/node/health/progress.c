@@ -55,7 +55,7 @@ static void sample_log(struct node *n)
     update_backlog(n, &h->commit, (struct backlog){.done = committed, .available = last});
     update_backlog(n, &h->apply,
                    (struct backlog){.done = n->apply.last_applied, .available = committed});
-    update_stall(n, &h->election, leader == 0, n->counters.leader_changes);
+    update_stall(n, &h->election, leader == 0, n->hook_events.leaders_found);
 }
 
 void health_sample_progress(struct node *n)
@@ -88,7 +88,7 @@ const char *health_stale_reason(struct node *n)
     uint64_t grace_us = max_u64(LEADERLESS_US_MIN, 2 * n->options.raft.election_max_us);
     const struct stall *election = &n->health.election;
     bool is_overdue =
-        election->duration_us >= grace_us && election->position == n->counters.leader_changes;
+        election->duration_us >= grace_us && election->position == n->hook_events.leaders_found;
     if (raft_leader(n->raft) == 0 ? is_overdue : !health_has_leader(n)) {
         return "cannot wait for changes: this node has no leader; use another node";
     }
