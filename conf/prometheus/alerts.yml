@@ -103,7 +103,10 @@ groups:
 
       - alert: MoonkeeperJobFailing
         expr: |
-          max by (job, subject) (moonkeeper_health_problem{code="app_report", severity="error"})
+          max by (job, subject) (
+            moonkeeper_health_problem{code="app_report", severity="error"}
+            unless on (job, instance) moonkeeper_ready == 0
+          )
         for: 1m
         labels: { severity: warning }
         annotations:

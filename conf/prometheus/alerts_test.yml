@@ -205,6 +205,14 @@ tests:
         values: _x5 1x20
       - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_report", severity="warning", subject="cron/report"}
         values: 1x25
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n3", code="app_report", severity="error", subject="worker/web"}
+        values: 1x25
+      - series: moonkeeper_ready{job="moonkeeper", instance="n1"}
+        values: 1x25
+      - series: moonkeeper_ready{job="moonkeeper", instance="n2"}
+        values: 1x25
+      - series: moonkeeper_ready{job="moonkeeper", instance="n3"}
+        values: 0x25
     alert_rule_test:
       - { alertname: MoonkeeperJobFailing, eval_time: 5m, exp_alerts: [] }
       - alertname: MoonkeeperJobFailing
