@@ -312,6 +312,7 @@ class Restore(unittest.TestCase):
         output = self.run_ok("restore", self.file, "-c", self.leader.config)
         self.assertIn("cron jobs that may repeat runs made after the backup: invoices, reminders\n", output)
         self.assertIn("unfinished tasks that may run again: 100\n", output)
+        self.assertIn("moonkeeper certificates", output)
 
     def test_recover_from_last_survivor(self):
         survivor = next(n for n in self.cluster.nodes if n is not self.leader)

@@ -153,6 +153,9 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
         print_review(&review);
         puts("next, start this node and join the others with new data directories, using the token "
              "from moonkeeper init or moonkeeper invite");
+        puts(
+            "after all nodes have joined, give Prometheus, proxies and other HTTPS clients the new "
+            "output of moonkeeper certificates");
     }
     restore_review_close(&review);
     config_close(&config);
