@@ -1,16 +1,18 @@
 #!/usr/bin/env python3
-"""Tests the access control of `moonkeeper ui`. interop/dashboard.py tests the page itself."""
+"""Tests the access control and failover of `moonkeeper ui`. interop/dashboard.py tests the page."""
 import contextlib
 import http.client
 import json
 import os
+import select
 import socket
 import sys
 import unittest
 import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from command import main, moonkeeper  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
 from secured import TIMEOUT, secured_cluster, users  # noqa: E402
 from ui_command import serve_ui  # noqa: E402
 
@@ -38,9 +40,13 @@ class Ui(unittest.TestCase):
     def log_in(self):
         return json.loads(self.send("POST", "/dashboard/session", self.code)[1])["secret"]
 
-    def read(self, secret, method, *params, headers=None):
+    def call(self, secret, method, *params, headers=None):
         query = urllib.parse.urlencode({"method": method, "params": json.dumps(params)})
-        return self.send("GET", "/dashboard/api?" + query, secret, headers)[0]
+        status, body = self.send("GET", "/dashboard/api?" + query, secret, headers)
+        return status, json.loads(body)
+
+    def read(self, secret, method, *params, headers=None):
+        return self.call(secret, method, *params, headers=headers)[0]
 
     def test_only_the_first_holder_of_the_url_can_read(self):
         self.start(self.owner)
@@ -76,6 +82,29 @@ class Ui(unittest.TestCase):
         self.assertEqual(self.read(secret, "app_logs", "n1"), 403)
         users(self.node, "remove", "viewer")
         self.assertEqual(self.read(secret, "status"), 403)
+
+    def test_only_the_first_read_of_a_refresh_fails_over(self):
+        cluster = self.enterContext(Cluster(BINARY, n=2))
+        first, second = cluster.nodes
+        cluster.wait_settled(TIMEOUT)
+        self.start({"MOONKEEPER_ENDPOINTS": f"{first.address()},{second.address()}"})
+        secret = self.log_in()
+        first.kill(guardian=True)
+        self.assertEqual(self.call(secret, "status")[1]["id"], second.name)
+        with socket.create_server(("127.0.0.1", first.client)) as silent:  # A failed host does not reply.
+            self.assertIn(self.read(secret, "status", first.name), (503, 504))
+            self.assertEqual(self.read(secret, "query", "kv", "get", {"key": "a"}, {"read": "local"}), 200)
+            self.assertEqual(select.select([silent], [], [], 0)[0], [])
+
+    def test_a_node_without_quorum_is_replaced_by_a_ready_one(self):
+        isolated = Cluster(BINARY, n=2)
+        self.addCleanup(isolated.__exit__, None)
+        isolated.nodes[0].start()
+        wait_until(isolated.nodes[0].status, TIMEOUT, "the node to respond")
+        ready = self.enterContext(Cluster(BINARY, n=1))
+        self.start({"MOONKEEPER_ENDPOINTS": ",".join(node.address() for node in isolated.nodes + ready.nodes)})
+        secret = self.log_in()
+        wait_until(lambda: len(self.call(secret, "status")[1]["members"]) == 1, TIMEOUT, "the ready node")
 
     def test_startup_errors_are_reported(self):
         for env, args, message in (({"MOONKEEPER_TOKEN": users(self.node, "add", "reader", "--read", "a/")}, [], "observe"),

@@ -1,7 +1,10 @@
 /* moonkeeper ui: serves the dashboard on loopback and relays its reads with the CLI's credentials.
  *
  * Any local user can connect to the port, so each read requires a session secret. A browser obtains
- * it in exchange for the one-time code in the printed URL. */
+ * it in exchange for the one-time code in the printed URL.
+ *
+ * Reads are relayed one at a time, and an attempt to contact a failed host takes seconds. Only the
+ * status request that starts each refresh of the page therefore fails over to another endpoint. */
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
@@ -9,12 +12,14 @@
 #include "auth/token.h"
 #include "cli/cli.h"
 #include "cli/client/client.h"
+#include "cli/client/credentials.h"
 #include "daemon/access.h"
 #include "daemon/dashboard.h"
 #include "daemon/http.h"
 #include "lua/json.h"
 #include "os/system_entropy.h"
 #include "wire/http_origin.h"
+#include "wire/view.h"
 
 #define SESSION_PATH DASHBOARD_PREFIX "session"
 
@@ -22,6 +27,8 @@ struct ui {
     const struct cli *cli;
     char code[TOKEN_SECRET_MAX], session[TOKEN_SECRET_MAX];
     bool is_code_used;
+    size_t current; /* position of the endpoint that serves all reads */
+    size_t probed;  /* position of the alternative that was tried last */
 };
 
 static void make_secret(char out[TOKEN_SECRET_MAX])
@@ -72,9 +79,60 @@ static void open_session(struct ui *ui, struct http_call *call)
     send_json(call, &json);
 }
 
+static size_t count_endpoints(const struct cli *cli)
+{
+    char endpoint[ADDRESS_TEXT_MAX];
+    size_t count = 1;
+    for (const char *rest = credentials_endpoints(cli);
+         client_next_endpoint(&rest, endpoint) && *rest != 0;) {
+        count++;
+    }
+    return count;
+}
+
+/* Sends a request to one endpoint. position wraps around, because a new token can have fewer. */
+static enum err call_endpoint(const struct cli *cli, size_t position, const char *method,
+                              struct bytes params, struct buffer *out, struct errmsg *errmsg)
+{
+    char endpoint[ADDRESS_TEXT_MAX];
+    const char *rest = credentials_endpoints(cli);
+    for (size_t left = position % count_endpoints(cli) + 1; left > 0; left--) {
+        client_next_endpoint(&rest, endpoint);
+    }
+    return client_call(cli, endpoint, method, params, cli->timeout_ms * 1000, out, errmsg);
+}
+
+/* Selects the current endpoint and stores its status in the empty buffer out. A node that fails is
+ * replaced by any node that replies. A node that is not ready may be isolated from a working
+ * cluster, so each call tries one alternative and switches to it if it is ready. */
+static enum err select_endpoint(struct ui *ui, struct buffer *out, struct errmsg *errmsg)
+{
+    credentials_reload_token();
+    enum err e = call_endpoint(ui->cli, ui->current, "status", (struct bytes){0}, out, errmsg);
+    size_t count = count_endpoints(ui->cli);
+    bool is_done = e == ERR_OK && view_bool(buffer_bytes(out), "ready");
+    for (size_t tried = 1; tried < count && !is_done; tried++) {
+        do {
+            ui->probed = (ui->probed + 1) % count;
+        } while (ui->probed == ui->current % count);
+        struct buffer status = {0};
+        struct errmsg ignored = {""};
+        enum err other =
+            call_endpoint(ui->cli, ui->probed, "status", (struct bytes){0}, &status, &ignored);
+        if (other == ERR_OK && (e != ERR_OK || view_bool(buffer_bytes(&status), "ready"))) {
+            ui->current = ui->probed;
+            buffer_clear(out);
+            buffer_add_bytes(out, buffer_bytes(&status));
+            e = ERR_OK;
+        }
+        buffer_close(&status);
+        is_done = e == ERR_OK;
+    }
+    return e;
+}
+
 /* Blocks until a node replies. Meanwhile, other requests wait and may be abandoned by the browser. */
-static void relay_read(const struct ui *ui, struct http_call *call,
-                       const struct http_request *request)
+static void relay_read(struct ui *ui, struct http_call *call, const struct http_request *request)
 {
     if (!http_is_open(call)) {
         http_abort(call);
@@ -84,7 +142,10 @@ static void relay_read(const struct ui *ui, struct http_call *call,
     struct errmsg errmsg = {""};
     const char *method = dashboard_parse_read(call, request, &params);
     if (method != NULL) {
-        enum err e = client_try(ui->cli, method, buffer_bytes(&params), &result, &errmsg);
+        enum err e = strcmp(method, "status") == 0 && view_count(buffer_bytes(&params)) == 0
+                         ? select_endpoint(ui, &result, &errmsg)
+                         : call_endpoint(ui->cli, ui->current, method, buffer_bytes(&params),
+                                         &result, &errmsg);
         e = e != ERR_OK ? e
                         : json_from_msgpack(buffer_bytes(&result),
                                             &(struct json_style){.lenient = true}, &json, &errmsg);
