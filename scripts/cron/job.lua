@@ -116,7 +116,7 @@ function Job:load()
   local options = self.configured[self.name]
   self.unread = { requests = true, results = true }
   self.options, self.schedule = options, options and mk.cron.parse(options.schedule, { tz = options.tz })
-  self.records = records.load(self.lead, self.settings.prefix, self.name, options)
+  self.records = records.load(self.lead, self.settings.prefix, self.name, options, self.schedule)
 end
 
 -- Skips the queued runs of a removed job.

@@ -14,6 +14,13 @@ local records = {}
 
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
+-- Returns the next slot, for readers that cannot evaluate schedules, or nil if there is none.
+function Records:next_slot()
+  if not self.schedule then return nil end
+  local ok, next_ms = pcall(self.schedule.next, self.schedule, self.state.considered_ms)
+  return ok and next_ms or nil -- considered_ms can be out of range if it was edited by hand.
+end
+
 -- Atomically writes the job key and the changed records, deletes obsolete records, and performs an
 -- optional extra operation. Retries while the outcome is unknown. Raises an error on loss of
 -- leadership or a conflicting write.
@@ -21,6 +28,7 @@ function Records:commit(changed, extra_op, obsolete)
   local running = self:running()
   self.state.running = running and { slot = running.value.slot, node = running.value.node }
   self.state.queued = #self:find "queued"
+  self.state.next_ms = self:next_slot()
   self.state.write = math.random(0) -- Identifies this write if its reply is lost.
   local ops = { { op = "set", key = self.key, value = self.state, if_version = self.version } }
   local is_obsolete = {}
@@ -96,9 +104,10 @@ local function copy_options(state, o)
   end
 end
 
--- Loads the state of a job and stores its options, which are nil if the job was removed. The write
--- also invalidates any earlier write that is still in flight. Raises an error on failure.
-function records.load(lead, prefix, name, options)
+-- Loads the state of a job and stores its options. The options and the schedule are nil if the job
+-- was removed. The write also invalidates any earlier write that is still in flight. Raises an error
+-- on failure.
+function records.load(lead, prefix, name, options, schedule)
   local function key_of(kind) return ("%s/%s/%s"):format(prefix, kind, name) end
   local state, version = mk.kv.get(key_of "jobs")
   if state == nil and version then error(version, 0) end
@@ -110,6 +119,7 @@ function records.load(lead, prefix, name, options)
     lead = lead, options = options or { name = name, retries = 0, retry_ms = 0, history = math.huge },
     key = key_of "jobs", active_key = key_of "active", runs_prefix = key_of "runs" .. "/",
     requests_prefix = key_of "requests" .. "/", results_prefix = key_of "results" .. "/",
+    schedule = schedule,
     state = state, version = version or 0, -- of the job key
     -- A record is { key, value, due_ms }, where due_ms is its retry time on the monotonic clock.
     all = {}, -- records, oldest first

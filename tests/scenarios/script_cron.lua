@@ -16,6 +16,7 @@ t.describe("cron", function()
     local run, leader = cron.runs(c, "a")[1], c:wait_leader()
     t.eq({ run.slot, run.node, run.code, run.attempt }, { "2024-01-01T12:10:00Z", "n" .. leader.id, 0, 1 })
     t.eq(#c:programs "job", 6)
+    t.eq(cron.state(c, "a").next_ms, run.slot_ms + HOUR)
     cron.check_starts(c, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
