@@ -67,8 +67,7 @@ static void add_escaped(struct buffer *out, uint8_t c)
     }
 }
 
-/* Returns the length of the first UTF-8 sequence, or 0 if it is invalid. */
-static size_t sequence_size(struct bytes text)
+size_t text_utf8_sequence_size(struct bytes text)
 {
     uint8_t first = text.data[0];
     size_t size = first < 0x80 ? 1 : first < 0xe0 ? 2 : first < 0xf0 ? 3 : 4;
@@ -101,7 +100,7 @@ void json_add_text(struct buffer *out, struct bytes text)
         } else if (text.data[0] < 0x80) {
             size = 1;
             add_escaped(out, text.data[0]);
-        } else if ((size = sequence_size(text)) > 0) {
+        } else if ((size = text_utf8_sequence_size(text)) > 0) {
             buffer_add(out, text.data, size);
         } else {
             size = 1;

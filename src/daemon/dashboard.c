@@ -3,11 +3,13 @@
 #include <string.h>
 
 #include "auth/permissions.h"
+#include "daemon/byte_escapes.h"
 #include "daemon/http_internal.h"
 #include "lua/embed.h"
 #include "lua/json.h"
 #include "wire/reader.h"
 #include "wire/view.h"
+#include "wire/writer.h"
 
 /* Generated from the directory dashboard. */
 extern const struct embedded_file dashboard_files[];
@@ -86,6 +88,18 @@ static const char *find_permitted_method(const char *method, struct bytes params
     return NULL;
 }
 
+static enum err decode_params(const char *json, struct buffer *params, struct errmsg *errmsg)
+{
+    if (json[0] != '[') {
+        return err_format(errmsg, ERR_INVALID, "params must be a JSON array");
+    }
+    struct buffer escaped = {0};
+    enum err e = json_to_msgpack(bytes_of_string(json), &escaped, errmsg);
+    e = e != ERR_OK ? e : byte_escapes_decode(buffer_bytes(&escaped), params);
+    buffer_close(&escaped);
+    return e;
+}
+
 const char *dashboard_parse_read(struct http_call *call, const struct http_request *request,
                                  struct buffer *params)
 {
@@ -97,9 +111,8 @@ const char *dashboard_parse_read(struct http_call *call, const struct http_reque
         http_fail(call, 400, ERR_INVALID, "the parameters method and params are required");
         return NULL;
     }
-    if (json[0] != '[' || json_to_msgpack(bytes_of_string(json), params, &errmsg) != ERR_OK) {
-        http_fail(call, 400, ERR_INVALID,
-                  json[0] != '[' ? "params must be a JSON array" : errmsg.text);
+    if (decode_params(json, params, &errmsg) != ERR_OK) {
+        http_fail(call, 400, ERR_INVALID, errmsg.text);
         return NULL;
     }
     const char *method = find_permitted_method(name, buffer_bytes(params));
@@ -108,4 +121,17 @@ const char *dashboard_parse_read(struct http_call *call, const struct http_reque
                   "the dashboard cannot make this request; use the command line or the HTTP API");
     }
     return method;
+}
+
+enum err dashboard_encode_result(struct bytes result, struct buffer *json, struct errmsg *errmsg)
+{
+    const struct json_style style = {.lenient = true};
+    struct buffer escaped = {0};
+    enum err e = byte_escapes_encode(result, &escaped);
+    if (escaped.size == 0) {
+        write_nil(&escaped);
+    }
+    e = e != ERR_OK ? e : json_from_msgpack(buffer_bytes(&escaped), &style, json, errmsg);
+    buffer_close(&escaped);
+    return e;
 }

@@ -90,15 +90,21 @@ static void send_value(void *ctx, const struct node_reply *encoded)
     }
 }
 
-void daemon_http_value(struct http_call *call, struct bytes value)
+static void send_converted(struct http_call *call, struct bytes value,
+                           enum err (*convert)(struct bytes, struct buffer *, struct errmsg *))
 {
     const struct daemon_http *h = http_context(call);
     const struct conversion conversion = {.user = http_user(call),
                                           .input = value,
-                                          .convert = encode_value,
+                                          .convert = convert,
                                           .done = send_value,
                                           .ctx = call};
     converter_run(h->converter, &conversion);
+}
+
+void daemon_http_value(struct http_call *call, struct bytes value)
+{
+    send_converted(call, value, encode_value);
 }
 
 bool daemon_http_takes_reply(void *ctx)
@@ -250,13 +256,22 @@ static void get_dashboard_file(struct daemon_http *h, struct http_call *call,
     dashboard_send_file(call, request->path);
 }
 
+static void send_dashboard_data(void *ctx, const struct node_reply *reply)
+{
+    if (reply->err == ERR_OK) {
+        send_converted(ctx, reply->result, dashboard_encode_result);
+    } else {
+        daemon_http_reply(ctx, reply);
+    }
+}
+
 static void get_dashboard_data(struct daemon_http *h, struct http_call *call,
                                const struct http_request *request)
 {
     struct buffer params = {0};
     const char *method = dashboard_parse_read(call, request, &params);
     if (method != NULL) {
-        daemon_http_call_node(h, call, method, &params, daemon_http_reply);
+        daemon_http_call_node(h, call, method, &params, send_dashboard_data);
     }
     buffer_close(&params);
 }

@@ -13,7 +13,7 @@ import urllib.parse
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
-from secured import TIMEOUT, secured_cluster, users  # noqa: E402
+from secured import TIMEOUT, request, secured_cluster, users  # noqa: E402
 from ui_command import serve_ui  # noqa: E402
 
 CROSS_SITE = [{"Sec-Fetch-Site": "cross-site"}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "http://127.0.0.1:1"},
@@ -68,9 +68,9 @@ class Ui(unittest.TestCase):
         self.start(self.owner)
         secret = self.log_in()
         self.assertEqual(self.read(secret, "query", "kv", "get", {"key": "a"}), 200)
-        for request in (("propose", "kv", "set", {"key": "a", "value": 1}), ("transfer",), ("reload",),
-                        ("log_level", "n1", "off"), ("snapshot_read",), ("query", "mk.users", "list")):
-            self.assertEqual(self.read(secret, *request), 403, request)
+        for call in (("propose", "kv", "set", {"key": "a", "value": 1}), ("transfer",), ("reload",),
+                     ("log_level", "n1", "off"), ("snapshot_read",), ("query", "mk.users", "list")):
+            self.assertEqual(self.read(secret, *call), 403, call)
         self.assertEqual([self.send(method, "/kv/a", secret)[0] for method in ("PUT", "GET")], [405, 404])
         for query in "", "method=status", "method=status&params={}", "method=status&params=[":
             self.assertEqual(self.send("GET", "/dashboard/api?" + query, secret)[0], 400, query)
@@ -82,6 +82,21 @@ class Ui(unittest.TestCase):
         self.assertEqual(self.read(secret, "app_logs", "n1"), 403)
         users(self.node, "remove", "viewer")
         self.assertEqual(self.read(secret, "status"), 403)
+
+    def test_binary_keys_can_be_listed_and_read(self):
+        keys = [b"bin/" + name for name in ("é\U0010fe80".encode(), "\U0010ffff".encode(), b"\x80", b"\xc3", b"\xff")]
+        for key in keys:
+            self.assertEqual(moonkeeper("kv", "put", key, key.hex(), env=self.owner).returncode, 0)
+        self.start(self.owner)
+        secret = self.log_in()
+        listing = ["kv", "list", {"prefix": "bin/", "keys_only": True}]
+        names = [item["key"] for item in self.call(secret, "query", *listing)[1]["items"]]
+        self.assertEqual([self.call(secret, "query", "kv", "get", {"key": name})[1]["value"] for name in names],
+                         [key.hex() for key in sorted(keys)])
+        self.assertIn("bin/é\U0010fe80", names)
+        path = "/dashboard/api?" + urllib.parse.urlencode({"method": "query", "params": json.dumps(listing)})
+        direct = request(self.node, "GET", path, token=users(self.node, "add", "lister", "--admin"))[1]
+        self.assertEqual([item["key"] for item in json.loads(direct)["items"]], names)
 
     def test_only_the_first_read_of_a_refresh_fails_over(self):
         cluster = self.enterContext(Cluster(BINARY, n=2))

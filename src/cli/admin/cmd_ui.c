@@ -16,7 +16,6 @@
 #include "daemon/access.h"
 #include "daemon/dashboard.h"
 #include "daemon/http.h"
-#include "lua/json.h"
 #include "os/system_entropy.h"
 #include "wire/http_origin.h"
 #include "wire/view.h"
@@ -146,9 +145,7 @@ static void relay_read(struct ui *ui, struct http_call *call, const struct http_
                          ? select_endpoint(ui, &result, &errmsg)
                          : call_endpoint(ui->cli, ui->current, method, buffer_bytes(&params),
                                          &result, &errmsg);
-        e = e != ERR_OK ? e
-                        : json_from_msgpack(buffer_bytes(&result),
-                                            &(struct json_style){.lenient = true}, &json, &errmsg);
+        e = e != ERR_OK ? e : dashboard_encode_result(buffer_bytes(&result), &json, &errmsg);
         if (e == ERR_OK) {
             send_json(call, &json);
         } else {

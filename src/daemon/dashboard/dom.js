@@ -4,12 +4,22 @@ const SVG = "http://www.w3.org/2000/svg";
 // Control characters other than tab and newline, and characters that reorder or hide text.
 const INVISIBLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]/g;
 
+// The server represents a byte that is not UTF-8 as U+10FF00 plus its value. See byte_escapes.h.
+const ESCAPED_BYTE = /[\u{10ff80}-\u{10ffff}]/gu;
+
+const escapeByte = (byte) => `\\x${byte.toString(16).padStart(2, "0")}`;
+const showBytes = (text) => text.replace(ESCAPED_BYTE, (c) => escapeByte(c.codePointAt(0) & 0xff));
+
+/** Writes each byte of a character as \xNN. */
+export const escapeBytes = (c) =>
+  (showBytes(c) !== c ? showBytes(c) : Array.from(new TextEncoder().encode(c), escapeByte).join(""));
+
 export const escapeCharacter = (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`;
 
 /** Converts any value to text. Records in the key-value store can have any shape. */
 export function toText(value) {
   const text = typeof value === "object" ? JSON.stringify(value) : String(value);
-  return text.replace(INVISIBLE, escapeCharacter);
+  return showBytes(text).replace(INVISIBLE, escapeCharacter);
 }
 
 const isPresent = (value) => value !== undefined && value !== null && value !== false;

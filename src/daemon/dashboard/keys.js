@@ -8,7 +8,7 @@ import {
 const ENTRIES_SHOWN = 200;
 const REQUESTS_MAX = 10;
 const VALUE_CHARACTERS_MAX = 100000;
-const LAST_CHARACTER = "\u{10ffff}";
+const LAST_SUFFIX = "\u{10ffff}".repeat(32); // bytes with the value 0xff
 
 const nameOf = (text) => mono(text.replace(/[\n\t]/g, escapeCharacter));
 
@@ -25,7 +25,7 @@ async function listDirectory(prefix, start) {
     }
     if (!page.next) return { entries };
     const last = entries.at(-1);
-    after = last.isDirectory ? last.key + LAST_CHARACTER : last.key; // Skips the rest of a directory.
+    after = last.isDirectory ? last.key + LAST_SUFFIX : last.key; // Skips the rest of a directory.
   }
   return { entries, next: after };
 }
@@ -63,7 +63,7 @@ export const keys = {
 };
 
 function describeRecord(record, key) {
-  if (!record.version) return note("The key does not exist, or its name is not valid UTF-8.");
+  if (!record.version) return note("The key does not exist.");
   const text = typeof record.value === "string" ? record.value : JSON.stringify(record.value ?? null, null, 2);
   const operands = key.startsWith("-") ? ["--", key] : [key];
   return [
