@@ -31,7 +31,8 @@ mk.task.spawn(function()
 end)
 """
 HOSTILE_NAMES = ['<img src=x onerror="document.title=1">', "<script>alert(1)<!--", "'; touch x; '$(id)",
-                 "a&b=c#d?%00+", "__proto__", "line\nbreak\x1b", "\u202egpj.exe", "x" * 900]
+                 "a&b=c#d?%00+", "__proto__", "line\nbreak\x1b", "\u202egpj.exe", "x" * 900,
+                 "\t'; touch x #", "\\'; touch x #", "\udcff\udcfe"]  # The last name is not UTF-8.
 
 
 @unittest.skipUnless(shutil.which("chromium"), "chromium is not installed")
@@ -86,6 +87,11 @@ class Dashboard(unittest.TestCase):
         self.browser.evaluate(f"[...document.querySelectorAll({json.dumps(selector)})]"
                               f".find((element) => element.textContent === {json.dumps(text)}).focus()")
         self.browser.press_enter()
+
+    def run_in_shell(self, shell, command):
+        """Returns the arguments that a suggested command passes to moonkeeper."""
+        return subprocess.run([shell, "-c", 'moonkeeper() { printf "%s|" "$@"; }; ' + command], capture_output=True,
+                              cwd=self.cluster.directory, env={"PATH": os.defpath}).stdout
 
     def assert_fits_a_phone(self):
         self.browser.emulate(360, 740)
@@ -179,12 +185,17 @@ class Dashboard(unittest.TestCase):
         records = {"cron/jobs/odd": odd, "cron/jobs/number": 5, "worker/workers/odd": odd, "tasks/task/01": odd}
         records.update({f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)})
         records.update({f"many/{i:03}": i for i in range(250)})
-        records["large"] = 2**63 - 1
+        records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
         for key, value in records.items():
-            client.call("propose", "kv", "set", {"key": key, "value": value})
+            client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value})
 
         self.visit("work")
         self.expect("Tasks", "toString")
+        self.expect("Locks", re.escape(r"\xff holder"))
+        self.visit("job", name="--endpoints=attacker")
+        self.expect("Runs", "moonkeeper cron run -- '--endpoints=attacker'")
+        self.visit("key", key="zero\0byte")
+        self.expect("Value", "^Value hidden$")  # A command would refer to the key "zero".
         self.visit("keys")
         self.expect("Contents", "many/ directory .*x/ directory")
         self.visit("key", key="large")
@@ -200,15 +211,14 @@ class Dashboard(unittest.TestCase):
         self.assertEqual(self.browser.evaluate("document.querySelectorAll('main :is(img, script)').length"), 0)
         links = self.browser.evaluate("[...document.querySelectorAll('td a')].map((a) => a.href)")
         self.assertEqual(len(links), len(HOSTILE_NAMES))
-        for link, name in zip(links, sorted(HOSTILE_NAMES)):
+        for link, name in zip(links, sorted(HOSTILE_NAMES, key=os.fsencode)):
             self.browser.open(link)
             self.expect("Value", re.escape(records["x/" + name]))
             self.assert_fits_a_phone()
             command = self.browser.evaluate("document.querySelector('.command code').textContent")
-            shell = subprocess.run(["bash", "-c", 'moonkeeper() { printf "%s|" "$@"; }; ' + command], text=True,
-                                   capture_output=True, cwd=self.cluster.directory,
-                                   env={"LC_ALL": "C.UTF-8", "PATH": os.defpath}, encoding="utf-8")
-            self.assertEqual(shell.stdout, f"kv|get|x/{name}|")
+            self.assertEqual(self.run_in_shell("bash", command), os.fsencode(f"kv|get|x/{name}|"))
+            self.run_in_shell("sh", command)  # It may not understand the quoting, but must not run the name.
+            self.assertFalse(os.path.exists(os.path.join(self.cluster.directory, "x")), command)
 
     def test_a_node_serves_the_dashboard(self):
         node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)

@@ -4,7 +4,7 @@ import { h, toText } from "./dom.js";
 import { eventTable } from "./events.js";
 import {
   badge, block, command, details, formatBytes, formatTime, heading, link, mono, muted, note,
-  nowrap, panel, table, time, unlessFailed,
+  nowrap, operands, panel, table, time, unlessFailed,
 } from "./widgets.js";
 
 const LOG_LINES = 100;
@@ -74,9 +74,10 @@ function versionPanel(history, name) {
     mono(version.hash), time(version.wall_ms), version.user,
     version.failure ? details(version.failure.split("\n")[0], version.failure) : mono(version.origin),
   ];
+  const canRollBack = history.current?.previous || history.rollout;
   return panel("Versions", unlessFailed(history, ({ versions }) =>
     table("Version|State|Hash|Deployed|By|Source or failure", versions.map(toRow).reverse())), {
-    commands: [(history.current?.previous || history.rollout) && command("Roll back", "apps", "rollback", name)],
+    commands: [canRollBack && command("Roll back", "apps", "rollback", ...operands(name))],
   });
 }
 
@@ -133,13 +134,13 @@ export const app = {
     heading(link("Apps", "apps"), name),
     panel("Nodes", table("Node|State|Version|Hash|Source|>Tasks|>Memory|>Errors",
       cluster.nodes.map((node) => instanceRow(node, name, cluster))),
-    { commands: [command("Inspect tasks", "apps", "tasks", name)] }),
+    { commands: [command("Inspect tasks", "apps", "tasks", ...operands(name))] }),
     errorPanel(lines, name, cluster),
     versionPanel(history, name),
     panel("Hooks", unlessFailed(hooks, hookTable)),
     panel("Events", unlessFailed(events, (all) => eventTable(all.slice(-EVENTS_SHOWN))),
       { aside: link("All events", "events", { app: name }) }),
     panel("Log", unlessFailed(lines, logView),
-      { aside: muted("newest first"), commands: [command("Follow", "apps", "logs", name, "-f")] }),
+      { aside: muted("newest first"), commands: [command("Follow", "apps", "logs", "-f", ...operands(name))] }),
   ],
 };

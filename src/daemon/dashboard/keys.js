@@ -2,7 +2,7 @@
 import { attempt, list, query } from "./api.js";
 import { escapeCharacter } from "./dom.js";
 import {
-  block, command, form, heading, link, mono, muted, note, panel, table, tiles, unlessFailed,
+  block, command, form, heading, link, mono, muted, note, operands, panel, table, tiles, unlessFailed,
 } from "./widgets.js";
 
 const ENTRIES_SHOWN = 200;
@@ -65,13 +65,15 @@ export const keys = {
 function describeRecord(record, key) {
   if (!record.version) return note("The key does not exist.");
   const text = typeof record.value === "string" ? record.value : JSON.stringify(record.value ?? null, null, 2);
-  const operands = key.startsWith("-") ? ["--", key] : [key];
   return [
     tiles(["Version", record.version], ["Created at index", record.created], ["Changes", record.changes],
       ["Lease", record.lease]),
     panel("Value", block(text.slice(0, VALUE_CHARACTERS_MAX)), {
       aside: text.length > VALUE_CHARACTERS_MAX && muted(`first ${VALUE_CHARACTERS_MAX} characters`),
-      commands: [command("Read", "kv", "get", ...operands), command("Change", "kv", "put", ...operands, "VALUE")],
+      commands: [
+        command("Read", "kv", "get", ...operands(key)),
+        command("Change", "kv", "put", ...operands(key, "VALUE")),
+      ],
     }),
   ];
 }

@@ -1,6 +1,6 @@
 // Formatting and the components that several views share.
 import { failed } from "./api.js";
-import { escapeCharacter, h, toText } from "./dom.js";
+import { escapeBytes, h, toText } from "./dom.js";
 
 export const NONE = "–";
 
@@ -39,12 +39,18 @@ export function formatTime(ms) {
   return date.toDateString() === new Date().toDateString() ? time : `${day} ${time}`;
 }
 
-/** Quotes a word for bash and zsh, so that a copied command cannot be subverted by a name. */
+/**
+ * Quotes a word for bash and zsh, so that a copied command cannot be subverted by a name. Other
+ * shells disagree about backslashes before a quote, so the quoted text never contains that sequence.
+ */
 export function quote(word) {
   if (/^[\w@%+:,./-]+$/.test(word)) return word;
-  if (toText(word) === word && !/[\n\t]/.test(word)) return `'${word.replaceAll("'", "'\\''")}'`;
-  return `$'${word.replace(/[\\']/g, "\\$&").replace(/[\n\t]/g, escapeCharacter)}'`;
+  if (toText(word) === word && !/[\n\t\\]/.test(word)) return `'${word.replaceAll("'", "'\\''")}'`;
+  return `$'${word.replace(/[^ -~]|['\\!]/gu, escapeBytes)}'`;
 }
+
+/** Returns the last arguments of a command. A name that starts with "-" must not become an option. */
+export const operands = (...words) => (words.some((word) => word.startsWith("-")) ? ["--", ...words] : words);
 
 // ---- components ----------------------------------------------------------------------------------
 
@@ -68,8 +74,9 @@ export const heading = (...parts) =>
 
 /** Shows the CLI command for an action. `words` are its arguments, which this function quotes. */
 export function command(label, ...words) {
+  if (words.some((word) => word.includes("\0"))) return null; // A shell would shorten the name.
   return h("div", { class: "command" }, muted(label),
-    h("code", {}, ["moonkeeper", ...words.map((word) => quote(String(word)))].join(" ")),
+    h("code", {}, ["moonkeeper", ...words.map(quote)].join(" ")),
     navigator.clipboard &&
       h("button", { type: "button", "data-copy": "", "aria-label": `Copy: ${label}` }, "Copy"));
 }

@@ -4,7 +4,7 @@ import { attempt, list, listLast, query } from "./api.js";
 import { h, svg, toText } from "./dom.js";
 import {
   badge, block, command, details, form, formatBytes, formatDuration, formatTime, heading, keyed, link, mono,
-  muted, note, nowrap, panel, quote, table, tiles, time, toneOf, unlessFailed,
+  muted, note, nowrap, operands, panel, quote, table, tiles, time, toneOf, unlessFailed,
 } from "./widgets.js";
 
 const TASKS_SHOWN = 25;
@@ -81,7 +81,9 @@ function taskPanel(result, params) {
   return panel("Tasks", recordTable(result, "ID|Task|State|Node|Ended|Result|>Attempt",
     (items) => items.map(toRow), "There are no tasks."), {
     aside: result.total > TASKS_SHOWN && muted(`latest ${TASKS_SHOWN} of ${result.total}`),
-    commands: [open && command("Cancel a task", "tasks", "cancel", idOf(open), ...prefixFlag(params, "tasks"))],
+    commands: [
+      open && command("Cancel a task", "tasks", "cancel", ...prefixFlag(params, "tasks"), ...operands(idOf(open))),
+    ],
   });
 }
 
@@ -195,7 +197,7 @@ export const job = {
     heading(link("Work", "work", { cron: params.cron }), params.name),
     unlessFailed(item, jobSummary),
     panel("Runs", unlessFailed(runs, runList), {
-      aside: command("Run now", "cron", "run", params.name, ...prefixFlag(params, "cron")),
+      aside: command("Run now", "cron", "run", ...prefixFlag(params, "cron"), ...operands(params.name ?? "")),
     }),
   ],
 };
