@@ -137,7 +137,8 @@ class Dashboard(unittest.TestCase):
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
-        for panel, pattern in (("Cron jobs", "report @yearly"), ("Workers", "indexer running n1"),
+        for panel, pattern in (("Cron jobs", r"report @yearly · UTC waiting \w+ \d+ \d\d:\d\d:00"),
+                               ("Workers", "indexer running n1"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):
             self.expect(panel, pattern)

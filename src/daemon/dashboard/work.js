@@ -3,7 +3,7 @@
 import { attempt, list, listLast, query } from "./api.js";
 import { h, svg, toText } from "./dom.js";
 import {
-  badge, block, command, details, form, formatBytes, formatDuration, formatTime, heading, keyed, link, mono,
+  badge, command, details, form, formatBytes, formatDuration, formatTime, heading, keyed, link, mono,
   muted, note, nowrap, operands, panel, quote, table, tiles, time, toneOf, unlessFailed,
 } from "./widgets.js";
 
@@ -47,11 +47,11 @@ function jobPanel(result, params) {
     return [
       link(name, "job", { name, cron: params.cron }), nowrap(mono(job.schedule), " · ", muted(job.tz)),
       [badge(stateOfJob(job)), " ", job.running?.node],
-      job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
+      time(job.next_ms), job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
       time(job.succeeded_ms), formatDuration(job.duration_ms), job.counts?.ok ?? 0, countFailures(job),
     ];
   };
-  const columns = "Job|Schedule|State|Last run|Last success|>Duration|>Succeeded|>Failed";
+  const columns = "Job|Schedule|State|Next run|Last run|Last success|>Duration|>Succeeded|>Failed";
   return panel("Cron jobs", recordTable(result, columns, (items) => items.map(toRow), "There are no cron jobs."));
 }
 
@@ -177,14 +177,11 @@ function runList({ items }) {
 function jobSummary(item) {
   if (!item.version) return note("There is no such job.");
   const job = fieldsOf(item);
-  return [
-    tiles(
-      ["State", stateOfJob(job), job.running?.node],
-      ["Schedule", job.schedule, job.tz],
-      ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
-      ["Succeeded", job.counts?.ok ?? 0, `${countFailures(job)} failed`]),
-    panel("Command", block(commandLine(job.argv))),
-  ];
+  return tiles(
+    ["State", stateOfJob(job), job.running?.node],
+    ["Next run", formatTime(job.next_ms), [job.schedule, " · ", job.tz]],
+    ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
+    ["Succeeded", job.counts?.ok ?? 0, `${countFailures(job)} failed`]);
 }
 
 export const job = {
