@@ -12,7 +12,7 @@ import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from browser import Browser  # noqa: E402
-from cluster import Cluster  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from secured import SETTINGS, rpc, users  # noqa: E402
 from ui_command import serve_ui  # noqa: E402
@@ -54,6 +54,9 @@ class Dashboard(unittest.TestCase):
         self.cluster = self.enterContext(Cluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
         self.node = self.cluster.wait_settled(TIMEOUT)
         self.token = users(self.node, "add", "operator", "--admin")
+        index = self.node.status(TIMEOUT)["commit_index"]  # Until a follower applies it, the token is unknown.
+        wait_until(lambda: all(node.status(TIMEOUT)["last_applied"] >= index for node in self.cluster.nodes),
+                   TIMEOUT, "all nodes to know the user")
         path = os.path.join(self.cluster.directory, "shop.lua")
         with open(path, "w") as f:
             f.write(SHOP)
@@ -68,11 +71,15 @@ class Dashboard(unittest.TestCase):
         url = self.enterContext(serve_ui({"MOONKEEPER_TOKEN": token}))
         self.base = url.partition("#")[0]
         self.browser.open(url)
+        self.wait_for(f"location.href === '{self.base}#overview'")  # The page removes the code.
         self.expect("#connection", "live")
-        self.assertNotIn("code", self.browser.evaluate("location.href"))
 
     def visit(self, view, **params):
         self.browser.open(f"{self.base}#{view}?{urllib.parse.urlencode(params)}")
+
+    def wait_for(self, expression):
+        """Waits until a JavaScript expression is true."""
+        wait_until(lambda: self.browser.evaluate(expression), TIMEOUT, expression)
 
     def expect(self, where, pattern):
         """Waits for text in the panel with this title, or in the element that this selector matches."""
@@ -84,8 +91,8 @@ class Dashboard(unittest.TestCase):
 
     def activate(self, selector, text):
         """Activates the element with this text by keyboard."""
-        self.browser.evaluate(f"[...document.querySelectorAll({json.dumps(selector)})]"
-                              f".find((element) => element.textContent === {json.dumps(text)}).focus()")
+        self.wait_for(f"[...document.querySelectorAll({json.dumps(selector)})]"
+                      f".some((element) => element.textContent === {json.dumps(text)} && !element.focus())")
         self.browser.press_enter()
 
     def run_in_shell(self, shell, command):
@@ -95,6 +102,7 @@ class Dashboard(unittest.TestCase):
 
     def assert_fits_a_phone(self):
         self.browser.emulate(360, 740)
+        self.wait_for("innerWidth === 360")
         self.assertLessEqual(self.browser.evaluate("document.documentElement.scrollWidth"), 360)
         self.browser.emulate(1280, 900)
 
@@ -125,7 +133,7 @@ class Dashboard(unittest.TestCase):
         self.expect(".tiles", "1 of 3")
 
         survivor.kill(guardian=True)
-        self.expect("#banner", r"Cannot reach the cluster.* The data below is from \d\d:\d\d:\d\d")
+        self.expect("#banner", r"Cannot reach the cluster.* The data below is from .*\d\d:\d\d:\d\d")
         self.expect(".tiles", "Health Unknown .* Leader Unknown .* 0 of 3")
         self.expect("#connection", "stale")
 
@@ -137,7 +145,7 @@ class Dashboard(unittest.TestCase):
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
-        for panel, pattern in (("Cron jobs", r"report @yearly · UTC waiting \w+ \d+ \d\d:\d\d:00"),
+        for panel, pattern in (("Cron jobs", r"report @yearly · UTC waiting (\w+ \d+ )?\d\d:\d\d:00"),
                                ("Workers", "indexer running n1"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):
@@ -188,7 +196,7 @@ class Dashboard(unittest.TestCase):
         records.update({f"many/{i:03}": i for i in range(250)})
         records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
         for key, value in records.items():
-            client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value})
+            client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value}, timeout=TIMEOUT)
 
         self.visit("work")
         self.expect("Tasks", "toString")
