@@ -11,7 +11,7 @@ import unittest
 import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import Cluster, reserve_port, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from secured import TIMEOUT, request, secured_cluster, users  # noqa: E402
 from ui_command import serve_ui  # noqa: E402
@@ -110,6 +110,10 @@ class Ui(unittest.TestCase):
             self.assertIn(self.read(secret, "status", first.name), (503, 504))
             self.assertEqual(self.read(secret, "query", "kv", "get", {"key": "a"}, {"read": "local"}), 200)
             self.assertEqual(select.select([silent], [], [], 0)[0], [])
+
+    def test_a_responding_node_is_selected_before_the_url_is_printed(self):
+        self.start({"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{reserve_port()},{self.node.address()}"})
+        self.assertEqual(self.read(self.log_in(), "query", "kv", "get", {"key": "a"}), 200)
 
     def test_a_node_without_quorum_is_replaced_by_a_ready_one(self):
         isolated = Cluster(BINARY, n=2)

@@ -180,16 +180,15 @@ static void stop_loop(void *ctx)
     loop_stop(ctx);
 }
 
-static int serve(const struct cli *cli, uint16_t port)
+static int serve(struct ui *ui, uint16_t port)
 {
     enum { CONNECTIONS_MAX = 256, BODY_BYTES_MAX = 1024 };
-    struct ui ui = {.cli = cli};
-    make_secret(ui.code);
-    make_secret(ui.session);
+    make_secret(ui->code);
+    make_secret(ui->session);
     const struct http_server_options options = {.listen = {.host = "127.0.0.1", .port = port},
                                                 .connections_max = CONNECTIONS_MAX,
                                                 .body_bytes_max = BODY_BYTES_MAX};
-    const struct http_server_callbacks callbacks = {.ctx = &ui, .on_request = on_request};
+    const struct http_server_callbacks callbacks = {.ctx = ui, .on_request = on_request};
     struct loop *loop = loop_new();
     struct http_server *server = NULL;
     struct errmsg errmsg = {""};
@@ -200,13 +199,13 @@ static int serve(const struct cli *cli, uint16_t port)
         loop_on_signal(loop, SIGTERM, stop_loop, loop);
         fputs("Open this one-time URL in a browser. Press Ctrl-C to stop.\n", stderr);
         printf("http://127.0.0.1:%u/#login?code=%s\n", (unsigned)http_server_address(server)->port,
-               ui.code);
+               ui->code);
         fflush(stdout);
         loop_run(loop);
     }
     http_server_close(server);
     loop_free(loop);
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, "another --port");
+    return e == ERR_OK ? EXIT_OK : cli_fail(ui->cli, e, errmsg.text, "another --port");
 }
 
 int cmd_ui(struct cli *cli, int argc, char **argv)
@@ -232,8 +231,14 @@ int cmd_ui(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "invalid --port \"%s\": must be a number up to 65535",
                                port_text);
     }
-    struct buffer status = {0}; /* Reports wrong endpoints or credentials in the terminal. */
-    exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
+    struct ui ui = {.cli = cli};
+    struct buffer status = {0};
+    struct errmsg ignored = {""};
+    exit_code = client_check_endpoints(cli);
+    if (exit_code == EXIT_OK && select_endpoint(&ui, &status, &ignored) != ERR_OK) {
+        /* Retries a transient error, and reports wrong endpoints or credentials in the terminal. */
+        exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
+    }
     buffer_close(&status);
-    return exit_code != EXIT_OK ? exit_code : serve(cli, (uint16_t)port);
+    return exit_code != EXIT_OK ? exit_code : serve(&ui, (uint16_t)port);
 }
