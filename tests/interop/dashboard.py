@@ -111,6 +111,8 @@ class Dashboard(unittest.TestCase):
         self.expect(".tiles", r"(Healthy|Warning) .* Leader n\d .* 3 of 3")  # A loaded host causes warnings.
         self.expect("Nodes", r"moonkeeper transfer n\d")
         self.expect("#banner", "^$")
+        self.visit("work")
+        self.expect("Workers", "indexer running")
 
         old = self.cluster.wait_settled(TIMEOUT)
         old.kill()
@@ -128,7 +130,8 @@ class Dashboard(unittest.TestCase):
         self.expect("Nodes", "n1 unreachable")
         self.assert_fits_a_phone()
         self.visit("work")
-        self.expect("Cron jobs", "report @yearly")
+        self.expect("Cron jobs", "report .*@yearly")
+        self.expect("Workers", "indexer (unconfirmed|stopped|restarting)")
         self.visit("overview")
         self.expect(".tiles", "1 of 3")
 
@@ -233,9 +236,24 @@ class Dashboard(unittest.TestCase):
         node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)
         self.browser.open(f"http://127.0.0.1:{node.http}/")
         self.expect(".tiles", "Leader n1 .* 1 of 1")
+        self.browser.evaluate("""window.send = fetch;  // Only one request of each refresh fails.
+            fetch = (url, options) => (url.includes("events") ? Promise.reject() : send(url, options))""")
+        self.expect("#connection", "stale")
+        self.browser.evaluate("fetch = send")
+        self.expect("#connection", "live")
         node.kill(guardian=True)
         self.expect("#banner", "Cannot reach the cluster")
         self.expect(".tiles", "Leader Unknown")
+
+    def test_a_delayed_refresh_is_not_shown_as_live(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)
+        self.browser.open(f"http://127.0.0.1:{node.http}/")
+        self.expect("#connection", "live")
+        self.browser.evaluate("""fetch = () => new Promise(() => {  // Hangs, and stops the clock 2 s later.
+            const stoppedMs = Date.now() + 2000;
+            Date.now = () => stoppedMs;
+        })""")
+        self.expect("#connection", r"\d s old|stale")
 
 
 if __name__ == "__main__":

@@ -49,9 +49,9 @@ export function call(method, ...params) {
   return send(`api?${query}`, "GET", localStorage.getItem(SESSION_ITEM));
 }
 
-/** Resolves to the ApiError instead of rejecting, so that one panel can fail on its own. */
+/** Resolves to an error that the server reports instead of rejecting, so that one panel can fail. */
 export function attempt(promise) {
-  return promise.catch((error) => (error instanceof ApiError ? error : Promise.reject(error)));
+  return promise.catch((error) => (failed(error) && error.code !== "offline" ? error : Promise.reject(error)));
 }
 
 export const failed = (result) => result instanceof ApiError;

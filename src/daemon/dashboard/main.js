@@ -12,6 +12,7 @@ import { badge, formatTime, hrefOf, muted, note } from "./widgets.js";
 import { job, work } from "./work.js";
 
 const REFRESH_MS = 2000;
+const DELAYED_MS = 3500; // After this time, the header shows the age of the data instead of "live".
 const STALE_MS = 7000; // Data is stale after this time even if no request has failed yet.
 const VIEWS = new Map(Object.entries({ overview, work, job, apps, app, keys, key, events }));
 const TABS = ["Overview", "Work", "Apps", "Keys", "Events"];
@@ -41,6 +42,12 @@ function describeBanner() {
   return null;
 }
 
+function freshnessBadge() {
+  const ageMs = Date.now() - updatedMs;
+  if (isStale()) return badge("stale", "bad");
+  return ageMs > DELAYED_MS ? badge(`${Math.floor(ageMs / 1000)} s old`, "warn") : badge("live", "good");
+}
+
 function renderFrame() {
   const banner = describeBanner();
   document.title = [route.view.tab, cluster?.contacted.cluster, "moonkeeper"].filter(Boolean).join(" · ");
@@ -50,7 +57,7 @@ function renderFrame() {
     h("a", { href: hrefOf(tab.toLowerCase()), "aria-current": tab === route.view.tab && "page" }, tab)));
   patch(element("connection"), cluster && [
     muted(`${cluster.contacted.cluster} via ${cluster.contacted.id}`),
-    isStale() ? badge("stale", "bad") : badge("live", "good"),
+    freshnessBadge(),
   ]);
 }
 
@@ -114,5 +121,5 @@ document.addEventListener("click", async ({ target }) => {
 });
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 addEventListener("hashchange", navigate);
-setInterval(() => route && isStale() && render(), 1000);
+setInterval(() => route && (isStale() ? render() : renderFrame()), 500);
 navigate();

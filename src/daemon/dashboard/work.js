@@ -34,19 +34,26 @@ function recordTable(result, columns, toRows, empty) {
   ]);
 }
 
-function stateOfJob(job) {
-  return job.removed ? "removed" : job.running ? "running" : job.queued ? "queued" : "waiting";
+// A node that has failed or has no leader cannot record that its work has stopped.
+function confirmState(state, node, { leader, statuses }) {
+  const isConfirmed = leader && statuses.some((status) => status.id === node && status.ready);
+  return state === "running" && !isConfirmed ? "unconfirmed" : state;
+}
+
+function stateOfJob(job, cluster) {
+  const state = job.removed ? "removed" : job.running ? "running" : job.queued ? "queued" : "waiting";
+  return confirmState(state, job.running?.node, cluster);
 }
 
 // ---- the list of all work ------------------------------------------------------------------------
 
-function jobPanel(result, params) {
+function jobPanel(result, cluster, params) {
   const start = `${prefixOf(params, "cron")}/jobs/`.length;
   const toRow = (item) => {
     const [name, job] = [item.key.slice(start), fieldsOf(item)];
     return [
       link(name, "job", { name, cron: params.cron }), nowrap(mono(job.schedule), " · ", muted(job.tz)),
-      [badge(stateOfJob(job)), " ", job.running?.node],
+      [badge(stateOfJob(job, cluster)), " ", job.running?.node],
       time(job.next_ms), job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
       time(job.succeeded_ms), formatDuration(job.duration_ms), job.counts?.ok ?? 0, countFailures(job),
     ];
@@ -55,12 +62,13 @@ function jobPanel(result, params) {
   return panel("Cron jobs", recordTable(result, columns, (items) => items.map(toRow), "There are no cron jobs."));
 }
 
-function workerPanel(result, params) {
+function workerPanel(result, cluster, params) {
   const start = `${prefixOf(params, "worker")}/workers/`.length;
   const toRow = (item) => {
     const worker = fieldsOf(item);
+    const state = worker.state === "waiting" ? "restarting" : confirmState(worker.state, worker.node, cluster);
     return [
-      item.key.slice(start), badge(worker.state === "waiting" ? "restarting" : worker.state), worker.node,
+      item.key.slice(start), badge(state), worker.node,
       time(worker.at_ms), describeResult(worker), worker.pid, worker.exits_total,
     ];
   };
@@ -68,12 +76,13 @@ function workerPanel(result, params) {
     (items) => items.map(toRow), "There are no workers."));
 }
 
-function taskPanel(result, params) {
+function taskPanel(result, cluster, params) {
   const idOf = (item) => item.key.replace(/^.*\/0*(?=.)/s, "");
   const toRow = (item) => {
     const task = fieldsOf(item);
     return keyed(item.key, [
-      mono(idOf(item)), task.kind ?? mono(commandLine(task.argv)), badge(task.state), task.node,
+      mono(idOf(item)), task.kind ?? mono(commandLine(task.argv)),
+      badge(confirmState(task.state, task.node, cluster)), task.node,
       time(task.ended_ms), describeResult(task), task.attempt,
     ]);
   };
@@ -135,9 +144,9 @@ export const work = {
   ].map(attempt)),
   render: ([jobs, workers, tasks, locks], cluster, params) => [
     heading("Work"),
-    jobPanel(jobs, params),
-    workerPanel(workers, params),
-    taskPanel(tasks, params),
+    jobPanel(jobs, cluster, params),
+    workerPanel(workers, cluster, params),
+    taskPanel(tasks, cluster, params),
     singletonPanel(cluster),
     panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows, "No locks are held.")),
     subscriptionPanel(cluster),
@@ -174,11 +183,11 @@ function runList({ items }) {
   ];
 }
 
-function jobSummary(item) {
+function jobSummary(item, cluster) {
   if (!item.version) return note("There is no such job.");
   const job = fieldsOf(item);
   return tiles(
-    ["State", stateOfJob(job), job.running?.node],
+    ["State", stateOfJob(job, cluster), job.running?.node],
     ["Next run", formatTime(job.next_ms), [job.schedule, " · ", job.tz]],
     ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
     ["Succeeded", job.counts?.ok ?? 0, `${countFailures(job)} failed`]);
@@ -190,9 +199,9 @@ export const job = {
     query("kv", "get", { key: `${prefixOf(params, "cron")}/jobs/${params.name}` }),
     listLast(`${prefixOf(params, "cron")}/runs/${params.name}/`, RUNS_SHOWN),
   ].map(attempt)),
-  render: ([item, runs], _, params) => [
+  render: ([item, runs], cluster, params) => [
     heading(link("Work", "work", { cron: params.cron }), params.name),
-    unlessFailed(item, jobSummary),
+    unlessFailed(item, () => jobSummary(item, cluster)),
     panel("Runs", unlessFailed(runs, runList), {
       aside: command("Run now", "cron", "run", ...prefixFlag(params, "cron"), ...operands(params.name ?? "")),
     }),
