@@ -104,6 +104,8 @@ class Dashboard(unittest.TestCase):
         self.browser.emulate(360, 740)
         self.wait_for("innerWidth === 360")
         self.assertLessEqual(self.browser.evaluate("document.documentElement.scrollWidth"), 360)
+        self.assertTrue(self.browser.evaluate(
+            "[...document.querySelectorAll('.prose')].every((text) => text.getBoundingClientRect().right <= 360)"))
         self.browser.emulate(1280, 900)
 
     def test_leader_crash_lost_quorum_and_total_outage(self):
@@ -148,7 +150,7 @@ class Dashboard(unittest.TestCase):
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
-        for panel, pattern in (("Cron jobs", r"report @yearly · UTC waiting (\w+ \d+ )?\d\d:\d\d:00"),
+        for panel, pattern in (("Cron jobs", r"report waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
                                ("Workers", "indexer running n1"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):

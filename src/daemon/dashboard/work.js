@@ -52,13 +52,13 @@ function jobPanel(result, cluster, params) {
   const toRow = (item) => {
     const [name, job] = [item.key.slice(start), fieldsOf(item)];
     return [
-      link(name, "job", { name, cron: params.cron }), nowrap(mono(job.schedule), " · ", muted(job.tz)),
-      [badge(stateOfJob(job, cluster)), " ", job.running?.node],
-      time(job.next_ms), job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
+      link(name, "job", { name, cron: params.cron }), [badge(stateOfJob(job, cluster)), " ", job.running?.node],
+      job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
+      time(job.next_ms), nowrap(mono(job.schedule), " · ", muted(job.tz)),
       time(job.succeeded_ms), formatDuration(job.duration_ms), job.counts?.ok ?? 0, countFailures(job),
     ];
   };
-  const columns = "Job|Schedule|State|Next run|Last run|Last success|>Duration|>Succeeded|>Failed";
+  const columns = "Job|State|Last run|Next run|Schedule|Last success|>Duration|>Succeeded|>Failed";
   return panel("Cron jobs", recordTable(result, columns, (items) => items.map(toRow), "There are no cron jobs."));
 }
 
