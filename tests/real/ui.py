@@ -104,7 +104,7 @@ class Ui(unittest.TestCase):
         cluster.wait_settled(TIMEOUT)
         self.start({"MOONKEEPER_ENDPOINTS": f"{first.address()},{second.address()}"})
         secret = self.log_in()
-        first.kill(guardian=True)
+        first.stop()
         self.assertEqual(self.call(secret, "status")[1]["id"], second.name)
         with socket.create_server(("127.0.0.1", first.client)) as silent:  # A failed host does not reply.
             self.assertIn(self.read(secret, "status", first.name), (503, 504))
