@@ -106,7 +106,8 @@ t.describe("event history", function()
     for id = 1, 3 do c:crash(id, { host = true }) end
     local other = c:node(leader.id % 3 + 1)
     c:restart(other.id)
-    wait_for(c, other, { kind = "node_started", subject = name_of(other), count = 2 })
+    c:run_for(1000)
+    t.eq(#find(other, { kind = "node_started", subject = name_of(other) }), 2)
     t.eq(#find(other, { message = "before" }), 1)
   end)
 
@@ -139,7 +140,8 @@ t.describe("event history", function()
     for _, node in ipairs(c:nodes()) do node:eval 'mk.health.report("key", { cause = "broken" })' end
     c:run_for(2000)
     local events = find(other, { kind = "custom" })
-    t.eq({ #events, events[1].count, events[1].message, events[2].count }, { 2, 5, "attempt 5", 1 })
+    for i, event in ipairs(events) do events[i] = event.count .. " " .. event.message end
+    t.eq(events, { "1 attempt 1", "1 attempt 2", "1 attempt 3", "2 attempt 5", "1 another subject" })
     events = find(other, { code = "app_report" })
     t.eq({ #events, events[1].nodes, events[1].app }, { 1, { "n1", "n2", "n3" }, "eval" })
     t.eq(#events[1].merged_ids, 2)
@@ -158,6 +160,19 @@ t.describe("event history", function()
     t.eq({ events[#events].kind, events[#events].nodes }, { "problem", { name_of(leader) } })
   end)
 
+  t.it("lists two outages of a node separately", function()
+    local c <close>, leader, other = start()
+    c:set_wall(nil, 1800000000000)
+    for outages = 1, 2 do
+      c:crash(other.id, { host = true })
+      c:run_for(10000)
+      local events = find(leader, { source = "health", subject = name_of(other) })
+      t.eq({ #events, events[#events].kind }, { 2 * outages - 1, "problem" })
+      c:restart(other.id)
+      c:run_for(5000)
+    end
+  end)
+
   t.it("limits the rate of an app, so that the events of others are not dropped", function()
     local c <close>, node = start { n = 1 }
     t.ok(node:eval [[mk.history.record("huge", ("x"):rep(9 << 20))
@@ -166,11 +181,11 @@ t.describe("event history", function()
       return true]])
     wait_for(c, node, { kind = "other" })
     t.eq(#wait_for(c, node, { kind = "huge" }).message, 400)
-    t.eq(wait_for(c, node, { kind = "noise" }).count, 199)
+    t.eq(wait_for(c, node, { kind = "noise" }).count, 196)
     t.eq(wait_for(c, node, { kind = "events_dropped" }).count, 1)
     c:run_for(1000)
     node:eval 'mk.history.record("noise", "later")'
-    wait_for(c, node, { message = "later", count = 200 })
+    wait_for(c, node, { message = "later", count = 197 })
   end)
 
   t.it("is bounded, and a noisy app displaces only its own events", function()
@@ -223,15 +238,14 @@ t.describe("event history", function()
     t.match(event.message, "^task [1-9]%d* of kind build failed$")
   end)
 
-  t.it("lists the exits of a worker as one event", function()
+  t.it("lists the exits of a worker", function()
     local workers = { { name = "daemon", argv = { "job" }, give_up_after = 0 } }
     local c <close>, leader, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
     c:program("job", { run_ms = 10, code = 3 })
-    c:run_until(function() return #c:programs "job" >= 3 end, 60000, "two restarts")
-    c:run_for(500)
-    local events = find(other, { kind = "worker_exited", app = "worker", subject = "daemon" })
-    t.eq({ #events, events[1].nodes, events[1].count > 1 }, { 1, { name_of(leader) }, true })
-    t.match(events[1].message, "code 3")
+    local message = "worker daemon: exited with code 3"
+    local event = wait_for(c, other, { kind = "worker_exited", message = message })
+    t.eq({ event.app, event.subject, event.severity, event.nodes },
+      { "worker", "daemon", "error", { name_of(leader) } })
   end)
 
   t.it("lists the reconfiguration and the reload of a local app", function()

@@ -26,7 +26,7 @@ end
 local function print_event(event)
   if cli.output == "json" then return cli.printf("%s", cli.to_json(event)) end
   local repeated = event.count > 1
-    and (" (%d times since %s)"):format(event.count, format_time(event.first_ms))
+    and (" (the latest of %d similar events since %s)"):format(event.count, format_time(event.first_ms))
   local line = ("%s  %-8s  %-18s  %s%s"):format(format_time(event.time_ms), table.concat(event.nodes, ","),
     event.kind, escape(event.message), repeated or "")
   if STYLES[event.severity] then cli.alert(STYLES[event.severity], "%s", line) else cli.printf("%s", line) end

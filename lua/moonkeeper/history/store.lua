@@ -8,6 +8,8 @@ local task = require "moonkeeper.task"
 local FILE, FORMAT = ".mk-history", 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
 local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
+-- The first occurrences of an event keep their own records. All later ones are collapsed into one more.
+local SEPARATE_OCCURRENCES = 3
 -- These delays allow changes to be batched and prevent this work from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
 local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
@@ -128,11 +130,13 @@ end
 
 local function complete_and_add(record)
   local old = not record.id and journal:find_latest(record, is_repetition)
-  if old then
-    record.id, record.count, record.first_ms = old.id, old.count + 1, old.first_ms or old.time_ms
+  local ordinal = old and old.ordinal or 0
+  if ordinal > SEPARATE_OCCURRENCES then
+    record.id, record.ordinal = old.id, ordinal
+    record.count, record.first_ms = old.count + 1, old.first_ms or old.time_ms
   elseif not record.id then
     serial = serial + 1
-    record.id = ("%s/%06d"):format(INCARNATION, serial)
+    record.id, record.ordinal = ("%s/%06d"):format(INCARNATION, serial), ordinal + 1
   end
   return journal:add(record)
 end

@@ -18,7 +18,7 @@ local timeline = {}
 local function to_event(record)
   local event = { nodes = core.array { record.node } }
   for name, value in pairs(record) do event[name] = value end
-  event.node, event.reason = nil, nil
+  event.node, event.ordinal, event.reason = nil, nil, nil
   return event
 end
 
@@ -91,14 +91,21 @@ end
 
 -- ---- other events --------------------------------------------------------------------------------
 
--- Reports are merged only if their counts are equal, so that an old report cannot hide a recurrence.
+-- Returns true if the record is another node's report of the same occurrence.
+local function is_same_occurrence(event, record)
+  for _, node in ipairs(event.nodes) do
+    if node == record.node then return false end
+  end
+  return event.kind == record.kind and event.severity == record.severity and event.count == record.count
+    and record.time_ms - event.time_ms <= SAME_PROBLEM_MS
+end
+
 local function add_other_events(records, events)
-  local problems = {} -- the latest event for each state of each problem
+  local problems = {} -- the latest event for each problem
   for _, record in ipairs(records) do
-    local key = record.source == "health"
-      and table.concat({ record.kind, record.severity, record.code, record.count, record.subject }, " ")
+    local key = record.source == "health" and record.code .. " " .. record.subject
     local same = problems[key]
-    if same and record.time_ms - same.time_ms <= SAME_PROBLEM_MS then
+    if same and is_same_occurrence(same, record) then
       table.insert(same.nodes, record.node)
       table.sort(same.nodes)
       same.merged_ids = same.merged_ids or core.array {}

@@ -1161,7 +1161,8 @@ function mk.health.status() end
 mk.history = {}
 
 --- Adds an event to the cluster's [event history](../conf/README.md#event-history) without waiting.
---- Events with the same kind, subject and severity are collapsed if they recur within 15 minutes.
+--- Events with the same kind, subject and severity are collapsed from the fourth occurrence on if they
+--- recur within 15 minutes.
 --- An app can record 200 events per second on each node; further events are dropped.
 ---@param kind string snake_case name of at most 32 bytes
 ---@param message string only the first line is kept, shortened to 400 bytes

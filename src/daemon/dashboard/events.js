@@ -12,7 +12,7 @@ export function eventTable(events) {
     badge(event.kind.replaceAll("_", " "), toneOf(event.severity)),
     nowrap(event.nodes.join(", ")),
     h("span", { class: "prose" }, event.message,
-      event.count > 1 && muted(` (${event.count} times since ${formatTime(event.first_ms)})`)),
+      event.count > 1 && muted(` (the latest of ${event.count} similar events since ${formatTime(event.first_ms)})`)),
   ]), "There are no events.");
 }
 
