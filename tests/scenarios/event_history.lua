@@ -75,6 +75,31 @@ t.describe("event history", function()
     t.eq(wait_for(c, node, { kind = "leader_elected", previous = "n1" }).cause, "transfer")
   end)
 
+  t.it("does not report the exit of a leader that was elected during its shutdown as a crash", function()
+    local records = {
+      { kind = "first_term", subject = "n1", term = 1, stopped = true },
+      { kind = "leader_elected", subject = "n1", term = 2 },
+      { kind = "leader_lost", subject = "n1", term = 2, cause = "crash" }, -- the exit proof
+      { kind = "leader_elected", subject = "n2", term = 3 },
+    }
+    for i, record in ipairs(records) do
+      record.id, record.source, record.node, record.time_ms = tostring(i), "leader", "n2", i
+    end
+    t.eq(require("moonkeeper.history.timeline").build(records)[2].cause, "transfer")
+  end)
+
+  t.it("reports a crash that follows a graceful restart in the same term", function()
+    local c <close>, leader, other = start()
+    c:stop(other.id)
+    c:run_for(1000)
+    c:restart(other.id)
+    c:run_for(1000)
+    t.ok(c:transfer(other.id))
+    c:run_for(1000)
+    c:crash(other.id)
+    t.eq(wait_for(c, leader, { kind = "leader_elected", previous = name_of(other) }).cause, "crash")
+  end)
+
   t.it("is available without a quorum and includes the nodes that are down", function()
     local c <close>, leader, other = start()
     other:eval 'mk.history.record("custom", "last words")'

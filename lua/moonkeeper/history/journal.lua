@@ -69,6 +69,12 @@ end
 --- Adds a record or replaces an older version of it. Returns true if the journal has changed.
 function Journal:add(record) return core.call_atomic(add, self, record) end
 
+--- Returns the record with this ID, or nil.
+function Journal:get(id)
+  local entry = self.entries[id]
+  return entry and entry.record
+end
+
 local function list(self, after, excluded_node)
   local by_revision, records = {}, core.array {}
   for _, entry in pairs(self.entries) do

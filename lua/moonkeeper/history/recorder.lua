@@ -21,10 +21,20 @@ local MEMBER_CHANGES = {
 -- The latest term of each leader. When a leader is lost, the node's own term may already be higher.
 local terms = {}
 
+local first_term, is_stopping
+
+local function record_process()
+  store.replace { id = ("first_term/%d/%s"):format(first_term, NODE), source = "leader", kind = "first_term",
+    subject = NODE, term = first_term, stopped = is_stopping, message = "" }
+end
+
 local function on_leader_elected(ev)
-  if not next(terms) then
-    store.record { id = ("first_term/%d/%s"):format(ev.term, NODE), source = "leader", kind = "first_term",
-      time_ms = ev.time_ms, subject = NODE, term = ev.term, message = "" }
+  if not first_term then
+    first_term = ev.term
+    core.spawn_shared(function()
+      store.wait_loaded() -- The previous process may have had the same first term.
+      record_process()
+    end)
   end
   terms[ev.leader_id] = ev.term
   store.record {
@@ -92,9 +102,9 @@ local function record_node_event(kind, message, time_ms)
   store.record { source = "node", kind = kind, subject = NODE, message = message, time_ms = time_ms }
 end
 
-local function on_shutdown(ev)
-  -- A leader without a successor steps down only after the hooks have ended.
-  if core.status().role == "leader" then record_loss(ev, NODE, "transfer", "shutdown") end
+local function on_shutdown()
+  is_stopping = true
+  if first_term then record_process() end
   record_node_event("node_stopped", NODE .. " was shut down")
   store.flush()
 end

@@ -144,11 +144,18 @@ end
 --- Records an event that this node has observed.
 ---@param record table A partial record, which this function completes and retains; see README.md.
 function store.record(record)
-  record.node, record.count, record.message = NODE, 1, summarize(record.message)
+  record.node, record.count, record.message = NODE, record.count or 1, summarize(record.message)
   record.time_ms, record.severity = record.time_ms or core.wall_ms(), record.severity or "info"
   if not core.call_atomic(complete_and_add, record) then return end
   unsaved:set()
   store.share()
+end
+
+--- Like record(), but supersedes an existing record with the same ID.
+function store.replace(record)
+  local old = journal:get(record.id)
+  record.count = old and old.count + 1
+  store.record(record)
 end
 
 --- Waits until the records saved before the node restarted have been loaded.

@@ -42,11 +42,27 @@ local function list_terms(records)
   return terms
 end
 
--- If the leader's node restarted without having stepped down, both the node and its guardian must have
--- crashed. This test uses terms, because the clocks of the nodes can differ.
-local function find_cause(term, first_terms)
-  if term.lost then return term.lost.cause end
-  return (first_terms[term.elected.subject] or 0) > term.elected.term and "crash" or "unknown"
+-- Returns the first_term record of the process that led a term, and whether its node has restarted since.
+-- This function compares terms, because the clocks of the nodes can differ.
+local function find_process(elected, processes)
+  local leading, has_restarted
+  for _, process in ipairs(processes[elected.subject] or {}) do
+    if process.term > elected.term then
+      has_restarted = true
+    elseif not leading or process.term > leading.term then
+      leading = process
+    end
+  end
+  return leading, has_restarted
+end
+
+-- A leader that has no successor, or that is elected while it shuts down, steps down too late to record it.
+-- If a leader restarted without having stepped down or shut down, its guardian must have crashed as well.
+local function find_cause(term, processes)
+  if term.lost and term.lost.reason then return term.lost.cause end
+  local process, has_restarted = find_process(term.elected, processes)
+  if process and process.stopped then return "transfer" end
+  return (term.lost or has_restarted) and "crash" or "unknown"
 end
 
 local function explain(event, leader, cause)
@@ -54,37 +70,38 @@ local function explain(event, leader, cause)
   return ("%s %s"):format(leader, CAUSES[cause] or cause)
 end
 
-local function describe_election(term, previous, first_terms)
+local function describe_election(term, previous, processes)
   local event = to_event(term.elected)
   event.nodes = core.array { event.subject }
   event.message = ("%s became leader in term %d"):format(event.subject, event.term)
   if previous then
     event.previous = previous.elected.subject
-    local explanation = explain(event, event.previous, find_cause(previous, first_terms))
+    local explanation = explain(event, event.previous, find_cause(previous, processes))
     event.message = ("%s after %s (cause: %s)"):format(event.message, explanation, event.cause)
   end
   return event
 end
 
-local function describe_loss(lost)
-  local event = to_event(lost)
+local function describe_loss(term, processes)
+  local event, cause = to_event(term.lost), find_cause(term, processes)
   event.nodes = core.array { event.subject }
-  event.message = ("the leader %s (cause: %s)"):format(explain(event, event.subject, lost.cause), lost.cause)
+  event.message = ("the leader %s (cause: %s)"):format(explain(event, event.subject, cause), cause)
   return event
 end
 
 local function add_leader_events(records, events)
-  local terms, first_terms = list_terms(records), {}
+  local terms, processes = list_terms(records), {}
   for _, record in ipairs(records) do
     if record.source == "leader" and record.kind == "first_term" then
-      first_terms[record.subject] = math.max(record.term, first_terms[record.subject] or 0)
+      processes[record.subject] = processes[record.subject] or {}
+      table.insert(processes[record.subject], record)
     end
   end
   for i, term in ipairs(terms) do
     local successor = terms[i + 1]
-    events[#events + 1] = describe_election(term, terms[i - 1], first_terms)
+    events[#events + 1] = describe_election(term, terms[i - 1], processes)
     if term.lost and (not successor or successor.elected.time_ms - term.lost.time_ms > FAILOVER_MS) then
-      events[#events + 1] = describe_loss(term.lost)
+      events[#events + 1] = describe_loss(term, processes)
     end
   end
 end
