@@ -181,9 +181,20 @@ local function back_off(self, err, ran_ms)
   core.health.clear(key)
 end
 
-local function record_event(self, kind, token, message)
+local function record_event(self, kind, token, message, time_ms)
   submit_event { id = ("%s/%d"):format(kind, token), source = "singleton", kind = kind, subject = self.name,
-    message = message }
+    message = message, time_ms = time_ms }
+end
+
+-- The work of a lost lease has ended by the deadline, even if this node was paused and notices it later.
+local function record_release(self, lease, token, is_lost, reason)
+  local late_ms, message = 0, ("%s released the singleton %s: %s"):format(self.node, self.name, reason)
+  if is_lost then
+    late_ms = math.max(0, math.floor(core.now_ms() - lease:deadline_ms()))
+    message = ("%s lost the singleton %s: its lease was revoked or could not be renewed in time")
+      :format(self.node, self.name)
+  end
+  record_event(self, "singleton_released", token, message, core.wall_ms() - late_ms)
 end
 
 local function hold(self, lease, token)
@@ -205,8 +216,8 @@ local function hold(self, lease, token)
     task.event():wait() -- Keeps the function's processes and timers running.
   end)
   self.current = nil
-  record_event(self, "singleton_released", token, ("%s released the singleton %s: %s")
-    :format(self.node, self.name, returned and stop_error.message or tostring(err)))
+  record_release(self, lease, token, returned and lease:is_lost(),
+    returned and stop_error.message or tostring(err))
   core.check()
   if returned then
     core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })

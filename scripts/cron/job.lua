@@ -124,7 +124,10 @@ function Job:skip_queue()
   local queue = self.records:find "queued"
   for i = 1, #queue, BATCH do
     local changed = table.move(queue, i, i + BATCH - 1, 1, {})
-    for _, record in ipairs(changed) do self.records:complete(record, "skipped") end
+    for _, record in ipairs(changed) do
+      record.skip_reason = "the job was removed"
+      self.records:complete(record, "skipped")
+    end
     self.records:commit(changed)
   end
 end

@@ -220,12 +220,18 @@ local function describe_exit(value)
     or ("exited with code %s"):format(value.code)
 end
 
+local SKIP_REASONS = {
+  skipped = "an earlier run had not finished", missed = "no node could start it in time",
+}
+
 -- Records an unsuccessful attempt, or a slot that did not run, in the event history.
-local function record_event(name, value, state)
+local function record_event(name, record, state)
+  local value = record.value
   local has_run = value.state == "running"
   local message = has_run
     and ("job %s did not succeed on %s: %s"):format(name, value.node, describe_exit(value))
-    or ("job %s %s its run of %s"):format(name, state, value.slot)
+    or ("job %s %s its run of %s: %s"):format(name, state, value.slot,
+      record.skip_reason or SKIP_REASONS[state])
   mk.history.record(has_run and "run_failed" or "run_skipped", message,
     { subject = name, severity = (state == "failed" or state == "timeout") and "error" or "warning" })
 end
@@ -249,7 +255,7 @@ function Records:complete(record, state, is_planned)
   local value, now_ms = record.value, mk.time.wall_ms()
   mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = self.options.name, slot = value.slot,
     attempt = value.attempt, code = value.code, signal = value.signal, err = value.err or value.reason })
-  if state ~= "ok" then record_event(self.options.name, value, state) end
+  if state ~= "ok" then record_event(self.options.name, record, state) end
   local may_retry = state == "failed" or state == "timeout" or state == "interrupted"
   local retries = self.options.retries
   if is_planned and retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end

@@ -241,6 +241,22 @@ t.describe("event history", function()
     t.eq(#find(leader, { kind = "member_added", subject = "n4" }), 1)
   end)
 
+  t.it("dates the loss of a singleton before its acquisition by another node", function()
+    local c <close>, leader, other = start()
+    c:set_wall(nil, 1800000000000)
+    local source = 'mk.singleton("vip", function() end, { ttl_ms = 3000, grace_ms = 100 }) return true'
+    t.ok(other:eval(source))
+    wait_for(c, leader, { kind = "singleton_acquired" })
+    t.ok(leader:eval(source))
+    c:pause(other.id)
+    local acquired = wait_for(c, leader, { message = name_of(leader) .. " acquired the singleton vip" })
+    c:run_for(1000)
+    c:resume(other.id)
+    local released = wait_for(c, leader, { kind = "singleton_released" })
+    t.match(released.message, "lost the singleton vip: .* could not be renewed")
+    t.lt(released.time_ms, acquired.time_ms)
+  end)
+
   t.it("lists failed and skipped cron runs", function()
     local jobs = { { name = "slow", schedule = "@yearly", argv = { "job" } } }
     local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
@@ -249,7 +265,8 @@ t.describe("event history", function()
       t.ok(leader:eval 'return mk.kv.create("cron/requests/slow/", true)')
       c:run_for(500)
     end
-    wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
+    local skipped = wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
+    t.match(skipped.message, ": an earlier run had not finished$")
     t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
   end)
 

@@ -94,7 +94,7 @@ local function on_config_change(ev)
 end
 
 local function on_submitted(ev)
-  ev.payload.time_ms = ev.time_ms
+  ev.payload.time_ms = ev.payload.time_ms or ev.time_ms
   store.record(ev.payload)
 end
 
