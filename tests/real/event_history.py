@@ -12,7 +12,7 @@ from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from secured import SETTINGS, users  # noqa: E402
 
 TIMEOUT = 60
-APP = 'require("moonkeeper").history.record("greeting", "hello\\27[2J")'
+APP = 'require("moonkeeper").history.record("greeting", "hello\\27[2J\\u{9b}")'
 
 
 class EventHistory(unittest.TestCase):
@@ -35,7 +35,8 @@ class EventHistory(unittest.TestCase):
 
         wait_until(lambda: len(self.events("--app", "app", "--since", "1d")) >= 3, TIMEOUT, "events of all nodes")
         self.assertEqual({event["app"] for event in self.events("--app", "app")}, {"app"})
-        self.assertRegex(self.run_events().stdout, r"Z  n2 +greeting +hello\\x1b\[2J\n")
+        self.assertRegex(self.run_events().stdout, r"Z  n2 +greeting +hello\\x1b\[2J\\xc2\\x9b\n")
+        self.assertIn(r'"hello\u001b[2J\u009b"', self.run_events("-o", "json").stdout)
         self.assertEqual(self.events("--since", "2999-01-01 00:00"), [])
         for since in "yesterday", "10", "2026-13-01":
             self.assertEqual(self.run_events("--since", since).returncode, 2, since)

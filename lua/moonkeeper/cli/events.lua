@@ -23,8 +23,13 @@ local function escape(text)
   return (text:gsub(utf8.len(text) and "%c" or "[%c\128-\255]", hex):gsub("\194[\128-\159]", hex))
 end
 
+-- JSON permits unescaped C1 control characters, but terminals interpret them.
+local function to_json(event)
+  return (cli.to_json(event):gsub("\194([\128-\159])", function(c) return ("\\u%04x"):format(c:byte()) end))
+end
+
 local function print_event(event)
-  if cli.output == "json" then return cli.printf("%s", cli.to_json(event)) end
+  if cli.output == "json" then return cli.printf("%s", to_json(event)) end
   local repeated = event.count > 1
     and (" (the latest of %d similar events since %s)"):format(event.count, format_time(event.first_ms))
   local line = ("%s  %-8s  %-18s  %s%s"):format(format_time(event.time_ms), table.concat(event.nodes, ","),
