@@ -21,6 +21,7 @@ local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
 local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
 -- A problem is reported if there is no holder for this long, in addition to the time that health checks need.
 local VACANCY_MS = 3000
+local VACANCY_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
 local NAME_BYTES_MAX = 200
 
 local singletons = {} -- of this application, in order of creation
@@ -41,8 +42,9 @@ local function publish()
   core.publish_singletons(list)
 end
 
--- Returns the description of a vacancy, or nil if there is no evidence for one. The local record alone is
--- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
+-- Returns the description of a vacancy and optionally a remedy, or nil if there is no evidence for one. The
+-- local record alone is insufficient, because a node with a hung disk or without a leader does not learn of a
+-- new holder.
 local function describe_vacancy(self)
   local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
   if self.current or record and record.value and record.value ~= self.node then return nil end
@@ -50,7 +52,8 @@ local function describe_vacancy(self)
     local reason = not self.healthy and self.check_failure or self.failure
       or record.value and "the lease of a previous process has not expired yet"
       or "its lease is unavailable"
-    return ("singleton %s is not running on any node; on this node, %s"):format(self.name, reason)
+    return ("singleton %s is not running on any node; on this node, %s"):format(self.name, reason),
+      record.value and self.healthy and not self.failure and "Wait until the lease expires" or nil
   end
   local health = core.request "health"
   return health and not health.has_leader
@@ -64,10 +67,10 @@ local function monitor_vacancy(self)
   while true do
     local node = self.records.holder and self.records.holder.value
     if self.current or node and node ~= self.node then held_ms = core.now_ms() end
-    local cause = core.now_ms() - held_ms >= limit_ms and describe_vacancy(self)
+    local cause, remedy
+    if core.now_ms() - held_ms >= limit_ms then cause, remedy = describe_vacancy(self) end
     if cause then
-      core.health.report(key, { cause = cause,
-        remedy = "Make sure that the cluster has a quorum and that one node passes the health check" })
+      core.health.report(key, { cause = cause, remedy = remedy or VACANCY_REMEDY })
     else
       core.health.clear(key)
     end

@@ -51,7 +51,8 @@ local function describe_failure(name, failure)
     severity = is_final and "error" or "warning",
     cause = ("job %s did not succeed on %s (%s): %s")
       :format(name, failure.node, failure.state, failure.reason),
-    remedy = ("See moonkeeper cron history %s. To try again, use moonkeeper cron run %s"):format(name, name),
+    remedy = ("See moonkeeper cron history %s. To try again, use moonkeeper cron run %s. If a deployment "
+      .. "caused the failure, run moonkeeper apps rollback %s"):format(name, name, mk.info().app),
   }
 end
 

@@ -15,35 +15,61 @@ local given_up = mk.metrics.gauge("worker_given_up", nil,
 
 local function count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
 
-local function find_problem(name, key, record, is_running)
+-- Returns true if the singleton under which a sticky worker last ran has not been released yet.
+local function is_ticket_held(record)
+  if type(record.ticket) ~= "string" then return false end
+  local ticket = mk.raft.query("kv", "get", { key = record.ticket }, { read = "local" })
+  return ticket and ticket.version and ticket.created == record.token
+end
+
+local function suggest_remedy(record)
+  if (mk.health.status() or {}).has_leader == false then
+    return "Restore the quorum, or this node's connection to it. No worker can start without a leader"
+  elseif is_ticket_held(record) then
+    return ("Wait until the lease of %s expires; the worker then starts automatically"):format(record.node)
+  end
+  return "Check that every node runs this application and that election_ms suits the network"
+end
+
+-- A worker on an unreachable node may still be running, because it stops only when its lease ends.
+local function describe_absence(name, record, state)
+  local cause = state == "unknown"
+    and ("worker %s may not be running; its last node, %s, does not respond"):format(name, record.node)
+    or ("worker %s is not running"):format(name)
+  return { after_ms = ABSENT_MS, cause = cause, remedy = suggest_remedy(record) }
+end
+
+local function find_problem(name, key, record, state)
   if record.state == "given_up" then
     return { cause = ("worker %s is suspended after repeated node failures"):format(name),
       remedy = "To resume it, run moonkeeper kv del " .. key }
   elseif record.reason then
     return { severity = count(record.exits) > 1 and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),
-      remedy = "See its output with moonkeeper kv get " .. key }
-  elseif not is_running then
-    return { after_ms = ABSENT_MS, cause = ("worker %s is not running"):format(name),
-      remedy = "Check that every node runs this application and that election_ms suits the network" }
+      remedy = ("See its output with moonkeeper kv get %s. If a deployment caused the failure, run "
+        .. "moonkeeper apps rollback %s"):format(key, mk.info().app) }
+  elseif state ~= "running" then
+    return describe_absence(name, record, state)
   end
 end
 
--- Returns the records by name, and the set of workers that are confirmed to be running. The read is
--- local, so that the check also works without a quorum.
+-- Returns the records and the states by name. A state is "running" if the recorded node confirms it,
+-- "unknown" if that node does not respond, and nil otherwise. The read is local, so that the check also works
+-- without a quorum.
 local function survey(prefix)
   local items = mk.kv.list(prefix, { read = "local" })
   if not items then return nil end
-  local records, running, replies = {}, {}, {}
+  local records, states, replies = {}, {}, {}
   for _, item in ipairs(items) do
     local name, record = item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {}
     records[name] = record
     if watched[name] and record.pid and record.token and record.node then
-      replies[record.node] = replies[record.node] or probe.ask(record.node) or { tokens = {} }
-      running[name] = replies[record.node].tokens[name] == record.token
+      replies[record.node] = replies[record.node] or probe.ask(record.node) or {}
+      local tokens = replies[record.node].tokens
+      states[name] = not tokens and "unknown" or tokens[name] == record.token and "running" or nil
     end
   end
-  return records, running
+  return records, states
 end
 
 -- Returns true if this node's records are stale even though the cluster has a leader. In that case, any
@@ -54,14 +80,14 @@ local function is_lagging()
 end
 
 local function check(prefix)
-  local records, running = survey(prefix)
+  local records, states = survey(prefix)
   if not records then return nil end
   local problems, suspended = {}, 0
   for name, metrics in pairs(watched) do
     local record = records[name] or {}
-    metrics.running:set(running[name] and 1 or 0)
+    metrics.running:set(states[name] == "running" and 1 or 0)
     metrics.exits:set(count(record.exits_total))
-    problems[name] = find_problem(name, prefix .. name, record, running[name])
+    problems[name] = find_problem(name, prefix .. name, record, states[name])
     if record.state == "given_up" then suspended = suspended + 1 end
   end
   given_up:set(suspended)

@@ -217,7 +217,9 @@ t.describe("a cron run", function()
     c:crash(old)
     c:restart(old)
     for id = 1, 3 do
-      t.eq(wait_problem(c, id, "cron/a", "job a .* exited with code 3").severity, "error")
+      local problem = wait_problem(c, id, "cron/a", "job a .* exited with code 3")
+      t.eq(problem.severity, "error")
+      t.match(problem.remedy, "moonkeeper apps rollback cron$")
       t.eq(metric(c, id, 'cron_runs_total{app="cron",name="a",outcome="failed"}'), 1)
       t.ge(metric(c, id, 'cron_last_duration_seconds{app="cron",name="a"}'), 1.5)
     end
@@ -284,7 +286,9 @@ t.describe("a worker", function()
     c:program("a")
     c:program("a", { node = bad, run_ms = 10, code = 7, stderr = "no device" })
     local good = singleton.wait_for(c, "a", bad).node
-    t.eq(wait_problem(c, good, "worker/a", "exited with code 7").severity, "error")
+    local problem = wait_problem(c, good, "worker/a", "exited with code 7")
+    t.eq(problem.severity, "error")
+    t.match(problem.remedy, "moonkeeper apps rollback worker$")
     t.eq(t.ok(c:query("kv", "get", { key = "worker/workers/a" })).value.output, "no device")
     wait_resolved(c, good, "worker/a")
     t.eq(metric(c, good, 'worker_exits_total{app="worker",name="a"}'), 3)
@@ -327,9 +331,37 @@ t.describe("a worker", function()
     local node, running = singleton.wait_for(c, "a").node, 'worker_running{app="worker",name="a"}'
     c:run_until(function() return metric(c, node, running) == 1 end, 10000, "the metric")
     c:isolate(node) -- The node can neither update the record nor read the new leader's record.
-    wait_problem(c, node, "worker/a", "worker a is not running")
+    t.match(wait_problem(c, node, "worker/a", "worker a is not running").remedy, "^Restore the quorum")
     t.eq(metric(c, node, running), 0)
     c:connect(node)
+    wait_resolved(c, node, "worker/a")
+  end, OPTIONS)
+
+  t.it("that is sticky is not reported as stopped while its unreachable node holds the lease", function()
+    local config = { workers = { { name = "a", argv = { "a" }, sticky = true, lease_ms = 20000 } } }
+    local c <close> = start("worker", config, { a = {} })
+    local node = singleton.wait_for(c, "a").node
+    local other = node % 3 + 1
+    c:run_for(2000)
+    c:isolate(node)
+    local problem = wait_problem(c, other, "worker/a", "worker a")
+    t.eq(c:programs("a")[1].ended_ms, nil, "the worker is still running")
+    t.match(problem.cause, "worker a may not be running; its last node, n" .. node .. ", does not respond")
+    t.match(problem.remedy, "^Wait until the lease of n" .. node)
+    t.eq(find_problem(c, node, "worker/a"), nil, "the holder knows that the worker is running")
+    wait_resolved(c, other, "worker/a")
+  end, OPTIONS)
+
+  t.it("that is sticky is reported as waiting for its old lease after a loss of quorum", function()
+    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = {} })
+    local node = singleton.wait_for(c, "a").node
+    c:run_for(2000)
+    for id = 1, 3 do c:isolate(id) end
+    t.match(wait_problem(c, node, "worker/a", "worker a is not running").remedy, "^Restore the quorum")
+    c:heal()
+    t.match(wait_problem(c, node, "worker/singleton/worker/a", "has not expired").remedy, "^Wait until")
+    c:run_for(2000)
+    t.match(find_problem(c, node, "worker/a").remedy, "^Wait until")
     wait_resolved(c, node, "worker/a")
   end, OPTIONS)
 end)
