@@ -39,7 +39,7 @@ end
 -- time zone.
 local function fetch_jobs(flags)
   local prefix, jobs = prefix_of(flags) .. "/jobs/", {}
-  local items = cli.list(prefix)
+  local items = cli.list(prefix, flags.read)
   for i, item in ipairs(items) do
     local job, err = read_job(item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {})
     if err then
@@ -145,7 +145,7 @@ end
 
 local function history(args, flags)
   local job = find(fetch_jobs(flags), args[1])
-  local items = cli.list(("%s/runs/%s/"):format(prefix_of(flags), job.name))
+  local items = cli.list(("%s/runs/%s/"):format(prefix_of(flags), job.name), flags.read)
   if cli.output ~= "table" then return cli.print(values_of(items)) end
   local rows = {}
   for i, item in ipairs(items) do
@@ -231,13 +231,13 @@ return {
     name = "list", run = list_jobs,
     summary = "list jobs with their state, next slot and last result",
     about = "List jobs with their state, next slot and last result. Times are in each job's time zone.",
-    flags = { PREFIX },
+    flags = { PREFIX, cli.READ_FLAG },
   },
   {
     name = "history", arguments = "JOB", min = 1, run = history,
     summary = "show the recent runs of a job",
     about = "Show the recent runs of a job, oldest first. The job's `history` setting limits their number.",
-    flags = { PREFIX },
+    flags = { PREFIX, cli.READ_FLAG },
   },
   {
     name = "run", arguments = "JOB", min = 1, run = run,

@@ -111,7 +111,7 @@ local function list_tasks(_, flags)
       :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
   end
   local tasks, rows = mk.array {}, {}
-  for _, item in ipairs(cli.list(prefix_of(flags) .. "/task/")) do
+  for _, item in ipairs(cli.list(prefix_of(flags) .. "/task/", flags.read)) do
     local task = type(item.value) == "table" and item.value or {}
     if not flags.state or task.state == flags.state then
       task.id = short_id(item.key)
@@ -198,7 +198,7 @@ return {
     name = "list", run = list_tasks,
     summary = "list tasks",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
-    flags = { { "state", "STATE", "list only tasks in this state" }, PREFIX },
+    flags = { { "state", "STATE", "list only tasks in this state" }, PREFIX, cli.READ_FLAG },
   },
   {
     name = "show", arguments = "ID", min = 1, run = show,

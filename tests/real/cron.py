@@ -98,6 +98,26 @@ class Cron(unittest.TestCase):
         self.assertRegex(done.stdout, r"2028-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
 
+    def test_records_can_be_read_without_a_quorum(self):
+        node = self.start(lambda out: [job("nightly", out)], n=2)
+        wait_until(lambda: self.listed(node, "nightly"), 20, "the job")
+        wait_until(lambda: self.cron(node, "run", "nightly").returncode == 0, 20, "the request")
+        wait_until(lambda: self.history(node, "nightly"), 20, "the run")
+        task = json.dumps({"state": "done", "output": "x" * 100000})
+        for i in range(1, 6):  # The listing has more than one page.
+            put = ("kv", "put", f"tasks/task/{i:016x}", task, "--json", "-e", node.address())
+            wait_until(lambda: moonkeeper(*put).returncode == 0, 20, "the task")
+        next(x for x in self.cluster.nodes if x is not node).kill(guardian=True)
+        wait_until(lambda: "no_quorum" in str(node.status()), 20, "the loss of quorum")
+
+        def read(*args):  # A client with several endpoints, as in a token, checks their health first.
+            done = moonkeeper(*args, "--read", "local", "-e", ",".join(x.address() for x in self.cluster.nodes))
+            self.assertEqual(done.returncode, 0, done.stderr)
+            return done.stdout
+        self.assertRegex(read("cron", "list"), r"nightly +@yearly")
+        self.assertRegex(read("cron", "history", "nightly"), r"SLOT .*\n\d+-")
+        self.assertEqual(read("tasks", "list").count(" done "), 5)
+
     def test_missed_run_is_logged(self):
         node = self.start(lambda out: [job("nightly", out, "missed = 'skip'")], n=1)
         state = wait_until(lambda: self.listed(node, "nightly"), 10, "the job")

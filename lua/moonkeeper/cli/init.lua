@@ -112,10 +112,10 @@ function cli.try(machine, name, args)
   return cli.check(true, err)
 end
 
--- Returns all kv records whose keys start with the prefix.
-function cli.list(prefix)
+-- Returns all kv records whose keys start with the prefix. level is the value of --read, or nil.
+function cli.list(prefix, level)
   local items = mk.array {}
-  for _, page in ipairs(cli.read_range { prefix = prefix }) do
+  for _, page in ipairs(cli.read_range({ prefix = prefix }, level)) do
     table.move(cli.decode(page.items), 1, #page.items, #items + 1, items)
   end
   return items

@@ -39,8 +39,14 @@ static const struct {
     {"log_level", {SCOPE_NODE, true}},  {"machines", {SCOPE_REPLICA, true}},
     {"members", {SCOPE_REPLICA, true}}, {"reload", {SCOPE_NODE, false}},
     {"snapshot", {SCOPE_NODE, false}},  {"snapshot_resync", {SCOPE_NODE, false}},
-    {"status", {SCOPE_NODE, true}},
+    {"status", {SCOPE_NODE, true}},     {"range_next", {SCOPE_NODE, false}},
 };
+
+static bool is_local_read(struct bytes options)
+{
+    char level[16];
+    return strcmp(view_text(options, "read", level, sizeof level), "local") == 0;
+}
 
 static struct policy find_policy(const char *method, struct bytes params)
 {
@@ -49,9 +55,10 @@ static struct policy find_policy(const char *method, struct bytes params)
         return (struct policy){SCOPE_CLUSTER, !view_is_nil(view_get(options, "id"))};
     }
     if (strcmp(method, "query") == 0) {
-        char level[16];
-        bool is_local = strcmp(view_text(options, "read", level, sizeof level), "local") == 0;
-        return (struct policy){is_local ? SCOPE_REPLICA : SCOPE_CLUSTER, true};
+        return (struct policy){is_local_read(options) ? SCOPE_REPLICA : SCOPE_CLUSTER, true};
+    }
+    if (strcmp(method, "range") == 0 && is_local_read(view_at(params, 1))) {
+        return (struct policy){SCOPE_REPLICA, true};
     }
     for (size_t i = 0; i < sizeof policies / sizeof policies[0]; i++) {
         if (strcmp(method, policies[i].method) == 0) {
