@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import sys
 import unittest
@@ -79,6 +80,25 @@ class Apps(unittest.TestCase):
         self.assertEqual([version["state"] for version in history], ["current", "accepted"])
         self.cli("apps", "remove", "app")
         self.assertEqual(self.node.status(TIMEOUT)["apps"], [])
+
+    def test_deploy_warns_about_the_problems_that_the_app_reports(self):
+        self.create(n=1)
+        self.start()
+        report = "mk.health.report('job', { cause = 'the job failed' })"
+        self.write("app/init.lua", SERVER + report)
+        self.assertRegex(self.deploy(self.script).stderr, r"warning: .*\n.*the job failed\n.* apps remove app ")
+        self.write("app/init.lua", SERVER + report + " -- version 2")
+        self.assertRegex(self.deploy(self.script).stderr, r"warning: .*\n.*the job failed\n.* apps rollback app ")
+        other = self.cli("apps", "deploy", "ap", self.write("empty.lua", ""), "--trial", "0")
+        self.assertNotIn("warning", other.stderr)
+
+    def test_status_shows_where_a_leader_bound_worker_runs(self):
+        self.create(n=1)
+        self.start()
+        config = self.write("config.lua", "return { workers = { { name = 'poller', argv = { 'sleep', '600' } } } }")
+        self.deploy("bundled:worker", "--config", config)
+        listed = re.compile(r"LEADER-ONLY WORK +APP +NODE\nworker poller +app +n1\n")
+        wait_until(lambda: listed.search(moonkeeper("status", "-e", self.node.address()).stdout), TIMEOUT, "the worker")
 
     def test_app_close_to_the_size_limit_is_linted_and_deployed(self):
         self.create(n=1)

@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import os
 import pathlib
+import re
 import signal
 import subprocess
 import sys
@@ -112,6 +113,8 @@ class Singleton(unittest.TestCase):
         old_pid = node.kill()
         wait_until((self.dir / "failed").exists, SECONDS, "a failed attempt")
         wait_until(lambda: node.node_pid() != old_pid and self.cluster.leader(), SECONDS, "the restart")
+        wait_until(lambda: re.search(r"\nweb +n1 \(not running\) +\d+ *\n", self.status_text(node)), SECONDS,
+                   "status to show that the holder has stopped")
         self.assertEqual(self.unread(), [])
         (self.dir / "fail").unlink()
         self.expect_cleanup(node)

@@ -19,7 +19,9 @@ return {
     about = [[
 Check an app, store it as a new version, and switch the nodes to it one at a time. If the version fails
 to load, raises an uncaught error or crashes a node before the trial period ends, all nodes return to the
-previous version and the exit code is 1. The rollout continues if this command is interrupted.
+previous version and the exit code is 1. A failing child process, such as a job or worker, does not cause
+a rollback; the command only warns about the problems that the app reports at the end of the trial. The
+rollout continues if this command is interrupted.
 
 FILE is deployed with the modules and state machines that it names. DIRECTORY is deployed with all of its
 Lua files; the main script is init.lua, main.lua or NAME.lua. In the configuration, each node replaces

@@ -71,31 +71,59 @@ local function to_row(node, leader)
   }
 end
 
+-- The holder's key remains until its lease expires, which can be long after the work has stopped.
+local function format_holder(entry)
+  if not entry.holder then return { "none", "bad" } end
+  local state = entry.states[entry.holder]
+  if state == "running" then return entry.holder end
+  return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
+end
+
+local function format_candidates(entry)
+  local others = {}
+  for id, state in pairs(entry.states) do
+    if id ~= entry.holder and state ~= "running" then others[#others + 1] = ("%s (%s)"):format(id, state) end
+  end
+  table.sort(others)
+  return table.concat(others, ", ")
+end
+
 -- Lists each singleton with its latest known holder and the states of the other candidates.
 local function print_singletons(statuses)
   local by_name, rows = {}, {}
   for _, status in ipairs(statuses) do
     for _, app in ipairs(status.apps) do
       for _, singleton in ipairs(app.singletons) do
-        local entry = by_name[singleton.name] or { others = {} }
+        local entry = by_name[singleton.name] or { states = {} }
         by_name[singleton.name] = entry
         if (singleton.token or 0) > (entry.token or 0) then
           entry.holder, entry.token = singleton.holder, singleton.token
         end
-        if singleton.state ~= "running" then
-          table.insert(entry.others, ("%s (%s)"):format(status.id, singleton.state))
-        end
+        if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
       end
     end
   end
   for name, entry in pairs(by_name) do
-    local others = table.concat(entry.others, ", ")
-    rows[#rows + 1] = { name, entry.holder or { "none", "bad" }, entry.token or NONE, others }
+    rows[#rows + 1] = { name, format_holder(entry), entry.token or NONE, format_candidates(entry) }
   end
   if #rows == 0 then return end
   table.sort(rows, function(a, b) return a[1] < b[1] end)
   cli.printf ""
   cli.table("SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", rows)
+end
+
+-- Lists the enabled while_leader hooks of the leader, such as the cron scheduler and leader-bound workers.
+local function print_leader_work(leader)
+  local rows = {}
+  for _, hook in ipairs(survey.ask(leader, "hooks") or {}) do
+    if hook.event == "while_leader" and hook.state == "on" then
+      rows[#rows + 1] = { hook.name, hook.app, leader.id }
+    end
+  end
+  if #rows == 0 then return end
+  table.sort(rows, function(a, b) return a[2] .. "/" .. a[1] < b[2] .. "/" .. b[1] end)
+  cli.printf ""
+  cli.table("LEADER-ONLY WORK|APP|NODE", rows)
 end
 
 local printers = {}
@@ -108,6 +136,9 @@ function printers.table(cluster)
   if #backlogs > 0 then
     io.write "\n"
     subscriptions.print_list(backlogs)
+  end
+  for _, node in ipairs(cluster.nodes) do
+    if cluster.leader and node.status == cluster.leader then print_leader_work(node) end
   end
   print_singletons(cluster.statuses)
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
@@ -140,7 +171,8 @@ end
 
 return {
   synopsis = "status", run = run,
-  about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by any "
-    .. "problems. Exits with status 3 if there is no leader, or with status 1 if a member is unreachable "
-    .. "or has a problem other than a warning. See moonkeeper help problems.",
+  about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by the "
+    .. "location of leader-only work and singletons, and any problems. Exits with status 3 if there is no "
+    .. "leader, or with status 1 if a member is unreachable or has a problem other than a warning. See "
+    .. "moonkeeper help problems.",
 }

@@ -5,13 +5,13 @@ local MEMBER_TIMEOUT_MS = 1000
 
 local survey = {}
 
--- Returns the status of a member, or nil if the member is unreachable. A local client sends the
--- request through the local node, because no other node can authenticate that client.
-local function fetch_status(member)
+-- Returns a member's reply to "status" or "hooks", or nil if the member is unreachable. A local client sends
+-- the request through the local node, because no other node can authenticate that client.
+function survey.ask(member, method)
   if member.client == "" then return nil end
   local timeout_ms, socket = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS), cli.local_socket()
-  if socket then return cli.request_node(socket, timeout_ms, "status", member.id) end
-  return cli.request_node(member.client, timeout_ms, "status")
+  if socket then return cli.request_node(socket, timeout_ms, method, member.id) end
+  return cli.request_node(member.client, timeout_ms, method)
 end
 
 local function new_node(member, status)
@@ -31,7 +31,7 @@ function survey.try_collect()
   local nodes, statuses, leader = {}, {}, nil
   cli.trust_members(contacted)
   for i, member in ipairs(contacted.members) do
-    nodes[i] = new_node(member, member.id == contacted.id and contacted or fetch_status(member))
+    nodes[i] = new_node(member, member.id == contacted.id and contacted or survey.ask(member, "status"))
   end
   nodes[1] = nodes[1] or new_node(contacted, contacted) -- The node has not joined a cluster yet.
   table.sort(nodes, function(a, b) return a.id < b.id end)

@@ -94,7 +94,7 @@ local function fetch_history(name)
   return app or { versions = {} }
 end
 
--- Waits for a rollout to end. Returns the record of its version and the number of the current version.
+-- Waits for a rollout to end. Returns the record of its version and the app's history.
 local function follow(name, id)
   local printed, app = {}, fetch_history(name)
   while app.rollout and app.rollout.id == id do
@@ -103,9 +103,37 @@ local function follow(name, id)
     app = fetch_history(name)
   end
   for _, version in ipairs(app.versions) do
-    if version.id == id then return version, app.current and app.current.version end
+    if version.id == id then return version, app end
   end
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
+end
+
+-- Returns the distinct causes of the problems that an app reports on the reachable nodes.
+local function list_problems(name)
+  local cluster, causes, seen = survey.try_collect(), {}, {}
+  for _, status in ipairs(cluster and cluster.statuses or {}) do
+    for _, problem in ipairs(status.problems) do
+      local is_relevant = problem.code == "app_report" and problem.subject:sub(1, #name + 1) == name .. "/"
+      if is_relevant and not seen[problem.cause] then
+        causes[#causes + 1], seen[problem.cause] = problem.cause, true
+      end
+    end
+  end
+  return causes
+end
+
+-- A failing child process does not end a trial, so a version can be accepted although its work fails.
+local function warn_about_problems(name, version, history)
+  local causes = list_problems(name)
+  if #causes == 0 then return end
+  local action = "remove" -- A rollback requires an earlier accepted version.
+  for _, other in ipairs(history.versions) do
+    if other.state == "accepted" and other.version < version then action = "rollback" end
+  end
+  cli.note(("warning: %s reports problems, which do not cause an automatic rollback:"):format(name))
+  for _, cause in ipairs(causes) do cli.note("  " .. cause) end
+  cli.note(("  try: moonkeeper status for details, or moonkeeper apps %s %s if version %d caused them")
+    :format(action, name, version))
 end
 
 return function(args, flags)
@@ -115,7 +143,8 @@ return function(args, flags)
   if not stored.unchanged then
     cli.note(("%s: rolling out version %d (%s)"):format(name, stored.version, deployment.hash))
   end
-  local version, current = follow(name, stored.id)
+  local version, history = follow(name, stored.id)
+  local current = history.current and history.current.version
   if version.failure then cli.note(version.failure) end
   inventory.await_version(name, current)
   if not current then versions.note_subscriptions(name) end
@@ -124,6 +153,10 @@ return function(args, flags)
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),
       "fixing the error above and deploying again")
   end
-  if cli.output ~= "table" then return cli.print(cli.output == "json" and version or version.version) end
-  cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
+  if cli.output == "table" then
+    cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
+  else
+    cli.print(cli.output == "json" and version or version.version)
+  end
+  warn_about_problems(name, version.version, history)
 end
