@@ -256,7 +256,7 @@ class Offline(unittest.TestCase):
     def test_unreachable_node(self):
         port = free_ports(1)[0]
         done = self.assert_fails(UNREACHABLE, "status", "-e", f"127.0.0.1:{port}",
-                            messages=[f"127.0.0.1:{port}", "try:"])
+                            messages=[f"127.0.0.1:{port}", "try:", "moonkeeper init or moonkeeper join"])
         self.assertEqual(done.stdout, "")
         done = self.assert_fails(UNREACHABLE, "kv", "get", "a", "-o", "json",
                             env={"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{port}"})

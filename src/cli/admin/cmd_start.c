@@ -350,7 +350,8 @@ int cmd_start(struct cli *cli, int argc, char **argv)
     if (s.config_path == NULL && access(PATHS_CONFIG, F_OK) != 0) {
         return cli_usage_error(
             cli, "cannot find the configuration file " PATHS_CONFIG
-                 "; specify one with -c FILE (example: conf/node.lua), or try moonkeeper dev");
+                 "; create it with moonkeeper init (new cluster) or moonkeeper join (existing "
+                 "cluster), specify another with -c FILE, or try moonkeeper dev");
     }
     s.is_installed = s.config_path == NULL;
     if (s.is_installed && chdir(PATHS_DIR) != 0) {

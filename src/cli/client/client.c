@@ -154,7 +154,9 @@ static const char *hint_for_error(const struct cli *cli, enum err e, const char 
     case ERR_UNREACHABLE:
         return cli->node != NULL
                    ? "again after starting the node; see moonkeeper status"
-                   : "another node with --endpoints HOST:PORT, or start one: moonkeeper dev";
+                   : "another node with --endpoints HOST:PORT. To run a node on this host, set it "
+                     "up with moonkeeper init or moonkeeper join and start it, or use "
+                     "moonkeeper dev";
     case ERR_INVALID:
         return strcmp(method, "reload") == 0 ? "again after fixing the file. The node keeps "
                                                "running, but cannot restart until the file is valid"
