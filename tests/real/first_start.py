@@ -48,8 +48,12 @@ class FirstStart(unittest.TestCase):
         self.assertEqual(done.returncode, status)
 
     def lose(self, node):
+        """Destroys a node, and waits until the others follow a leader among themselves."""
         node.kill(guardian=True)
         shutil.rmtree(node.data)
+        others = {x.name: x for x in self.cluster.nodes if x is not node}
+        wait_until(lambda: all((x.status() or {}).get("leader") in others for x in others.values()), TIMEOUT,
+                   "a surviving leader")
 
     def test_empty_directory_requires_valid_credentials(self):
         node, missing = self.cluster.nodes[0], self.secret_file.with_name("missing")
