@@ -86,7 +86,7 @@ return {
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 
-  -- A leader whose disk stalls remains the leader for this period and then transfers leadership.
+  -- A leader whose disk stalls transfers leadership after the stall has lasted for this period.
   disk_timeout_ms = 10000,
 
   -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an

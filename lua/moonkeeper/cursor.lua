@@ -10,7 +10,7 @@ local cursor = {}
 local Cursor = {}
 Cursor.__index = Cursor
 
---- Starts a read. Returns a cursor on its first page, or nil and an error.
+--- Starts a read. Returns a cursor positioned at the first page, or nil and an error.
 function cursor.open(args, opts)
   local page, err = core.request("range", args, opts)
   if not page then return nil, err end

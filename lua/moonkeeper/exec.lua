@@ -304,7 +304,7 @@ function exec.run(argv, opts)
 end
 
 -- Registers a cleanup command for the enclosing lease. Every failure raises an error, so that the caller
--- cannot go on to create an effect that would never be undone.
+-- does not go on to make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
   names.check_options(opts, { env = "table", cwd = "string", timeout_ms = "number" }, 2)

@@ -16,7 +16,7 @@ Monitor.__name = "monitor"
 
 function Monitor:wake() self.changed:set() end
 
--- Replaces the reported problems. Returns true if any problem has a delay.
+-- Replaces the reported problems. Returns true if any problem has after_ms set.
 local function publish(self, problems)
   local now_ms, has_delay = core.now_ms(), false
   for key in pairs(self.since_ms) do
@@ -57,7 +57,7 @@ local function watch_loop(self, prefix)
   end
 end
 
--- Calls check periodically and reports exactly the problems that it returns.
+-- Calls the check function periodically and replaces the reported problems with those that it returns.
 function health.monitor(check, opts)
   if type(check) ~= "function" then error("monitor(check, opts): check must be a function", 2) end
   opts = opts or {}

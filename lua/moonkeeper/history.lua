@@ -14,7 +14,7 @@ local option_types = { subject = "string", severity = { "info", "warning", "erro
 
 local window_end_ms, window_count = math.mininteger, 0
 
--- Returns false if this app has exceeded its rate, and records that fact once per second.
+-- Returns false if this app has exceeded its rate limit. The violation is recorded at most once per second.
 local function admit()
   local now_ms = core.now_ms()
   if now_ms >= window_end_ms then window_end_ms, window_count = now_ms + 1000, 0 end

@@ -1,8 +1,8 @@
 -- mk.lease: leases, whose attached keys are deleted on expiration.
 --
--- The kv state machine expires a lease one TTL after its last renewal. It measures cluster time,
--- which pauses during elections. The owner measures from the moment it sent the renewal and allows for
--- clock drift (lease/budget.lua), so the lease expires locally first. If the node exits, its peers
+-- The kv state machine expires a lease one TTL after its last renewal. The TTL is measured in cluster time,
+-- which pauses during elections. The owner measures the TTL from the moment it sent the renewal and allows
+-- for clock drift (lease/budget.lua), so the lease expires locally first. If the node exits, its peers
 -- release the lease early (src/node/requests/script_leases.h).
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
@@ -52,7 +52,7 @@ function Lease:wait_renewal(ms) return self:valid() and self.renewal:wait(ms) an
 
 -- ---- processes -----------------------------------------------------------------------------------
 
--- Returns the time by which all work and cleanup must be finished, considering enclosing leases.
+-- Returns the time by which all work and cleanup must be finished, taking enclosing leases into account.
 function Lease:expiry_ms()
   return self.outer and math.min(self.until_ms, self.outer:deadline_ms()) or self.until_ms
 end

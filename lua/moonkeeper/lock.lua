@@ -58,8 +58,8 @@ end
 
 -- Returns two values: a ticket that precedes ours (false if ours is first), and whether at least FRONT_SIZE
 -- keys precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found without
--- a full scan. Otherwise any earlier ticket is sufficient. `old` is a previous result that is known to still
--- exist.
+-- a full scan. Otherwise any earlier ticket is sufficient. `old` is a ticket returned by an earlier call that
+-- is known to still exist.
 local function find_predecessor(held, prefix, old)
   local before, after
   repeat

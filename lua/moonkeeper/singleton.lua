@@ -3,7 +3,7 @@
 --   lock/singleton/NAME/holder        the holder's node ID; its creation index is the fencing token
 --   lock/singleton/NAME/ready/RANK    exists while the node at this position of `prefer` is eligible
 --
--- A node attaches both keys to the same lease. It claims the vacant holder key unless a better ranked node
+-- A node attaches both keys to the same lease. It claims the vacant holder key unless a higher-ranked node
 -- is ready, and it resigns when one becomes ready. Nodes that are not listed in `prefer` do not write any
 -- keys while they wait.
 local budget = require "moonkeeper.lease.budget"
@@ -19,7 +19,8 @@ local task = require "moonkeeper.task"
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
 local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
--- A problem is reported if there is no holder for this long, in addition to the time that health checks need.
+-- A problem is reported if the singleton has had no holder for this period plus the time required for health
+-- checks.
 local VACANCY_MS = 3000
 local VACANCY_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
 local NAME_BYTES_MAX = 200
@@ -42,9 +43,9 @@ local function publish()
   core.publish_singletons(list)
 end
 
--- Returns the description of a vacancy and optionally a remedy, or nil if there is no evidence for one. The
--- local record alone is insufficient, because a node with a hung disk or without a leader does not learn of a
--- new holder.
+-- Returns a problem description and an optional remedy if the singleton appears to have no holder, or nil
+-- otherwise. The local record alone is insufficient, because a node with a hung disk or without a leader does
+-- not learn of a new holder.
 local function describe_vacancy(self)
   local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
   if self.current or record and record.value and record.value ~= self.node then return nil end
@@ -189,7 +190,8 @@ local function record_event(self, kind, token, message, time_ms)
     message = message, time_ms = time_ms }
 end
 
--- The work of a lost lease has ended by the deadline, even if this node was paused and notices it later.
+-- If a lease is lost, the work under it has ended by the lease deadline, even if this node was paused and
+-- detects the loss later.
 local function record_release(self, lease, token, is_lost, reason)
   local late_ms, message = 0, ("%s released the singleton %s: %s"):format(self.node, self.name, reason)
   if is_lost then
@@ -282,7 +284,7 @@ local function run(self)
   core.spawn(monitor_vacancy, self)
   if self.check then core.spawn(monitor_health, self) end
   wait_until(self, function() return is_stopped(self) or self.healthy and self.records.holder end)
-  -- When all nodes start together, this delay lets the best ranked node be the first holder.
+  -- When all nodes start together, this delay lets the highest-ranked node be the first holder.
   local delay_ms = math.min(self.interval_ms, INTERVAL_MS) // 2 * (self.rank - 1)
   if self.rank > 1 then wait_until(self, is_stopped, delay_ms // self.preferred_count) end
   while true do

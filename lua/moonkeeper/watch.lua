@@ -227,8 +227,8 @@ local function add(watch, from)
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
 end
 
--- The reaper closes the watches of finished tasks. It first runs when this generation of the script
--- becomes active, so during a reload, watches also wait for it to start.
+-- The reaper closes the watches of finished tasks. It does not run until this generation of the script
+-- becomes active, so during a reload, watches also wait for the reaper to start.
 local reaper
 local reaper_started = task.event()
 

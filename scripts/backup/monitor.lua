@@ -34,7 +34,7 @@ local function find_problem(last, schedule, topic)
   end
 end
 
--- Monitors the record in `key`, which also serves as the topic for probing the leader.
+-- Monitors the record stored under `key`. The key name is also used as the topic for probing the leader.
 local function start(key, schedule)
   mk.cluster.handle(key, function() return mk.raft.is_leader() end)
   mk.health.monitor(function()

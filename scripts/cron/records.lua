@@ -14,7 +14,7 @@ local records = {}
 
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
--- Returns the next slot, for readers that cannot evaluate schedules, or nil if there is none.
+-- Returns the next slot, or nil if there is none. The result is for clients that cannot evaluate schedules.
 function Records:next_slot()
   if not self.schedule then return nil end
   local ok, next_ms = pcall(self.schedule.next, self.schedule, self.state.considered_ms)

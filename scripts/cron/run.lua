@@ -91,7 +91,7 @@ function Run:collect_result()
   return result
 end
 
--- Stores a result, without its output if that does not fit. Returns true, or nil and an error.
+-- Stores a result, omitting the output if it is too large to store. Returns true, or nil and an error.
 local function store_result(key, result)
   local done, err = mk.kv.set(key, result, { timeout_ms = REPORT_MS })
   if err and (err.code == "quota_exceeded" or err.code == "too_large") then
@@ -152,7 +152,8 @@ function Run:main()
   if not lease then return end
   lease:run(self.work, self)
   self:report() -- A late result is still used to add the exit status and output to the record.
-  -- After a loss of the quorum, the new leader extends all leases. This one would needlessly block the job.
+  -- After a loss of quorum, the new leader extends all leases. Unless it is revoked, this attempt's lease
+  -- would needlessly block the job.
   if lease:is_lost() and self.result and (self.result.code or self.result.signal) then
     mk.raft.propose("kv", "lease_revoke", { id = lease.id })
   end

@@ -19,8 +19,8 @@ end
 
 local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user, -claim.units) end }
 
---- Raises an error if the user is at its limit. As with other resources, the limit is reached when the user's
---- usage is at least as large as the remaining free capacity.
+--- Raises an error if the user has reached the limit. As with other resources, the limit is reached when the
+--- user's usage is at least as large as the remaining free capacity.
 ---@param user string? nil for clients that need no token.
 function capacity.check(user)
   if (totals_by_user[user] or 0) >= UNITS_MAX - total then messages.raise { code = "busy" } end

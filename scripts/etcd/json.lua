@@ -90,7 +90,8 @@ local function restore_strings(value, strings)
   return value
 end
 
--- The JSON parser would need most of a task's CPU budget for the largest values, so they bypass it.
+-- Long strings bypass the JSON parser, because parsing the largest values would consume most of a task's CPU
+-- budget.
 local function decode(type_name, text)
   if text == "" then return {} end
   local is_large, strings = #text > LARGE_BODY_BYTES, nil

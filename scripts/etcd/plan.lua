@@ -78,8 +78,8 @@ local function finish(self, read)
 end
 
 -- ---- operations ----------------------------------------------------------------------------------
--- For each kind of request, convert returns a kv operation or nil, and respond builds the response. It
--- calls next_result for the result of that operation.
+-- For each kind of request, the function in `convert` returns a kv operation or nil. The function in
+-- `respond` builds the response, calling next_result to obtain the result of that operation.
 
 local convert, respond = {}, {}
 

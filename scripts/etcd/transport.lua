@@ -107,7 +107,7 @@ local function run_handler(method, stream)
   local _ <close> = capacity.claim(stream.req.user, capacity.STREAM)
   if method.stream then
     mk.task.scope(method.stream, stream)
-  else -- A scope would start a new task, which delays the first request until after later calls.
+  else -- A scope would start a new task, so later calls could be handled before this call's first request.
     for request in stream.receive do stream:send(method.each(request, stream.req)) end
   end
 end

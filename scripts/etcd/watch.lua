@@ -23,8 +23,8 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field stream etcd.Stream
 ---@field watchers table<integer, etcd.Watcher> Open watches by ID.
 ---@field next_id integer
----@field revision integer Highest revision sent. Clients resume from a progress report, so it must
----  not be lower.
+---@field revision integer Highest revision sent. Clients resume from a progress report, so a report must not
+---  contain a lower revision.
 ---@field is_half_closed? boolean Whether the client has sent its last request.
 ---@field progress_interval_ms integer
 ---@field progress_requests? table Channel of the revisions at which progress was requested.
@@ -299,7 +299,7 @@ function watch.check(request)
   authorize(request.create_request or messages.fail(3, "expected a create_request"))
 end
 
---- Handles the requests of a stream. Its watches continue after the last request.
+--- Handles the requests of a stream. The stream's watches stay active after the last request.
 ---@param stream etcd.Stream
 function watch.serve(stream, progress_interval_ms)
   local session = { stream = stream, watchers = {}, next_id = 0, revision = 0,

@@ -22,8 +22,9 @@ local function record(settings, keys, event)
   end
 end
 
--- Delivers an urgent event without committing it first. Retries until the receiver accepts it
--- (returns true), or until it rejects it permanently or this node is ready again (returns false).
+-- Delivers an urgent event without committing it first. Retries until the receiver accepts the event, and
+-- then returns true. Returns false if the receiver rejects the event permanently or this node becomes ready
+-- again.
 local function deliver_directly(settings, event)
   local pause_ms = settings.retry_ms
   while true do

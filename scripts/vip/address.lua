@@ -36,7 +36,7 @@ local function parse_ipv6(text)
   return #groups == 8 and groups or nil
 end
 
--- Abbreviates the first longest run of two or more zero groups (RFC 5952).
+-- Abbreviates the longest run of two or more zero groups, or the first such run if there is a tie (RFC 5952).
 local function format_ipv6(groups)
   local text = (":%x"):rep(8):format(table.unpack(groups)) .. ":"
   for length = 8, 2, -1 do

@@ -51,8 +51,8 @@ local function prepare(vip)
   return true
 end
 
--- Returns a health check for mk.singleton, which also enforces its timeout. `service` is the value of the
--- `check` setting, or nil.
+-- Returns a health check function for mk.singleton. The timeout is enforced by mk.singleton. `service` is the
+-- value of the `check` setting, or nil.
 function check.new(vip, service)
   local is_prepared = false
   return function()

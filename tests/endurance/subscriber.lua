@@ -19,7 +19,8 @@ mk.kv.subscribe("endurance", "counters/", function(changes)
   mk.task.sleep(BATCH_INTERVAL_MS)
 end, { retry_max_ms = 1000 })
 
--- These defects appear only on a node, so `apps deploy` cannot reject them before the rollout.
+-- These defects appear only when the app runs on a node, so `apps deploy` cannot reject them before the
+-- rollout.
 local defects = {}
 
 function defects.task_error()

@@ -103,7 +103,7 @@ t.describe("a lease", function()
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     c:wait_leader()
-    c:run_for(50000) -- An idle cluster does not write this time to the log.
+    c:run_for(50000) -- While the cluster is idle, the elapsed time is not written to the log.
     c:isolate(3)
     for id = 1, 2 do c:crash(id) end
     for id = 1, 2 do c:restart(id) end

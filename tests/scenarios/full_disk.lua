@@ -1,8 +1,8 @@
 -- A full disk on one node must not stop the cluster.
 local t = require "moonkeeper.test"
 
--- Small values fill the log gradually. The write of a value larger than the reserved space stalls in
--- the write queue.
+-- Small values fill the log gradually. A value that is larger than the reserved space remains blocked in the
+-- write queue.
 local sizes = { small = 20000, large = 400000 }
 
 local function write(node, size)

@@ -25,7 +25,7 @@ t.describe("after a restart", function()
     t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
-  t.it("a deployed app starts after the entries that its node has missed", function()
+  t.it("a deployed app starts only after its node has caught up", function()
     local c <close> = t.cluster {}
     c:start()
     local id = c:wait_leader().id % 3 + 1

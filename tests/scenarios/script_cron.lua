@@ -451,7 +451,7 @@ t.describe("cron and clocks", function()
     cron.set_clocks(c, "2024-01-01 12:10")
     c:run_for(40 * MINUTE)
     cron.check_starts(c, 0)
-    t.ge(#c:programs "job", 43) -- Slots that the clock step skipped still run when they are due.
+    t.ge(#c:programs "job", 43) -- Slots skipped by the clock jump still run when they are due.
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
   t.it("after many clock steps, no slot has run twice and the job record is still bounded", function(mode)

@@ -148,7 +148,7 @@ t.describe("a cron run", function()
       return c:leader() and cron.runs(c, "a")[1].state == "interrupted"
     end, 20000, "the result")
     request(c, "a")
-    c:run_for(3000) -- The new leader has extended the lease by far more than this.
+    c:run_for(3000) -- This wait is much shorter than the new leader's extension of the lease.
     t.eq(#singleton.check(c, "a"), 2)
   end, OPTIONS)
 

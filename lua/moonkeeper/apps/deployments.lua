@@ -12,7 +12,7 @@ local instances = {} -- Apps with a running control loop, indexed by name.
 local has_started = false
 
 -- Delays the start of deployed apps if the node has repeatedly exited soon after starting them.
--- The cluster then stays available for long enough to commit a rollback.
+-- The delay keeps the cluster available long enough for a rollback to be committed.
 local function delay_after_crashes()
   local crashes = tonumber(core.fs.read(CRASHES_FILE) or "") or 0
   if crashes >= CRASHES_MAX then

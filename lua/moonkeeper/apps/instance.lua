@@ -35,7 +35,7 @@ local function build_spec(version, encoded)
   }, values
 end
 
---- Removes the values of references from a message about the version that was loaded last.
+--- Redacts the resolved values of configuration references in a message about the last loaded version.
 function Instance:redact(message) return references.redact(message, self.values) end
 
 --- Loads a version. If that fails, the previous version keeps running.
@@ -114,7 +114,8 @@ function Instance:load_candidate(version)
   self.wanted_id = nil
   local loaded, failure = self:load(version)
   if not (failure and is_handover_failure(failure)) then return loaded, failure end
-  -- No trial covers the mk.on_reload callback of the running version, so it must not block its successors.
+  -- The running version's mk.on_reload callback was not tested by its trial, so a failure in that callback
+  -- must not prevent later versions from being deployed.
   core.log("warn", "starting the new version without the state of the old one",
     { name = self.name, err = failure })
   self:unload()

@@ -48,7 +48,7 @@ local function fetch_settled_deployments()
   return apps
 end
 
--- Returns the ID of the healthy voter with the most additional apps, or nil.
+-- Returns the ID of the healthy voter that runs the most apps in addition to this node's apps, or nil.
 local function find_successor()
   local deployed, own = fetch_settled_deployments(), core.request "status"
   if not deployed or not own then return nil end

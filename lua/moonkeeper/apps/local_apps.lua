@@ -4,7 +4,7 @@ local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
--- A main chunk that never returns counts as successful after this time.
+-- An app whose main chunk is still running after this time is considered to have started successfully.
 local SETTLE_MS = 6000
 
 -- Maps app names to { saved, retry, serial, since_ms, is_failing, failure }. `saved` is the last good
@@ -57,7 +57,8 @@ local function fall_back(name, spec, record)
   })
 end
 
--- Handles an app that has failed or runs its saved copy. Returns the delay in ms until the next attempt.
+-- Handles an app that has failed or is running from its saved copy. Returns the delay in ms until the next
+-- attempt.
 local function recover(name, spec, record)
   if record.is_failing then
     if record.retry:remaining_ms() > 0 then return record.retry:remaining_ms() end

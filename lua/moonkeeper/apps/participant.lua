@@ -89,7 +89,8 @@ end
 
 -- Rejects the version, and restores the accepted one even if the cluster cannot be reached.
 function Participant:reject(app)
-  -- The reason enters the log. Redact it only once, because converge() resolves other references.
+  -- The reason is written to the Raft log, so it must be redacted. This is done only once, because converge()
+  -- goes on to resolve the references of a different version.
   self.trial.reason = self.trial.reason or ("%s: %s"):format(NODE, self.instance:redact(self.trial.failure))
   local reason = self.trial.reason
   if #reason > REASON_BYTES_MAX then

@@ -1,5 +1,5 @@
 -- References in the configuration of a deployed app. Each node replaces { from_file = PATH } and
--- { from_env = NAME } with a local value, so the value never enters the log.
+-- { from_env = NAME } with a local value, so the value is never written to the Raft log.
 local names = require "moonkeeper.names"
 
 local FIELDS = {
@@ -55,7 +55,8 @@ function references.count(config)
   return count
 end
 
---- Resolves all references in place. Raises an error, which never contains a value.
+--- Resolves all references in place. On failure, raises an error whose message never includes a resolved
+--- value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@return table config
 ---@return table<string, string> paths Maps each text that was read to the path of its setting.
@@ -80,7 +81,7 @@ end
 function references.redact(message, paths)
   local values = {}
   for value in pairs(paths) do values[#values + 1] = #value >= REDACTED_BYTES_MIN and value or nil end
-  table.sort(values, function(a, b) return #a > #b end) -- A value can contain a shorter one.
+  table.sort(values, function(a, b) return #a > #b end) -- One value may be a substring of another.
   for _, value in ipairs(values) do
     local parts, from = {}, 1
     for first, last in function() return message:find(value, from, true) end do

@@ -112,7 +112,8 @@ function cli.try(machine, name, args)
   return cli.check(true, err)
 end
 
--- Returns all kv records whose keys start with the prefix. level is the value of --read, or nil.
+-- Returns all kv records whose keys start with the prefix. The `level` argument is the read consistency level
+-- given with the --read option, or nil.
 function cli.list(prefix, level)
   local items = mk.array {}
   for _, page in ipairs(cli.read_range({ prefix = prefix }, level)) do

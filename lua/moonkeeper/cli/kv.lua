@@ -151,7 +151,7 @@ end
 
 -- ---- watch ---------------------------------------------------------------------------------------
 
--- Prints the changes of one reply, which never splits a log entry.
+-- Prints the changes in one reply. The changes made by a log entry are never split across replies.
 local function print_changes(changes)
   local all = {}
   for i, change in ipairs(changes) do all[i] = change end

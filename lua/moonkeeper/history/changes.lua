@@ -1,8 +1,9 @@
 -- Detects new events in successive timelines, which may come from different nodes.
 
---- Returns a function that tests whether an event is new, has recurred or has a new cause. An event
---- does not qualify again when a node with an older copy returns it, when it loses its cause because older
---- records were discarded, or when it is merged with the report of another node.
+--- Returns a function that tests whether an event is new, has recurred or has a new cause. The function
+--- returns false for a previously seen event that comes from a node with an older copy of the history, that
+--- no longer has a cause because older records were discarded, or that has been merged with another node's
+--- report.
 ---@return fun(event: table): boolean
 return function()
   local counts, causes = {}, {} -- highest count by ID; set of "ID CAUSE"

@@ -8,7 +8,8 @@ local task = require "moonkeeper.task"
 local FILE, FORMAT = ".mk-history", 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
 local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
--- The first occurrences of an event keep their own records. All later ones are collapsed into one more.
+-- Number of occurrences of an event that are recorded separately. All later occurrences are merged into a
+-- single additional record.
 local SEPARATE_OCCURRENCES = 3
 -- These delays allow changes to be batched and prevent this work from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
@@ -55,8 +56,9 @@ end
 
 -- ---- exchange ------------------------------------------------------------------------------------
 
--- Sends the new records to a member, or all records if the member's process has received none. Records of
--- third nodes are included, because those nodes may be unable to reach the member. Returns true on success.
+-- Sends the new records to a member, or all records if the member's process has received none. Records
+-- created by other nodes are included, because those nodes may be unable to reach the member. Returns true on
+-- success.
 local function send(id)
   local peer = peers[id]
   local incarnation, sent = peer.incarnation, peer.sent

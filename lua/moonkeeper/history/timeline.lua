@@ -5,7 +5,7 @@ local Journal = require "moonkeeper.history.journal"
 local BYTES_MAX = 250 * 1024 -- The list must fit in one message between nodes.
 -- The loss of a leader is listed as a separate event if no successor is elected within this time.
 local FAILOVER_MS = 5000
-local SAME_PROBLEM_MS = 30000 -- Reports of one problem by different nodes are merged within this time.
+local SAME_PROBLEM_MS = 30000 -- Time window for merging different nodes' reports of the same problem.
 
 local CAUSES = {
   crash = "crashed", pause = "was paused", disk = "had a full, stalled or failed disk",
@@ -56,7 +56,8 @@ local function find_process(elected, processes)
   return leading, has_restarted
 end
 
--- A leader that has no successor, or that is elected while it shuts down, steps down too late to record it.
+-- A leader that has no successor, or that is elected while it shuts down, steps down too late for the
+-- step-down to be recorded.
 -- If a leader restarted without having stepped down or shut down, its guardian must have crashed as well.
 local function find_cause(term, processes)
   if term.lost and term.lost.reason then return term.lost.cause end

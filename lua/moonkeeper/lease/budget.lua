@@ -10,7 +10,8 @@ local budget = {}
 -- slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
 
--- Returns the reserve for commands with this total timeout, including time for killed processes to exit.
+-- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result includes
+-- time for killed processes to exit.
 function budget.reserve_ms(ttl_ms, cleanup_ms) return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0 end
 
 local function window_ms(settings, cleanup_ms)

@@ -12,7 +12,7 @@ local function problem_key(command) return ("cleanup/" .. table.concat(command.a
 local function report_failure(command, cause)
   core.health.report(problem_key(command), {
     cause = ("cleanup command `%s` failed: %s"):format(table.concat(command.argv, " "), cause),
-    remedy = "Fix the command and undo its effect manually, because the lease expires regardless",
+    remedy = "Fix the command and clean up manually; the lease expires even if cleanup fails",
   })
 end
 

@@ -63,7 +63,7 @@ function Hook:remove() end
 -- Re-enables a disabled or tripped hook.
 ---@return mk.Hook
 function Hook:enable() end
--- Suspends the hook. It does not receive the events that occur until it is enabled again.
+-- Suspends the hook. Events that occur while the hook is suspended are not delivered to it.
 ---@return mk.Hook
 function Hook:disable() end
 -- Returns call, error and queue statistics.
@@ -603,7 +603,7 @@ function Lease:wait_end(ms) end
 ---@return boolean
 function Lease:wait_renewal(ms) end
 -- Runs fn under the lease like `mk.lock.with`, and then revokes the lease. Returns the results of fn, or
--- nil and an error if fn was canceled: `fenced`, `shutdown` or `canceled`.
+-- nil and a `fenced`, `shutdown` or `canceled` error if fn was canceled.
 ---@async
 ---@param fn async fun(...): ...
 ---@return any ...
@@ -626,7 +626,7 @@ mk.lease = {}
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
 -- Returns a TTL that lets work continue for `outage_ms` after the last renewal and allows a further
--- `grace_ms` for the work to stop. The result does not allow for cleanup commands.
+-- `grace_ms` for the work to stop. The result does not include time for cleanup commands.
 ---@param outage_ms integer
 ---@param grace_ms integer
 ---@return integer
@@ -690,7 +690,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
 ---@field key string Key that names the holder. Its creation index is the token.
 local Held = {}
--- Returns true if the singleton is guaranteed to be held. It is still held during the grace period.
+-- Returns true if this node is guaranteed to still hold the singleton, including during the grace period.
 ---@return boolean
 function Held:valid() end
 -- Returns how long the lease will remain valid if it is not renewed, including the grace period and the time
@@ -1161,8 +1161,8 @@ function mk.health.status() end
 mk.history = {}
 
 --- Adds an event to the cluster's [event history](../conf/README.md#event-history) without waiting.
---- Events with the same kind, subject and severity are collapsed from the fourth occurrence on if they
---- recur within 15 minutes.
+--- If an event with the same kind, subject and severity keeps recurring within 15 minutes, the fourth and
+--- later occurrences are merged into one record.
 --- An app can record 200 events per second on each node; further events are dropped.
 ---@param kind string snake_case name of at most 32 bytes
 ---@param message string only the first line is kept, shortened to 400 bytes

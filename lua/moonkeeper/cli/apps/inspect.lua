@@ -23,8 +23,8 @@ function inspect.members(flags)
   return ids
 end
 
--- Calls an RPC method on a member and returns the result, or nil and an error. Exits on errors that every
--- member would return.
+-- Calls an RPC method on a member and returns the result, or nil and an error. Exits if the error is not
+-- specific to that member, such as a permission error.
 function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
   if err and (err.code == "denied" or err.code == "invalid") then cli.check(nil, err) end
