@@ -55,7 +55,7 @@ static inline struct log_field log_bool(const char *key, bool value)
 }
 
 struct log {
-    _Atomic enum log_level level; /* Can change while other threads are logging. */
+    _Atomic enum log_level level; /* May be changed while other threads are logging. */
     enum log_format format;
     /* Returns Unix time in milliseconds. Must be thread-safe. */
     int64_t (*wall_ms)(void *clock);

@@ -43,7 +43,7 @@ enum field {
     FIELD_VALUE = 4,
     FIELD_IF_VERSION = 8,
     FIELD_OP = 16,
-    FIELD_RESERVE = 32, /* has no effect on a write that fits within the quota */
+    FIELD_RESERVE = 32, /* ignored if the write fits within the quota */
 };
 
 struct arguments {

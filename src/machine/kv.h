@@ -33,7 +33,7 @@ bool machine_kv_is_builtin(struct bytes source);
 
 /* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
-/* Appends a kv key to that prefix, which yields the state key of its record. */
+/* Builds the state key of a record by appending its kv key to the constant prefix. */
 void machine_kv_add_key(struct bytes key, struct buffer *path);
 /* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);

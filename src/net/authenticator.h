@@ -20,7 +20,8 @@ struct authenticator {
     share_id (*identify_rpc)(void *ctx, struct rpc_call *call);
     /* Returns the user for the value of an Authorization header, which may be empty. */
     share_id (*identify_http)(void *ctx, const char *authorization);
-    /* Returns false if the node is too far behind to tell whether that value is valid. */
+    /* Returns false if the node is too far behind to tell whether the Authorization header is
+     * valid. */
     bool (*can_verify_http)(void *ctx, const char *authorization);
     /* Returns a number that changes whenever earlier results may have become invalid. */
     uint64_t (*version)(void *ctx);

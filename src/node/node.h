@@ -269,7 +269,7 @@ const char *node_entry_kind_name(const struct entry *e);
 
 /* Counters since process start. */
 struct node_counters {
-    uint64_t leader_changes;       /* Terms in which this node has known a leader. */
+    uint64_t leader_changes;       /* Number of terms in which this node has seen a leader. */
     uint64_t proposals[ERR_COUNT]; /* Local proposals, by result. */
     /* Script messages, calls and replies between nodes. */
     uint64_t messages_sent, messages_received;

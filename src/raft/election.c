@@ -200,7 +200,7 @@ void election_tick(struct raft *r)
         request_votes(r, r->role == RAFT_PRE_CANDIDATE);
         schedule_resend(r, 2 * r->resend_interval_us);
     } else if (is_vote_pending && r->leader == 0) {
-        election_reset_timer(r); /* Another campaign would wait for the same disk. */
+        election_reset_timer(r); /* A new election would also have to wait for the disk. */
     } else {
         election_timeout(r);
     }
@@ -421,8 +421,9 @@ void election_receive_vote(struct raft *r, const struct raft_message *m)
     }
     const struct raft_exit_proof *proof = &m->vote.exit_proof;
     if (proof->node_id == r->options.self && r->leader == 0 && r->exit_proof.node_id == 0) {
-        /* This node has restarted and may have the only electable log. It cannot verify the proof,
-         * so it accepts one from a member but not from an unauthenticated exit notice. */
+        /* This node has restarted and may be the only one whose log is recent enough to win an
+         * election. It cannot verify the proof, so it accepts a proof from a member but not from an
+         * unauthenticated exit notice. */
         r->exit_proof = *proof;
     } else if (proof->node_id != 0) {
         lease_on_exit_proof(r, proof);

@@ -233,7 +233,8 @@ static enum err check_proposal(const struct raft *r, uint64_t size_bytes)
     if (size_bytes > r->options.uncommitted_bytes_max) {
         return ERR_TOO_LARGE;
     }
-    /* Followers can commit without this node's disk, so the write queue needs the same limit. */
+    /* Entries can be committed before this node has stored them, so the limit on uncommitted
+     * entries also applies to the write queue. */
     raft_index settled = min_u64(r->commit_index, r->durable_index);
     uint64_t uncommitted_bytes = trail_bytes(&r->trail, settled + 1, r->trail.last + 1);
     if (r->lead.transfer_target != 0 ||

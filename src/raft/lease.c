@@ -37,9 +37,10 @@ void lease_void_promise(struct raft *r)
 
 /* ---- Delegated leases ------------------------------------------------------------------------ */
 
-/* The holder of a delegated lease outlives the leader. A majority has promises that cover the
- * lease, and a node learns the remaining time from whatever ends its promise early: an exit proof
- * or a message from a later leader. Votes report the time, so every later leader learns it too.
+/* The holder of a delegated lease outlives the leader. A majority of the voters have made promises
+ * that last at least as long as the lease. A promise ends early only through an exit proof or a
+ * message from a later leader, and both carry the lease's remaining time. Votes report the time, so
+ * every later leader learns it too.
  *
  * The delegating node expresses the duration in terms of the fastest permitted clock. Counting it
  * down on any clock is therefore safe, and passing it on needs no further allowance for drift. */
@@ -84,7 +85,8 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
     if (!r->options.fast_failover || !matches_promise(r, c)) {
         return;
     }
-    if (r->promise.until_us > r->now_us) { /* A late proof overstates the remaining time. */
+    /* A proof that arrives late overstates the remaining time. */
+    if (r->promise.until_us > r->now_us) {
         lease_observe_delegation(r, min_u64(c->delegated_us, r->promise.until_us - r->now_us));
     }
     lease_void_promise(r);

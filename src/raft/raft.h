@@ -103,8 +103,8 @@ struct raft_options {
     uint32_t uncommitted_bytes_max;
     /* Timeout for a leadership transfer. */
     uint64_t transfer_timeout_us;
-    /* Duration of a write after which the node should transfer leadership. The core steps down if
-     * it is still the leader after twice this time. 0 disables both. */
+    /* The node should transfer leadership if a write takes longer than this. The core steps down if
+     * it is still the leader after twice this time. 0 disables both timeouts. */
     uint64_t disk_timeout_us;
     /* Maximum time to wait for an append that can carry a new commit index. 0 notifies followers
      * immediately. */
@@ -541,7 +541,8 @@ bool raft_has_lease(const struct raft *r, uint64_t now_us);
 /* Returns the expiration of the leader lease, or 0 if there is none. */
 uint64_t raft_lease_until(const struct raft *r);
 /* Returns the time until which a lease delegated by an exited leader may be valid. A leader must
- * not start or delegate leader-only work earlier. The node saves the value before the promise. */
+ * not start or delegate leader-only work earlier. The node saves this value before it saves the
+ * promise. */
 uint64_t raft_delegated_until(const struct raft *r);
 /* Returns true if this node is the leader and a transfer is in progress. */
 bool raft_is_transferring(const struct raft *r);

@@ -50,7 +50,8 @@ struct pending_read {
 
 /* See cluster_time.c. */
 struct cluster_time {
-    uint64_t known_us;   /* Latest value of the current leader. Never decreases within a term. */
+    /* Latest cluster time from the current leader. Never decreases within a term. */
+    uint64_t known_us;
     raft_term term;      /* Term of the leader that produced known_us. */
     uint64_t resume_us;  /* Value to resume from if this node is elected. */
     uint64_t counted_us; /* Leader: local time already included in known_us. */
@@ -184,7 +185,8 @@ void election_set_floor(struct raft *r, struct raft_pos floor);
 uint64_t election_deadline(const struct raft *r);
 /* Runs the timers of a node that is not the leader. */
 void election_tick(struct raft *r);
-/* Extends the current election after a write of the term or vote that took took_us. */
+/* Extends the current election to allow for the time (took_us) spent writing the term or vote to
+ * disk. */
 void election_allow_for_disk(struct raft *r, uint64_t took_us);
 /* Handles expiration of the election timer. */
 void election_timeout(struct raft *r);
@@ -254,13 +256,14 @@ uint64_t leader_quorum_ack_us(const struct raft *r);
 
 /* Returns false if the value is too far ahead to come from a correct peer. */
 bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us);
-/* Records the value in a message from the leader of the current term. */
+/* Records the cluster time received from the leader of the current term. */
 void cluster_time_follow(struct raft *r, uint64_t leader_time_us);
 /* Call after the leader's entries or snapshot have become the end of the local log. */
 void cluster_time_on_replicated(struct raft *r);
-/* Returns the value to send with a granted vote, or 0 if the candidate's log is different. */
+/* Returns the cluster time to send with a granted vote, or 0 if the candidate's log is
+ * different. */
 uint64_t cluster_time_for_candidate(const struct raft *r, struct raft_pos candidate_last);
-/* Records the value in a granted vote. */
+/* Records the cluster time received with a granted vote. */
 void cluster_time_on_vote(struct raft *r, uint64_t voter_time_us);
 /* Starts the clock when this node becomes leader. */
 void cluster_time_start(struct raft *r);

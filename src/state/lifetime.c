@@ -203,7 +203,8 @@ bool lifetime_reclaim(struct lifetime *l, size_t steps_max)
 
 struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current)
 {
-    /* Range reads take snapshots. The limit allows 80,000 per second for a century. */
+    /* Range reads take snapshots. The epoch limit allows 80,000 snapshots per second for a
+     * century. */
     ASSERT(l->epoch < OBJECT_EPOCH_MAX);
     struct state_snapshot *snapshot = alloc_metadata(l, sizeof *snapshot);
     snapshot->tree = *current;

@@ -41,7 +41,7 @@ struct lifetime {
     struct pool pool;
     uint64_t object_bytes;
     uint64_t metadata_bytes;       /* Bookkeeping memory. */
-    uint64_t retained_total_bytes; /* Sum of all objects that were retired while shared. */
+    uint64_t retained_total_bytes; /* Total size of all objects retired while shared. */
 };
 
 void lifetime_init(struct lifetime *l);

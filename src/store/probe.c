@@ -1,5 +1,5 @@
-/* Checks the data directory. Log writes alone are not enough: an idle node makes none, and writes to
- * an open file keep succeeding after the file has been deleted. */
+/* Checks the data directory. Log writes alone are not enough: an idle node does not write to the
+ * log, and writes to an open file keep succeeding after the file has been deleted. */
 #include "store/store_internal.h"
 
 static enum err check_paths(struct store *s, struct errmsg *errmsg)

@@ -31,12 +31,13 @@ void exit_proof_encode(const struct exit_proof *proof, uint8_t out[EXIT_PROOF_BY
 /* Returns false if the frame is not an exit proof. */
 bool exit_proof_decode(struct bytes frame, struct exit_proof *out);
 
-/* Derives from a random seed the secret that states at least delegated_us. The secret for
- * EXIT_PROOF_DELEGATED_MAX_US is the last one, whose SHA-256 is the process's incarnation. */
+/* Uses a random seed to derive the secret that encodes a duration of at least delegated_us. The
+ * secret for EXIT_PROOF_DELEGATED_MAX_US is the last one, whose SHA-256 is the process's
+ * incarnation. */
 void exit_proof_derive_secret(const uint8_t seed[EXIT_PROOF_SECRET_BYTES], uint64_t delegated_us,
                               uint8_t out[EXIT_PROOF_SECRET_BYTES]);
-/* Computes the incarnation that a revealed secret belongs to, and returns the delegated time that
- * it states. A forged secret yields an incarnation that no process has. */
+/* Computes the incarnation that a revealed secret belongs to, and returns the delegated time
+ * encoded in the secret. A forged secret yields an incarnation that matches no process. */
 uint64_t exit_proof_resolve_secret(const uint8_t secret[EXIT_PROOF_SECRET_BYTES],
                                    uint8_t incarnation[32]);
 

@@ -47,13 +47,13 @@ struct problems {
 };
 
 /* Adds a problem with the severity and remedy that are declared for its code, and returns it. The
- * format produces the cause. */
+ * printf-style format and its arguments describe the cause. */
 struct problem *problems_add(struct problems *list, enum problem_code code, const char *subject,
                              const char *format, ...) __attribute__((format(printf, 4, 5)));
 /* Replaces the default remedy with a more specific one. */
 void problem_set_remedy(struct problem *problem, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
-/* Appends copies of all problems in from. */
+/* Appends a copy of each problem in the list `from`. */
 void problems_add_all(struct problems *list, const struct problems *from);
 /* Returns the problem with this code and subject, or NULL. A NULL subject matches any subject. */
 struct problem *problems_find(const struct problems *list, enum problem_code code,

@@ -10,7 +10,7 @@
 #include "wire/writer.h"
 
 /* Array length of each message. The common fields are type, from, to, term and cluster_time_us.
- * They are followed by delegated_us, which is not counted here, only if it is nonzero. */
+ * If delegated_us is nonzero, it follows these fields; it is not counted here. */
 enum {
     COMMON_FIELDS = 5,
     APPEND_FIELDS = COMMON_FIELDS + 7,

@@ -29,7 +29,7 @@ static const uint32_t *instruction_at(const lua_Debug *ar)
     return ((const struct call_record *)(const void *)ar->i_ci)->next_instruction - 1;
 }
 
-/* Varargs have negative numbers, and registers have positive numbers. [-0, +0, -] */
+/* Varargs have negative indexes, and registers have positive indexes. [-0, +0, -] */
 static bool has_value(lua_State *L, const lua_Debug *ar, int number)
 {
     if (lua_getlocal(L, ar, number) == NULL) {

@@ -235,7 +235,7 @@ uint64_t backlog_age_ms(const struct state *state, const struct subscription *s,
 struct batch {
     struct buffer items;
     uint32_t count;
-    uint64_t sequence; /* number of the last change that the batch covers */
+    uint64_t sequence; /* sequence number of the last change in the batch */
 };
 
 /* Adds a gap that covers the changes from the end of the batch up to a row. */

@@ -29,15 +29,15 @@ struct subscription {
     char app[SUBSCRIPTION_APP_BYTES_MAX + 1]; /* application that may acknowledge changes */
     uint8_t prefix[SUBSCRIPTION_PREFIX_BYTES_MAX];
     size_t prefix_bytes;
-    uint64_t id; /* log index of its creation */
+    uint64_t id; /* log index at which the subscription was created */
     bool drops;  /* on_full is "drop" */
     uint64_t max_bytes;
     uint64_t bytes;        /* size of the rows, as charged against the quota */
-    uint64_t sequence;     /* number of the latest change */
+    uint64_t sequence;     /* sequence number of the latest change */
     uint64_t index;        /* log index of the latest change */
-    uint64_t acknowledged; /* number of the latest acknowledged change */
-    uint64_t last_dropped; /* number of the latest dropped change */
-    uint64_t dropped;      /* total of dropped changes */
+    uint64_t acknowledged; /* sequence number of the latest acknowledged change */
+    uint64_t last_dropped; /* sequence number of the latest dropped change */
+    uint64_t dropped;      /* total number of dropped changes */
 };
 
 /* Returns false if the subscription does not exist. */
@@ -66,7 +66,8 @@ bool backlog_discard(struct state *state, struct subscription *s, uint64_t seque
 /* Appends the oldest unacknowledged batch as {version, sequence, items}. Acknowledging `sequence`
  * removes the batch. `version` is s->sequence + 1, for blocking queries. An item is either a gap,
  * {index, sequence, dropped}, or a change, {index, sequence, key, change}, where `change` is the
- * encoding of {index, after?}. The number of items exceeds `limit` only if the first row does. */
+ * encoding of {index, after?}. The number of items exceeds `limit` only if the first row alone
+ * contains more than `limit` changes. */
 void backlog_read(const struct state *state, const struct subscription *s, uint32_t limit,
                   struct buffer *out);
 /* Returns the age of the oldest row, or 0 if there is none. */

@@ -73,8 +73,8 @@ static uint64_t backlog_room(const struct subscription *s, const struct matched_
 }
 
 /* Returns the number of bytes that the changes may add to the state. A command can always reuse
- * the space that it has freed. Any writer can cause deletions, so they leave half of the quota
- * reserve for scripts. */
+ * the space that it has freed. Because any writer can delete keys, recording deletions may use only
+ * half of the quota reserve. The other half is left for scripts. */
 static uint64_t quota_room(const struct state *state, const struct matched_changes *m,
                            const struct subscriptions_write *write)
 {

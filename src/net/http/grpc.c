@@ -16,11 +16,11 @@ enum {
     PREFIX_BYTES = 5, /* compression flag and message length */
     /* The windows of all streams total 16 MiB, which is within the server's input limit. */
     STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
-    /* Window size for a stream that has a share of LARGE_BYTES_MAX. */
+    /* Window size for a stream that has reserved part of LARGE_BYTES_MAX. */
     LARGE_WINDOW_BYTES = 64 << 10,
     LARGE_BYTES_MAX = 4 << 20, /* budget for messages that exceed a stream's window */
     CONNECTION_WINDOW_BYTES = 4 << 20,
-    STREAM_OVERHEAD_BYTES = 512, /* estimated size of a stream, here and in nghttp2 */
+    STREAM_OVERHEAD_BYTES = 512, /* estimated memory per stream, including nghttp2's state */
     HEADER_OVERHEAD_BYTES = 32,  /* RFC 9113 §6.5.2 */
     CONTINUATIONS_MAX = 8,       /* per header block */
     QUEUED_FRAMES_MAX = 4 * GRPC_STREAMS_MAX,
@@ -72,7 +72,7 @@ struct grpc_session {
     unsigned unanswered;             /* calls whose first output has not been serialized */
     struct grpc_usage usage;
     size_t large_bytes;
-    unsigned continuations; /* in the current header block */
+    unsigned continuations; /* CONTINUATION frames in the current header block */
     const char *failure;
 };
 
@@ -352,7 +352,8 @@ static void end_input(struct grpc_stream *st)
     if (fifo_bytes(&st->in).size > 0) {
         fail_stream(st, GRPC_INTERNAL, "cannot read the request: the message is incomplete");
     } else if (st->state == STREAM_OPENING) {
-        grpc_stream_finish(st, GRPC_OK, ""); /* A stream of no requests has no responses. */
+        /* The client sent no request, so no response is needed. */
+        grpc_stream_finish(st, GRPC_OK, "");
     } else {
         st->callbacks->on_message(st->call, NULL);
     }

@@ -15,8 +15,9 @@
 struct grpc_session;
 struct grpc_stream;
 
-/* Limits per connection. Clients use all streams at once and do not retry rejected writes, so the
- * second limit keeps a connection below its user's limit on pending requests. */
+/* Limits per connection. A client may use all of its streams concurrently and does not retry
+ * rejected writes, so GRPC_UNANSWERED_MAX keeps a connection below the per-user limit on pending
+ * requests. */
 enum { GRPC_STREAMS_MAX = 1024, GRPC_UNANSWERED_MAX = 128 };
 
 enum grpc_status {
@@ -32,7 +33,8 @@ enum grpc_status {
 
 /* Events of one call. The argument is the pointer that was passed to grpc_stream_accept(). */
 struct grpc_call_callbacks {
-    /* Answers grpc_stream_receive(). message is NULL at the end of the input. */
+    /* Delivers the message requested by grpc_stream_receive(). message is NULL at the end of the
+     * input. */
     void (*on_message)(void *call, const struct bytes *message);
     /* Reports that all queued output has been serialized. */
     void (*on_drain)(void *call);
@@ -42,8 +44,8 @@ struct grpc_call_callbacks {
 
 struct grpc_message_limit {
     size_t bytes_max;
-    /* The limit may be low only because the client's token cannot be verified yet. A larger message
-     * then fails with a status that clients retry. */
+    /* True if the client's token cannot be verified yet, so the limit may be too low. A larger
+     * message then fails with a status that clients retry. */
     bool is_provisional;
 };
 
@@ -51,11 +53,13 @@ struct grpc_session_options {
     size_t header_bytes_max; /* per stream */
     struct bytes run;        /* value of RUN_HEADER for all calls; copied; may be empty */
     void *ctx;
-    /* Called when a stream's headers are complete. Returns the limit of its messages. */
+    /* Called when a stream's headers are complete. Returns the stream's message size limit. */
     struct grpc_message_limit (*on_headers)(void *ctx, const struct grpc_stream *stream);
-    /* Starts a call, which the callee must accept or finish. message is valid until it returns. */
+    /* Starts a call, which the callee must accept or finish. message is valid until the callback
+     * returns. */
     void (*on_call)(void *ctx, struct grpc_stream *stream, struct bytes message);
-    /* Reports that grpc_session_send() may have new output. Must not call it directly. */
+    /* Reports that grpc_session_send() may have new output. The callback must not call that
+     * function directly. */
     void (*on_output)(void *ctx);
 };
 

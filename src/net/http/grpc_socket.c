@@ -11,7 +11,8 @@
 #include "net/socket.h"
 
 enum {
-    /* Input per step. With header compression, this can be a few hundred requests. */
+    /* Maximum input processed per step. With header compression, this amount can contain a few
+     * hundred requests. */
     STEP_BYTES = 4 << 10,
     INPUT_BYTES_MAX = 16 << 10,
     OUTPUT_BYTES_MAX = 96 << 10,
@@ -47,7 +48,7 @@ static size_t queued_bytes(const struct grpc_socket *s)
     return evbuffer_get_length(bufferevent_get_output(s->options.bev));
 }
 
-/* Writes directly if possible, which saves a round and two epoll updates. */
+/* Writes directly if possible, which saves an event loop iteration and two epoll updates. */
 static void write_frames(struct grpc_socket *s, struct bytes frames)
 {
     size_t sent = 0;

@@ -16,7 +16,8 @@ struct grpc_socket_options {
     bool encrypted;
     /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */
     struct grpc_session_options session;
-    /* Reports the usage, including unsent frames, after each step. Returns false to close. */
+    /* Reports resource usage, including unsent frames, after each step. The callback returns false
+     * to close the connection. */
     bool (*on_usage)(void *ctx, const struct grpc_usage *usage);
     /* Must free the socket. reason is NULL unless the client violated the protocol or a limit. */
     void (*on_end)(void *ctx, const char *reason);

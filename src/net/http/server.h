@@ -121,7 +121,8 @@ void http_abort(struct http_call *call);
  * err_message(e). */
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
 
-/* Returns false if streams use 3/4 of all connections or gRPC calls, and the client is not an administrator. */
+/* Returns false if the client is not an administrator and streaming responses already account for
+ * 3/4 of the limit on connections or gRPC calls. */
 bool http_can_stream(const struct http_call *call);
 /* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
  * disconnect. */

@@ -13,8 +13,9 @@
 
 enum {
     FOREIGN_HOSTS_MAX = 8,
-    FOREIGN_PERSIST_US = 3000000, /* Duration of the attempts after which a host is listed. */
-    FOREIGN_FORGET_US = 5000000,  /* A rejected node retries about once per second. */
+    /* How long a host must keep trying to connect before it is listed. */
+    FOREIGN_PERSIST_US = 3000000,
+    FOREIGN_FORGET_US = 5000000, /* A rejected node retries about once per second. */
 };
 
 struct foreign_host {
@@ -29,7 +30,7 @@ struct foreign_hosts {
 
 /* Records an attempt from an IP address. Ignores a new host while the table is full. */
 void foreign_hosts_record(struct foreign_hosts *table, const char *host, uint64_t now_us);
-/* Appends a comma-separated list of the hosts whose attempts persist. */
+/* Appends a comma-separated list of the hosts that keep trying to connect. */
 void foreign_hosts_list(const struct foreign_hosts *table, uint64_t now_us, struct buffer *out);
 
 #endif

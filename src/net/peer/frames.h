@@ -1,7 +1,7 @@
 /* Stream framing with a four-byte big-endian length prefix. An empty frame is a ping or pong.
  *
  * A large frame can be sent in fragments, between which other, unfragmented frames may appear. The
- * prefix of a fragment has its highest bit set and holds the number of bytes that remain of the
+ * prefix of a fragment has its highest bit set and holds the number of bytes remaining in the
  * frame. Every fragment but the last carries FRAME_FRAGMENT_BYTES. */
 #ifndef MK_NET_PEER_FRAMES_H
 #define MK_NET_PEER_FRAMES_H

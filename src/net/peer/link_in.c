@@ -115,8 +115,9 @@ static void record_foreign_host(const struct link_in *i)
     }
 }
 
-/* A member of another cluster closes the connection as soon as it sees this node's key, so its own
- * unknown key is the only evidence. Port scanners and TCP health checks present no key. */
+/* A member of another cluster closes the connection as soon as it sees this node's key, so the
+ * unknown key that it presented is the only evidence of the attempt. Port scanners and TCP health
+ * checks present no key. */
 static bool has_unknown_key(const struct link_in *i)
 {
     uint8_t key[HANDSHAKE_KEY_BYTES];

@@ -177,8 +177,9 @@ void link_out_set_address(struct link_out *o, const char *address)
 
 void link_out_retry_now(struct link_out *o)
 {
-    /* A peer that connects to this node knows its key, so an earlier ERR_DENIED is obsolete. That
-     * happens when two nodes join at the same time. Other rejections would only be repeated. */
+    /* An incoming connection shows that the peer now knows this node's key, so an earlier
+     * ERR_DENIED no longer applies. This happens when two nodes join at the same time. After any
+     * other rejection, a retry would fail in the same way. */
     bool may_succeed = o->stats.rejected == ERR_OK || o->stats.rejected == ERR_DENIED;
     if (o->state == LINK_WAITING && may_succeed) {
         o->backoff_us = 0;
@@ -280,8 +281,8 @@ static void admit_backlog(struct link_out *o)
 }
 
 /* Moves a batch of low-priority frames to the empty backlog. A new Raft frame then waits behind
- * at most the low-water mark, one batch and one frame. Batching preserves throughput when loop
- * rounds are long. */
+ * at most the low-water mark, one batch and one frame. Batching preserves throughput when event
+ * loop iterations are slow. */
 static void promote_low_priority(struct link_out *o)
 {
     if (o->low_priority.count == 0 || o->backlog.count > 0 || o->state != LINK_UP) {

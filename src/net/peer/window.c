@@ -37,7 +37,8 @@ void window_record_ping(struct window *w, uint64_t now_us)
                              .flight_bytes = w->sent_bytes - w->acknowledged_bytes};
 }
 
-/* Tracks the shortest round trip, but follows a longer one that a smaller window cannot avoid. */
+/* Tracks the minimum round-trip time. A longer time becomes the new baseline if shrinking the
+ * window cannot reduce it. */
 static void update_base(struct window *w, uint64_t took_us)
 {
     if (took_us < w->base_us || w->size_bytes == WINDOW_MIN_BYTES) {

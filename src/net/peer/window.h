@@ -15,7 +15,7 @@ enum { WINDOW_PINGS_MAX = 16, WINDOW_MIN_BYTES = 16 * 1024 };
 struct window_ping {
     uint64_t sent_us;
     uint64_t offset_bytes; /* Bytes sent before the ping. */
-    uint64_t flight_bytes; /* The part of them that was unacknowledged. */
+    uint64_t flight_bytes; /* Bytes in flight when the ping was sent. */
 };
 
 struct window {

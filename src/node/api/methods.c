@@ -215,7 +215,7 @@ static void call_propose(const struct call *c, struct params *p)
     buffer_close(&payload);
 }
 
-/* Authorizes a query and queues it as the read r, whose query and caller are filled in. */
+/* Authorizes a query, stores the query and its caller in r, and queues r. */
 static void submit_read(const struct call *c, const struct machine_request *q,
                         struct read_request r)
 {
@@ -313,7 +313,7 @@ static void call_range_close(const struct call *c, struct params *p)
 
 static void call_changes(const struct call *c, struct params *p)
 {
-    bool has_prefix = params_next(p); /* Only scripts may omit it; see script/script.h. */
+    bool has_prefix = params_next(p); /* Only scripts may omit the prefix; see script/script.h. */
     struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t from = params_next(p) ? read_u64(&p->r) : 0;
     uint64_t timeout_us = params_timeout_us(p);

@@ -16,7 +16,8 @@ enum {
     METHOD_LEADER_ONLY = 1,
     /* Available on a quarantined node. */
     METHOD_DIAGNOSTIC = 2,
-    /* Read-only and polled by clients, so it is not logged even if it requires "admin". */
+    /* The method is read-only and clients poll it, so calls are not logged even if the method
+     * requires the "admin" permission. */
     METHOD_POLLED = 4,
 };
 

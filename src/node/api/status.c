@@ -213,7 +213,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_bool_field(out, "saving", n->snapshot_take.saving);
     write_bool_field(out, "installing", node_is_installing_snapshot(n));
     write_u64_field(out, "first_index", n->compacted_index + 1);
-    /* Size of the log on disk after the snapshot. */
+    /* On-disk size of the log entries that follow the snapshot. */
     write_u64_field(out, "log_bytes", disk.log_bytes);
 }
 

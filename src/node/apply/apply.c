@@ -13,7 +13,7 @@
 enum {
     SLICE_US = 1000,
     READ_BYTES_MAX = 1 << 20,
-    RESULT_BYTES_REUSED = 128, /* Capacity up to which the buffer of a cached result is kept. */
+    RESULT_BYTES_REUSED = 128, /* A cached result's buffer is reused up to this size. */
 };
 
 void apply_close(struct node *n)

@@ -403,8 +403,9 @@ static void send_heartbeat(struct node *n, const struct raft_message *m)
         }
     }
     encode_and_send(n, &heartbeat, NULL);
-    /* The heartbeat above stays in order so that it can detect lost appends. On a congested link, a
-     * copy that matches every log goes ahead to renew the lease. */
+    /* The heartbeat above is sent in order so that lost appends can be detected. On a congested
+     * link, a second heartbeat bypasses the queue to renew the lease. Its previous position is
+     * zero, which matches any log. */
     if (transport_is_congested(n->ports.transport, m->to)) {
         heartbeat.append.prev = (struct raft_pos){0};
         send_urgent(n, &heartbeat);

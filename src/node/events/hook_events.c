@@ -197,7 +197,8 @@ static void on_leader_lost(struct node *n, const struct raft_note *note)
     post_event(n, "leader_lost", note->term);
 }
 
-/* A leader takes a turn for every heartbeat, so a longer gap means that its process did not run. */
+/* A leader runs this check at least once per heartbeat interval, so a longer gap means that the
+ * process was paused. */
 static void detect_pause(struct node *n, uint64_t now_us)
 {
     struct hook_events *h = &n->hook_events;
@@ -217,7 +218,7 @@ static bool has_disk_trouble(struct node *n, uint64_t now_us)
            (since_us < now_us && now_us - since_us >= raft_stall_timeout_us(&n->options.raft));
 }
 
-/* Returns the most likely reason behind the Raft-level reason for stepping down. */
+/* Returns the most likely root cause of a step-down, given the reason reported by the Raft core. */
 static const char *diagnose_step_down(struct node *n, enum raft_step_down_reason reason)
 {
     uint64_t now_us = node_now(n);

@@ -15,10 +15,11 @@ struct hook_events {
     uint64_t lease_until_us; /* Last value published to scripts. */
     raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
     raft_index ready_index;
-    raft_term leader_term;   /* Term of the last leader_elected event. */
-    uint64_t leaders_found;  /* Number of those events, which can repeat within a term. */
-    raft_term work_term;     /* Term in which leader_ready was emitted. */
-    uint64_t leader_turn_us; /* Time of the last turn, or 0 if this node was not the leader. */
+    raft_term leader_term;  /* Term of the last leader_elected event. */
+    uint64_t leaders_found; /* Number of leader_elected events; a term can have several. */
+    raft_term work_term;    /* Term in which leader_ready was emitted. */
+    /* Time of the last pause check, or 0 if this node was not the leader. */
+    uint64_t leader_turn_us;
     uint64_t pause_until_us; /* Until this time, a loss of leadership is attributed to a pause. */
     bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
     struct buffer fields;    /* scratch */

@@ -12,8 +12,10 @@
 #include "wire/writer.h"
 
 enum {
-    CALLS_MAX = 1024,      /* Pending incoming calls from all nodes. */
-    INSPECTIONS_MAX = 128, /* Shared by non-administrators. A reply can have the maximum size. */
+    CALLS_MAX = 1024, /* Pending incoming calls from all nodes. */
+    /* Limit shared by all non-administrators. Each reply can be as large as the maximum message
+     * size. */
+    INSPECTIONS_MAX = 128,
     DEFAULT_TIMEOUT_MS = 5000,
     INSPECT_TIMEOUT_MS = 4000, /* Shorter than a client's default timeout. */
     TIMEOUT_MS_MAX = 600000,

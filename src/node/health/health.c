@@ -39,7 +39,7 @@ static void check_apps(struct node *n, struct problems *out)
 }
 
 /* Each check derives problems from the current state of a subsystem, so a problem disappears with
- * its cause. Checks for causes precede checks for their symptoms. */
+ * its cause. The checks are ordered so that a root cause is listed before its symptoms. */
 static void (*const checks[])(struct node *n, struct problems *out) = {
     check_lifecycle,
     check_state,

@@ -15,7 +15,7 @@
 
 struct node;
 
-/* Measures how long an activity has been waiting at the same position. */
+/* Measures how long an activity has made no progress. */
 struct stall {
     bool waiting;
     uint64_t position;
@@ -24,9 +24,10 @@ struct stall {
 
 struct peer_health {
     bool heard;      /* A frame has arrived since the last sample. */
-    bool is_unheard; /* Since the last sample, the peer has reported receiving nothing. */
-    uint64_t inbound_silence_us;  /* Time without a frame from the peer. */
-    uint64_t outbound_silence_us; /* Time for which the peer has reported receiving nothing. */
+    bool is_unheard; /* Since the last sample, the peer has reported that it receives no frames. */
+    uint64_t inbound_silence_us; /* Time without a frame from the peer. */
+    /* How long the peer has been reporting that it receives no frames. */
+    uint64_t outbound_silence_us;
     /* Contents of the peer's last report. */
     bool has_report;
     bool disk_failing;
@@ -60,9 +61,9 @@ void health_check_scripts(struct node *n, struct problems *out);
 
 /* ---- links.c ---- */
 
-/* Returns the duration of silence after which a link counts as failed. */
+/* Returns how long a link can be silent before it is considered to have failed. */
 uint64_t health_link_timeout_us(const struct node *n);
-/* Updates the silence of each link and sends a report to each peer. */
+/* Updates the time for which each link has been silent, and sends a report to each peer. */
 void health_sample_links(struct node *n);
 void health_on_frame(struct node *n, raft_id from);
 void health_on_report(struct node *n, raft_id from, struct bytes params);

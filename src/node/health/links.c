@@ -105,8 +105,8 @@ static void check_link(struct node *n, const struct peer_link *link, struct prob
     }
 }
 
-/* A node that is out of service expects its links to fail. Reporting those failures would suggest
- * replacing healthy members or recovering a cluster that still has a quorum. */
+/* Link failures are expected on a node that is out of service. Reporting those failures would
+ * suggest replacing healthy members or recovering a cluster that still has a quorum. */
 static bool is_in_service(const struct node *n)
 {
     return n->cluster_id != 0 && node_quarantine(n) == NULL;

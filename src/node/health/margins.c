@@ -14,7 +14,8 @@ static uint64_t compute_margin_us(const struct raft_options *o)
     return lease_us > used_us ? lease_us - used_us : 0;
 }
 
-/* Prefers the transport's pings, which every node measures and which involve no disk. */
+/* Uses the transport's ping times if possible, because every node measures them and they do not
+ * include disk latency. */
 static uint64_t get_round_trip_us(struct node *n, const struct raft_peer_status *peer)
 {
     uint64_t ping_us = transport_round_trip_us(n->ports.transport, peer->id);

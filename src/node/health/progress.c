@@ -21,8 +21,8 @@ struct backlog {
     raft_index done, available;
 };
 
-/* Follows one entry until it is done, so that slow progress through a growing backlog also counts
- * as a stall. */
+/* Tracks one entry until it has been processed, so that slow progress through a growing backlog
+ * also counts as a stall. */
 static void update_backlog(const struct node *n, struct stall *s, struct backlog b)
 {
     raft_index awaited = b.done < s->position ? min_u64(s->position, b.available) : b.available;

@@ -9,7 +9,7 @@ enum { SAMPLE_TTL_US = 60000000 };
 void disk_stall_record_write(struct node *n, uint64_t now_us)
 {
     struct disk_stall *d = &n->disk_stall;
-    /* Exclude the time that the write spent waiting for its predecessor. */
+    /* Exclude the time that the write spent waiting for the previous write. */
     uint64_t started_us = max_u64(raft_write_pending_since(n->raft), d->completed_us);
     if (started_us <= now_us) {
         d->took_us[d->writes++ % DISK_STALL_SAMPLES] = now_us - started_us;

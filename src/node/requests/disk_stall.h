@@ -17,8 +17,8 @@ struct disk_stall {
 
 /* Records a completed write. Call it before reporting the write to the Raft core. */
 void disk_stall_record_write(struct node *n, uint64_t now_us);
-/* Returns the shortest duration among the latest writes, which ignores isolated stalls. Returns 0
- * if no write has completed in the last minute. */
+/* Returns the minimum duration of the most recent writes, so that isolated stalls are ignored.
+ * Returns 0 if no write has completed in the last minute. */
 uint64_t disk_stall_write_time_us(const struct node *n);
 uint64_t disk_stall_deadline(const struct node *n);
 void disk_stall_tick(struct node *n, uint64_t now_us);

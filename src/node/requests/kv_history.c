@@ -11,14 +11,15 @@
 
 enum {
     BLOCK_BYTES = 64 << 10,
-    EVICT_BYTES_MAX = 4 << 20, /* Freed at a time, which takes about a millisecond. */
+    EVICT_BYTES_MAX = 4 << 20, /* Limit per eviction step, which takes about 1 ms. */
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
-    VISITED_MAX = 50000,          /* Includes the changes of other keys. */
-    LAST_BYTES_MAX = 4 << 20,     /* Limit on changes stored in a snapshot. */
-    ENTRY_BYTES_MAX = 16 << 20,   /* Limit on one entry's changes, unless the history is larger. */
-    PROGRESS_BYTES_MAX = 1 << 20, /* Recorded before a long poll reports its progress. */
+    VISITED_MAX = 50000,        /* Includes changes that do not match the query. */
+    LAST_BYTES_MAX = 4 << 20,   /* Limit on changes stored in a snapshot. */
+    ENTRY_BYTES_MAX = 16 << 20, /* Limit on one entry's changes, unless the history is larger. */
+    /* A long poll reports its progress after this many bytes of changes have been recorded. */
+    PROGRESS_BYTES_MAX = 1 << 20,
 };
 
 /* Header of a stored change. */

@@ -21,7 +21,7 @@ TAILQ_HEAD(history_blocks, history_block);
 struct kv_history {
     struct history_blocks blocks; /* Oldest first. */
     size_t bytes;
-    uint64_t bytes_max;      /* Exceeded only by pinned changes or by a single large change. */
+    uint64_t bytes_max; /* Only pinned changes or a single large change can exceed this limit. */
     uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
     raft_index pinned;       /* Changes from this index on are not evicted. */
     raft_index first;        /* The history is complete from this index on. */
@@ -37,7 +37,8 @@ struct kv_change {
     struct bytes key, before, after; /* State key and records; an absent record is empty. */
 };
 
-/* Iterator over the changes. It and the changes that it returns are valid until their eviction. */
+/* Iterator over the changes. The iterator and the changes that it returns remain valid until those
+ * changes are evicted. */
 struct kv_history_position {
     const struct history_block *block; /* NULL at the end */
     size_t offset;
@@ -51,11 +52,11 @@ void kv_history_reset(struct node *n);
 
 /* Returns the position of the first change at or after index `from`. */
 struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from);
-/* Reads the change at the position and advances it. Returns false at the end. */
+/* Reads the current change and advances the position. Returns false at the end. */
 bool kv_history_next(struct kv_history_position *at, struct kv_change *out);
 
-/* Replaces the pinned index, and evicts a bounded part of the changes that exceed the size limit as
- * a result. Returns true if the call must be repeated to evict the rest. */
+/* Replaces the pinned index, and evicts a limited number of the newly unpinned changes if the
+ * history exceeds its size limit. Returns true if the call must be repeated to evict the rest. */
 bool kv_history_pin(struct kv_history *h, raft_index from);
 /* Returns true if pinning `from` prevents the eviction of the oldest changes. */
 bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
@@ -75,7 +76,8 @@ void kv_history_load_last(struct node *n, struct bytes last_changes);
 struct kv_history_query {
     raft_index from;
     struct bytes prefix;
-    struct script_host *watcher; /* If not NULL, omit the keys that its scripts do not watch. */
+    /* If not NULL, omit keys that the scripts in this script host are not watching. */
+    struct script_host *watcher;
 };
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out);
 /* Returns true if a long poll that began when recorded_bytes was `since_bytes` should return an

@@ -15,15 +15,15 @@ enum {
 
 struct kv_cursor {
     TAILQ_ENTRY(kv_cursor) link;
-    /* Random, so that a cursor of another node or process is not mistaken for this one. It is 0
-     * until the cursor outlives its first step. */
+    /* The ID is random, so that a cursor from another node or process is not mistaken for this one.
+     * It is 0 until the cursor needs to be kept open after its first step. */
     uint64_t id;
     share_id user;
     uint64_t deadline_us;
     struct slice args;
     struct kv_query query; /* points into args */
     bool is_list;          /* Returns one page in the format of the "list" query. */
-    bool awaits_position;  /* Is prepared and has no scan. */
+    bool awaits_position;  /* The cursor is prepared, and its second scan has not started. */
     raft_index revision;   /* The history after this index is pinned. */
     struct kv_scan scan;
     uint64_t charged_bytes;
@@ -114,7 +114,7 @@ uint64_t kv_ranges_deadline(const struct node *n)
 
 /* ---- Memory budget --------------------------------------------------------------------------- */
 
-/* Estimates the memory of records that are no longer in the state but have not been freed. */
+/* Estimates the memory used by records that are no longer in the state but have not been freed. */
 static uint64_t estimate_garbage_bytes(const struct state *s)
 {
     uint64_t total = state_memory_bytes(s);
@@ -149,8 +149,8 @@ void kv_ranges_round(struct node *n)
     }
 }
 
-/* Raises the charge of a cursor to its current size. The charge never decreases, so a prepared
- * cursor retains the memory that its second scan needs. Errors: BUSY. */
+/* Increases the memory charged for a cursor to match its current size. The charge never decreases,
+ * so a prepared cursor retains the memory that its second scan needs. Errors: BUSY. */
 static enum err charge_cursor(struct kv_ranges *r, struct kv_cursor *c, struct errmsg *errmsg)
 {
     uint64_t bytes = sizeof *c + c->args.size + kv_scan_memory_bytes(&c->scan);

@@ -5,9 +5,10 @@
  * cursors, and separately the replaced data and history that they keep alive.
  *
  * A prepared cursor serves a range within a transaction. State machines cannot read the history,
- * which differs between nodes, and cannot work in slices. The client therefore prepares the range
- * before it proposes the transaction, which checks the revision, reports the size and reserves
- * memory. Afterward, it reads the cursor at the position of the range in the transaction. */
+ * which differs between nodes, and cannot split a command into several steps. The client therefore
+ * prepares the range before it proposes the transaction, which checks the revision, reports the
+ * size and reserves memory. Afterward, it reads the cursor at the position of the range in the
+ * transaction. */
 #ifndef MK_NODE_REQUESTS_KV_RANGES_H
 #define MK_NODE_REQUESTS_KV_RANGES_H
 
@@ -22,7 +23,7 @@ enum { KV_CURSOR_SECONDS = 60 }; /* lifetime of a cursor */
 struct kv_ranges {
     TAILQ_HEAD(, kv_cursor) cursors; /* Oldest first. */
     struct share_pool pool;          /* bytes */
-    uint64_t used_bytes;             /* Includes the callers that are exempt from the pool. */
+    uint64_t used_bytes;             /* Includes memory used by callers exempt from the pool. */
     struct buffer page;              /* scratch */
 };
 
@@ -34,7 +35,7 @@ struct kv_range_read {
 };
 
 void kv_ranges_init(struct node *n);
-/* Closes all cursors. Must precede a reset of the history. */
+/* Closes all cursors. Must be called before the history is reset. */
 void kv_ranges_close_all(struct node *n);
 
 /* Performs one step of a read. The reply is appended to out in the last step; until then, out is

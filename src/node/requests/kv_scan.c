@@ -9,7 +9,8 @@
 #include "wire/writer.h"
 
 enum {
-    /* Visiting a record or comparing two costs one unit, plus one for each UNIT_BYTES compared. */
+    /* Visiting a record or comparing two records costs one unit, plus one for each UNIT_BYTES
+     * compared. */
     STEP_UNITS = 4096,
     UNIT_BYTES = 512,
     PAGE_RECORDS_MAX = 1000,
@@ -166,7 +167,7 @@ static void push_entry(struct kv_scan *s, const struct scan_entry *e)
     s->entries[at] = *e;
 }
 
-/* Moves the first entry of the heap to the slot that the heap vacates. */
+/* Removes the root of the heap and stores it in the slot freed at the end of the heap. */
 static void pop_entry(struct kv_scan *s)
 {
     struct scan_entry *heap = s->entries;

@@ -5,8 +5,9 @@
  * state or was replaced after R. The scan therefore needs no multiversion store: it collects the
  * records with version <= R from the state and from the old values in the history after R.
  *
- * The scan references records instead of copying them. If it lives while entries are applied, the
- * caller must first call kv_scan_pin() and must keep the history after R from being evicted. */
+ * The scan references records instead of copying them. If entries may be applied while the scan is
+ * open, the caller must first call kv_scan_pin() and must keep the history after R from being
+ * evicted. */
 #ifndef MK_NODE_REQUESTS_KV_SCAN_H
 #define MK_NODE_REQUESTS_KV_SCAN_H
 
@@ -29,11 +30,13 @@ struct kv_scan {
     raft_index index; /* Last applied entry when the scan began. */
 
     /* Results, which are final in the phase KV_SCAN_DONE. */
-    uint64_t count;          /* Keys in the range; complete only if the query asks for a count. */
-    size_t matched;          /* Records collected. It exceeds `selected` if the limit omits any. */
-    size_t selected;         /* Records in the result. */
-    uint64_t selected_bytes; /* Stored size of their keys and, unless keys_only, their values. */
-    size_t written;          /* Records that kv_scan_write() has returned. */
+    uint64_t count; /* Keys in the range; complete only if the query asks for a count. */
+    /* Number of records collected; exceeds `selected` if the limit truncates the result. */
+    size_t matched;
+    size_t selected; /* Records in the result. */
+    /* Stored size of the selected keys and, unless keys_only is set, their values. */
+    uint64_t selected_bytes;
+    size_t written; /* Records that kv_scan_write() has returned. */
 
     /* Private to kv_scan.c. */
     const struct kv_query *query;
@@ -43,7 +46,7 @@ struct kv_scan {
     struct buffer lo, hi;            /* State keys; the range is [lo, hi). */
     struct bytes resume;             /* Next state key to visit. */
     struct kv_history_position position;
-    uint64_t changes_left; /* Changes of at.changes that have not been visited. */
+    uint64_t changes_left; /* Number of changes still to visit, out of at.changes. */
     /* Binary heap of the matched records. Unless they arrived in order, the sort phase moves the
      * selected ones to the end of the array, last to first, as in heapsort. */
     struct scan_entry *entries;
@@ -60,7 +63,7 @@ void kv_scan_init(struct kv_scan *s, struct node *n, const struct kv_query *quer
 void kv_scan_close(struct kv_scan *s);
 /* Advances the scan for a fraction of a millisecond. Returns true when it is done. */
 bool kv_scan_step(struct kv_scan *s);
-/* Takes a snapshot of the state unless the scan has one. Not allowed during a restore. */
+/* Takes a snapshot of the state unless the scan already has one. Not allowed during a restore. */
 void kv_scan_pin(struct kv_scan *s);
 /* Returns the memory that the scan has allocated, in bytes. */
 uint64_t kv_scan_memory_bytes(const struct kv_scan *s);

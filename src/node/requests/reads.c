@@ -529,7 +529,7 @@ static void serve_query(struct node *n, struct pending_read *x)
     complete_with_result(n, x, err, &errmsg);
 }
 
-/* Performs one step of a range read. An unfinished read goes behind the other ready reads. */
+/* Performs one step of a range read. An unfinished read is requeued after the other ready reads. */
 static void serve_range(struct node *n, struct pending_read *x)
 {
     struct errmsg errmsg = {""};

@@ -16,7 +16,8 @@ struct release_proof {
     struct node *n;
     char hash[65];     /* SHA-256 in hexadecimal. */
     uint64_t until_us; /* End of the retention period. */
-    uint64_t retry_us; /* Earliest next proposal, or UINT64_MAX while one is pending. */
+    /* Earliest time to propose again, or UINT64_MAX while a proposal is pending. */
+    uint64_t retry_us;
 };
 
 struct script_leases {
