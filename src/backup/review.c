@@ -20,7 +20,8 @@ static struct bytes get_string(struct bytes map, const char *key)
     return read_str_or_bin(&r, SIZE_MAX);
 }
 
-/* Visits one page and replaces the encoded cursor `after`, which is empty at both ends. */
+/* Visits one page and replaces the encoded cursor `after`, which is empty before the first page and
+ * after the last one. */
 static enum err visit_page(struct machines *machines, const struct listing *listing,
                            struct buffer *after, struct restore_review *out, struct errmsg *errmsg)
 {
@@ -107,7 +108,7 @@ static enum err visit_jobs(struct machines *machines, struct bytes prefix,
     return err;
 }
 
-/* An instance of cron with a custom prefix registers that prefix as protected. */
+/* A cron instance that has a custom key prefix registers that prefix as protected. */
 static enum err visit_all_jobs(struct machines *machines, struct restore_review *out,
                                struct errmsg *errmsg)
 {

@@ -9,7 +9,8 @@
 struct state;
 
 struct restore_review {
-    struct buffer users;  /* Comma-separated names of the users whose tokens are valid again. */
+    /* Comma-separated names of the users whose tokens the restore makes valid again. */
+    struct buffer users;
     struct buffer jobs;   /* Comma-separated names of the cron jobs. */
     uint64_t tasks_count; /* Number of unfinished tasks of the bundled tasks script. */
 };

@@ -30,10 +30,11 @@ struct register_part {
     /* The first three fields below have one list per observed value. If the partition contains
      * appends, the first two have a single list each. */
     struct lin_list known_readers; /* known readers, by return */
-    struct lin_list writers;       /* writers of observable values, in invocation order */
-    struct lin_list readers;       /* all readers, by invocation */
-    struct lin_list overwriters;   /* known writers, by return */
-    uint32_t *visible_until;       /* per operation: last event at which its write can be visible */
+    /* Operations that write observable values, sorted by invocation time. */
+    struct lin_list writers;
+    struct lin_list readers;     /* all readers, by invocation */
+    struct lin_list overwriters; /* known writers, by return */
+    uint32_t *visible_until;     /* per operation: last event at which its write can be visible */
 };
 
 /* ---- values and states ----------------------------------------------------------------------- */

@@ -31,14 +31,15 @@ struct frame {
 struct search {
     const struct lin_model *model;
     void *part;
-    /* Operations with known outcomes, then the others; each group is in invocation order. */
+    /* Operations with known outcomes precede those with unknown outcomes. Each group is sorted by
+     * invocation time. */
     struct lin_operation *operations;
     uint32_t known_count, count;
 
     /* Unplaced operations: */
-    struct lin_list waiting; /* in invocation order; one list each for known and unknown ones */
-    struct lin_list returns; /* those with known outcomes, in return order */
-    struct lin_list kinds;   /* one list per kind, in return order, with unknown outcomes last */
+    struct lin_list waiting; /* sorted by invocation time; one list per outcome (known, unknown) */
+    struct lin_list returns; /* operations with known outcomes, sorted by return time */
+    struct lin_list kinds;   /* one list per kind, sorted by return time; unknown outcomes last */
     uint32_t known_left;
 
     /* Per known operation, the number of operations invoked before it returned. */

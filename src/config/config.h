@@ -87,7 +87,7 @@ struct config {
     char *https_proxy;
     char *no_proxy;
     char *secret;      /* Shared bootstrap secret, or NULL. */
-    char *secret_file; /* These three are described in cli/admin/first_start.h. */
+    char *secret_file; /* These three settings are described in cli/admin/first_start.h. */
     char *bootstrap_until;
     char *join_token_file;
     char *tls_certificate; /* HTTPS certificate and key files; NULL uses generated ones. */

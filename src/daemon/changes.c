@@ -305,7 +305,7 @@ static void on_barrier(void *ctx, const struct node_reply *reply)
     }
 }
 
-/* Starts a stream after the committed entries, so that it does not report log replay. */
+/* Starts a stream after the last committed entry, so that it omits changes from log replay. */
 static void fetch_after_replay(struct stream *s)
 {
     struct buffer params = {0};

@@ -10,7 +10,7 @@
 #include "os/disk_thread.h"
 
 enum {
-    INLINE_BYTES_MAX = 8 << 10, /* converting this much takes at most a few milliseconds */
+    INLINE_BYTES_MAX = 8 << 10, /* input of this size is converted within a few milliseconds */
     USER_BYTES_MAX = 1 << 20,
     NICE_INCREMENT = 5,
 };

@@ -11,7 +11,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-/* Generated from the directory dashboard. */
+/* Generated from the files in dashboard/. */
 extern const struct embedded_file dashboard_files[];
 
 /* Trusted Types make the browser reject any attempt to parse a string as HTML or as a script. */

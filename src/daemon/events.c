@@ -33,7 +33,7 @@ struct daemon_events {
     LIST_HEAD(, stream) streams;
     unsigned streams_count;
     struct share_pool slots;          /* streams per user */
-    unsigned ticks;                   /* timer calls since the last keepalive */
+    unsigned ticks;                   /* timer ticks since the last keepalive */
     uint64_t first_id, next_id;       /* IDs increase across restarts */
     struct buffer recent[RECENT_MAX]; /* ring of recent encoded events, indexed by ID */
 };
@@ -133,7 +133,7 @@ static void on_timer(void *ctx)
         send_all(e, bytes_of_string(keepalive));
     }
     close_stale_streams(e);
-    if (e->streams_count > 0) { /* Otherwise, the next subscriber restarts the timer. */
+    if (e->streams_count > 0) { /* The timer is restarted when the next client subscribes. */
         loop_timer_set(e->timer, TICK_US);
     }
 }

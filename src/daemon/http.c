@@ -523,7 +523,8 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
 {
     struct daemon_http *h = ctx;
-    /* Only scripts serve gRPC. Browsers cannot use it, so DNS rebinding is not a concern. */
+    /* All gRPC calls are handled by scripts. Browsers cannot make gRPC calls, so DNS rebinding is
+     * not a concern. */
     bool is_grpc = request->method == HTTP_GRPC;
     const struct daemon_http_path *route = is_grpc ? NULL : find_route(request->path);
     struct errmsg errmsg = {""};

@@ -22,8 +22,8 @@ void cleanups_adopt(struct cleanups *all, struct guardian_page *page)
     for (size_t i = 0; i < GUARDIAN_CLEANUPS_MAX; i++) {
         struct guardian_cleanup *c = &page->cleanups[i];
         if (c->state == GUARDIAN_CLEANUP_PENDING && !is_child(c->pid)) {
-            c->state =
-                GUARDIAN_CLEANUP_FAILED; /* The node reaped it but did not record the result. */
+            /* The node reaped the supervisor but did not record the result. */
+            c->state = GUARDIAN_CLEANUP_FAILED;
         }
         if (c->state != GUARDIAN_CLEANUP_UNUSED) {
             all->items = alloc_resize(all->items, all->count + 1, sizeof *all->items);

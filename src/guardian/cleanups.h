@@ -15,11 +15,11 @@ struct cleanups {
 };
 
 void cleanups_close(struct cleanups *all);
-/* Moves the commands of an exited node out of its page. */
+/* Takes over the cleanup commands that an exited node recorded in the guardian page. */
 void cleanups_adopt(struct cleanups *all, struct guardian_page *page);
 /* Returns true if pid is the supervisor of an unfinished command. */
 bool cleanups_has_supervisor(const struct cleanups *all, pid_t pid);
-/* Records the wait(2) status of a reaped child. Ignores other children than supervisors. */
+/* Records the wait(2) status of a reaped child. Children that are not supervisors are ignored. */
 void cleanups_on_exit(struct cleanups *all, pid_t pid, int status);
 /* Removes the commands of one lease if all of them have finished. Returns false if there is no such
  * lease. */

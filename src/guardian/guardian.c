@@ -51,7 +51,7 @@ struct guardian {
     uint64_t started_us;
     uint64_t start_due_us;                 /* Time of the next restart. */
     uint64_t delay_us;                     /* Current backoff. */
-    uint8_t seed[EXIT_PROOF_SECRET_BYTES]; /* Source of the running node's exit proof. */
+    uint8_t seed[EXIT_PROOF_SECRET_BYTES]; /* Seed for the running node's exit proof. */
 
     struct exit_notices *notices;
     struct cleanups cleanups;
@@ -262,8 +262,9 @@ static void send_cleanup_proofs(struct guardian *g)
     bool succeeded;
     while (cleanups_pop_finished(&g->cleanups, proof.secret, &succeeded)) {
         if (!succeeded) {
-            log_error(g->options->log,
-                      "cleanup command of the exited node failed; undo its effect manually");
+            log_error(
+                g->options->log,
+                "a cleanup command failed after the node exited; perform the cleanup manually");
             g->page->cleanup_failed_us = now_us();
         } else if (!g->has_orphans) {
             reveal(g, &proof);

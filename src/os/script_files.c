@@ -144,7 +144,8 @@ static void make_dirs(const struct script_files *f, char *full_path)
     }
 }
 
-/* Applies the requested mode, or that of the replaced file, whose owner is kept. old may be NULL. */
+/* Applies the requested mode, which defaults to the mode of the replaced file, and preserves the
+ * owner of that file. old may be NULL. */
 static enum err set_permissions(int descriptor, const struct stat *old, int mode)
 {
     if (old != NULL) {

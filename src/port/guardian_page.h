@@ -79,7 +79,7 @@ enum guardian_cleanup_state {
 struct guardian_cleanup {
     _Atomic uint32_t state; /* enum guardian_cleanup_state; written after the other fields */
     int32_t pid;            /* Supervisor, which exits with status 0 if the command succeeded. */
-    uint8_t secret[16];     /* Revealed once all commands that share it have succeeded. */
+    uint8_t secret[16];     /* Revealed after all commands with this secret have succeeded. */
 };
 
 struct guardian_page {
@@ -101,8 +101,9 @@ struct guardian_page {
     /* The node grants no votes before this time, because promises made under a previous guardian
      * are unknown. Preserved across restarts. */
     _Atomic uint64_t quiet_until_us;
-    /* Expiration of the leases delegated by this node or by earlier leaders. Their holders survive
-     * a crash, so the exit proof states the remaining time. Preserved across restarts. */
+    /* Expiration of the leases delegated by this node or by earlier leaders. The lease holders keep
+     * running if the node crashes, so the exit proof states the remaining time. Preserved across
+     * restarts. */
     _Atomic uint64_t delegated_until_us;
     _Atomic uint32_t peers_seq;
     uint32_t peers_count;

@@ -34,9 +34,10 @@ struct process_scopes {
     uint64_t ids[PROCESS_SCOPES_MAX];
 };
 
-/* Turns a process into a cleanup command, which is started instead of killed when it is signaled or
- * released, when the node exits, or at hold_until_us. It first waits for the other processes in its
- * innermost scope, except for cleanup commands with a lower position.
+/* Marks a process as a cleanup command. The events that would kill an ordinary process start a
+ * cleanup command instead: a signal, the release of the process, the exit of the node, or reaching
+ * hold_until_us. It first waits for the other processes in its innermost scope, except for cleanup
+ * commands with a lower position.
  *
  * The command runs at least once and is retried until timeout_us after hold_until_us. stdout has
  * one line for each failed attempt. The exit status is 0 if an attempt succeeded. */

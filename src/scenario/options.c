@@ -285,7 +285,7 @@ static enum err read_config(struct target_options *o, struct errmsg *errmsg)
     buffer_add_bytes(&text, buffer_bytes(&o->settings));
     buffer_add_u8(&text, '}');
     config_defaults("t.cluster", &c);
-    c.event_history = false; /* Most scenarios do not need it, and it slows down the simulation. */
+    c.event_history = false; /* The history slows down the simulation and is rarely needed. */
     enum err e = config_overlay_text("t.cluster", buffer_bytes(&text), &c, errmsg);
     e = e != ERR_OK ? e : config_check_times(&c, errmsg);
     o->node = config_options(&c);

@@ -243,7 +243,8 @@ void app_check_health(const struct app *app, struct problems *out)
     /* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
     enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
     const char *name = app->name;
-    /* A faulty deployment reaches every node, so it must not take them out of service. */
+    /* A faulty deployed app runs on every node, so its failure must not take nodes out of
+     * service. */
     bool affects_readiness = app->kind == SCRIPT_APP_LOCAL;
     if (app->failure != NULL) {
         struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,

@@ -683,7 +683,8 @@ void script_host_check_health(struct script_host *host, struct problems *out)
     problems_add_all(out, &host->published_problems);
     bool can_expire = problems_find(&host->published_problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
     pthread_mutex_unlock(&host->publish_lock);
-    if (can_expire && host->options.wake != NULL) { /* An idle host would not update the list. */
+    /* Wake the host, which does not update the problem list while idle. */
+    if (can_expire && host->options.wake != NULL) {
         host->options.wake(host->options.ctx);
     }
 }

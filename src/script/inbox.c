@@ -431,7 +431,7 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
     return id;
 }
 
-/* If message is not NULL, event->bytes of it are copied. */
+/* If message is not NULL, its first event->bytes bytes are copied. */
 static void post_stream_event(struct script_host *host, const struct stream_event *event,
                               const void *message)
 {

@@ -106,7 +106,7 @@ struct inbox {
     size_t commits_bytes;  /* number of commits accepted and not yet released */
     uint32_t commits_max;
     bool commits_rejected;         /* the current feed has overflowed */
-    struct commit_filters filters; /* of all commit hooks */
+    struct commit_filters filters; /* union of the filters of all commit hooks */
     uint64_t commits_skipped;      /* index of the last commit skipped in this feed; 0: none */
 };
 

@@ -18,7 +18,7 @@ struct manager {
     uint64_t revision; /* calls of manager_notify() */
     /* Number of changes to the mk.apps state machine; 0 until it is installed. */
     uint64_t deployments;
-    uint64_t reloads;  /* reloads of the configuration */
+    uint64_t reloads;  /* number of configuration reloads */
     uint64_t restarts; /* forced reloads */
 
     struct task_list waiters; /* tasks waiting for the next revision */

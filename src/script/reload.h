@@ -39,8 +39,8 @@ STAILQ_HEAD(reload_items, reload);
 
 /* Returns a deep copy of spec for the script thread. */
 struct reload *reload_new(const struct script_reload *spec);
-/* Starts a queued reload. It waits for a load by the app manager, but fails with ERR_BUSY during
- * another reload of the configuration. */
+/* Starts a queued reload. If the app manager is loading an app, the reload is deferred. If another
+ * configuration reload is in progress, it fails with ERR_BUSY. */
 void reload_start_queued(struct script_host *host, struct reload_items *items);
 /* Returns true if the next reload_step() will start a reload. */
 bool reload_is_due(const struct script_host *host);

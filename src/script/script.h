@@ -344,8 +344,9 @@ bool script_host_wants_commits(const struct script_host *host);
  * consecutive within a feed, except after a gap event. [any thread] */
 bool script_host_commit(struct script_host *host, const struct script_commit *commit);
 
-/* Returns false if no script watches the key, which the entry at index has changed. The node may
- * then omit the change from its reply to a "changes" request without a prefix. [any thread] */
+/* Returns false if no script is watching the key, in which case the node may omit the change from
+ * its reply to a "changes" request without a prefix. index identifies the entry that changed the
+ * key. [any thread] */
 bool script_host_wants_change(struct script_host *host, uint64_t index, struct bytes key);
 
 enum { SCRIPT_PEERS_MAX = 32, SCRIPT_ADDRESS_MAX = 128 };
@@ -381,7 +382,7 @@ struct script_view {
     uint64_t last_applied;
     uint64_t last_index;
     uint32_t quorum;
-    bool is_catching_up; /* the node has not yet applied what was committed before it started */
+    bool is_catching_up; /* the node has not yet applied all entries committed before startup */
     bool leader_ready;   /* leader has applied its no-op entry */
     uint64_t token;      /* fencing token of the current leadership term; 0 if not the leader */
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is

@@ -1,4 +1,4 @@
-/* A function of a test that decides the outcome of a mock program run or HTTP request. */
+/* A test-defined function that determines the outcome of a mock program run or HTTP request. */
 #ifndef MK_SIM_MOCK_HANDLER_H
 #define MK_SIM_MOCK_HANDLER_H
 
@@ -13,7 +13,7 @@ struct mock_call {
     struct bytes input; /* MessagePack: the argument list or the request */
 };
 
-/* A zeroed handler is absent. */
+/* A zeroed structure means that there is no handler. */
 struct mock_handler {
     /* Queues a call. The test supplies the outcome later, outside this callback. */
     void (*submit)(void *ctx, const struct mock_call *call);

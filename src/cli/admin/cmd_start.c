@@ -98,7 +98,8 @@ static enum err read_config(struct start *s, struct errmsg *errmsg)
     return e != ERR_OK ? e : check_settings(s, &addresses, errmsg);
 }
 
-/* Runs once, before privileges are dropped, because only root may be able to read a credential. */
+/* Runs once, before privileges are dropped, because a credential file may be readable only by
+ * root. */
 static enum err read_config_and_credentials(struct start *s, struct errmsg *errmsg)
 {
     struct addresses addresses;

@@ -27,7 +27,7 @@ struct ui {
     char code[TOKEN_SECRET_MAX], session[TOKEN_SECRET_MAX];
     bool is_code_used;
     size_t current; /* position of the endpoint that serves all reads */
-    size_t probed;  /* position of the alternative that was tried last */
+    size_t probed;  /* position of the last alternative endpoint tried */
 };
 
 static void make_secret(char out[TOKEN_SECRET_MAX])
@@ -89,7 +89,8 @@ static size_t count_endpoints(const struct cli *cli)
     return count;
 }
 
-/* Sends a request to one endpoint. position wraps around, because a new token can have fewer. */
+/* Sends a request to one endpoint. position is taken modulo the number of endpoints, because a new
+ * token may list fewer endpoints. */
 static enum err call_endpoint(const struct cli *cli, size_t position, const char *method,
                               struct bytes params, struct buffer *out, struct errmsg *errmsg)
 {
@@ -167,7 +168,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     } else if (is_login) {
         open_session(ui, call);
     } else if (strcmp(request->path, DASHBOARD_API_PATH) != 0) {
-        dashboard_send_file(call, request->path); /* The files contain no data of the cluster. */
+        dashboard_send_file(call, request->path); /* The static files contain no cluster data. */
     } else if (has_secret(call, ui->session)) {
         relay_read(ui, call, request);
     } else {

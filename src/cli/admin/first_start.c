@@ -14,7 +14,7 @@
 
 /* The limit keeps a distant deadline, or a clock that was reset, from enabling bootstrap forever. */
 enum { WINDOW_HOURS_MAX = 24, HOUR_MS = 3600 * 1000 };
-enum { EXPIRED_MS = 1 }; /* A deadline that has always passed. */
+enum { EXPIRED_MS = 1 }; /* A deadline that is always in the past. */
 
 /* A credential that is passed in a file or in an environment variable. */
 struct source {
@@ -164,8 +164,8 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
         e = check_access(c->data_dir, errmsg);
         return e != ERR_OK ? e : refuse_empty_directory(c, out, now_ms, errmsg);
     }
-    /* The data can still be lost before the guardian restarts the node, and a restart does not
-     * apply these rules again. */
+    /* Disable bootstrapping: the data could be lost before the guardian restarts the node, and
+     * these rules are not checked again on such a restart. */
     out->until_ms = EXPIRED_MS;
     return ERR_OK;
 }

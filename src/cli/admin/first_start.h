@@ -17,16 +17,16 @@
 
 struct first_start {
     bool is_new;      /* The data directory does not belong to a cluster. */
-    bool is_joining;  /* There is a token, either here or stored by `moonkeeper join`. */
+    bool is_joining;  /* A join token was supplied or was stored by `moonkeeper join`. */
     char *join_token; /* NULL if there is none or the directory is not new. */
     char *join_name;  /* Configured node name, or NULL if the cluster assigns one. */
     char *secret;     /* Bootstrap secret; NULL if there is none or it has expired. */
     int64_t until_ms; /* Unix time from which the node must not bootstrap; 0: no limit. */
 };
 
-/* Applies the rules to a configuration before its names are filled in. now_ms is Unix time. The
- * caller must close out, even on failure. Errors: INVALID if startup is refused or a credential
- * cannot be used; see also provision_read_names(). */
+/* Applies the rules above to a configuration whose node and cluster names have not been filled in
+ * yet. now_ms is Unix time. The caller must close out, even on failure. Errors: INVALID if startup
+ * is refused or a credential cannot be used; see also provision_read_names(). */
 enum err first_start_load(const struct config *c, int64_t now_ms, struct first_start *out,
                           struct errmsg *errmsg);
 /* Checks that the addresses of the validated configuration permit the bootstrap or join. Errors:

@@ -20,7 +20,7 @@ enum { RETRY_DELAY_US = 50000 };
 enum scope {
     SCOPE_CLUSTER, /* Requires a leader. */
     SCOPE_REPLICA, /* Any node can reply, but one that is ready has more recent data. */
-    SCOPE_NODE,    /* Concerns the first node that accepts the connection. */
+    SCOPE_NODE,    /* Applies to the first node that accepts the connection. */
 };
 
 struct policy {
@@ -83,7 +83,7 @@ struct request {
 };
 
 /* Endpoint that served the previous request. It is tried first, so that a watch or a listing does
- * not wait for the same failed endpoint again and again. */
+ * not wait for the same failed endpoint repeatedly. */
 static char preferred[ADDRESS_TEXT_MAX];
 
 /* Errors: NOT_LEADER if the node should be skipped, UNREACHABLE, DENIED. */
@@ -100,7 +100,8 @@ static enum err check_health(struct request *r, struct rpc_client *client, struc
     return e == ERR_TIMEOUT || e == ERR_OUTCOME_UNKNOWN ? ERR_UNREACHABLE : e;
 }
 
-/* The node may not have noticed its failure yet, so the first attempt leaves time for another. */
+/* A failing node may still report that it is healthy, so the first attempt uses a shorter timeout
+ * to leave time for a retry. */
 static enum err send_request(struct request *r, struct rpc_client *client, struct errmsg *errmsg)
 {
     bool is_shortened = r->has_alternatives && r->policy.is_idempotent && r->lost == ERR_OK;

@@ -9,7 +9,7 @@
 
 enum { POLL_US = 150000 };
 
-/* Adds the files that a dry run of the app reads or looks for. */
+/* Adds the files that a dry run of the app reads or tries to read. */
 static void add_app(struct script_watch *watch, const struct script_app *app)
 {
     struct script_check_result checked;

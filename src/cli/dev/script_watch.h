@@ -15,8 +15,8 @@ struct script_watch {
 
 void script_watch_init(struct script_watch *watch, const struct local_options *options);
 void script_watch_close(struct script_watch *watch);
-/* Returns true once after files have changed and then stayed the same for one polling interval, so
- * that a partially written file is not loaded. */
+/* Returns true once per change, after the files have remained unchanged for one polling interval,
+ * so that a partially written file is not loaded. */
 bool script_watch_poll(struct script_watch *watch);
 
 #endif

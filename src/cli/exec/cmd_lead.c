@@ -48,7 +48,8 @@ static enum err request_lease(struct lead *l, bool done, uint64_t deadline_us, b
     if (*leads) {
         uint64_t for_us = view_u64(reply, "duration_us");
         h->token = token;
-        /* A delayed reply understates the lease, and the node never shortens an earlier grant. */
+        /* Keep the later expiration time: a delayed reply leads to an underestimate, and the node
+         * never shortens a lease that it has granted. */
         h->until_us = max_u64(h->until_us, sent_us + for_us);
         h->next_us = sent_us + min_u64(for_us / 4, POLL_US);
         h->state = view_bool(reply, "transferring") ? SUPERVISE_ENDING : SUPERVISE_HELD;

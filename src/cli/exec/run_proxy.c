@@ -56,7 +56,7 @@ struct pair {
     struct upstream node;
     unsigned attempts;
     enum http_protocol protocol;
-    struct buffer first; /* input received while the protocol is unknown */
+    struct buffer first; /* input received before the protocol is detected */
     struct http_framing framing;
     struct buffer up, down;
     struct buffer request; /* part of the latest request received so far */
@@ -374,7 +374,8 @@ static bool should_fail_over(const struct run_proxy *r, const struct pair *p)
     if (i == r->nodes_count || is_hung(r, best)) {
         return false;
     }
-    /* Errors inside HTTP/2 are not visible here, so such a connection leaves an unready node. */
+    /* Errors inside HTTP/2 are not visible here, so an HTTP/2 connection is closed if its node is
+     * not ready and another node is. */
     enum node_health health = health_of(r, &r->nodes[i]);
     return health == NODE_HUNG ||
            (health == NODE_UNREADY && p->protocol == HTTP_PROTOCOL_2 && best->unready_us == 0);

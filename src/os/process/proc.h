@@ -14,7 +14,8 @@ void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx);
 /* Calls visit for each descendant of root, breadth first, with the same caveats. */
 void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
 
-/* Returns true only if the calling thread has children and all of them are known to match. */
+/* Returns true only if the calling thread has children and matches() is known to be true for all of
+ * them. */
 bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx);
 
 /* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for

@@ -1,4 +1,5 @@
-/* Lets a cleanup supervisor find out, without the node, whether a lease still has processes.
+/* Lets a cleanup supervisor determine, without contacting the node, whether any process is still
+ * running under a lease.
  *
  * Each scope (port/process.h) is a byte range of an empty in-memory file. A supervisor holds open
  * file description locks in the ranges of its scopes, which the kernel releases when it exits. A
@@ -14,7 +15,8 @@ int scopes_join(int *file_fd, const struct process_spec *spec);
 /* Closes a descriptor from scopes_join() but keeps its locks until this process and its forks have
  * exited or called exec. Returns false on failure. */
 bool scopes_hold(int fd);
-/* Returns true while a process that must precede the cleanup command is running. */
+/* Returns true while any process that must exit before the cleanup command starts is still
+ * running. */
 bool scopes_is_blocked(int fd, uint64_t scope, uint32_t position);
 
 #endif

@@ -49,7 +49,7 @@ static enum err run_to_completion(const struct supervisor_spec *spec, struct err
                : err_format(errmsg, ERR_IO, "killed by signal %d", WTERMSIG(event.status));
 }
 
-/* Prints the cause and the end of the command's output as one line. */
+/* Prints the cause of the failure and the tail of the command's output on one line. */
 static void report_failure(const char *cause, int output_fd)
 {
     char tail[OUTPUT_TAIL_BYTES + 1] = "";

@@ -46,7 +46,7 @@ struct supervisor_shared {
     char strings[]; /* NUL-terminated argv, environment, cleanup_argv and cwd */
 };
 
-/* Runs a deferred command until it succeeds or its time is up, and describes each failure on
+/* Runs a deferred command until it succeeds or its deadline passes, and describes each failure on
  * standard output. Returns true on success. Implemented in supervisor_deferred.c. */
 bool supervisor_run_deferred(const struct supervisor_spec *command);
 

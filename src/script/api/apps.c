@@ -173,7 +173,8 @@ static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
     *restart = lua_toboolean(L, -1);
 }
 
-/* Repeats the manager's checks, because a reload can complete while its task is preempted. */
+/* Repeats the manager's checks, because a reload can complete while the manager's task is
+ * preempted. */
 static bool can_replace(const struct app *old, enum script_app_kind kind)
 {
     if (old == NULL || old->kind == SCRIPT_APP_DEPLOYED) {
@@ -183,7 +184,8 @@ static bool can_replace(const struct app *old, enum script_app_kind kind)
            (old->state == APP_FAILED || old->kind == SCRIPT_APP_FALLBACK);
 }
 
-/* Replies with the error of the app, or nil. A load that a shutdown interrupts has not failed. */
+/* Replies with the error of the app, or nil. A load that is interrupted by a shutdown is not
+ * reported as a failure. */
 static void on_reload_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
     (void)message;
@@ -208,7 +210,8 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
 }
 
 /* load(name, spec) -> true | false, failure?. Reloads one app, or stops a deployed app if spec is
- * nil. Without a failure, false means that the host is busy; it notifies the manager afterward. */
+ * nil. A result of false without a failure means that the host is busy; the manager is notified
+ * when it can retry. */
 static int host_load(lua_State *L)
 {
     struct script_host *host = get_host(L);

@@ -146,7 +146,7 @@ static const char *check_event(lua_State *L, int index)
     return event;
 }
 
-/* Copies a name of a commit filter from the options at index 3. Stack: [-0, +0]. */
+/* Copies one of the commit filter's name fields from the options at index 3. Stack: [-0, +0]. */
 static void get_filter_option(lua_State *L, const char *event, const char *key, char *out,
                               size_t capacity)
 {

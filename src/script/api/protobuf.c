@@ -176,7 +176,7 @@ static int add_packed(lua_State *L)
     return return_result(L, e);
 }
 
-/* spool:reserve(size) -> true | nil, err. Holds the budget for the next size bytes. */
+/* spool:reserve(size) -> true | nil, err. Reserves space in the budget for the next size bytes. */
 static int reserve_spool(lua_State *L)
 {
     struct spool *spool = luaL_checkudata(L, 1, SPOOL_METATABLE);

@@ -458,9 +458,9 @@ static int task_cancel_method(lua_State *L)
     return 0;
 }
 
-/* set_expiry(task, at_ms, grace_ms?): prevents the task and its descendants from running after at_ms,
- * even if the process was paused. A time in the past kills them. grace_ms extends the time that they
- * get to unwind after a cancellation. */
+/* set_expiry(task, at_ms, grace_ms?): prevents the task and its descendants from running after
+ * at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the time
+ * allowed for unwinding after a cancellation. */
 static int core_set_expiry(lua_State *L)
 {
     struct task *task = check_task(L, 1);

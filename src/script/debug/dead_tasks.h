@@ -1,5 +1,6 @@
 /* Reports background tasks that ended with an uncaught error. Hooks, handlers and timers run again
- * after an error, but nothing restarts a spawned task, so its problem does not expire with time. */
+ * after an error, but nothing restarts a spawned task, so the health problem reported for such a
+ * task does not expire. */
 #ifndef MK_SCRIPT_DEBUG_DEAD_TASKS_H
 #define MK_SCRIPT_DEBUG_DEAD_TASKS_H
 

@@ -137,7 +137,8 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
     if (strcmp(method, "log_level") == 0 && host->options.log != NULL) {
         return change_log_level(host->options.log, &params, out, errmsg);
     }
-    if (strcmp(method, "events") == 0) { /* The app manager handles it otherwise. */
+    /* If event_history is enabled, the app manager handles this method. */
+    if (strcmp(method, "events") == 0) {
         return err_format(errmsg, ERR_NOT_FOUND,
                           "cannot list events: event_history is disabled on %s; use another node",
                           host->node_id);

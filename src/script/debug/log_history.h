@@ -21,7 +21,7 @@ struct log_record {
 struct log_query {
     const char *app; /* empty for all apps */
     uint64_t after;  /* sequence number of the last line seen; lines are numbered from 1 */
-    uint64_t tail;   /* maximum number of lines, counted from the newest */
+    uint64_t tail;   /* return at most this many of the most recent lines */
 };
 
 struct log_page {
@@ -35,7 +35,8 @@ void log_history_free(struct log_history *h);
 
 /* Copies a line. Text beyond 16 KiB per line is replaced with a marker. */
 void log_history_add(struct log_history *h, const struct log_record *record);
-/* Appends an array of {time_ms, level, app, message, fields}, oldest first, of about 128 KiB at most. */
+/* Appends an array of {time_ms, level, app, message, fields}, oldest first. The array is limited to
+ * about 128 KiB. */
 struct log_page log_history_read(const struct log_history *h, const struct log_query *query,
                                  struct buffer *out);
 

@@ -15,7 +15,7 @@ struct stack_summary {
     uint32_t frames;
     char call[TASK_WHERE_MAX];    /* library function that the script is calling */
     struct task_location current; /* innermost line of the script */
-    struct task_location entry;   /* definition of its outermost function */
+    struct task_location entry;   /* where the outermost script function is defined */
 };
 
 static bool is_library_frame(const lua_Debug *frame)

@@ -68,7 +68,7 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
     return fields;
 }
 
-/* Registry key of the array of field names, which saves interning them for every event. */
+/* Registry key of the array of field names, which avoids interning the names for every event. */
 static const char names_key;
 
 /* Pushes the array of field names. Stack: [-0, +1]. */

@@ -1,5 +1,5 @@
-/* Filters of commit hooks. The inbox applies them on the node's thread, so an entry that no hook
- * wants never wakes the script thread. The feed applies them again for each hook. */
+/* Filters of commit hooks. The inbox applies them on the node's thread, so an entry that matches no
+ * filter never wakes the script thread. The feed applies them again for each hook. */
 #ifndef MK_SCRIPT_HOOKS_COMMIT_FILTER_H
 #define MK_SCRIPT_HOOKS_COMMIT_FILTER_H
 

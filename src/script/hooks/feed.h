@@ -5,8 +5,8 @@
  * A tripped hook does not block other hooks. The window advances without it and is rewound when the
  * hook recovers; the other hooks skip commits they have already processed.
  *
- * The window holds only the commits that the filter of some hook accepts. It is also rewound when a
- * hook with a new filter needs commits that were skipped. */
+ * The window holds only the commits that match at least one hook's filter. It is also rewound when
+ * a hook with a new filter needs commits that were skipped. */
 #ifndef MK_SCRIPT_HOOKS_FEED_H
 #define MK_SCRIPT_HOOKS_FEED_H
 

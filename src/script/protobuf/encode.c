@@ -231,7 +231,8 @@ static void end_nested(struct protobuf_encoder *e, struct mark start)
 static void add_value(lua_State *L, struct protobuf_encoder *e,
                       const ProtobufCFieldDescriptor *field)
 {
-    if (e->out.size > SPOOL_BYTES_MAX) { /* A table can refer to one string many times. */
+    /* Even a small table can produce a large message by referring to one string many times. */
+    if (e->out.size > SPOOL_BYTES_MAX) {
         luaL_error(L, "cannot encode field %s: the message is too large", field->name);
     }
     if (field->type == PROTOBUF_C_TYPE_MESSAGE) {

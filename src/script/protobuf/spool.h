@@ -16,7 +16,8 @@
 enum {
     SPOOL_BYTES_MAX = 128 << 20,
     SPOOL_BUDGET_BYTES = 256 << 20,
-    /* Spools up to this size have a reserve, so that large responses cannot block small ones. */
+    /* Part of the budget is reserved for spools up to this size, so that large responses cannot
+     * block small ones. */
     SPOOL_SMALL_BYTES = 64 << 10,
 };
 

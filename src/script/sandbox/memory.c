@@ -1,7 +1,7 @@
 #include "script/sandbox/memory.h"
 
-/* The heap may exceed the limit by the free space in its pages, up to the limit itself plus this
- * amount. */
+/* Free space in pages can make the heap larger than the memory limit. This overhead is capped at
+ * the memory limit plus HEAP_SLACK_BYTES. */
 enum { HEAP_SLACK_BYTES = 4 << 20 };
 
 void memory_init(struct memory *m, size_t limit_bytes)

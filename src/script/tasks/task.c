@@ -321,7 +321,8 @@ static struct task *push_new_task(lua_State *L, struct app *app, int slots)
     return task;
 }
 
-/* Like push_new_task(), but reuses a spare. Returns NULL if there is none. Stack: [-0, +0 or +1]. */
+/* Like push_new_task(), but reuses a spare task. Returns NULL if there is none.
+ * Stack: [-0, +0 or +1]. */
 static struct task *push_spare_task(lua_State *L, struct app *app, int slots)
 {
     struct task *task = TAILQ_FIRST(&app->spare_tasks);

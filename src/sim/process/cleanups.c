@@ -67,7 +67,7 @@ static bool is_blocked(const struct sim_cleanup *c)
     return c->owner.ctx != NULL && c->owner.has_processes(c->owner.ctx, c->scopes.ids[0]);
 }
 
-/* Ends the current attempt when the program exits, unless it is killed first. */
+/* Schedules the end of the current attempt for the time at which the program exits or is killed. */
 static void schedule_exit(void *ctx, const struct sim_program *program)
 {
     struct sim_cleanup *c = ctx;

@@ -111,7 +111,7 @@ void sim_process_end_run(struct sim_process *p, uint64_t run, int status);
 void sim_process_guardian_reap(struct sim_process *p, bool restart);
 /* Sends the exit proof after a graceful shutdown. */
 void sim_process_guardian_on_shutdown(struct sim_process *p);
-/* Handles the end of the last cleanup command of a lease that an exited process held. */
+/* Called when all cleanup commands have finished for a lease held by an exited process. */
 void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation,
                                      const uint8_t secret[16], bool succeeded);
 /* Stops the guardian and cancels its timers. */

@@ -35,8 +35,9 @@
 
 struct safety;
 
-/* The singleton that the checker observes runs these mock programs with its token as the argument,
- * and emits this event with the token as the payload whenever its code runs. */
+/* The checker monitors one singleton. That singleton passes its fencing token as the argument to
+ * these mock programs. Whenever its code runs, it emits this event with the token as the
+ * payload. */
 #define SAFETY_SINGLETON_WORK  "singleton-work"
 #define SAFETY_SINGLETON_UNDO  "singleton-undo"
 #define SAFETY_SINGLETON_EVENT "swarm.held"

@@ -68,6 +68,7 @@ void safety_singleton_on_program(void *ctx, const struct sim_run *run)
                     "%s started while another program with token %" PRIu64 " was running",
                     run->name, m->token);
     }
-    /* One attempt suffices. If a failed attempt releases the lease, its retry causes an overlap. */
+    /* Any cleanup attempt satisfies this check. If the lease is released after a failed attempt,
+     * the retry overlaps with the next holder. */
     m->needs_cleanup = is_work;
 }

@@ -11,7 +11,8 @@
 #define APP "deployed"
 enum { MS = 1000 };
 
-/* The sources use only moonkeeper.core, because loading the full API would dominate their cost. */
+/* The sources use only moonkeeper.core, because loading the full API would dominate their run
+ * time. */
 static const struct variant {
     const char *origin;
     const char *source;

@@ -19,9 +19,9 @@ struct swarm_deployments {
     uint64_t accepted, failed; /* stored versions by outcome, at the end of the run */
 };
 
-/* Decides whether this seed deploys apps, and adjusts the options accordingly. */
+/* Determines from the seed whether this run deploys apps, and adjusts the options accordingly. */
 void swarm_deployments_configure(struct swarm_deployments *d, struct cluster_options *options);
-/* Issues commands for the given time. d must outlive the cluster. */
+/* Issues commands for the given duration. d must outlive the cluster. */
 void swarm_deployments_start(struct swarm_deployments *d, struct cluster *c, uint64_t duration_us);
 /* Returns true once no rollout remains and every running member runs the current version. Advance
  * the simulation between calls. */

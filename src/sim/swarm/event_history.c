@@ -6,7 +6,7 @@
 
 void swarm_event_history_configure(struct swarm_event_history *h, struct cluster_options *options)
 {
-    struct rng rng; /* separate stream, so that the other runs are not affected */
+    struct rng rng; /* separate random number stream, so that other runs are not affected */
     rng_seed(&rng, options->seed ^ UINT64_C(0x6576656e7473));
     bool has_script_host = options->scripts_count > 0 || options->evals;
     *h = (struct swarm_event_history){.enabled = has_script_host && rng_chance(&rng, 0.15)};

@@ -10,8 +10,8 @@ struct swarm_event_history {
     struct buffer events[SIM_NET_HOSTS_MAX]; /* latest reply by host; empty after an error */
 };
 
-/* Decides whether this seed keeps an event history, and adjusts the options accordingly. Call it
- * after the scripts and deployments have been configured. */
+/* Determines from the seed whether this run keeps an event history, and adjusts the options
+ * accordingly. Call it after the scripts and deployments have been configured. */
 void swarm_event_history_configure(struct swarm_event_history *h, struct cluster_options *options);
 /* Returns true once all running members have returned the same events. Advance the simulation
  * between calls. h must outlive the cluster. */

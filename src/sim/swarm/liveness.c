@@ -17,7 +17,8 @@ enum {
     RECOVERY_US = 10 * SECOND,
     WRITE_GAP_US_MAX = 15 * SECOND,
     DISK_STALL_US = 5 * SECOND,
-    RETRANSMISSION_US_MIN = 200 * MS, /* Linux adds this to the round trip to compute TCP's RTO. */
+    /* Linux adds this to the round-trip time to compute TCP's RTO. */
+    RETRANSMISSION_US_MIN = 200 * MS,
     CLOCK_RATE_PPM_MAX = 500,
 };
 
@@ -157,7 +158,7 @@ static struct world *get_world(const struct run *r)
     return cluster_world(r->cluster);
 }
 
-/* Returns the leader half of the time. */
+/* Returns the leader, if any, with probability 0.5, and otherwise a random host. */
 static uint32_t pick_host(struct run *r)
 {
     uint32_t leader = cluster_leader(r->cluster);

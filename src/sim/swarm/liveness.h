@@ -1,6 +1,6 @@
 /* The liveness mode of the swarm. A cluster with the default settings runs a worker, a sticky
- * worker, a singleton and cron jobs while one condition delays it. No process crashes and no frame
- * is dropped, so the work must not be interrupted:
+ * worker, a singleton and cron jobs while one kind of delay (a condition) is injected. No process
+ * crashes and no frame is dropped, so the work must not be interrupted:
  *
  *   - Under a tolerated condition, there is no election, no program is stopped, and no node reports
  *     a problem more severe than a warning.

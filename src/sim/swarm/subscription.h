@@ -9,7 +9,7 @@
 #include "base/pair_map.h"
 #include "sim/cluster.h"
 
-/* Zero-initialize it, and set cluster before the simulation starts. */
+/* Zero-initialize this structure, and set cluster before the simulation starts. */
 struct swarm_subscription {
     struct cluster *cluster;
     raft_index applied; /* highest index applied by any node */
