@@ -51,7 +51,7 @@ end
 
 -- Lets the writes of a subscription handler use reserved space by default. Otherwise, a full backlog or quota
 -- would prevent the handler from finishing the batch that frees the space.
-local function add_reserve(args)
+local function allow_reserved_space(args)
   args.reserve = subscription.is_in_handler()
   return args
 end
@@ -92,7 +92,7 @@ end
 function kv.set(key, value, opts)
   check_key(key)
   names.check_options(opts, set_options, 2)
-  return raft.propose("kv", "set", split_options(opts, add_reserve { key = key, value = value }))
+  return raft.propose("kv", "set", split_options(opts, allow_reserved_space { key = key, value = value }))
 end
 
 function kv.delete(key, opts)
@@ -105,7 +105,8 @@ end
 function kv.create(prefix, value, opts)
   if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 2) end
   names.check_options(opts, create_options, 2)
-  return raft.propose("kv", "create", split_options(opts, add_reserve { prefix = prefix, value = value }))
+  local args = allow_reserved_space { prefix = prefix, value = value }
+  return raft.propose("kv", "create", split_options(opts, args))
 end
 
 -- Raises the named fence, so that writes with older tokens are rejected.
@@ -159,7 +160,7 @@ end
 function kv.txn(ops, opts)
   if type(ops) ~= "table" then error("txn(ops): ops must be a list of operations", 2) end
   names.check_options(opts, txn_options, 2)
-  local args, proposal = split_options(opts, add_reserve { ops = normalize_ops(ops) })
+  local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops) })
   args.otherwise = args.otherwise and normalize_ops(args.otherwise)
   local result, err = raft.propose("kv", "txn", args, proposal)
   if not result then return nil, err end

@@ -21,8 +21,8 @@ local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
 local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
 -- A problem is reported if the singleton has had no holder for this period plus the time required for health
 -- checks.
-local VACANCY_MS = 3000
-local VACANCY_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
+local NO_HOLDER_MS = 3000
+local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
 local NAME_BYTES_MAX = 200
 
 local singletons = {} -- of this application, in order of creation
@@ -46,7 +46,7 @@ end
 -- Returns a problem description and an optional remedy if the singleton appears to have no holder, or nil
 -- otherwise. The local record alone is insufficient, because a node with a hung disk or without a leader does
 -- not learn of a new holder.
-local function describe_vacancy(self)
+local function describe_missing_holder(self)
   local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
   if self.current or record and record.value and record.value ~= self.node then return nil end
   if record then
@@ -61,21 +61,21 @@ local function describe_vacancy(self)
     and ("singleton %s may not be running; this node has no leader"):format(self.name) or nil
 end
 
-local function monitor_vacancy(self)
+local function monitor_holder(self)
   local key, held_ms = "singleton/" .. self.name, core.now_ms()
   local _ <close> = setmetatable({}, { __close = function() core.health.clear(key) end })
-  local limit_ms = VACANCY_MS + (self.check and self.rise * self.interval_ms or 0)
+  local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
   while true do
     local node = self.records.holder and self.records.holder.value
     if self.current or node and node ~= self.node then held_ms = core.now_ms() end
     local cause, remedy
-    if core.now_ms() - held_ms >= limit_ms then cause, remedy = describe_vacancy(self) end
+    if core.now_ms() - held_ms >= limit_ms then cause, remedy = describe_missing_holder(self) end
     if cause then
-      core.health.report(key, { cause = cause, remedy = remedy or VACANCY_REMEDY })
+      core.health.report(key, { cause = cause, remedy = remedy or NO_HOLDER_REMEDY })
     else
       core.health.clear(key)
     end
-    task.sleep(VACANCY_MS // 6)
+    task.sleep(NO_HOLDER_MS // 6)
   end
 end
 
@@ -281,7 +281,7 @@ local function run(self)
   end)
   for rank = 1, self.rank - 1 do core.spawn(watch_key, self, "ready/" .. rank) end
   core.spawn(watch_key, self, "holder")
-  core.spawn(monitor_vacancy, self)
+  core.spawn(monitor_holder, self)
   if self.check then core.spawn(monitor_health, self) end
   wait_until(self, function() return is_stopped(self) or self.healthy and self.records.holder end)
   -- When all nodes start together, this delay lets the highest-ranked node be the first holder.

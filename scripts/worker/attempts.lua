@@ -63,7 +63,7 @@ end
 -- Returns true if the worker may be running under the other kind of owner. Ownership by the leader and
 -- ownership through a singleton are not mutually exclusive, and both are in use while a change to `sticky` is
 -- rolled out.
-function Attempts:has_rival(record)
+function Attempts:has_other_instance(record)
   if type(record) ~= "table" or record.state ~= "running" then return false end
   if (record.ticket == nil) == (self.owner.ticket == nil) then return false end
   if record.ticket then
@@ -81,7 +81,7 @@ end
 function Attempts:fetch()
   while true do
     local record, version = mk.kv.get(self.key)
-    if type(version) ~= "table" and not self:has_rival(record) then
+    if type(version) ~= "table" and not self:has_other_instance(record) then
       self.version = version or 0
       return record
     end

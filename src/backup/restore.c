@@ -331,7 +331,7 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
     err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
     err = err == ERR_OK && !is_done ? create_marker(r, errmsg) : err;
     err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
-    err = err == ERR_OK ? restore_review_collect(state, review, errmsg) : err;
+    err = err == ERR_OK ? restore_review_build(state, review, errmsg) : err;
     if (err == ERR_OK && !is_done) {
         err = install_state(r, self, backup, state, errmsg);
     }

@@ -123,8 +123,8 @@ static enum err visit_all_jobs(struct machines *machines, struct restore_review 
     return err;
 }
 
-enum err restore_review_collect(struct state *state, struct restore_review *out,
-                                struct errmsg *errmsg)
+enum err restore_review_build(struct state *state, struct restore_review *out,
+                              struct errmsg *errmsg)
 {
     static const struct listing users = {AUTH_USERS_MACHINE, "users", NULL, visit_user};
     static const struct listing tasks = {"kv", "items", "tasks", visit_task};

@@ -16,8 +16,8 @@ struct restore_review {
 };
 
 /* Fills in a zeroed review. Errors: INVALID, or any error from machines_query(). */
-enum err restore_review_collect(struct state *state, struct restore_review *out,
-                                struct errmsg *errmsg);
+enum err restore_review_build(struct state *state, struct restore_review *out,
+                              struct errmsg *errmsg);
 void restore_review_close(struct restore_review *review);
 
 #endif

@@ -70,7 +70,8 @@ static enum err parse_advertised(const struct config *c, const char *setting, co
 }
 
 /* Returns the advertised form of a listen address that has no entry in `advertise`. */
-static struct address derive_advertised(const struct config *c, const struct address *listen)
+static struct address default_advertised_address(const struct config *c,
+                                                 const struct address *listen)
 {
     char text[ADDRESS_TEXT_MAX];
     struct address advertised = *listen, peer;
@@ -88,8 +89,8 @@ static enum err set_advertised(const struct config *c, struct addresses *a, stru
     const struct config_advertise *given = &c->advertise;
     struct address peer;
     enum err e = ERR_OK;
-    a->advertised_client = derive_advertised(c, &a->client);
-    a->advertised_http = derive_advertised(c, &a->http);
+    a->advertised_client = default_advertised_address(c, &a->client);
+    a->advertised_http = default_advertised_address(c, &a->http);
     if (given->peer != NULL) {
         e = parse_advertised(c, "advertise.peer", given->peer, &peer, errmsg);
     }

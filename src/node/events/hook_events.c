@@ -209,7 +209,7 @@ static void detect_pause(struct node *n, uint64_t now_us)
     }
 }
 
-static bool has_disk_trouble(struct node *n, uint64_t now_us)
+static bool has_disk_problem(struct node *n, uint64_t now_us)
 {
     struct store_status disk;
     store_status(n->store, &disk);
@@ -227,7 +227,7 @@ static const char *diagnose_step_down(struct node *n, enum raft_step_down_reason
     case RAFT_STEP_DOWN_DISK:
         return "disk";
     case RAFT_STEP_DOWN_TRANSFER:
-        return has_disk_trouble(n, now_us) ? "disk" : "transfer";
+        return has_disk_problem(n, now_us) ? "disk" : "transfer";
     case RAFT_STEP_DOWN_REMOVED:
     case RAFT_STEP_DOWN_REQUESTED:
     case RAFT_STEP_DOWN_SHUTDOWN:

@@ -124,7 +124,7 @@ local function runs_version(status, name, version)
 end
 
 -- Returns the reason why a node cannot run the version, or nil if no such reason is known.
-local function find_obstacle(status, name, version)
+local function find_failure_reason(status, name, version)
   for _, problem in ipairs(status.problems) do
     local is_relevant = version and problem.code == "app_not_deployed" and problem.subject == name
     if is_relevant and problem.cause:find("version " .. version .. " ", 1, true) then return problem.cause end
@@ -143,7 +143,7 @@ function inventory.await_version(name, version)
       if not node.status then
         notes[#notes + 1] = node.id .. ": unreachable; it will catch up when it returns"
       elseif not runs_version(node.status, name, version) then
-        local obstacle = find_obstacle(node.status, name, version)
+        local obstacle = find_failure_reason(node.status, name, version)
         notes[#notes + 1] = ("%s: %s"):format(node.id, obstacle or "has not switched yet; see its log")
         switched, is_waiting = false, is_waiting or not obstacle
       end
