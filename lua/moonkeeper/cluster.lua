@@ -25,7 +25,7 @@ end
 cluster.promote = membership_method "members_promote"
 cluster.remove = membership_method "members_remove"
 
--- Returns the state quota and the current usage on this node.
+-- Returns the state quota and this node's current quota usage.
 function cluster.quota() return core.request "quota" end
 
 -- Calls the handler for a topic on the given node and returns its result.

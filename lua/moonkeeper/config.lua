@@ -216,7 +216,8 @@ function check_schema(prefix, schema)
   for _, key in ipairs(sorted_keys(schema)) do check_rule(prefix .. key, schema[key]) end
 end
 
--- Fills in defaults. Returns nil, or a message with one line per invalid setting.
+-- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
+-- invalid setting.
 local function validate(values, schema)
   local errors = {}
   checks.fields("", values, schema, errors)
@@ -253,7 +254,7 @@ function config.on_change(fn)
   end)
 end
 
-local function encode_without(values, excluded)
+local function encode_without_list_setting(values, excluded)
   local rest = {}
   for name, value in pairs(values) do rest[name] = value end
   rest[excluded] = nil
@@ -268,10 +269,10 @@ function config.reconcile(setting, actions)
   if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then
     error("reconcile(setting, actions): a setting name and the actions start and stop are required", 2)
   end
-  local instances, other_settings = reconciler.new(actions), encode_without(current, setting)
+  local instances, other_settings = reconciler.new(actions), encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
   config.on_change(function(new, old)
-    if encode_without(new, setting) ~= other_settings then return false end
+    if encode_without_list_setting(new, setting) ~= other_settings then return false end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
     if ok then return true end
     instances:apply(old[setting] or {})

@@ -62,7 +62,7 @@ end
 -- Sends a signal to the process group. KILL is sent to all descendants.
 function Process:kill(signal) core.process_signal(self.handle, signal or "KILL") end
 
--- Sends the stop signal at most once, because many programs exit immediately on a second one.
+-- Sends the stop signal at most once, because many programs exit immediately if they receive a second signal.
 local function request_stop(p)
   if p.is_stopping then return end
   p.is_stopping = true
@@ -186,7 +186,8 @@ local function stop_all(owner)
   end
 end
 
--- At shutdown, the application's own processes keep running for the shutdown hooks until the node exits.
+-- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
+-- can use them.
 core.on_end(function(is_shutdown)
   if is_shutdown then return holder.stop_all(core.error("shutdown", "the node is shutting down")) end
   local stopping = core.spawn(stop_all, APP)

@@ -5,7 +5,7 @@ local task = require "moonkeeper.task"
 local watch = require "moonkeeper.watch"
 
 local INTERVAL_MS = 5000
-local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the result is unknown
+local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 
 local health = { report = core.health.report, clear = core.health.clear }
@@ -57,7 +57,8 @@ local function watch_loop(self, prefix)
   end
 end
 
--- Calls the check function periodically and replaces the reported problems with those that it returns.
+-- Calls the check function periodically and replaces the reported problems with the problems that the
+-- function returns.
 function health.monitor(check, opts)
   if type(check) ~= "function" then error("monitor(check, opts): check must be a function", 2) end
   opts = opts or {}

@@ -5,7 +5,7 @@ local submit = require "moonkeeper.history.submit"
 local summarize = require "moonkeeper.history.summarize"
 
 local KIND_BYTES_MAX, SUBJECT_BYTES_MAX = 32, 255
--- All apps share the recorder's queue, so one app must not be able to fill it.
+-- All apps share the recorder's queue, so a single app must not be able to fill that queue.
 local EVENTS_PER_SECOND_MAX = 200
 
 local history = {}

@@ -124,8 +124,8 @@ local function parse_query(text)
   return query
 end
 
--- Streams a response whose body is a function. Returns a status, headers and an empty body, where the headers
--- are the response trailers.
+-- Streams a response whose body is a function. Returns a status, the response trailers (in place of headers)
+-- and an empty body.
 local function send_body(res, headers)
   local stream, err = core.http_stream(res.status or 200, headers)
   if not stream then error(err, 0) end

@@ -55,7 +55,7 @@ for _, level in ipairs { "debug", "info", "warn", "error" } do
   mk.log[level] = function(message, fields) core.log(level, message, fields) end
 end
 
--- Loaded on first use, because most applications do not need it.
+-- The singleton module is loaded on first use, because most applications do not need it.
 function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name, fn, opts) end
 
 -- Shuts down the node gracefully, like SIGTERM.

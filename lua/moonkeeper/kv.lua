@@ -49,8 +49,8 @@ local function split_options(opts, args)
   return args, proposal
 end
 
--- Lets the writes of a subscription handler use reserved space by default. Otherwise, a full backlog or quota
--- would prevent the handler from finishing the batch that frees the space.
+-- Allows writes made by a subscription handler to use reserved space by default. Otherwise, a full backlog or
+-- quota would prevent the handler from finishing the batch that frees the space.
 local function allow_reserved_space(args)
   args.reserve = subscription.is_in_handler()
   return args

@@ -1,4 +1,4 @@
--- mk.lease: leases, whose attached keys are deleted on expiration.
+-- mk.lease: leases. Keys attached to a lease are deleted when the lease expires.
 --
 -- The kv state machine expires a lease one TTL after its last renewal. The TTL is measured in cluster time,
 -- which pauses during elections. The owner measures the TTL from the moment it sent the renewal and allows
@@ -30,7 +30,7 @@ function Lease:valid()
   return not self.expired
 end
 
--- Returns true if the work was stopped because the lease could not be renewed.
+-- Returns true if the work under the lease was stopped because the lease could not be renewed.
 function Lease:is_lost()
   if self.stop_error then return self.stop_error.code == "fenced" end
   return core.now_ms() >= self:deadline_ms()
@@ -76,7 +76,8 @@ local function update_deadlines(self)
   self.changed:set()
 end
 
--- Passes the current deadlines to the supervisors, which enforce them even if the node hangs or crashes.
+-- Passes the current deadlines to the process supervisors, which enforce the deadlines even if the node hangs
+-- or crashes.
 function Lease:update_deadlines() core.call_atomic(update_deadlines, self) end
 
 local function bind_process(self, process)
@@ -94,7 +95,7 @@ function Lease:bind_process(process) core.call_atomic(bind_process, self, proces
 -- ---- renewal -------------------------------------------------------------------------------------
 
 local function extend(self, until_ms)
-  -- An expired deadline cannot be extended, because the supervisors may already have enforced it.
+  -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
   if not self:valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
@@ -115,8 +116,8 @@ local function request_renewal(self, method)
 end
 
 -- Renews the lease and returns true, or returns false if it can no longer be renewed. An ordinary proposal
--- completes only when this node applies it, which a full or stalled disk can prevent, so retries are also
--- sent as remote proposals to the leader. A standby does not use remote proposals, because a node that cannot
+-- completes only when this node applies it. A full or stalled disk can prevent that, so retries are also sent
+-- as remote proposals to the leader. A standby does not use remote proposals, because a node that cannot
 -- apply entries would not detect that it can take over.
 function Lease:renew()
   local renewal, pending = self.renewal, nil
@@ -168,7 +169,7 @@ function Lease:send_revocation(send)
 end
 
 -- Revokes the lease and deletes its keys. If the lease protects work with a grace period or cleanup
--- commands, stops that work instead, which revokes the lease afterward.
+-- commands, this method stops that work instead, and the lease is revoked afterward.
 function Lease:revoke()
   if self.work and (self.grace_ms or self.proof) then
     holder.stop(self, core.error("canceled", self.description .. " was released"))
@@ -199,7 +200,7 @@ local function new_lease(ttl_ms, opts)
     processes = {}, cleanups = {}, cleanup_ms = 0,
     inner = {}, -- leases whose work is nested in this lease's work, by ID
     ended = task.event(), changed = task.event(), released = task.event(),
-    renewal = task.event(), -- replaced after each renewal
+    renewal = task.event(), -- replaced with a new event after each renewal
     renewal_wanted = task.event(),
   }, Lease)
 end

@@ -1,5 +1,5 @@
--- A static check that precedes an app's main chunk. It finds unknown `mk` fields, which would otherwise
--- fail only at run time. The arguments are the main chunk and a map from paths to source.
+-- A static check that runs before an app's main chunk. The check finds unknown `mk` fields, which would
+-- otherwise fail only at run time. The arguments are the main chunk and a map from file paths to source text.
 local main, files = ...
 local core = require "moonkeeper.core"
 

@@ -58,8 +58,8 @@ end
 
 -- Returns two values: a ticket that precedes ours (false if ours is first), and whether at least FRONT_SIZE
 -- keys precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found without
--- a full scan. Otherwise any earlier ticket is sufficient. `old` is a ticket returned by an earlier call that
--- is known to still exist.
+-- a full scan. If it cannot, any earlier ticket is sufficient. `old` is a ticket that an earlier call
+-- returned and that is known to still exist.
 local function find_predecessor(held, prefix, old)
   local before, after
   repeat
@@ -143,8 +143,8 @@ function lock.acquire(name, opts)
 end
 
 -- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
--- be acquired or is lost; losing it cancels fn. The lock is released only after all tasks and
--- processes started by fn have finished and its cleanup commands have succeeded.
+-- be acquired or is lost; losing the lock cancels fn. The lock is released only after all tasks and
+-- processes started by fn have finished and the lock's cleanup commands have succeeded.
 function lock.with(name, opts, fn)
   if fn == nil then opts, fn = {}, opts end
   check_args(name, opts or {}, 2)

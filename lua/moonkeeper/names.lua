@@ -71,7 +71,7 @@ function names.check_options(opts, known, level)
   if err then error(err, level + 1) end
 end
 
--- Raises an error unless each option in `minimums` is absent or an integer of at least that value.
+-- Raises an error unless each option in `minimums` is either absent or an integer no less than its minimum.
 function names.check_integers(opts, minimums, level)
   for name, minimum in pairs(minimums) do
     local value = opts[name]

@@ -1,12 +1,12 @@
--- Keeps one running instance for each element of a list of named entries (mk.config.reconcile).
+-- Keeps one running instance for each named entry in a list (mk.config.reconcile).
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
 local Reconciler = {}
 Reconciler.__index = Reconciler
 
--- Stops the instances whose entries were removed, or were changed and cannot be updated. `wanted`
--- maps names to encoded entries.
+-- Stops each instance whose entry was removed, or whose entry was changed if the instance cannot be updated
+-- in place. `wanted` maps names to encoded entries.
 function Reconciler:stop_obsolete(wanted)
   local obsolete = {}
   for name, running in pairs(self.running) do
@@ -23,8 +23,8 @@ function Reconciler:stop_obsolete(wanted)
   end)
 end
 
--- Makes the instances match the entries. After an error, `running` is still accurate, so that the
--- caller can apply the previous entries again.
+-- Starts, updates and stops instances to match the entries. After an error, `running` is still accurate, so
+-- that the caller can apply the previous entries again.
 function Reconciler:apply(entries)
   local wanted = {}
   for _, entry in ipairs(entries) do
@@ -38,7 +38,8 @@ function Reconciler:apply(entries)
   for _, entry in ipairs(entries) do
     local name = entry[self.key]
     local running, encoded = self.running[name], wanted[name]
-    -- The actions receive copies, so that their modifications are not mistaken for changes.
+    -- The actions receive copies of the entries, so that modifications made by an action are not mistaken for
+    -- configuration changes.
     if not running then
       self.running[name] = { encoded = encoded, instance = self.actions.start(core.msgpack.decode(encoded)) }
     elseif running.encoded ~= encoded then

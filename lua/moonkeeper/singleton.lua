@@ -1,11 +1,11 @@
 -- mk.singleton: runs a function on at most one healthy node.
 --
---   lock/singleton/NAME/holder        the holder's node ID; its creation index is the fencing token
+--   lock/singleton/NAME/holder        the holder's node ID; the key's creation index is the fencing token
 --   lock/singleton/NAME/ready/RANK    exists while the node at this position of `prefer` is eligible
 --
--- A node attaches both keys to the same lease. It claims the vacant holder key unless a higher-ranked node
--- is ready, and it resigns when one becomes ready. Nodes that are not listed in `prefer` do not write any
--- keys while they wait.
+-- A node attaches both keys to the same lease. If the holder key does not exist, the node claims it unless a
+-- higher-ranked node is ready. The holder resigns when a higher-ranked node becomes ready. Nodes that are not
+-- listed in `prefer` do not write any keys while they wait.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
@@ -25,7 +25,7 @@ local NO_HOLDER_MS = 3000
 local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
 local NAME_BYTES_MAX = 200
 
-local singletons = {} -- of this application, in order of creation
+local singletons = {} -- this application's singletons, in creation order
 
 -- ---- status --------------------------------------------------------------------------------------
 
@@ -44,8 +44,8 @@ local function publish()
 end
 
 -- Returns a problem description and an optional remedy if the singleton appears to have no holder, or nil
--- otherwise. The local record alone is insufficient, because a node with a hung disk or without a leader does
--- not learn of a new holder.
+-- otherwise. The local copy of the holder key alone is insufficient, because a node with a hung disk or
+-- without a leader does not learn of a new holder.
 local function describe_missing_holder(self)
   local record = raft.query("kv", "get", { key = self.prefix .. "holder" }, { timeout_ms = CONFIRM_MS })
   if self.current or record and record.value and record.value ~= self.node then return nil end
@@ -95,12 +95,12 @@ local function find_preferred(self)
   end
 end
 
--- Releases the singleton if necessary, and wakes the task that tries to acquire it.
+-- Releases the singleton if necessary, and wakes the acquisition task.
 local function on_change(self)
   local held, preferred, record = self.current, find_preferred(self), self.records.holder
   local reason = ineligibility(self) or preferred and ("the preferred node %s is ready"):format(preferred)
   if held and record.index >= held.token and record.created ~= held.token then
-    held.lease:finish() -- An administrator has deleted the key or revoked the lease.
+    held.lease:finish() -- An administrator has deleted the holder key or revoked the lease.
   elseif held and reason then
     holder.stop(held.lease, core.error("canceled", reason))
   end
@@ -108,7 +108,7 @@ local function on_change(self)
   publish()
 end
 
--- Keeps self.records[suffix] equal to the local record of a key.
+-- Keeps self.records[suffix] in sync with this node's kv record for the corresponding key.
 local function watch_key(self, suffix)
   while true do
     local old = self.records[suffix]
@@ -123,7 +123,7 @@ local function watch_key(self, suffix)
   end
 end
 
--- Runs the health check once. Returns a description of its failure, or nil.
+-- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
   local check = core.spawn(pcall, task.scope, self.check)
   local returned, result, reason = check:join(self.interval_ms)
@@ -136,7 +136,7 @@ local function run_check(self)
 end
 
 local function monitor_health(self)
-  local streak = 0 -- consecutive results that contradict self.healthy
+  local streak = 0 -- number of consecutive check results that contradict self.healthy
   while true do
     local next_ms = core.now_ms() + self.interval_ms
     local failure = run_check(self)
@@ -162,7 +162,7 @@ function Held:valid() return self.lease:valid() end
 
 function Held:remaining_ms() return self.lease:remaining_ms() end
 
--- Waits until condition(self) is true, for at most ms if that is given.
+-- Waits until condition(self) is true. `ms` is an optional timeout.
 local function wait_until(self, condition, ms)
   local until_ms = core.until_ms(ms)
   repeat
@@ -218,7 +218,7 @@ local function hold(self, lease, token)
   local returned, err, stop_error = pcall(lease.run, lease, task.scope, function()
     local ok, fn_error = xpcall(self.fn, save_traceback, held)
     if not ok then error(fn_error, 0) end
-    task.event():wait() -- Keeps the function's processes and timers running.
+    task.event():wait() -- Keeps the singleton function's processes and timers running.
   end)
   self.current = nil
   record_release(self, lease, token, returned and lease:is_lost(),
@@ -241,7 +241,7 @@ local function should_campaign(self)
   return is_stopped(self) or self.healthy and (self.is_preferred or can_claim(self))
 end
 
--- Announces that this node is ready, and waits until it can claim the singleton or becomes ineligible.
+-- Announces that this node is ready, and waits until the node can claim the singleton or becomes ineligible.
 -- Returns false if the announcement fails or the lease is lost.
 local function wait_as_preferred(self, lease)
   if not kv.set(self.prefix .. "ready/" .. self.rank, self.node, { lease = lease, reserve = true }) then
@@ -255,7 +255,7 @@ local function wait_as_preferred(self, lease)
   return lease:valid()
 end
 
--- Tries once to acquire the singleton, and holds it for as long as possible.
+-- Makes one attempt to acquire the singleton and, if successful, holds it for as long as possible.
 local function campaign(self)
   local lease <close> = leases.grant(self.ttl_ms, { grace_ms = self.grace_ms, renew_ms = self.renew_ms })
   if not lease then return end
@@ -305,10 +305,12 @@ Singleton.__name = "singleton"
 -- Returns the mk.Held object if this node is the holder, or nil otherwise.
 function Singleton:held() return self.current and self.current:valid() and self.current or nil end
 
--- Returns true, or false and the reason for the last failed check.
+-- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
+-- failed.
 function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
 
--- Withdraws this node as a candidate and waits until its work and cleanup have finished.
+-- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node have
+-- finished.
 function Singleton:stop()
   self.stopped = true
   on_change(self)

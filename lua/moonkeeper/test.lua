@@ -14,8 +14,8 @@ for _, name in ipairs { "eq", "ne", "gt", "ge", "lt", "le", "ok", "err", "match"
   t[name] = expect[name]
 end
 
--- Creates a cluster without starting it. Declare it with <close> to stop it and check its invariants at
--- the end of the block.
+-- Creates a cluster without starting it. If the variable is declared with <close>, the cluster is stopped and
+-- its invariants are checked at the end of the block.
 function t.cluster(options)
   local mode = cases.mode()
   if not mode then error("t.cluster must be called inside t.it(name, function(mode) ... end)", 2) end

@@ -1,14 +1,14 @@
 -- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- The watches of a script share one follower task. It fetches the changes of watched prefixes from the
--- node, matches their keys in C and queues them still encoded. Only the task that reads a watch decodes
--- values, so an oversized value fails only the watches on its key. A failed watch is closed and reports the
--- error to its reader.
+-- All watches in a script share one follower task. That task fetches the changes under the watched prefixes
+-- from the node, matches the changed keys in C, and queues the changes without decoding them. Only the task
+-- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
+-- failed watch is closed and reports the error to its reader.
 --
 -- The initial keys are listed from the local state. Changes made before the follower started are read from
--- the node's history. A change that the listing already reflects is skipped. If changes are lost (a snapshot
--- was installed or the reader is too slow), the watch emits a "gap" and lists the keys again. All changes
--- made by one log entry become readable together.
+-- the node's change history. A change that the listing already reflects is skipped. If changes are lost (a
+-- snapshot was installed or the reader is too slow), the watch emits a "gap" and lists the keys again. All
+-- changes made by one log entry become readable together.
 --
 -- Tasks can be preempted anywhere in this module, so shared state is changed inside core.call_atomic().
 local core = require "moonkeeper.core"
@@ -85,11 +85,11 @@ local function is_caught_up(watch)
     or watch.history or watch.history_index)
 end
 
--- Discards pending events and forces a new listing. `index` is the last known log entry.
+-- Discards pending events and forces a new listing. `index` is the index of the last known log entry.
 --
--- bundled:etcd resumes from the history instead of listing, and reads two fields for that purpose.
--- `first_lost_index` is the earliest index whose changes may have been lost, and `is_compacted` is true if
--- the start index is no longer in the history.
+-- bundled:etcd resumes from the change history instead of listing the keys again, and reads two fields for
+-- that purpose. `first_lost_index` is the earliest index whose changes may have been lost, and `is_compacted`
+-- is true if the start index is no longer in the history.
 local function mark_gap(watch, index)
   if watch.lost then return end
   local oldest = watch.queue[watch.queue.first]
@@ -106,7 +106,7 @@ local function wants_entry(watch, index)
   return index >= watch.from and (watch.has_start or index > core.replay_index())
 end
 
--- Reports the loss of the entries from `first` to `last` to the watches that need any of them.
+-- Reports a gap to each watch that needs any of the lost log entries `first` through `last`.
 local function mark_gap_all(first, last)
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
     if wants_entry(watch, last) then core.call_atomic(mark_gap, watch, first - 1) end
@@ -214,7 +214,7 @@ end
 
 local function add(watch, from)
   follower = follower or start_follower()
-  -- The follower receives the changes under this prefix only from registered_index on.
+  -- The follower receives only those changes under this prefix whose index is at least registered_index.
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
@@ -227,8 +227,8 @@ local function add(watch, from)
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
 end
 
--- The reaper closes the watches of finished tasks. It does not run until this generation of the script
--- becomes active, so during a reload, watches also wait for the reaper to start.
+-- The reaper closes the watches left open by finished tasks. The reaper does not run until this generation of
+-- the script becomes active, so during a reload, watches also wait for the reaper to start.
 local reaper
 local reaper_started = task.event()
 
@@ -357,7 +357,8 @@ function Watch:is_listed(event)
   end
 end
 
--- Returns true if no further event will be delivered for the log entry at `index`, and none was lost.
+-- Returns true if no further event will be delivered for the log entry at `index`, and none of that entry's
+-- events was lost.
 function Watch:is_entry_complete(index)
   local source = self.history or self.queue
   local changes, position = source.events or source, source.first
@@ -453,7 +454,7 @@ local function is_idle(watch)
   return is_following(watch) and (not change or change.index == dispatch_index)
 end
 
--- Waits until next() has work to do, without decoding an event.
+-- Waits until next() has work to do. Does not decode any events.
 function Watch:wait()
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end
@@ -465,7 +466,7 @@ local function first_unread_index(watch)
   return change and change.index or math.max(follower.queued_until, watch.registered_index)
 end
 
--- Returns a log index up to which next() has returned every change, or nil while catching up.
+-- Returns a log index up to which next() has returned every change, or nil while the watch is catching up.
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then return nil end

@@ -1,7 +1,7 @@
 -- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is { path, files, config }.
 -- `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the main script or
 -- "bundled:NAME". On failure, all functions raise an error whose value is a string.
-local BYTES_MAX = 512 * 1024 -- The state machine enforces the same limit.
+local BYTES_MAX = 512 * 1024 -- The mk.apps state machine enforces the same size limit.
 
 local bundle = {}
 
@@ -50,7 +50,7 @@ local function collect_directory(fs, directory, paths, name)
   raise("%s contains no main script; name it init.lua, main.lua or %s.lua", directory, name)
 end
 
---- Reads an app from a script with its dependencies, a directory, or "bundled:NAME".
+--- Reads an app from one of three sources: a script and its dependencies, a directory, or "bundled:NAME".
 ---@param fs bundle.FileSystem
 function bundle.collect(fs, name, origin, config)
   if origin:find "^bundled:" then return { path = origin, files = {}, config = config } end
@@ -66,7 +66,7 @@ function bundle.collect(fs, name, origin, config)
   return { path = name .. "/" .. main, files = files, config = config }
 end
 
--- Returns the 32-bit FNV-1a hash, which labels a version for display.
+-- Returns the 32-bit FNV-1a hash, which is displayed to identify an app version.
 local function hash(text)
   local value = 0x811c9dc5
   for i = 1, #text do value = (value ~ text:byte(i)) * 0x01000193 & 0xffffffff end

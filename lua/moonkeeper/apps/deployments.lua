@@ -11,7 +11,7 @@ local deployments_seen = 0
 local instances = {} -- Apps with a running control loop, indexed by name.
 local has_started = false
 
--- Delays the start of deployed apps if the node has repeatedly exited soon after starting them.
+-- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
 -- The delay keeps the cluster available long enough for a rollback to be committed.
 local function delay_after_crashes()
   local crashes = tonumber(core.fs.read(CRASHES_FILE) or "") or 0
@@ -47,7 +47,7 @@ end
 return function()
   local deployments = host.state().deployments
   if deployments ~= deployments_seen then
-    -- The read is linearizable, so a node that replays its log never runs a superseded version.
+    -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
     local apps = core.request("query", "mk.apps", "list")
     if not apps then return loop.RETRY_MS end
     if host.state().event_history then require "moonkeeper.history.deployments"(apps) end

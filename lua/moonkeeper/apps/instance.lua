@@ -6,11 +6,11 @@ local references = require "moonkeeper.apps.references"
 
 -- Fields:
 --   loaded_id  ID of the version that was last loaded successfully
---   retry      backoff, which applies to the version wanted_id and the reload count retry_reloads
+--   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
---   values     the local values of the last attempt to load a version; see references.resolve()
+--   values     the reference values resolved by the last load attempt; see references.resolve()
 --   has_tried  true after the first attempt to load an accepted version
---   restarts   the node's count of forced reloads at that time
+--   restarts   the node's forced-reload count at the last successful load
 local Instance = {}
 Instance.__index = Instance
 
@@ -38,8 +38,8 @@ end
 --- Redacts the resolved values of configuration references in a message about the last loaded version.
 function Instance:redact(message) return references.redact(message, self.values) end
 
---- Loads a version. If that fails, the previous version keeps running.
----@param version table Version record of the state machine.
+--- Loads an app version. If loading fails, the previous version keeps running.
+---@param version table Version record from the mk.apps state machine.
 ---@param restart? boolean Start a new generation even if the source is unchanged.
 ---@return boolean loaded
 ---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
@@ -93,7 +93,7 @@ function Instance:converge(version)
     self.wanted_id, self.retry_reloads, self.retry = version.id, state.reloads, loop.backoff()
   end
   local is_loaded = app and app.state ~= "failed" and self.loaded_id == version.id
-  -- Loading the running version again leaves it running and clears the error of a failed rollout.
+  -- Reloading the current version does not restart the app, but clears the error left by a failed rollout.
   if is_loaded and self.reloads == state.reloads and not app.reload_failed then
     return self:set_failure(nil)
   end
@@ -109,12 +109,13 @@ local function is_handover_failure(failure)
   return failure:find "^mk%.on_reload callback" or failure:find "^cannot serialize the mk%.on_reload result"
 end
 
---- Like load(), for a version on trial. A later converge() restores the accepted version without delay.
+--- Like load(), but for a version that is in its trial period. A later call to converge() restores the
+--- accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
   local loaded, failure = self:load(version)
   if not (failure and is_handover_failure(failure)) then return loaded, failure end
-  -- The running version's mk.on_reload callback was not tested by its trial, so a failure in that callback
+  -- The running version's trial did not exercise its mk.on_reload callback, so a failure in that callback
   -- must not prevent later versions from being deployed.
   core.log("warn", "starting the new version without the state of the old one",
     { name = self.name, err = failure })

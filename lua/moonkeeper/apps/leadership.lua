@@ -17,7 +17,8 @@ local function is_healthy(status)
   return status.role == "follower" and not status.disk.full
 end
 
--- Returns the set of running apps in a status reply. Removed apps that are still stopping are ignored.
+-- Returns the set of apps that a status reply lists as running. Removed apps that are still stopping are
+-- ignored.
 local function running_apps(status, deployed)
   local names = {}
   for _, app in ipairs(status.apps) do
@@ -38,7 +39,7 @@ local function count_additional(ours, theirs)
   return count
 end
 
--- Returns the deployed apps by name, or nil if a rollout may be in progress.
+-- Returns the deployed apps, indexed by name, or nil if a rollout may be in progress.
 local function fetch_settled_deployments()
   if host.state().deployments == 0 then return {} end
   local apps = core.request("query", "mk.apps", "list")
@@ -48,7 +49,8 @@ local function fetch_settled_deployments()
   return apps
 end
 
--- Returns the ID of the healthy voter that runs the most apps in addition to this node's apps, or nil.
+-- Returns the ID of the healthy voter that runs all of this node's apps and the most additional apps, or nil
+-- if there is no such voter.
 local function find_successor()
   local deployed, own = fetch_settled_deployments(), core.request "status"
   if not deployed or not own then return nil end
@@ -73,8 +75,8 @@ local function transfer_if_needed()
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 
--- Returns a summary of the term, the app state and the online voters. A transfer is most likely to be needed
--- after this summary changes.
+-- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to
+-- be needed after this summary changes.
 local function describe_situation(term)
   local state = host.state()
   local parts = { term, state.reloads, state.deployments, state.failed_apps }

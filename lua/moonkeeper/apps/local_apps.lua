@@ -1,5 +1,5 @@
 -- Control loop for the apps in the node's configuration file. It saves a copy of each app that has
--- started, retries failed apps, and runs the saved copy in the meantime.
+-- started, retries failed apps, and runs a failed app's saved copy between retries.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
@@ -7,9 +7,9 @@ local loop = require "moonkeeper.apps.loop"
 -- An app whose main chunk is still running after this time is considered to have started successfully.
 local SETTLE_MS = 6000
 
--- Maps app names to { saved, retry, serial, since_ms, is_failing, failure }. `saved` is the last good
--- copy: the result of host.copy(). since_ms is the start time of the
--- generation `serial`.
+-- Maps app names to { saved, retry, serial, since_ms, is_failing, failure }. `saved` is the app's last known
+-- good copy, as returned by host.copy(). `since_ms` is the start time of the generation that `serial`
+-- identifies.
 local records
 
 local function read_saved_copy(name)
@@ -22,8 +22,8 @@ local function write_saved_copy(name, copy)
   assert(core.fs.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(copy), { mode = "0600" }))
 end
 
--- Adds and removes records. Saved copies are read only at startup, so an app that is added later
--- never falls back to a former app of the same name.
+-- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app that is
+-- added later never falls back to the saved copy of an earlier app with the same name.
 local function update_records(specs)
   local updated = {}
   for name in pairs(specs) do
@@ -33,7 +33,7 @@ local function update_records(specs)
   records = updated
 end
 
--- Saves a copy of a running app once it has started successfully. Returns the delay in ms until the next
+-- Saves a copy of a running app once the app has started successfully. Returns the delay in ms until the next
 -- attempt, or nil.
 local function save(name, app, record)
   if record.serial ~= app.serial then record.serial, record.since_ms = app.serial, core.now_ms() end

@@ -1,4 +1,4 @@
--- Control loops of the app manager, and their retry delays.
+-- Control loops and retry backoff for the app manager.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 

@@ -1,10 +1,10 @@
--- Performs this node's steps in the rollouts of one app. Each step is derived from the replicated rollout,
+-- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
 -- and every command is idempotent, so a request with an unknown outcome is simply repeated.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
--- Time for which a version must run on this node before the next node switches.
+-- Minimum time that a new version must run on this node before the next node switches to that version.
 local SOAK_MS = 1000
 local REPORTS_PER_TIMEOUT, REASON_BYTES_MAX = 5, 8000
 
@@ -18,7 +18,7 @@ Participant.__index = Participant
 
 function Participant.new(instance) return setmetatable({ instance = instance, trial = {} }, Participant) end
 
--- Proposes a command about a rollout. Returns true if it was applied.
+-- Proposes a rollout command. Returns true if the command was applied.
 function Participant:send(rollout, command, args)
   args.name, args.id = self.instance.name, rollout.id
   return core.request("propose", "mk.apps", command, args) ~= nil
@@ -29,8 +29,8 @@ function Participant:send_once(rollout, command, args)
   rollout.is_answered = rollout.is_answered or self:send(rollout, command, args)
 end
 
--- Returns the connected members. The leader is last, so that leader-only work is interrupted only for a
--- version that the other nodes can run.
+-- Returns the connected members in rollout order. The leader is last, so that leader-only work is not
+-- interrupted until the other nodes have run the new version successfully.
 local function plan_order()
   local order, status = core.array {}, core.status()
   for _, peer in ipairs(status.peers) do
@@ -57,7 +57,8 @@ function Participant:request_turn(rollout, node)
   end
 end
 
--- Reports the state if it is new or if a heartbeat is due. Returns the delay in ms until the next report.
+-- Reports this node's rollout state if the state has changed or if a heartbeat is due. Returns the delay in
+-- ms until the next report.
 function Participant:report(rollout, state)
   local trial, interval_ms = self.trial, rollout.timeout_ms // REPORTS_PER_TIMEOUT
   if state ~= trial.reported_state or core.now_ms() >= trial.reported_ms + interval_ms then
@@ -67,7 +68,8 @@ function Participant:report(rollout, state)
   return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
 end
 
--- Loads the new version. Heartbeats continue, because the old version may take a long time to stop.
+-- Loads the new version. Rollout heartbeats continue during the load, because the old version may take a long
+-- time to stop.
 function Participant:switch(app)
   local trial = self.trial
   local heartbeats = core.spawn_work(function()
@@ -78,7 +80,7 @@ function Participant:switch(app)
   trial.loaded_ms, trial.failure = loaded and core.now_ms() or nil, failure
 end
 
--- Returns the reason why the version on trial has failed on this node, or nil.
+-- Returns the reason why the candidate version has failed its trial on this node, or nil.
 function Participant:find_failure(node)
   if node.incarnation ~= INCARNATION then return "the node crashed or was restarted during the trial" end
   if not self.trial.loaded_ms then return nil end
@@ -87,10 +89,10 @@ function Participant:find_failure(node)
   return app.last_error or app.failure
 end
 
--- Rejects the version, and restores the accepted one even if the cluster cannot be reached.
+-- Rejects the candidate version. The accepted version is restored even if the cluster cannot be reached.
 function Participant:reject(app)
-  -- The reason is written to the Raft log, so it must be redacted. This is done only once, because converge()
-  -- goes on to resolve the references of a different version.
+  -- The reason is written to the Raft log, so it must be redacted. It is redacted only once, because
+  -- converge() later resolves the configuration references for a different version.
   self.trial.reason = self.trial.reason or ("%s: %s"):format(NODE, self.instance:redact(self.trial.failure))
   local reason = self.trial.reason
   if #reason > REASON_BYTES_MAX then

@@ -37,7 +37,7 @@ local function replace(parent, parent_path, visit)
   return parent
 end
 
--- Returns the referenced text, or nil if it does not exist.
+-- Returns the referenced text, or nil if the file or environment variable does not exist.
 local function read_text(reference, path, read_file)
   if reference.from_env then return os.getenv(reference.from_env) end
   local text, err = read_file(reference.from_file)
@@ -45,7 +45,7 @@ local function read_text(reference, path, read_file)
   return text and text:gsub("\r?\n$", "")
 end
 
---- Returns the number of references in a configuration. Raises an error for a malformed one.
+--- Returns the number of references in a configuration. Raises an error if a reference is malformed.
 function references.count(config)
   local count = 0
   replace(config, "config", function(reference)
@@ -59,7 +59,7 @@ end
 --- value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@return table config
----@return table<string, string> paths Maps each text that was read to the path of its setting.
+---@return table<string, string> paths Maps each string that was read to its setting path.
 function references.resolve(config, read_file)
   local paths = {}
   replace(config, "config", function(reference, path)
@@ -76,7 +76,7 @@ function references.resolve(config, read_file)
   return config, paths
 end
 
---- Replaces the local values in a message with the paths of their settings, such as <config.token>.
+--- Replaces each resolved value in a message with the corresponding setting path, such as <config.token>.
 ---@param paths table<string, string> The second result of resolve().
 function references.redact(message, paths)
   local values = {}

@@ -1,4 +1,4 @@
--- moonkeeper apps: deploys apps through the log and inspects them. The actions are in apps/.
+-- moonkeeper apps: deploys apps through the Raft log and inspects them. The actions are implemented in apps/.
 local deploy = require "moonkeeper.cli.apps.deploy"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local log_level = require "moonkeeper.cli.apps.log_level"

@@ -46,7 +46,7 @@ local function print_new(reader, events)
   if not io.stdout:flush() then cli.exit(cli.EXIT_ERROR) end
 end
 
--- Returns an error or nil.
+-- Fetches the event history and prints any new events. Returns an error or nil.
 local function poll(reader)
   local reply, err = cli.request("events", mk.null, reader.version)
   if err then return err end

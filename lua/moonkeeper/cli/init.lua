@@ -77,8 +77,8 @@ end
 -- Like request_machine, but exits on failure.
 function cli.call_machine(...) return cli.check(cli.request_machine(...)) end
 
--- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read first,
--- because a cursor could expire while the output is blocked.
+-- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read before any is
+-- printed, because the cursor could expire while a write to stdout is blocked.
 function cli.read_range(args, level)
   local page = cli.call("range", args, { read = level, timeout_ms = cli.timeout_ms() })
   local pages = { page }

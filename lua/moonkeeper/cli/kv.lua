@@ -27,7 +27,7 @@ end
 
 -- ---- put, del ------------------------------------------------------------------------------------
 
--- Returns the arguments and options of a command that changes a key. The fencing token of a lock is passed as
+-- Returns the arguments and options of a command that changes a key. A lock's fencing token is passed as
 -- an argument, and a leadership token is passed as an option.
 local function prepare_change(key, flags)
   if not flags.fence then return { key = key } end
@@ -94,7 +94,7 @@ local function to_cell(value)
   return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
 end
 
--- Calls visit for each record of a listing. Returns the last page.
+-- Calls visit for each record in a key listing. Returns the last page.
 local function each_record(request, flags, visit)
   local pages = cli.read_range(request, flags.read)
   for _, page in ipairs(pages) do
@@ -109,7 +109,7 @@ local function print_count(request, flags)
   cli.printf(cli.output == "json" and '{"count":%d}' or "%d", cli.read_range(request, flags.read)[1].count)
 end
 
--- Encodes each record separately, because a listing can exceed the size limit of a single value.
+-- Encodes each record separately, because a listing can exceed the size limit for a single value.
 local function print_json(request, flags)
   local records, last = {}, nil
   local page = each_record(request, flags, function(item)
@@ -151,7 +151,8 @@ end
 
 -- ---- watch ---------------------------------------------------------------------------------------
 
--- Prints the changes in one reply. The changes made by a log entry are never split across replies.
+-- Prints the changes contained in one watch reply. The changes made by a log entry are never split across
+-- replies.
 local function print_changes(changes)
   local all = {}
   for i, change in ipairs(changes) do all[i] = change end

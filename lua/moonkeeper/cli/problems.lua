@@ -1,4 +1,4 @@
--- Prints the health problems in status replies, for the status and hooks subcommands.
+-- Prints the health problems listed in status replies. Used by the status and hooks subcommands.
 local cli = require "moonkeeper.cli"
 
 local problems = {}

@@ -27,8 +27,8 @@ end
 local function is_transient(problem) return TRANSIENT_PROBLEMS[problem.code] end
 local function is_failure(problem) return problem.severity ~= "warning" end
 
--- Members learn the result of an election at different times, so this function waits briefly until all of
--- them have learned it.
+-- Members learn the result of an election at different times, so this function waits briefly until all
+-- members know the result.
 local function collect_settled()
   local cluster = survey.collect()
   for _ = 1, SETTLE_ATTEMPTS do
@@ -112,7 +112,8 @@ local function print_singletons(statuses)
   cli.table("SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", rows)
 end
 
--- Lists the enabled while_leader hooks of the leader, such as the cron scheduler and leader-bound workers.
+-- Lists the while_leader hooks that are enabled on the leader, such as the cron scheduler and leader-bound
+-- workers.
 local function print_leader_work(leader)
   local rows = {}
   for _, hook in ipairs(survey.ask(leader, "hooks") or {}) do

@@ -24,7 +24,7 @@ end
 --   contacted  status of the first node that replied
 --   nodes      all members, sorted by ID
 --   statuses   statuses of the reachable members
---   leader     status of the self-reported leader with the highest term, or nil
+--   leader     status of the node with the highest term among those that claim to be the leader, or nil
 function survey.try_collect()
   local contacted, err = cli.request "status"
   if err then return nil, err end

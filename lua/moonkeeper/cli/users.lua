@@ -6,7 +6,7 @@ local token = require "moonkeeper.cli.token"
 
 local MACHINE, PERMISSIONS_MAX = "mk.users", 64
 
--- Returns a new token and adds its hash and login key to the command arguments.
+-- Returns a new user token and adds the token's hash and login key to the command arguments.
 local function issue_token(args)
   local secret, hash, login_key = cli.new_user_secret()
   args.hash, args.login_key = hash, login_key

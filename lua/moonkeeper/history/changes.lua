@@ -1,12 +1,11 @@
 -- Detects new events in successive timelines, which may come from different nodes.
 
---- Returns a function that tests whether an event is new, has recurred or has a new cause. The function
---- returns false for a previously seen event that comes from a node with an older copy of the history, that
---- no longer has a cause because older records were discarded, or that has been merged with another node's
---- report.
+--- Returns a function that tests whether an event is new, has recurred or has a new cause. A previously seen
+--- event does not count as new merely because it comes from a node with an older copy of the history, has
+--- lost its cause because older records were discarded, or has been merged with another node's report.
 ---@return fun(event: table): boolean
 return function()
-  local counts, causes = {}, {} -- highest count by ID; set of "ID CAUSE"
+  local counts, causes = {}, {} -- highest count per event ID; set of "ID CAUSE" strings
   return function(event)
     local is_new = true
     for _, id in ipairs { event.id, table.unpack(event.merged_ids or {}) } do

@@ -1,9 +1,10 @@
--- Derives records from successive results of the "list" query of the mk.apps state machine. A state that
--- begins and ends between two queries, such as a rollback that is undone immediately, is not recorded.
+-- Derives history records by comparing successive "list" query results from the mk.apps state machine. A
+-- state that begins and ends between two queries, such as a rollback that is undone immediately, is not
+-- recorded.
 local core = require "moonkeeper.core"
 local store = require "moonkeeper.history.store"
 
--- All nodes observe the same deployments, so most records get an ID that is derived from the version.
+-- All nodes observe the same deployments, so most record IDs are derived from the app version.
 local function record(name, kind, version, message, fields)
   fields = fields or {}
   fields.source, fields.kind, fields.app, fields.message = "deployment", kind, name, message

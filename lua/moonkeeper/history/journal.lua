@@ -1,4 +1,4 @@
--- A bounded set of records. Adding the same records in any order or more than once has the same result,
+-- A bounded set of history records. Adding records is commutative and idempotent,
 -- so journals can be merged without coordination. Stored records are never modified.
 local core = require "moonkeeper.core"
 
@@ -7,7 +7,7 @@ local BYTES_MAX = 192 * 1024 -- All records must fit in one message between node
 -- Fields:
 --   entries   { record, bytes, revision } by record ID
 --   streams   { name, bytes, entries } by source and app
---   revision  number of changes
+--   revision  number of changes made to the journal
 local Journal = {}
 Journal.__index = Journal
 
@@ -41,7 +41,8 @@ end
 
 local function is_larger(a, b) return a.bytes > b.bytes or a.bytes == b.bytes and a.name < b.name end
 
--- Discards the oldest record of the largest stream, so that a noisy app cannot displace other events.
+-- Discards the oldest record in the largest stream, so that a noisy app cannot displace events from other
+-- sources.
 local function evict(self)
   local largest, oldest
   for _, stream in pairs(self.streams) do
@@ -87,14 +88,14 @@ local function list(self, after, excluded_node)
   return records, self.revision
 end
 
---- Returns records in the order in which they were added, and the current revision. The order must not
+--- Returns the records in insertion order, and the journal's current revision. The order must not
 --- depend on pairs(), because simulations must be deterministic.
 ---@param after integer? Selects the records that were added after this revision.
 ---@param excluded_node string? Omits the records that this node has created.
 function Journal:list(after, excluded_node) return core.call_atomic(list, self, after or 0, excluded_node) end
 
---- Returns the latest record in the stream of `new` for which matches(new, record) is true, or nil. The
---- caller must not be preemptible.
+--- Searches the stream that `new` belongs to and returns the latest record for which matches(new, record) is
+--- true, or nil. The caller must not be preemptible.
 function Journal:find_latest(new, matches)
   local stream, latest = self.streams[stream_name(new)], nil
   for _, entry in pairs(stream and stream.entries or {}) do

@@ -1,4 +1,4 @@
--- Translates this node's hook events into records, and implements the RPC method "events".
+-- Translates this node's hook events into history records, and implements the RPC method "events".
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local store = require "moonkeeper.history.store"
@@ -6,7 +6,7 @@ local timeline = require "moonkeeper.history.timeline"
 
 local NODE = core.info().id
 
--- Problems whose subject is APP or starts with "APP/".
+-- Codes of the health problems whose subject is APP or starts with "APP/".
 local APP_PROBLEMS = {
   app_starting = true, app_failed = true, reload_failed = true, app_fallback = true, app_not_deployed = true,
   script_error = true, task_died = true, app_report = true,
@@ -18,7 +18,8 @@ local MEMBER_CHANGES = {
 
 -- ---- leadership ----------------------------------------------------------------------------------
 
--- The latest term of each leader. When a leader is lost, the node's own term may already be higher.
+-- The latest term in which each node was elected leader. When a leader is lost, the node's own term may
+-- already be higher.
 local terms = {}
 
 local first_term, is_stopping
@@ -32,7 +33,7 @@ local function on_leader_elected(ev)
   if not first_term then
     first_term = ev.term
     core.spawn_shared(function()
-      store.wait_loaded() -- The previous process may have had the same first term.
+      store.wait_loaded() -- This node's previous process may have recorded the same first term.
       record_process()
     end)
   end
@@ -56,7 +57,7 @@ end
 
 local function on_step_down(ev) record_loss(ev, NODE, ev.cause, ev.reason) end
 
--- A timeout is not recorded, because the fault may be with this node instead of the leader.
+-- A leader timeout is not recorded, because the fault may lie with this node rather than with the leader.
 local function on_leader_lost(ev)
   if ev.reason == "exit_proof" then record_loss(ev, ev.last_leader_id, "crash") end
 end
@@ -113,7 +114,8 @@ end
 
 local cached = {}
 
--- [member id], [version] -> { node, version, events }. Omits `events` if the caller has this version.
+-- [member id], [version] -> { node, version, events }. Omits `events` if the caller already has the current
+-- version.
 local function get_events(params)
   local result = core.call_atomic(function()
     local version = ("%s/%d"):format(store.INCARNATION, store.journal.revision)

@@ -1,4 +1,5 @@
--- Maintains this node's journal, saves it to a file, and exchanges records with the other members.
+-- Maintains this node's event journal, saves the journal to a file, and exchanges records with the other
+-- members.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local Journal = require "moonkeeper.history.journal"
@@ -7,11 +8,11 @@ local task = require "moonkeeper.task"
 
 local FILE, FORMAT = ".mk-history", 1
 local TOPIC = host.INSPECT_PREFIX .. "history_records"
-local REPEAT_MS = 15 * 60 * 1000 -- An event is a repetition if the same event occurred within this time.
--- Number of occurrences of an event that are recorded separately. All later occurrences are merged into a
--- single additional record.
+local REPEAT_MS = 15 * 60 * 1000 -- An event that recurs within this interval counts as a repetition.
+-- The first occurrences of an event, up to this number, are recorded separately. All later occurrences are
+-- merged into a single additional record.
 local SEPARATE_OCCURRENCES = 3
--- These delays allow changes to be batched and prevent this work from slowing down an election.
+-- These delays allow changes to be batched and prevent sending and saving from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
 local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
 
@@ -22,8 +23,8 @@ local store = { journal = Journal.new(), INCARNATION = INCARNATION }
 
 local journal, serial = store.journal, 0
 local loaded, unsaved = task.event(), task.event()
--- By member ID: { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
--- acknowledged, and the event `unsent` wakes the task that sends to it.
+-- Maps member IDs to { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
+-- acknowledged, and the event `unsent` wakes the task that sends records to that member.
 local peers = {}
 
 -- ---- file ----------------------------------------------------------------------------------------
@@ -108,7 +109,7 @@ function store.share()
   end
 end
 
--- A member that has restarted may have lost records before it saved them, so it receives them again.
+-- A member that has restarted may have lost unsaved records, so all records are sent to that member again.
 local function receive(message, from)
   if not peers[from] or peers[from].incarnation ~= message.incarnation then
     local peer = core.call_atomic(wake_sender, from)

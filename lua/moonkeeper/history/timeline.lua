@@ -1,8 +1,9 @@
--- Turns the records of all nodes into one list of events. See README.md for both formats.
+-- Merges the history records from all nodes into one event list. See README.md for the record and event
+-- formats.
 local core = require "moonkeeper.core"
 local Journal = require "moonkeeper.history.journal"
 
-local BYTES_MAX = 250 * 1024 -- The list must fit in one message between nodes.
+local BYTES_MAX = 250 * 1024 -- The event list must fit in one message between nodes.
 -- The loss of a leader is listed as a separate event if no successor is elected within this time.
 local FAILOVER_MS = 5000
 local SAME_PROBLEM_MS = 30000 -- Time window for merging different nodes' reports of the same problem.
@@ -24,8 +25,9 @@ end
 
 -- ---- leadership ----------------------------------------------------------------------------------
 
--- Returns the list of { elected, lost } in term order. The cause that the leader itself reported takes
--- precedence over an exit proof, because an exit proof is also sent after a shutdown or a disk failure.
+-- Returns an { elected, lost } pair of records for each term, in term order. The cause that the leader itself
+-- reported takes precedence over an exit proof, because an exit proof is also sent after a shutdown or a disk
+-- failure.
 local function list_terms(records)
   local terms, by_number = {}, {}
   for _, record in ipairs(records) do
@@ -42,8 +44,9 @@ local function list_terms(records)
   return terms
 end
 
--- Returns the first_term record of the process that led a term, and whether its node has restarted since.
--- This function compares terms, because the clocks of the nodes can differ.
+-- Returns the first_term record for the process that was the leader in a given term, and whether that node
+-- has restarted since then. This function compares terms rather than timestamps, because the nodes' clocks
+-- can differ.
 local function find_process(elected, processes)
   local leading, has_restarted
   for _, process in ipairs(processes[elected.subject] or {}) do
@@ -56,7 +59,7 @@ local function find_process(elected, processes)
   return leading, has_restarted
 end
 
--- A leader that has no successor, or that is elected while it shuts down, steps down too late for the
+-- A leader that has no successor, or that is elected during its shutdown, steps down too late for the
 -- step-down to be recorded.
 -- If a leader restarted without having stepped down or shut down, its guardian must have crashed as well.
 local function find_cause(term, processes)
@@ -135,7 +138,7 @@ local function add_other_events(records, events)
   end
 end
 
---- Returns the events, oldest first. Sorts `records`.
+--- Returns the events, oldest first. Sorts `records` in place.
 function timeline.build(records)
   local events = {}
   table.sort(records, Journal.is_before)

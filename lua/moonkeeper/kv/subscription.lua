@@ -1,8 +1,8 @@
 -- mk.kv.subscribe: delivers the replicated backlog of a subscription (src/machine/subscriptions).
 --
--- Delivery is leader-only work. The leader stores the settings and then repeatedly reads the oldest batch,
--- calls the handler and acknowledges the batch. Local reads are sufficient, because each one follows a
--- command that this node has applied.
+-- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly reads the
+-- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
+-- follows a command that this node has applied.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -19,7 +19,7 @@ local INTEGER_OPTIONS = {
 local OPTION_TYPES = { on_full = { "reject", "drop" } }
 for name in pairs(INTEGER_OPTIONS) do OPTION_TYPES[name] = "number" end
 
--- Errors that are not retryable.
+-- Error codes that are not retryable.
 local PERMANENT = { conflict = true, fenced = true, invalid = true, not_found = true, quota_exceeded = true,
   too_large = true }
 
@@ -32,8 +32,8 @@ function subscription.is_in_handler() return next(delivering) and core.lookup_in
 
 -- ---- events --------------------------------------------------------------------------------------
 
--- A value that is too large for the script is replaced by an error. Otherwise, any writer could block the
--- subscription permanently.
+-- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer could
+-- block the subscription permanently.
 local function decode_item(item)
   if item.dropped then return { type = "gap", count = item.dropped } end
   local change, err = core.decode_change(item.change)
@@ -96,8 +96,8 @@ function Consumer:call_handler(items)
   if items[1] then self.handler(decode_batch(self.name, items), self.lead) end
 end
 
--- Calls the handler with the next batch until it succeeds, and returns the batch or nil and an error. Each
--- attempt reads the batch again to detect whether the subscription has been deleted.
+-- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
+-- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
 function Consumer:deliver_batch()
   local limit, pause_ms = self.settings.batch, self.settings.retry_ms
   while true do
@@ -114,7 +114,7 @@ function Consumer:deliver_batch()
   end
 end
 
--- Stores the settings and delivers batches. Returns the error that ends the delivery.
+-- Stores the subscription settings and delivers batches. Returns the error that stopped delivery.
 function Consumer:consume()
   self.id = nil
   local done, err = self:propose("subscribe",
@@ -132,7 +132,7 @@ function Consumer:consume()
   return err
 end
 
--- Waits until a deleted subscription exists again. The script does not recreate it, because an
+-- Waits until a deleted subscription exists again. The script does not recreate the subscription, because an
 -- administrator may have deleted it to unblock writers.
 function Consumer:await_recreation()
   repeat
@@ -155,7 +155,7 @@ end
 
 -- ---- registration --------------------------------------------------------------------------------
 
--- Validates the arguments of subscribe() and returns the options with their defaults.
+-- Validates the arguments of subscribe() and returns the options with defaults filled in.
 local function check_args(name, prefix, handler, opts)
   if type(name) ~= "string" or #name > NAME_BYTES_MAX or not name:find "^[%w_.-]+$" then
     error(("name must have 1 to %d letters, digits, '_', '-' or '.'"):format(NAME_BYTES_MAX), 3)

@@ -2,8 +2,8 @@
 --
 --   renewal window | grace period | cleanup reserve | drift allowance
 --
--- If no renewal succeeds within the window, the holder is canceled. Its processes are killed after the
--- grace period, and its cleanup commands run in the reserve.
+-- If no renewal succeeds within the window, the work under the lease is canceled. The holder's processes are
+-- killed after the grace period, and the cleanup commands run during the cleanup reserve.
 local budget = {}
 
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
@@ -26,14 +26,14 @@ function budget.ttl_for(outage_ms, grace_ms)
 end
 
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
--- window is renewed more often, so that most of the window remains when an outage begins.
+-- renewal window is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)
   if settings.renew_ms then return settings.renew_ms end
   if not settings.grace_ms and cleanup_ms == 0 then return settings.ttl_ms // 3 end
   return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
 end
 
--- Returns an error message if the settings leave too little time for renewal, or nil.
+-- Returns an error message if the settings leave too little time for renewal, or nil otherwise.
 function budget.find_error(settings, cleanup_ms)
   local needed_ms = math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
   local missing_ms = needed_ms - window_ms(settings, cleanup_ms)

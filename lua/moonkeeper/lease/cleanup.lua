@@ -1,5 +1,6 @@
--- The cleanup commands of a lease (mk.exec.defer). Their supervisors decide when to run and retry them
--- (struct process_cleanup in src/port/process.h), so this module only starts and observes the supervisors.
+-- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
+-- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
+-- monitors the supervisors.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -27,9 +28,9 @@ local function start_supervisor(lease, command)
   if command.is_due then core.process_signal(handle, "KILL") end
 end
 
--- The guardian treats a killed supervisor as a failed command until its handle is released. If the handle
--- were released before the replacement started, the lease could be released early without the command having
--- run.
+-- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
+-- the handle were released before the replacement supervisor started, the lease could be released early
+-- without the command having run.
 local function replace_supervisor(lease, command)
   local killed = command.handle
   if not pcall(start_supervisor, lease, command) then return false end
@@ -38,7 +39,7 @@ local function replace_supervisor(lease, command)
   return true
 end
 
--- Reports failed attempts until the supervisor exits, and returns its exit status.
+-- Reports failed cleanup attempts until the supervisor exits, and returns the supervisor's exit status.
 local function wait_for_supervisor(command)
   local offset = 0
   while true do
@@ -49,8 +50,9 @@ local function wait_for_supervisor(command)
   end
 end
 
--- Runs as a daemon task that owns the supervisor and replaces it if it is killed. The task lasts until the
--- lease is released, because the guardian needs the command's result if the node crashes before that.
+-- Runs as a daemon task that owns the supervisor and starts a replacement if the supervisor is killed. The
+-- task lasts until the lease is released, because the guardian needs the command's result if the node crashes
+-- before the release.
 local function supervise(lease, command)
   local started, err = pcall(start_supervisor, lease, command)
   command.start_error = err
@@ -74,8 +76,9 @@ local function supervise(lease, command)
   owner.released:wait()
 end
 
--- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases
--- them. The binding is made by a renewal, which also extends the lease to allow time for the new command.
+-- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
+-- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
+-- command.
 local function bind_to_cleanup_proof(lease)
   if lease.outer then bind_to_cleanup_proof(lease.outer) end
   local proof = lease.proof or lease.outer and lease.outer.proof
@@ -96,18 +99,18 @@ local function reserve_time(lease, command)
   table.insert(lease.cleanups, command)
 end
 
--- Registers a command {argv, env, cwd, timeout_ms}. Raises an error at `level` on failure.
+-- Registers a cleanup command {argv, env, cwd, timeout_ms}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then error("cannot defer the command: " .. err, level + 1) end
-  command.task:join(0) -- During a reload, a task of the main chunk starts only when it is joined.
+  command.task:join(0) -- During a reload, a task spawned by the main chunk starts only when joined.
   command.registered:wait()
   if command.start_error then error(command.start_error, 0) end
   lease.renewal_wanted:set() -- The renewal interval may have become shorter.
 end
 
--- Runs all commands of a lease and returns true if they succeeded.
+-- Runs a lease's cleanup commands and returns true if all of them succeeded.
 function cleanup.run_all(lease)
   local succeeded = true
   for i = #lease.cleanups, 1, -1 do

@@ -1,8 +1,8 @@
--- Runs a function under a lease. This is the basis of mk.lock.with and mk.singleton.
+-- Runs a function under a lease. This module is the basis of mk.lock.with and mk.singleton.
 --
 -- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
--- caller's cancellation, complete the lifecycle: the guard stops the work in time, and `lease.releaser`
--- runs the cleanup commands and revokes the lease.
+-- caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the work before the
+-- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
 local by_task = require "moonkeeper.lease.by_task"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -10,7 +10,7 @@ local core = require "moonkeeper.core"
 local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
-local ended -- {at_ms, err} once the application is stopping
+local ended -- set to {at_ms, err} when the application begins to stop
 
 local function lost_error(lease) return core.error("fenced", lease.description .. " was lost") end
 
@@ -20,7 +20,7 @@ function holder.stop(lease, err)
   lease.changed:set()
 end
 
--- Waits until remaining_ms(), which is reevaluated whenever the lease changes, reaches zero.
+-- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes.
 local function wait_while_valid(lease, remaining_ms)
   while true do
     lease.changed:clear()
@@ -70,7 +70,7 @@ end
 local function work(lease, fn, ...)
   core.defer(function()
     core.cancel_children("lease released")
-    core.join_children() -- This also stops the processes of the child tasks.
+    core.join_children() -- This also stops the processes that the child tasks started.
   end)
   local results = table.pack(pcall(fn, ...))
   lease.results = (results[1] or not lease.stop_error) and results or nil
@@ -87,7 +87,7 @@ local function start(lease, fn, ...)
 end
 
 -- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
--- Propagates errors of fn.
+-- Propagates errors raised by fn.
 function holder.run(lease, fn, ...)
   if lease.work then error("cannot run a second function under the same lease", 2) end
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
@@ -110,7 +110,7 @@ end
 
 function holder.is_app_stopping() return ended ~= nil end
 
--- Stops all work of the application and waits until its leases are released.
+-- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err)
   ended = { at_ms = core.now_ms(), err = err }
   local leases = {}

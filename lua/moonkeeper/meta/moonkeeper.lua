@@ -38,9 +38,9 @@ local mk = {}
 ---@class mk.HookOptions
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
 ---@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
----@field sm string? Call a commit hook only for the commands of this state machine.
----@field cmd string? Call a commit hook only for the commands with this name.
----@field fields string[]? Fields to include in the events of a commit hook. Default: all.
+---@field sm string? Call a commit hook only for commands sent to this state machine.
+---@field cmd string? Call a commit hook only for commands with this name.
+---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first call.
 ---@field replay boolean? For state events, deliver the current state immediately.
@@ -125,7 +125,7 @@ function Lead:every(ms, fn) end
 
 ---@class mk.LeadOptions
 ---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
----@field settle_ms number? Start delay after `leader_ready`. Default: 0.
+---@field settle_ms number? Delay between `leader_ready` and the start of the work. Default: 0.
 ---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 60 s.
 
 -- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
@@ -378,7 +378,7 @@ function mk.raft.snapshot(ms) end
 
 ---@class mk.KvListOptions: mk.KvReadOptions
 ---@field limit integer? Maximum number of records. Default: all.
----@field after string? Begin after this key.
+---@field after string? Start the listing after this key.
 ---@field keys_only boolean? Omit the values.
 
 ---@class mk.KvDeleteOptions: mk.ProposeOptions
@@ -434,7 +434,7 @@ function mk.raft.snapshot(ms) end
 ---@field lease integer? ID of the attached lease ("set").
 ---@field previous mk.KvRecord? Record before the change.
 ---@field index integer Log index of the change. For "synced", the last index covered. A watch cannot resume from the index of a "gap" or of a listed key.
----@field last boolean? Whether this is the watch's last change with this index. Absent for listed keys.
+---@field last boolean? Whether this is the last event for this log index. Absent for listed keys.
 
 -- An event iterator that can be used as a to-be-closed variable (local w <close> = ...).
 ---@class mk.Watch
@@ -511,9 +511,9 @@ function mk.kv.delete(key, opts) end
 ---@param opts mk.KvDeleteRangeOptions?
 ---@return {deleted: string[], more: boolean, index: integer, previous: mk.KvItem[]?}? deleted, mk.Error? err
 function mk.kv.delete_range(keys, opts) end
--- Returns the records of a range in key order. The result is a snapshot at one revision. With
--- `opts.limit`, the third result reports whether more keys remain. To read them from the same
--- snapshot, pass its `revision`, and the last key as `after`.
+-- Returns the records of a range in key order. The result is a snapshot at one revision. With `opts.limit`,
+-- the third result reports whether more keys remain. To read the remaining keys from the same snapshot, pass
+-- the returned `revision` and set `after` to the last key returned.
 ---@async
 ---@param keys mk.KvRange
 ---@param opts mk.KvListOptions?
@@ -563,10 +563,10 @@ function mk.kv.watch(prefix, opts) end
 ---@param opts mk.SubscribeOptions?
 ---@return mk.Hook? hook, mk.Error? err
 function mk.kv.subscribe(name, prefix, fn, opts) end
--- Runs a list of operations atomically. Each has an `op` field ("set", "create", "delete",
+-- Runs a list of operations atomically. Each operation has an `op` field ("set", "create", "delete",
 -- "delete_range", "get", "list", "abort" or "txn") and the arguments of that operation. A
 -- transaction can modify each key only once. If a "list" exceeds 1,000 keys or 1 MiB, the
--- transaction fails with `too_large`. An "abort" rejects the transaction with its `message`.
+-- transaction fails with `too_large`. An "abort" rejects the transaction with the given `message`.
 -- Returns the results in order and whether the comparisons succeeded.
 ---@async
 ---@param ops table[]
@@ -615,7 +615,7 @@ function Lease:run(fn, ...) end
 function Lease:revoke() end
 
 ---@class mk.LeaseOptions: mk.ProposeOptions
----@field grace_ms integer? Time that the `lease:run` function has to stop after it is canceled.
+---@field grace_ms integer? Time allowed for the `lease:run` function to stop after it is canceled.
 ---@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
 
 mk.lease = {}
@@ -665,7 +665,7 @@ mk.lock = {}
 ---@return mk.Lock? lock, mk.Error? err
 function mk.lock.acquire(name, opts) end
 -- Runs fn while holding a lock and returns its results. If the lock is lost, cancels fn and returns
--- nil and a `fenced` error. A graceful shutdown does the same with the error `shutdown`.
+-- nil and a `fenced` error. A graceful shutdown also cancels fn, but the error is `shutdown`.
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
@@ -688,7 +688,7 @@ function mk.lock.with(name, opts, fn) end
 ---@class mk.Held
 ---@field token integer Fencing token, greater than that of every previous holder.
 ---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
----@field key string Key that names the holder. Its creation index is the token.
+---@field key string Key that identifies the holder. The key's creation index is the fencing token.
 local Held = {}
 -- Returns true if this node is guaranteed to still hold the singleton, including during the grace period.
 ---@return boolean
@@ -703,15 +703,16 @@ local Singleton = {}
 -- Returns the `mk.Held` object if this node is the holder, or nil otherwise.
 ---@return mk.Held?
 function Singleton:held() end
--- Returns true if this node passes the health check, or false and the reason.
+-- Returns true if this node passes the health check. Otherwise, returns false and the reason for the failure.
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
--- Withdraws this node as a candidate and waits for its work and cleanup to finish. The name can then be
--- reused.
+-- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
+-- The singleton name can then be reused.
 ---@async
 function Singleton:stop() end
 
--- Makes this node a candidate for running fn. The name is shared by all applications in the cluster.
+-- Makes this node a candidate to run fn. All applications in the cluster share one namespace for singleton
+-- names.
 ---@param name string
 ---@param fn async fun(held: mk.Held)
 ---@param opts mk.SingletonOptions?
@@ -742,7 +743,7 @@ function mk.singleton(name, fn, opts) end
 ---@field signal string? Terminating signal, such as "KILL".
 ---@field stdout string? Captured standard output.
 ---@field stderr string? Captured standard error.
----@field tail string? End of the combined output, if `tail_bytes` is set.
+---@field tail string? Last part of the combined stdout and stderr output, if `tail_bytes` is set.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.
 ---@field truncated boolean Whether the output exceeded `max_output`.
 
@@ -898,7 +899,7 @@ mk.cluster = {}
 -- Returns this node's current list of cluster members.
 ---@return mk.Member[]
 function mk.cluster.members() end
--- Returns the state quota and the size of the state on this node.
+-- Returns the state quota and the size of the replicated state on this node.
 ---@async
 ---@return { limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
 function mk.cluster.quota() end
@@ -1005,7 +1006,7 @@ function mk.config.get(path, default) end
 function mk.config.declare(schema) end
 -- Registers fn to apply a changed configuration while the application keeps running. `new` has been
 -- validated against the declared schema. fn can raise an error to reject the change, or return
--- false to have the application restarted, which also happens if fn runs for more than 60 s.
+-- false to restart the application. The application is also restarted if fn runs for more than 60 s.
 ---@param fn fun(new: table, old: table): boolean?
 function mk.config.on_change(fn) end
 
@@ -1135,13 +1136,13 @@ function mk.health.clear(key) end
 
 ---@class mk.Monitor
 local Monitor = {}
--- Schedules the check to run without waiting for the interval to elapse.
+-- Schedules the health check to run without waiting for the interval to elapse.
 function Monitor:wake() end
 
--- Calls check every `interval_ms` (default: 5000) and after changes to the keys under `prefix`, for
--- as long as the application runs. check returns the current problems by key, or nil to keep the
--- previous ones; problems that it no longer returns are cleared. A problem with the additional field
--- `after_ms` is checked every second and reported only after it has persisted for that long.
+-- Calls check every `interval_ms` (default: 5000) and after changes to the keys under `prefix`, for as long
+-- as the application runs. The check function returns the current problems, indexed by key, or nil to keep
+-- the previous problems. Problems that the function no longer returns are cleared. A problem with the
+-- additional field `after_ms` is checked every second and reported only after it has persisted for that long.
 ---@param check fun(): table<string, table>?
 ---@param opts { interval_ms: number?, prefix: string? }?
 ---@return mk.Monitor

@@ -94,9 +94,9 @@ function t.fail(message) end
 ---@field disk_timeout_ms integer? Default: 10000.
 ---@field network "lan"|"cloud"|"wan"|nil Latency preset, with mean round trips of 0.3, 2 and 30 ms.
 ---@field latency_ms number[]? One-way latency range, which overrides `network`. Default: { 1, 3 }.
----@field loss number? Probability per frame. Default: 0.
----@field duplicate number? Probability per frame. Default: 0.
----@field reorder number? Probability per frame. Default: 0.
+---@field loss number? Probability that a frame is lost. Default: 0.
+---@field duplicate number? Probability that a frame is duplicated. Default: 0.
+---@field reorder number? Probability that a frame is reordered. Default: 0.
 ---@field reorder_ms number[]? Extra delay of a reordered frame. Default: { 5, 50 }.
 ---@field prevote boolean? Default: true.
 ---@field check_quorum boolean? Default: true.
@@ -114,8 +114,8 @@ function t.fail(message) end
 ---@field mode t.Mode
 local Cluster = {}
 
----Creates a cluster without starting it. Declare it with <close> to stop it and check its invariants at
----the end of the block.
+---Creates a cluster without starting it. If the variable is declared with <close>, the cluster is stopped and
+---its invariants are checked at the end of the block.
 ---@async
 ---@param options t.ClusterOptions?
 ---@return t.Cluster
@@ -155,15 +155,15 @@ function Cluster:resume(id) end
 ---@async
 ---@param id integer
 function Cluster:wipe(id) end
----Reloads a node's scripts, like SIGHUP. Changes in opts persist across restarts. With `force`,
----unchanged scripts are restarted too.
+---Reloads a node's scripts, like SIGHUP. Changes made through `opts` persist across node restarts. With
+---`force`, unchanged scripts are restarted too.
 ---@async
 ---@param id integer
 ---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
----Allows uncaught script errors, which otherwise fail the test. Calls are cumulative and also apply
----to earlier errors.
+---Allows uncaught script errors, which otherwise fail the test. Each call adds to the allowed errors and also
+---applies to errors that have already occurred.
 ---@param pattern string? Lua pattern for the error message. Default: all errors.
 function Cluster:allow_errors(pattern) end
 ---Deploys an app, like `moonkeeper apps deploy`, and returns its version. Unless `wait` is false, waits
@@ -287,9 +287,9 @@ function Cluster:disk(id, kind, opts) end
 ---@async
 ---@param name string
 ---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[]): t.ProgramResult?
----@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Only if `behavior` is a function.
+---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Requires a `behavior` function.
 function Cluster:program(name, behavior, opts) end
----Returns the runs of simulated programs in the order in which they started.
+---Returns the simulated program runs in the order in which they started.
 ---@async
 ---@param name string?
 ---@return t.Run[]
@@ -301,7 +301,7 @@ function Cluster:programs(name) end
 ---A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
 ---of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
 ---If `behavior` is a function, it is called in a new task for each request that the server processes.
----@param opts table? Only if `behavior` is a function: latency_ms, failure_rate, down and blocked_nodes.
+---@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes.
 function Cluster:http_server(url, behavior, opts) end
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
 ---and `delivered` is true if the response reached a client that was still waiting.

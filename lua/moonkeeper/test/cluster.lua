@@ -58,7 +58,7 @@ function Cluster.new(options, mode)
   return c
 end
 
--- Allows uncaught script errors whose message matches a Lua pattern or, by default, all errors.
+-- Allows uncaught script errors whose message matches a Lua pattern. Without a pattern, allows all errors.
 function Cluster:allow_errors(pattern)
   if pattern ~= nil and type(pattern) ~= "string" then
     usage_error("allow_errors(pattern): pattern must be a string, got " .. type(pattern))
@@ -270,7 +270,7 @@ function Cluster:program(name, behavior, opts)
   try("cluster_program", self.number, name, given, handler)
 end
 
--- Returns the runs of simulated programs in the order in which they started, optionally filtered by name.
+-- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
 function Cluster:programs(name)
   local runs = {}
   for _, run in ipairs(try("cluster_programs", self.number)) do

@@ -5,7 +5,7 @@ local mocks = {}
 
 local handlers = {}
 
--- Registers fn(node, input, number) and returns the ID by which the driver refers to it.
+-- Registers fn(node, input, number) and returns the ID by which the test driver refers to the function.
 function mocks.register(c, fn)
   handlers[#handlers + 1] = { cluster = c, fn = fn }
   return #handlers

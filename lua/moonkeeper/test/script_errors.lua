@@ -4,11 +4,11 @@ local core = require "moonkeeper.core"
 
 local script_errors = {}
 
--- Injected faults can make a correct script miss the deadlines for stopping a task.
+-- Injected faults can make a correct script exceed the time limits for stopping a task.
 local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred functions timed out" }
 
-local clusters = {} -- all clusters of the test, in creation order
-local allowed = {}  -- list of patterns for each cluster
+local clusters = {} -- all clusters in the test, in creation order
+local allowed = {}  -- allowed error patterns for each cluster
 local first         -- first "error" event that was not allowed
 
 function script_errors.track(c)
@@ -25,7 +25,7 @@ local function is_allowed(c, event)
   return false
 end
 
--- Examines the errors of a cluster, which must still be open. Returns true if the test has failed.
+-- Examines a cluster's script errors. The cluster must still be open. Returns true if the test has failed.
 function script_errors.collect(c)
   for _, event in ipairs(assert(core.request("cluster_events", c.number, { name = "error" }))) do
     if not first and not is_allowed(c, event) then first = event end
@@ -40,7 +40,7 @@ local function describe(event)
 end
 
 -- Returns the final report of a test. If the test has already failed, the report contains both the
--- original failure message and the script error, which often caused the failure.
+-- original failure message and the script error, which is often the cause of the failure.
 function script_errors.amend(report)
   for _, c in ipairs(clusters) do
     if not c.closed then script_errors.collect(c) end

@@ -1,4 +1,5 @@
--- moonkeeper apps deploy. The cluster performs the rollout; this command only starts and observes it.
+-- moonkeeper apps deploy. The cluster performs the rollout; this command only starts and monitors the
+-- rollout.
 local bundle = require "moonkeeper.apps.bundle"
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
@@ -33,8 +34,8 @@ local function fetch_current_config(name)
 end
 
 -- Returns the first error in a bundle, or nil. If the configuration refers to files or environment variables
--- on the nodes, the main chunk cannot run in the client, and the first node of the rollout validates the
--- configuration instead.
+-- on the nodes, the main chunk cannot run in the client, and the first node in the rollout order validates
+-- the configuration instead.
 local function lint(name, app)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
@@ -94,7 +95,7 @@ local function fetch_history(name)
   return app or { versions = {} }
 end
 
--- Waits for a rollout to end. Returns the record of its version and the app's history.
+-- Waits for a rollout to end. Returns the version record for that rollout and the app's version history.
 local function follow(name, id)
   local printed, app = {}, fetch_history(name)
   while app.rollout and app.rollout.id == id do
@@ -108,7 +109,7 @@ local function follow(name, id)
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
 end
 
--- Returns the distinct causes of the problems that an app reports on the reachable nodes.
+-- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
 local function list_problems(name)
   local cluster, causes, seen = survey.try_collect(), {}, {}
   for _, status in ipairs(cluster and cluster.statuses or {}) do
@@ -122,8 +123,8 @@ local function list_problems(name)
   return causes
 end
 
--- A failing child process does not end a trial, so a version can be accepted even though the programs that it
--- runs are failing.
+-- A failing child process does not end a trial, so a version can be accepted even though the programs that
+-- the app runs are failing.
 local function warn_about_problems(name, version, history)
   local causes = list_problems(name)
   if #causes == 0 then return end

@@ -1,5 +1,5 @@
 -- Code shared by `apps tasks`, `apps logs` and `apps log-level`. The contacted node relays each request to
--- the member, so these commands also work through the local socket.
+-- the target member, so these commands also work through the local socket.
 local cli = require "moonkeeper.cli"
 
 local inspect = {}
@@ -23,8 +23,8 @@ function inspect.members(flags)
   return ids
 end
 
--- Calls an RPC method on a member and returns the result, or nil and an error. Exits if the error is not
--- specific to that member, such as a permission error.
+-- Calls an RPC method on a member and returns the result, or nil and an error. Exits on errors that are not
+-- specific to that member, such as permission errors.
 function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
   if err and (err.code == "denied" or err.code == "invalid") then cli.check(nil, err) end

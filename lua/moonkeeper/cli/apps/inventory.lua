@@ -1,4 +1,4 @@
--- Compares the apps that the nodes report in their status.
+-- Compares the apps that the nodes report in their status replies.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
@@ -16,7 +16,7 @@ function inventory.find(status, name)
   end
 end
 
--- Returns the sorted names of all apps, and the set of those that are deployed. `deployed` is the initial
+-- Returns the sorted names of all apps, and the set of deployed app names. `deployed` is the initial
 -- value of that set.
 local function list_names(cluster, deployed)
   local names = {}
@@ -30,7 +30,8 @@ local function list_names(cluster, deployed)
   return names, deployed
 end
 
--- Returns { app, node, state, kind, version, hash, source }. The last four are set if the app is loaded.
+-- Returns { app, node, state, kind, version, hash, source }. The last four fields are set if the app is
+-- loaded.
 local function describe(node, name, is_deployed)
   local app = node.status and inventory.find(node.status, name)
   if app then
@@ -71,7 +72,7 @@ function inventory.print_differences(cluster)
   end
 end
 
--- Returns the deployed apps by name. The result is empty unless the user is an administrator.
+-- Returns the deployed apps, indexed by name. The result is empty unless the user is an administrator.
 local function fetch_deployments(cluster)
   local apps = cluster.leader and cli.request_machine("query", "mk.apps", "list")
   return apps and cli.decode(apps) or {}
@@ -123,7 +124,7 @@ local function runs_version(status, name, version)
   return app.version == version and app.state == "running"
 end
 
--- Returns the reason why a node cannot run the version, or nil if no such reason is known.
+-- Returns the reason why a node cannot run the given app version, or nil if no such reason is known.
 local function find_failure_reason(status, name, version)
   for _, problem in ipairs(status.problems) do
     local is_relevant = version and problem.code == "app_not_deployed" and problem.subject == name
@@ -132,8 +133,8 @@ local function find_failure_reason(status, name, version)
   return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
 end
 
---- Waits until the reachable nodes run a version of a deployed app, or have stopped it if version is nil.
---- Prints a note for each node that does not.
+--- Waits until the reachable nodes run the given version of a deployed app or, if `version` is nil, have
+--- stopped the app. Prints a note for each node that has not switched.
 ---@return boolean switched True if all reachable nodes have switched.
 function inventory.await_version(name, version)
   local deadline_ms = cli.now_ms() + SWITCH_TIMEOUT_MS

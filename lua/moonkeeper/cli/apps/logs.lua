@@ -4,7 +4,7 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 
 local DEFAULT_LINES = 100
 local POLL_MS = 500
-local PAGES_MAX = 32 -- pages read from each member per poll; twice the amount that a node retains
+local PAGES_MAX = 32 -- page limit per member and poll; covers twice the output that a node retains
 
 -- Quotes text that matches the pattern or could contain terminal control sequences.
 local function quote(text, pattern)
@@ -45,7 +45,7 @@ local function print_merged(lines, count)
   if not io.stdout:flush() then cli.exit(1) end
 end
 
--- Appends a member's new lines and advances its cursor. Returns an error or nil.
+-- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or nil.
 local function read_member(reader, id, cursor, lines)
   for _ = 1, PAGES_MAX do
     local tail = not cursor.epoch and reader.tail or nil
@@ -64,7 +64,7 @@ local function read_member(reader, id, cursor, lines)
   end
 end
 
--- Returns the new lines of all members. Reports an unreachable member once per outage.
+-- Returns the new log lines from all members. Reports an unreachable member once per outage.
 local function poll(reader)
   local lines = {}
   for _, id in ipairs(reader.members) do

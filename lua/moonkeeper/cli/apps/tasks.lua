@@ -13,7 +13,7 @@ local function format_duration(ms)
   return ms .. "ms"
 end
 
--- Appends the tasks of an app on a member. Returns an error or nil.
+-- Fetches an app's tasks from one member and appends them to `tasks`. Returns an error or nil.
 local function add_app(tasks, id, name)
   local after = 0
   repeat

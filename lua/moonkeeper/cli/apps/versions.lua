@@ -11,7 +11,7 @@ local STYLES = { current = "good", accepted = "plain", trial = "warn", failed = 
 
 local versions = {}
 
---- Sends a request to the mk.apps state machine and repeats it while the cluster is unavailable.
+--- Sends a request to the mk.apps state machine and retries the request while the cluster is unavailable.
 --- Returns the result as ordinary tables, or nil and an error.
 function versions.request(method, command, args)
   local deadline_ms, options, has_warned = cli.now_ms() + OUTAGE_MS, {}, false
@@ -71,7 +71,7 @@ function versions.rollback(args)
   finish(name, result, result.version and "rolled back to version " .. result.version or "stopped")
 end
 
---- Warns about the subscriptions of an app that no longer runs, because their backlogs keep growing.
+--- Warns about subscriptions left behind by a stopped app, because the subscription backlogs keep growing.
 function versions.note_subscriptions(name)
   local subscriptions = cli.request_machine("query", "kv", "subscriptions")
   for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
