@@ -77,16 +77,16 @@ return {
   -- no_proxy = "localhost,127.0.0.0/8,.example.com", -- "*" disables all proxies
 
   -- Directory for the log, term, vote and node identity. Each node needs its own directory. A node that loses
-  -- this directory must not restart under the same ID, because it has lost its votes and
-  -- acknowledged entries.
+  -- this directory must not restart under the same ID, because it no longer has a record of the votes that it
+  -- cast or the entries that it acknowledged.
   data_dir = "data/n1",
 
-  -- Range of the randomized election timeout, and the heartbeat interval, which should be at most a
-  -- third of the minimum timeout. See "Choosing timeouts" in README.md.
+  -- The range of the randomized election timeout, and the heartbeat interval. The interval should be at most
+  -- a third of the minimum timeout. See "Choosing timeouts" in README.md.
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 
-  -- A leader whose disk stalls transfers leadership after the stall has lasted for this period.
+  -- If the leader's disk is stalled for this long, the leader transfers leadership to another node.
   disk_timeout_ms = 10000,
 
   -- These options enable pre-vote, make a leader step down when it loses its quorum, and start an

@@ -1,9 +1,9 @@
 -- backup: scheduled backups of the cluster state. See scripts/README.md for settings and
 -- guarantees.
 --
--- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and
--- then the optional upload command. The time of the last backup is stored in kv so that a new
--- leader can catch up on a missed backup. backup.monitor derives health problems and metrics from it.
+-- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and then runs
+-- the optional upload command. The time of the last backup is stored in kv so that a new leader can make up
+-- for a missed backup. backup.monitor uses this record to report health problems and metrics.
 local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
 
@@ -77,7 +77,8 @@ local function load_last(lead, now_ms)
   return last
 end
 
--- Attempts a backup and stores the outcome in the record. Returns the results of create_backup.
+-- Tries to take a backup and stores the outcome in the replicated record. Returns the results of
+-- create_backup.
 local function attempt(lead, last, now_ms)
   local started_ms = mk.time.now_ms()
   local file, reason = create_backup()

@@ -1,12 +1,12 @@
 -- cron: runs each scheduled job once per slot across the cluster. See scripts/README.md for
 -- settings, keys and guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
--- A slot is one scheduled time of a job. The leader processes slots in order and commits each state
--- change before acting on it:
+-- A slot is a point in time at which a job is scheduled to run. The leader processes slots in order and
+-- commits each state change before acting on it:
 --
 --   queued -> running -> ok, failed, timeout, killed, interrupted (or queued for a retry)
 --   skipped   the previous run was still in progress
---   missed    there was no leader at the scheduled time, and the policy does not catch up
+--   missed    there was no leader at the scheduled time, and the policy does not allow a late run
 --
 -- Once started, a run has its own lease and remains on the node that started it. All other state is
 -- replicated, so any new leader can take over.
@@ -54,7 +54,7 @@ local settings = mk.config.declare {
   } } },
 }
 
-local configured = {} -- options by job name
+local configured = {} -- maps each job name to its options
 local current -- scheduler created when this node last became leader
 
 local health = monitor.start(settings, configured, function() return current and current:describe() end)

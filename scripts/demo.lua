@@ -1,5 +1,5 @@
--- Script for `moonkeeper demo`. Logs the hooks that fire on each node, and runs a job on the leader
--- that a new leader resumes from its last checkpoint.
+-- Script for `moonkeeper demo`. Logs the hooks that fire on each node, and runs a job on the leader. After a
+-- failover, the new leader resumes the job from its last checkpoint.
 local mk = require "moonkeeper"
 
 local PROGRESS = "demo/progress"
@@ -13,7 +13,7 @@ mk.on("leader_lost", function(ev)
   mk.log.info("hook leader_lost", { leader = ev.last_leader_id, reason = ev.reason })
 end)
 
--- A restarted node receives the commits that it missed, so only recent ones are logged.
+-- Only recent commits are logged, because a restarted node also receives all commits that it missed.
 mk.on("commit", function(ev)
   local is_recent = mk.time.wall_ms() - ev.time_ms < 1000
   if is_recent and ev.kind == "command" and ev.cmd == "set" and not ev.args.key:find "^demo/" then
@@ -21,8 +21,8 @@ mk.on("commit", function(ev)
   end
 end)
 
--- Runs the next step as a child process and records it. The fence rejects the checkpoint of a
--- former leader. Returns nil and an error on failure.
+-- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
+-- cannot store a checkpoint. Returns nil and an error on failure.
 local function run_step(lead)
   local progress, err = mk.kv.get(PROGRESS)
   if not progress and err then return nil, err end
@@ -33,7 +33,7 @@ local function run_step(lead)
   return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead.token })
 end
 
--- Starts when the leader is ready, and is canceled before its lease can expire.
+-- The job starts when the leader is ready and is canceled before the leader's lease can expire.
 mk.while_leader("job", function(lead)
   while true do
     local done, err = run_step(lead)

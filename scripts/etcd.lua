@@ -29,11 +29,12 @@ local watch = require "etcd.watch"
 
 local function serve_watches(stream) watch.serve(stream, config.progress_interval_ms) end
 
---- A method has one handler. Requests and responses are tables with the fields in etcd.proto.
+--- Each method defines exactly one handler. Requests and responses are tables whose fields are defined in
+--- etcd.proto.
 ---@class etcd.Method
 ---@field [integer] string Paths in the JSON gateway.
 ---@field unary? fun(request: table, req: table): table
----@field each? fun(request: table, req: table): table Answers one request of a stream.
+---@field each? fun(request: table, req: table): table Handles a single request on a stream.
 ---@field stream? fun(stream: etcd.Stream)
 ---@field check? fun(request: table) Validates the first request of a JSON stream.
 ---@field is_public? boolean Whether unauthenticated clients may call it.

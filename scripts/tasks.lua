@@ -52,7 +52,7 @@ local task_prefix, node_prefix = settings.prefix .. "/task/", settings.prefix ..
 local view = {
   store = record.new_store(task_prefix, settings.kinds),
   offers = {},     -- by node: { slots, labels, kinds }
-  offline_since = {}, -- by node: time at which it was reported offline or last answered a probe
+  offline_since = {}, -- for each node, the time when it was reported offline or last answered a probe
   stale = {},      -- set of the online nodes that the controller treats as offline
   probe_topic = settings.prefix .. ".probe",
   changed = mk.task.event(),
@@ -108,7 +108,8 @@ local function announce()
   end
 end
 
--- Republishes this node's offer if it is overwritten manually or by a delayed write from before a restart.
+-- Republishes this node's capacity offer if the key is overwritten, either manually or by a delayed write
+-- that was issued before a restart.
 local offer_changed = mk.task.event()
 
 local function announce_loop()

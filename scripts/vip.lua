@@ -16,10 +16,11 @@ local interface = require "vip.interface"
 local monitor = require "vip.monitor"
 
 local RENEW_MS = 500
--- The kernel removes an expired address up to 1.1 s late, and `ip` takes time to start. Rounding the
--- lifetime down to whole seconds reserves up to another second.
+-- The kernel removes an expired address up to 1.1 s late, and `ip` takes time to start. Rounding the lifetime
+-- down to whole seconds adds a further margin of up to one second.
 local LATENESS_MS = 1200
-local LAST_SECOND_MS = 1100 -- remaining usable lease time at which the address lifetime is last extended
+-- The address lifetime is extended for the last time when this much usable lease time remains.
+local LAST_SECOND_MS = 1100
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
 local function find_duplicate(entries)
@@ -46,7 +47,7 @@ mk.config.declare {
   } },
 }
 
--- Repeats the announcement at growing intervals, because a neighbor can miss it.
+-- Repeats the announcement at increasing intervals, because neighboring hosts may miss an announcement.
 local function announce(vip)
   local wait_ms = ANNOUNCE_MIN_MS
   while true do
@@ -57,8 +58,9 @@ local function announce(vip)
   end
 end
 
--- Sets the lifetime of the address after each renewal of the lease. If renewals stop, sets the lifetime one
--- more time to use the fraction of a second that was lost by rounding down.
+-- Updates the address lifetime after each lease renewal. The lifetime is rounded down to whole seconds, so it
+-- can end before the usable lease time does. If renewals stop, a final update extends it to cover most of the
+-- difference.
 local function hold(vip, held)
   vip.expires_ms, vip.announce_error = 0, nil -- These fields are meaningful only while the lease is held.
   interface.defer_removal(vip)

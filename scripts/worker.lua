@@ -1,4 +1,4 @@
--- worker: supervises programs that must have one instance in the cluster. See scripts/README.md for
+-- worker: supervises programs that must run as a single instance in the cluster. See scripts/README.md for
 -- settings, keys and guarantees.
 --
 -- A worker that exits is restarted with exponential backoff. After repeated failures, it moves to
@@ -45,7 +45,7 @@ local me = mk.info().id
 
 local function given_up_key(node) return settings.prefix .. "/given_up/" .. node end
 
--- Returns an online voter on which no worker has recently failed repeatedly.
+-- Returns an online voter that has no recent record of repeated worker failures.
 local function find_failover_node()
   for _, peer in ipairs(mk.raft.status().peers) do
     if peer.id ~= me and peer.voter and peer.online then
@@ -56,7 +56,8 @@ local function find_failover_node()
   end
 end
 
--- Records that the worker cannot run here and moves it. A successful move cancels this task.
+-- Records that the worker cannot run on this node, and moves the worker to another node. A successful move
+-- cancels this task.
 local function fail_over(owner, worker, reason)
   owner.write { op = "set", key = given_up_key(me),
     value = { worker = worker.name, reason = reason, at_ms = mk.time.wall_ms() } }
@@ -72,7 +73,7 @@ end
 
 -- Supervision -------------------------------------------------------------------------------------
 
--- Runs the worker until it exits. Returns a description of the exit and the end of the output.
+-- Runs the worker until it exits. Returns a description of how it exited and the last part of its output.
 local function run(worker, state)
   local env = { MOONKEEPER_FENCE = tostring(state.owner.token) }
   for name, value in pairs(worker.env or {}) do env[name] = value end

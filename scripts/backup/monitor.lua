@@ -1,5 +1,5 @@
--- Health problems and metrics of backups. Every node derives them from the replicated record, so
--- they survive leader changes.
+-- Reports health problems and metrics for backups. Every node computes them from the replicated record, so
+-- they are not affected by leader changes.
 local mk = require "moonkeeper"
 
 local INTERVAL_MS, PROBE_MS, OVERDUE_MS = 30000, 2000, 5000

@@ -53,7 +53,7 @@ end
 
 local function load_jobs(path)
   local jobs, file = {}, cli.read_config(path)
-  -- The file configures either a node or a deployed app.
+  -- The file is the configuration of either a node or a deployed app.
   for number, app in ipairs(file.apps or { { config = file } }) do
     local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""
     for i, value in ipairs(type(config) == "table" and type(config.jobs) == "table" and config.jobs or {}) do
@@ -132,7 +132,7 @@ local function describe_exit(run)
   return type(run.signal) == "string" and "signal " .. run.signal or text(run.err)
 end
 
--- Prints the output of the last finished attempt unless it succeeded.
+-- Prints the output of the last finished attempt if that attempt did not succeed.
 local function print_failure_output(items)
   local last = {}
   for _, item in ipairs(items) do

@@ -27,7 +27,7 @@ function job.new(lead, settings, name, configured)
   }, Job)
 end
 
--- Wakes the job. `kind` optionally names the keys that have changed.
+-- Wakes the job. The optional `kind` argument specifies which kind of keys has changed.
 function Job:notify(kind)
   if kind then self.unread[kind] = true end
   self.wake:set()
@@ -93,7 +93,7 @@ function Job:start()
   return wait_ms
 end
 
--- Records the attempts that have ended. An attempt stores its result before it gives up its lease,
+-- Records the results of attempts that have ended. An attempt stores its result before it releases its lease,
 -- so the active key must be read first.
 function Job:collect_results()
   local store = self.records

@@ -1,5 +1,5 @@
--- Health problems and metrics of the jobs. Every node derives them from the replicated state, so
--- they survive leader changes and do not depend on the leader running this script.
+-- Reports health problems and metrics for cron jobs. Every node computes them from the replicated state, so
+-- they remain available after a leader change and when the leader is not running this script.
 local mk = require "moonkeeper"
 
 local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
@@ -30,7 +30,7 @@ local function export(name, state)
   set("cron_running", state.running and 1 or 0)
   for _, outcome in ipairs(OUTCOMES) do
     local count = as_count(as_table(state.counts)[outcome])
-    -- Rare outcomes are exported only after they first occur, because the number of series is limited.
+    -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
     if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
   end
 end
@@ -66,7 +66,7 @@ local function describe_waiting(name, state)
   }
 end
 
--- A run that hangs does not fail, but it prevents all later runs.
+-- A hung run is not recorded as a failure, but it prevents all later runs from starting.
 local function describe_overrun(name, state)
   if type(state.running) ~= "table" then return describe_waiting(name, state) end
   local expected_waiting = state.overlap == "kill" and 1 or 0
@@ -109,7 +109,8 @@ local function check(prefix, topic, configured)
   return problems
 end
 
--- Returns an mk.Monitor for the configured jobs. describe_scheduler answers the probes of all nodes.
+-- Returns an mk.Monitor for the configured jobs. describe_scheduler is the handler for probe requests from
+-- any node.
 local function start(settings, configured, describe_scheduler)
   local prefix, topic = settings.prefix .. "/jobs/", settings.prefix .. ".scheduler"
   mk.cluster.handle(topic, describe_scheduler)

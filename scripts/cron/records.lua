@@ -14,7 +14,8 @@ local records = {}
 
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
--- Returns the next slot, or nil if there is none. The result is for clients that cannot evaluate schedules.
+-- Returns the next slot, or nil if there is none. The result is stored for the benefit of clients that cannot
+-- evaluate a schedule themselves.
 function Records:next_slot()
   if not self.schedule then return nil end
   local ok, next_ms = pcall(self.schedule.next, self.schedule, self.state.considered_ms)
@@ -183,7 +184,7 @@ function Records:add(slot_ms, state, request)
   return record
 end
 
--- Commits the next attempt of a queued record and attaches the active key to the attempt's lease.
+-- Commits the start of the next attempt of a queued run and attaches the active key to the attempt's lease.
 function Records:claim(record, lease_id)
   local value = record.value
   record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,

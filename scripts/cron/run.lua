@@ -1,9 +1,9 @@
--- Executes one attempt under its own lease, so that it continues when the leadership changes.
+-- Executes one attempt under its own lease, so that the attempt can continue after a leader change.
 --
 --   1. The attempt obtains a lease.
 --   2. One transaction, fenced by the leadership, marks the run as running and attaches the job's
 --      active key to the lease. The process starts only after this claim is known to be committed.
---   3. After the process has exited, the attempt stores its result and gives up the lease.
+--   3. After the process has exited, the attempt stores its result and releases the lease.
 --
 -- The active key therefore outlives the process, and no leader starts an attempt while it exists.
 local mk = require "moonkeeper"
@@ -28,10 +28,10 @@ local function expand_argv(argv, values)
   return out
 end
 
--- Returns the log index of the claim, which is the attempt's fencing token, or nil if it failed. After an
--- error, the claim may still have been committed, because leadership can be lost between the commit and the
--- reply. If the node cannot determine the outcome within lease_ms, it abandons the attempt, because its lease
--- would otherwise block the job.
+-- Returns the log index of the claim, which is the attempt's fencing token, or nil if the claim failed. After
+-- an error, the claim may still have been committed, because leadership can be lost between the commit and
+-- the reply. If the node cannot determine the outcome within lease_ms, it abandons the attempt, because its
+-- lease would otherwise block the job.
 function Run:claim()
   local ok, err = pcall(self.records.claim, self.records, self.record, self.lease.id)
   local index = self.records.version
@@ -46,7 +46,7 @@ function Run:claim()
   end
 end
 
--- Stops the process when any leader requests it under the overlap policy "kill".
+-- Stops the process when a leader requests termination, as the "kill" overlap policy requires.
 function Run:await_kill()
   for ev in mk.kv.watch(self.record.key, { initial = true }) do
     if type(ev.value) == "table" and ev.value.kill and ev.value.lease == self.lease.id then break end
@@ -109,8 +109,8 @@ local function store_result_on_leader(key, result)
     and mk.cluster.call(leader, results_topic, { key = key, result = result }, 2 * REPORT_MS)
 end
 
--- Tries to store the result of a claimed attempt for the leader to process. Returns false if a retry is
--- needed.
+-- Tries to store the result of a claimed attempt so that the leader can process it. Returns false if a retry
+-- is needed.
 function Run:try_report()
   if not self.token or self.is_reported then return true end
   self.result = self.result or self:collect_result()
@@ -125,8 +125,8 @@ function Run:report()
   while not self:try_report() do mk.task.sleep(RETRY_MS) end
 end
 
--- Runs under the lease. A planned stop is reported before the lease is revoked, so that the leader
--- does not mistake it for a node failure.
+-- This function runs while the lease is held. A planned stop is reported before the lease is revoked, so that
+-- the leader does not mistake it for a node failure.
 function Run:work()
   mk.task.defer(function()
     if not self.lease:is_lost() then self:try_report() end
@@ -152,14 +152,14 @@ function Run:main()
   if not lease then return end
   lease:run(self.work, self)
   self:report() -- A late result is still used to add the exit status and output to the record.
-  -- After a loss of quorum, the new leader extends all leases. Unless it is revoked, this attempt's lease
-  -- would needlessly block the job.
+  -- After a loss of quorum, the new leader extends all leases. Revoke this attempt's lease so that it does
+  -- not block the job unnecessarily.
   if lease:is_lost() and self.result and (self.result.code or self.result.signal) then
     mk.raft.propose("kv", "lease_revoke", { id = lease.id })
   end
 end
 
--- Starts the next attempt of a queued record and waits until it is claimed. Raises an error if the
+-- Starts the next attempt of a queued run and waits until the claim is committed. Raises an error if the
 -- claim may have failed; `records` must then be loaded again.
 function run.start(records, record, stop_ms)
   local self = setmetatable({

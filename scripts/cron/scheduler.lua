@@ -24,7 +24,7 @@ function Scheduler:watch(kind)
   end
 end
 
--- Starts the loops of jobs that were removed from the configuration but whose state must still be updated.
+-- Starts a scheduling loop for each job that is no longer configured but still has stored state to update.
 function Scheduler:adopt_removed_jobs()
   for _, item in ipairs(assert(mk.kv.list(self.settings.prefix .. "/jobs/"))) do
     local state = item.value
@@ -47,7 +47,7 @@ function Scheduler:describe()
   return states
 end
 
--- Runs until the leadership ends or a watch fails.
+-- Runs until this node loses leadership or a watch fails.
 function Scheduler:run()
   for name in pairs(self.configured) do self:job(name) end
   self:adopt_removed_jobs()

@@ -1,5 +1,6 @@
 -- Sorted lists of disjoint intervals (from_ms, to_ms]. When a list exceeds its size limit, neighboring
--- intervals are merged instead of discarded, so a time that is covered remains covered.
+-- intervals are merged instead of discarded, so the list still includes every point in time that it included
+-- before.
 local mk = require "moonkeeper"
 
 local SPANS_MAX = 50

@@ -4,7 +4,7 @@ local messages = require "etcd.messages"
 
 local capacity = {}
 
-local UNITS_MAX = 8192 -- A unit is about 4 KiB.
+local UNITS_MAX = 8192 -- One unit corresponds to about 4 KiB of memory.
 capacity.WATCH, capacity.STREAM = 1, 3
 
 local total, totals_by_user = 0, {}
@@ -19,8 +19,8 @@ end
 
 local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user, -claim.units) end }
 
---- Raises an error if the user has reached the limit. As with other resources, the limit is reached when the
---- user's usage is at least as large as the remaining free capacity.
+--- Raises an error if the user has reached the limit. As with other resources, a user may allocate more only
+--- while holding fewer units than remain free.
 ---@param user string? nil for clients that need no token.
 function capacity.check(user)
   if (totals_by_user[user] or 0) >= UNITS_MAX - total then messages.raise { code = "busy" } end

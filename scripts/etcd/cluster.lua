@@ -4,8 +4,8 @@ local mk = require "moonkeeper"
 
 local cluster = {}
 
--- Clients select paths and features based on this version. 3.5.13 is the first with reliable watch
--- progress notifications.
+-- Clients select paths and features based on this version. Version 3.5.13 is the first etcd release with
+-- reliable watch progress notifications.
 cluster.VERSION = "3.5.13"
 
 local ALARM_ACTIVATE = 1

@@ -1,4 +1,4 @@
--- Errors and parts of responses that the etcd handlers share.
+-- Error values and response builders shared by the etcd handlers.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -7,7 +7,7 @@ local messages = {}
 
 -- ---- errors --------------------------------------------------------------------------------------
 
--- The error that makes etcd clients authenticate and retry.
+-- When etcd clients receive this error, they authenticate and retry the request.
 messages.NO_USER = { grpc_code = 3, message = "etcdserver: user name is empty" }
 
 -- Raises a gRPC error. Clients match on the message text.

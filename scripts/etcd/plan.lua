@@ -2,9 +2,9 @@
 --
 -- Comparisons, writes and reads of single keys run in the state machine. A range read can be too large for
 -- the state machine or can require the node's history, so it uses a prepared cursor instead. The cursor is
--- read after the commit and sees only the writes that precede the range read in the transaction. A range that
--- cannot be served is detected when it is prepared. It becomes an "abort" operation, so the transaction has
--- no effect if it takes that branch.
+-- read after the commit and sees only the writes that precede the range read in the transaction. If a range
+-- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
+-- operation, so the transaction has no effect if it takes that branch.
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -27,10 +27,10 @@ local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" 
 ---@class etcd.Plan
 ---@field req table
 ---@field is_inline boolean Whether the state machine returns the records of single keys.
----@field reads table<table, {cursor: mk.Cursor, list: userdata, revision: integer?}> Reads by request.
+---@field reads table<table, {cursor: mk.Cursor, list: userdata, revision: integer?}> Keyed by request.
 ---@field errors table[] Errors of the "abort" operations.
 ---@field read_options table? Options for the next cursor. Only the first read must be linearizable.
----@field bytes integer Estimated size of the reads on the path that is being converted.
+---@field bytes integer Estimated size of the reads in the branch that is being converted.
 ---@field puts table[] Put requests that have been converted.
 ---@field has_writes boolean
 ---@field revision integer After execution, the revision that the transaction started from.
@@ -70,7 +70,7 @@ local function prepare(self, request, args, type_name, field)
   self.bytes = self.bytes + bytes
 end
 
--- Reads a prepared cursor into its list. Returns the list and the last page.
+-- Copies the records from a prepared cursor into the read's result list. Returns the list and the last page.
 local function finish(self, read)
   messages.check(read.cursor:advance(read.revision or self.revision, read.revision and 0 or self.changes))
   range.copy_pages(read.cursor, read.list)
@@ -141,7 +141,7 @@ end
 
 -- ---- transactions --------------------------------------------------------------------------------
 
--- Returns the kind and the request of a RequestOp.
+-- Returns the operation type of a RequestOp and the request that it contains.
 function plan.unwrap(op)
   if op.request_put then return "put", op.request_put end
   if op.request_range then return "range", op.request_range end

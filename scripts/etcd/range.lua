@@ -1,5 +1,5 @@
--- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. Its pages
--- pass to the codec without being decoded, so Lua does no work per key.
+-- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The resulting
+-- pages are passed to the codec without being decoded, so no Lua code runs for individual keys.
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 
@@ -90,7 +90,8 @@ function range.handle(request, req)
   end
   local records <close> = messages.check(cursor.open(range.arguments(request), opts))
   local first, kvs = records.page, messages.records(req, "RangeResponse", "kvs")
-  -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory partway.
+  -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory before any of
+  -- them is complete.
   if first.cursor then
     local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
     messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))

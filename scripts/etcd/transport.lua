@@ -1,4 +1,4 @@
--- Call handling that gRPC and the JSON gateway share.
+-- Request handling shared by gRPC and the JSON gateway.
 --
 -- `req` is the route's request, to which the protocol adds `format` (for moonkeeper.protobuf) and
 -- `requires_leader`. A `frame` function takes the size of an encoded message and returns the text
@@ -116,7 +116,8 @@ local cached_health, next_poll_ms = nil, 0 -- shared by all streams to avoid dup
 
 local function is_stale()
   if mk.time.now_ms() >= next_poll_ms then
-    if mk.time.now_ms() >= next_poll_ms + LEADER_POLL_MS then cached_health = nil end -- too old to share
+    -- Discard the cached status if it is too old to reuse.
+    if mk.time.now_ms() >= next_poll_ms + LEADER_POLL_MS then cached_health = nil end
     next_poll_ms = mk.time.now_ms() + LEADER_POLL_MS
     cached_health = mk.health.status()
   end

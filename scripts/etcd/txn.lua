@@ -98,7 +98,8 @@ local function prepare_previous(request, limit)
   return messages.check(cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit })))
 end
 
--- Returns a list with space for all records of the range, so that nothing is deleted if they do not fit.
+-- Returns a list with space reserved for all records in the range. Reserving the space first ensures that no
+-- keys are deleted if the records do not fit.
 local function reserve_previous(request, req)
   local all <close> = prepare_previous(request)
   local prev_kvs = messages.records(req, "DeleteRangeResponse", "prev_kvs")
@@ -106,7 +107,8 @@ local function reserve_previous(request, req)
   return prev_kvs
 end
 
--- Deletes the first keys of a range, and adds their records to prev_kvs if it is given.
+-- Deletes one batch of keys from the start of a range. If prev_kvs is given, the deleted records are appended
+-- to it.
 local function delete_batch(request, req, prev_kvs)
   local previous <close> = prev_kvs and prepare_previous(request, plan.DELETE_MAX)
   local result = messages.propose("delete_range", range.bounds(request, { limit = plan.DELETE_MAX }))

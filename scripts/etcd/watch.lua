@@ -1,7 +1,8 @@
--- The etcd Watch API. A stream carries any number of watches.
+-- The etcd Watch API. Multiple watches can share one stream.
 --
--- The stream's main task handles requests in order. Each watch has a task that sends its events, and
--- one more task reports progress. Tasks hold the stream's lock while they send or change the session.
+-- The stream's main task handles requests in order. Each watch has a task that sends its events, and a
+-- separate task reports progress. Tasks hold the stream's lock while they send a response or modify the
+-- session.
 local capacity = require "etcd.capacity"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -14,7 +15,7 @@ local REVISIONS_PER_TURN = 64 -- revisions that a watch sends before yielding to
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
 local PROGRESS_RETRY_MS = 20
-local PROGRESS_REQUESTS_MAX = 64 -- unanswered requests per stream
+local PROGRESS_REQUESTS_MAX = 64 -- maximum number of pending progress requests per stream
 local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
 -- The filter that excludes an event type has the same numeric value as the type.
 local EVENT_TYPES = { set = 0, delete = 1 }
@@ -73,8 +74,9 @@ local function skip_to(watcher, revision)
   watcher.next_revision = math.max(watcher.next_revision, revision or 0)
 end
 
--- Adds the next change to a list of events if it matches. Returns the change's revision and whether
--- it is the last of that revision. Returns nil after a gap, or nil and an error if no change is available.
+-- Appends the next change to a list of events if the change matches the watch. Returns the change's revision
+-- and whether it is the last change in that revision. Returns nil after a gap, or nil and an error if no
+-- change is available.
 local function add_next_event(watcher, events)
   local change, err = watcher.changes:next(0)
   if not change or change.type == "gap" then return nil, err end
@@ -92,7 +94,8 @@ local function write_events(session, watcher, events, revision, is_fragment)
 end
 
 -- Adds the events of the next revision, all of which become available at the same time. Sends them
--- immediately if the response must be fragmented. Returns the revision, or fails as add_next_event does.
+-- immediately if the response must be fragmented. Returns the revision. Failures are reported in the same way
+-- as in add_next_event.
 local function add_revision(session, watcher, events)
   local is_fragmented = false
   while true do
@@ -151,7 +154,7 @@ local function close_watcher(session, watcher, response)
   session.stream:write(response)
 end
 
--- Sends events until the watch is closed, fails or has a gap. Returns the error if the watch failed.
+-- Sends events until the watch is closed, fails or encounters a gap. Returns the error if the watch failed.
 local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
@@ -189,7 +192,7 @@ local function progress_of(watcher)
   return watcher.next_revision - 1
 end
 
--- Reports the progress of the whole stream. Returns false if a watch has not reached the target.
+-- Reports the progress of the whole stream. Returns false if a watch has not reached the target revision.
 local function try_report_stream(session, target)
   local _ <close> = session.stream:lock()
   local revision = math.max(target, session.revision)

@@ -76,8 +76,8 @@ function Backoff:failed(after_ms)
   return wait_ms
 end
 
--- Marks an attempt that was interrupted by a leader change as stopped, so that it is not counted as a leader
--- failure.
+-- If a leader change interrupts a delivery attempt, marks the attempt as stopped so that it is not counted as
+-- a leader failure.
 function Backoff:close()
   if self.is_trying then self:write("stopped", 0) end
 end

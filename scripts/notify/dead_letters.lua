@@ -3,7 +3,7 @@
 local mk = require "moonkeeper"
 
 local CHANGES_BYTES_MAX = 16 << 10 -- per record
-local DELETE_MAX = 100 -- records removed per command
+local DELETE_MAX = 100 -- maximum number of records that one command deletes
 local CHECK_MS = 60000
 
 local rejected = mk.metrics.counter("notify_dead_letters_total", nil,

@@ -36,15 +36,15 @@ local texts = {
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", "code", "severity",
   "subject", "cause", "remedy", "resolved" }
 
--- Returns true if the event reports a condition that may prevent this node from committing the event. The
--- lack of a leader is already covered by quorum_lost.
+-- Returns true if the event reports a condition that may prevent this node from committing the event.
+-- Problems that indicate a missing leader are excluded, because the quorum_lost event already reports them.
 function events.is_urgent(ev)
   if ev.name ~= "health_change" then return ev.name == "quorum_lost" end
   return ev.severity == "critical" and not ev.resolved and ev.code ~= "no_quorum" and ev.code ~= "no_leader"
 end
 
--- Returns true if two nodes reported the same change to an application's problem at about the same
--- time, as all nodes do for a failing job.
+-- Returns true if two nodes reported the same change to an application's problem at about the same time. For
+-- example, every node reports a failing job.
 function events.is_duplicate(event, earlier, window_ms)
   for _, name in ipairs { "code", "subject", "severity", "cause", "resolved" } do
     if event.details[name] ~= earlier.details[name] then return false end

@@ -1,11 +1,11 @@
--- Forwards the changes under key prefixes to the receiver through durable subscriptions. Each request
--- contains the changes of one log entry, so its ID does not depend on how the backlog is batched.
+-- Uses durable subscriptions to forward changes to keys under the configured prefixes to the receiver. Each
+-- request contains the changes of one log entry, so its ID does not depend on how the backlog is batched.
 local mk = require "moonkeeper"
 local receiver = require "notify.receiver"
 
 local forward = {}
 
--- JSON cannot represent every key and value. Such a field is sent in an encoded form under another name.
+-- A key or value that JSON cannot represent is encoded and sent in a field with a different name.
 local function describe_change(change)
   local fields = { id = change.id, type = change.type, key = change.key, value = change.value,
     version = change.version, error = change.err and tostring(change.err) }
@@ -70,7 +70,7 @@ function forward.start(settings, dead_letters)
   end
   for _, rule in ipairs(settings.forward) do
     local forwarder = setmetatable({ settings = settings, rule = rule, dead_letters = dead_letters,
-      sent_index = 0, -- A retried batch skips the entries up to this index.
+      sent_index = 0, -- When a batch is retried, entries up to this index are skipped.
       resume_ms = 0, -- end of the delay that the receiver requested with Retry-After
     }, Forwarder)
     mk.kv.subscribe(rule.name, rule.prefix, function(...) forwarder:deliver(...) end, {

@@ -155,7 +155,8 @@ function Outbox:trim(finished)
     local value = finished[i].value
     if value.details.index then
       trimmed.index = math.max(trimmed.index, value.details.index)
-    elseif value.event ~= "summary" and value.event ~= "health_change" then -- These IDs never recur.
+    -- Summaries and health changes never reuse an ID.
+    elseif value.event ~= "summary" and value.event ~= "health_change" then
       trimmed.term = math.max(trimmed.term, value.term)
     end
     ops[#ops + 1] = { op = "delete", key = finished[i].key }

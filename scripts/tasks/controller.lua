@@ -83,7 +83,7 @@ function Controller:probe(node)
   end
 end
 
--- Probes the nodes that are offline or have tasks.
+-- Probes the nodes that are offline or have tasks assigned to them.
 function Controller:probe_nodes()
   local nodes = tables.with(self.load, self.view.offline_since)
   mk.task.map(tables.sorted_keys(nodes), math.huge, function(node) self:probe(node) end)

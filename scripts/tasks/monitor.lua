@@ -1,5 +1,5 @@
--- Health problems and metrics of the task queue. Every node derives them from its view of the
--- replicated records, so they survive leader changes.
+-- Reports health problems and metrics for the task queue. Every node computes them from its copy of the
+-- replicated records, so they are not affected by leader changes.
 local mk = require "moonkeeper"
 local plan = require "tasks.plan"
 
@@ -10,8 +10,8 @@ local function keep_later(latest, kind, task)
   if not latest[kind] or latest[kind].version < task.version then latest[kind] = task end
 end
 
--- Returns two tables indexed by kind: the most recently finished tasks and the most recently successful
--- tasks.
+-- Returns two tables that map each task kind to its last finished task and its last successful task,
+-- respectively.
 local function find_latest(store)
   local finished, succeeded = {}, {}
   for _, task in pairs(store.by_id) do

@@ -4,7 +4,7 @@ local tables = require "tasks.tables"
 
 local record = {}
 
-local LABEL_MAX = 128 -- bytes in the value of a metric label
+local LABEL_MAX = 128 -- maximum length of a metric label value, in bytes
 local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
 
 record.FINISHED = { done = true, failed = true, canceled = true }
@@ -61,7 +61,8 @@ function record.new_store(prefix, kinds)
   return setmetatable({ prefix = prefix, kinds = kinds, by_id = {} }, Store)
 end
 
--- Returns the kind of a task for metrics and problems. Unknown kinds share one name.
+-- Returns the name of a task's kind for use in metrics and health problems. All unknown kinds are reported as
+-- "(none)".
 function Store:kind_of(value) return self.kinds[value.kind] and value.kind:sub(1, LABEL_MAX) or "(none)" end
 
 -- Caches a value from a watch, read or write, unless a newer version is already cached.
@@ -98,8 +99,8 @@ local function fail_oversized(value)
   })
 end
 
--- The quota reserve is intended for changes to a task's state. Large results would exhaust it and stop every
--- bundled script.
+-- The quota reserve is intended for changes to a task's state. Large results would exhaust it and prevent all
+-- bundled scripts from making progress.
 local function fit_for_reserve(value)
   if #mk.msgpack.encode { result = value.result, output = value.output } <= RESERVE_PAYLOAD_MAX then
     return value

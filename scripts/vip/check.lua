@@ -16,7 +16,8 @@ check.rule = { type = "table", fields = {
   return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
 end }
 
--- Rejects the peer address of a member, because removing it as a stale address would disconnect that member.
+-- Fails if the virtual IP address is also a member's peer address. Such an address would be removed as stale,
+-- which would disconnect the member.
 local function check_members(vip)
   local members, err = mk.cluster.members()
   if not members then return nil, "cannot list the members: " .. tostring(err) end
@@ -41,8 +42,9 @@ local function check_service(service)
   return run(("`%s`"):format(service.argv[1]), service.argv)
 end
 
--- Steps that must succeed once, before this node becomes a candidate. Otherwise, a preferred node without
--- permission to configure the interface would repeatedly take the address from a healthy holder.
+-- Runs the checks that must succeed once before this node is eligible to hold the address. Otherwise, a
+-- preferred node without permission to configure the interface would repeatedly take the address from a
+-- healthy holder.
 local function prepare(vip)
   for _, step in ipairs { check_members, interface.check_permission, interface.remove_stale } do
     local ok, reason = step(vip)

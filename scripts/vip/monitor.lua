@@ -1,5 +1,5 @@
--- Health problems and metrics of the addresses on this node. Unassigned addresses, errors on the holder and
--- failures to remove an address are reported by mk.singleton.
+-- Reports health problems and metrics for the virtual IP addresses on this node. Unassigned addresses, errors
+-- on the holder and failures to remove an address are reported by mk.singleton.
 local mk = require "moonkeeper"
 
 local INTERVAL_MS = 1000

@@ -3,7 +3,7 @@
 --
 --   failures      consecutive attempts on this node in which the worker did not become healthy
 --   losses        consecutive node failures during startup
---   suspects      process IDs, by node, of the losses that are not yet known to be crashes
+--   suspects      process ID of each node whose failure is not yet confirmed to be a crash
 --   exits         exits on any node since the worker was last healthy
 --   exits_total   all exits
 local mk = require "moonkeeper"
@@ -89,7 +89,7 @@ function Attempts:fetch()
   end
 end
 
--- Writes the state for operators and the next owner, retrying until it is committed.
+-- Stores the state so that operators and the next owner can read it. Retries until the write is committed.
 function Attempts:write(state, extra)
   local owner = self.owner
   local record = { state = state, node = mk.info().id, process = probe.process, at_ms = mk.time.wall_ms(),

@@ -1,10 +1,10 @@
--- Health problems and metrics of the workers. Every node compares the replicated records with the workers
--- that are actually running on the recorded nodes.
+-- Reports health problems and metrics for workers. Every node compares the replicated records with the
+-- workers that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
 local probe = require "worker.probe"
 
 local INTERVAL_MS = 1000
-local ABSENT_MS = 5000 -- longer than an election
+local ABSENT_MS = 5000 -- longer than an election takes
 
 local monitor = {}
 
@@ -53,9 +53,9 @@ local function find_problem(name, key, record, state)
   end
 end
 
--- Returns the records and the states by name. A state is "running" if the recorded node confirms it,
--- "unknown" if that node does not respond, and nil otherwise. The read is local, so that the check also works
--- without a quorum.
+-- Returns the records and the states, both indexed by worker name. A state is "running" if the recorded node
+-- confirms it, "unknown" if that node does not respond, and nil otherwise. The read is local, so that the
+-- check also works without a quorum.
 local function survey(prefix)
   local items = mk.kv.list(prefix, { read = "local" })
   if not items then return nil end

@@ -1,4 +1,5 @@
--- Decides where a worker runs: on the leader, or on the holder of a singleton if it is sticky.
+-- Decides where a worker runs: a sticky worker runs on the node that holds its singleton, and any other
+-- worker runs on the leader.
 --
 -- In both cases, the supervising function receives an owner object, which represents the right to run the
 -- worker:
@@ -12,14 +13,14 @@
 local mk = require "moonkeeper"
 
 local WRITE_MS = 2000
-local REFUND_MS = 1000 -- time to update the record after the process has stopped
+local REFUND_MS = 1000 -- time allowed for updating the record after the process has stopped
 local MOVE_MS = 5000 -- time limit for a move, in addition to stop_ms
 local CHECK_MS = 500
 local RENEWALS_PER_LEASE = 8
 
 local placement = {}
 
-local longest_stop_ms = 0 -- A leadership transfer waits for all workers on the leader.
+local longest_stop_ms = 0 -- A leadership transfer waits for all workers on the leader to stop.
 
 local function start_on_leader(worker, supervise)
   longest_stop_ms = math.max(longest_stop_ms, worker.stop_ms)

@@ -9,7 +9,7 @@ local probe = { process = mk.saved or ("%x-%x"):format(mk.time.wall_ms(), math.r
 mk.on_reload(function() return probe.process end)
 
 local topic
-local latest = {} -- last local attempt by worker name: { task, token }
+local latest = {} -- maps each worker name to its last attempt on this node: { task, token }
 
 -- Registers the task of an attempt. A task finishes only after its processes have exited.
 function probe.track(name, task, token) latest[name] = { task = task, token = token } end

@@ -250,7 +250,8 @@ static void on_election_won(struct raft *r)
     }
 }
 
-/* Retries a lost urgent election with exponential backoff instead of after a full timeout. */
+/* If this node has lost an urgent election, schedules another attempt with exponential backoff
+ * instead of waiting for a full election timeout. */
 static void schedule_retry(struct raft *r)
 {
     enum { SPREAD_US = 10000, DOUBLINGS_MAX = 4 };

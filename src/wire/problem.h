@@ -60,7 +60,7 @@ struct problem *problems_find(const struct problems *list, enum problem_code cod
                               const char *subject);
 /* Removes the problem with this code and subject, if there is one. */
 void problems_remove(struct problems *list, enum problem_code code, const char *subject);
-/* Returns the first critical problem, or NULL if the list describes a node that is ready. */
+/* Returns the first critical problem, or NULL if there is none, in which case the node is ready. */
 const struct problem *problems_find_critical(const struct problems *list);
 void problems_close(struct problems *list);
 

@@ -1,4 +1,5 @@
--- Posts the changes of a durable subscription to the endurance test, one "KEY VALUE INDEX" per line.
+-- Posts the changes received by a durable subscription to the endurance test. Each change is sent as a line
+-- of the form "KEY VALUE INDEX".
 local mk = require "moonkeeper"
 
 local BATCH_INTERVAL_MS = 200

@@ -86,7 +86,7 @@ t.describe("a deployment", function()
     t.eq(deploy(c, { label = "one" }), 1, "identical contents do not create a version")
   end)
 
-  t.it("reaches offline and new nodes, which skip superseded versions", function()
+  t.it("is installed on offline and new nodes, which skip superseded versions", function()
     local c <close> = start { n = 3, spares = 1, snapshot = { entries = 10, keep_entries = 0 } }
     local offline = follower(c)
     c:stop(offline.id)
@@ -138,7 +138,7 @@ t.describe("a deployment", function()
     expect_label(c, "two")
   end)
 
-  t.it("conflicts with a local app of the same name", function()
+  t.it("is rejected on a node that has a local app of the same name", function()
     local c <close> = start { n = 1, scripts = local_app({ label = "local" }).scripts }
     expect_failure("same name", deploy(c, { label = "one" }))
     expect_label(c, "local")

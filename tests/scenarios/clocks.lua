@@ -149,7 +149,7 @@ t.describe("an acknowledgment", function()
     c:run_until(function() return #c:leader():status().members == 4 end, 1000, "n4 is admitted")
   end, { modes = { "sim" } })
 
-  t.it("implies that leadership was confirmed during a transfer", function(mode)
+  t.it("of a transfer to the current leader requires it to confirm its leadership", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()

@@ -1,8 +1,8 @@
--- The options sm, cmd and fields of commit hooks, and the reuse of tasks between calls.
+-- Tests the sm, cmd and fields options of commit hooks, and the reuse of tasks across hook calls.
 local t = require "moonkeeper.test"
 
 local SIM = { modes = { "sim" }, seeds = 3 }
--- record(opts) registers a hook and returns it with the list of the keys that it receives.
+-- record(opts) registers a hook and returns the hook and a list of the keys that it has received.
 local PROLOGUE = [[
   local function record(opts)
     local keys = mk.array {}
@@ -43,14 +43,14 @@ t.describe("a commit filter", function()
     return { sets, deletes }
   ]], { { "a", "b" }, { "a", "b" } })
 
-  it_returns("works for more filters than the node evaluates", [[
+  it_returns("works when there are more filters than the node can evaluate natively", [[
     for i = 1, 20 do record { sm = "machine" .. i } end
     local sets = record { cmd = "set" }
     write "a"
     return sets
   ]], { "a" })
 
-  it_returns("keeps the commits of a tripped hook", [[
+  it_returns("retains commits for a tripped hook until the hook is enabled again", [[
     local calls, others = 0, record { cmd = "delete" }
     local hook = mk.on("commit", function()
       calls = calls + 1
@@ -99,7 +99,7 @@ t.describe("a commit hook", function()
     "option fields must be a list of names and requires a commit hook",
   })
 
-  it_returns("never shares a task that a previous call has referenced", [[
+  it_returns("never reuses a task that was referenced by an earlier call", [[
     local core, calls, tasks, deferred = require "moonkeeper.core", 0, {}, 0
     mk.on("commit", function()
       calls = calls + 1

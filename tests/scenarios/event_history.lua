@@ -67,7 +67,7 @@ t.describe("event history", function()
     end)
   end
 
-  t.it("does not report the shutdown of a leader without a successor as a crash", function()
+  t.it("does not report a crash when a leader shuts down without a successor", function()
     local c <close>, node = start { n = 1 }
     c:stop(1)
     c:run_for(1000)
@@ -75,7 +75,7 @@ t.describe("event history", function()
     t.eq(wait_for(c, node, { kind = "leader_elected", previous = "n1" }).cause, "transfer")
   end)
 
-  t.it("does not report the exit of a leader that was elected during its shutdown as a crash", function()
+  t.it("does not report a crash when a node is elected during its shutdown and exits", function()
     local records = {
       { kind = "first_term", subject = "n1", term = 1, stopped = true },
       { kind = "leader_elected", subject = "n1", term = 2 },
@@ -158,7 +158,7 @@ t.describe("event history", function()
     wait_for(c, node, { kind = "problem_resolved", code = "history_not_saved" })
   end)
 
-  t.it("merges repeated events, and identical problems reported by several nodes", function()
+  t.it("merges repeated events and merges identical problems from different nodes", function()
     local c <close>, leader, other = start()
     for i = 1, 5 do leader:eval('mk.history.record("custom", "attempt " .. ..., { subject = "a" })', i) end
     leader:eval 'mk.history.record("custom", "another subject", { subject = "b" })'
@@ -198,7 +198,7 @@ t.describe("event history", function()
     end
   end)
 
-  t.it("limits the rate of an app, so that the events of others are not dropped", function()
+  t.it("rate-limits each app so that events from other sources are not dropped", function()
     local c <close>, node = start { n = 1 }
     t.ok(node:eval [[mk.history.record("huge", ("x"):rep(9 << 20))
       for i = 1, 2000 do mk.history.record("noise", "burst") end
@@ -241,7 +241,7 @@ t.describe("event history", function()
     t.eq(#find(leader, { kind = "member_added", subject = "n4" }), 1)
   end)
 
-  t.it("dates the loss of a singleton before its acquisition by another node", function()
+  t.it("records the loss of a singleton as earlier than its acquisition by another node", function()
     local c <close>, leader, other = start()
     c:set_wall(nil, 1800000000000)
     local source = 'mk.singleton("vip", function() end, { ttl_ms = 3000, grace_ms = 100 }) return true'
@@ -280,7 +280,7 @@ t.describe("event history", function()
     t.match(event.message, "^task [1-9]%d* of kind build failed$")
   end)
 
-  t.it("lists the exits of a worker", function()
+  t.it("lists each time that a worker exits", function()
     local workers = { { name = "daemon", argv = { "job" }, give_up_after = 0 } }
     local c <close>, leader, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
     c:program("job", { run_ms = 10, code = 3 })

@@ -81,7 +81,7 @@ t.describe("readiness", function()
     wait_healthy(c)
   end, SIM)
 
-  t.it("is unaffected by a failed link between followers, and both report the failure", function()
+  t.it("is unaffected by a link failure between two followers, which both report it", function()
     local c <close> = t.cluster {}
     local _, a, b = start(c)
     c:cut(a.id, b.id)
@@ -154,7 +154,7 @@ t.describe("a script's problem", function()
     wait_healthy(c)
   end, SIM)
 
-  t.it("that was caused by an uncaught error expires even if the script is idle", function()
+  t.it("expires even while the script is idle, if an uncaught error caused it", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
     local node = c:wait_leader()

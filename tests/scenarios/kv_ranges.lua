@@ -44,7 +44,7 @@ t.describe("mk.kv.list", function()
     ]], { 5000, 0, 5000 })
   end, SIM)
 
-  t.it("paginates at one revision with limit and after", function()
+  t.it("returns pages from a single revision when limit and after are used", function()
     t.eq(eval [[
       fill(1500, "old")
       local first, _, page = mk.kv.list("k/", { limit = 1200 })
@@ -55,7 +55,7 @@ t.describe("mk.kv.list", function()
     ]], { 1200, true, 300, "k/01201", false, false })
   end, SIM)
 
-  t.it("reproduces every retained revision", function()
+  t.it("returns the correct contents for every retained revision", function()
     eval [[
       local keys, expected = { "a", "a\0", "a\0b", "a\255", "a\255\255", "b", "\255" }, {}
       for i = 1, 60 do

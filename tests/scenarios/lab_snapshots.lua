@@ -1,4 +1,4 @@
--- Log compaction with a snapshot every ten entries and no log entries retained before the snapshot.
+-- Tests log compaction. A snapshot is taken every ten entries, and all entries that precede it are discarded.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 

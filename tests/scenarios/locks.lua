@@ -234,7 +234,7 @@ t.describe("locks", function()
     t.eq(work:join(), "holder error")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("waiters far from the head of the queue write few log entries", function(mode)
+  t.it("waiters that are far back in the queue cause few log writes", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()

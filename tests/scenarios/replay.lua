@@ -12,7 +12,7 @@ local function seen(c, id)
 end
 
 t.describe("after a restart", function()
-  t.it("replayed entries reach only the hooks and watches with a start index", function()
+  t.it("replayed entries are delivered only to hooks and watches that have a start index", function()
     local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
     c:start()
     local id = c:wait_leader().id % 4 + 1

@@ -86,7 +86,7 @@ t.describe("a route", function()
     t.eq(node:http("GET", "/unknown").body, "rest")
   end)
 
-  t.it("that is built in responds in simulation with a message that suggests --real", function(mode)
+  t.it("is unavailable in simulation if it is built in, and the response suggests --real", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.match(node:http("GET", "/status").body, "moonkeeper test %-%-real")
@@ -179,7 +179,7 @@ t.describe("routes", function()
 end)
 
 t.describe("requests beyond the limit", function()
-  t.it("are rejected, but earlier requests still complete", function()
+  t.it("are rejected without affecting the requests that are already in progress", function()
     local c <close>, node = cluster("sim")
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local responses, tasks = {}, {}

@@ -155,7 +155,7 @@ t.describe("cron, after a period without a leader,", function()
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("runs all missed slots sequentially with missed = run_all", function(mode)
+  t.it("runs all missed slots in order if the `missed` policy is run_all", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "run_all" })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 ok", "13:00 ok", "13:30 ok", "14:00 ok", "14:30 ok",
       "15:00 ok" })
@@ -164,7 +164,7 @@ t.describe("cron, after a period without a leader,", function()
     for i = 2, 7 do t.ge(runs[i].started_ms, runs[i - 1].ended_ms) end
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("does not run missed slots with missed = skip", function(mode)
+  t.it("ignores missed slots if the `missed` policy is skip", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "skip" })
     t.eq(cron.states(c, "a")[7], "15:00 missed")
     t.eq(#c:programs "job", 1)
@@ -454,7 +454,7 @@ t.describe("cron and clocks", function()
     t.ge(#c:programs "job", 43) -- Slots skipped by the clock jump still run when they are due.
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("after many clock steps, no slot has run twice and the job record is still bounded", function(mode)
+  t.it("after many clock changes, no slot has run twice and the job record stays bounded", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     c:start()

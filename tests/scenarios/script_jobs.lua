@@ -11,7 +11,7 @@ local OPTIONS = { seeds = 2, timeout_ms = 600000 }
 
 local function start(script, config, programs)
   local c = t.cluster { n = 3, scripts = { "bundled:" .. script }, config = config,
-    limits = { segment_bytes = 65536 } } -- A full disk is detected when the next segment is needed.
+    limits = { segment_bytes = 65536 } } -- A full disk is detected when a new log segment is created.
   for name, behavior in pairs(programs) do c:program(name, behavior) end
   c:start()
   c:wait_leader()
@@ -24,7 +24,7 @@ end
 
 local function transfer(c) t.ok(c:transfer(c:wait_leader().id % 3 + 1)) end
 
--- Causes an election and two transfers.
+-- Triggers an election and two leadership transfers.
 local function disturb(c, id)
   for _ = 1, 2 do
     c:pause(id)
@@ -108,7 +108,7 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
-  t.it("is not lost when a transfer coincides with its start", function()
+  t.it("is not lost if it starts during a leadership transfer", function()
     local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
     for i = 1, 20 do
       request(c, "a")
@@ -136,7 +136,7 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
-  t.it("does not block the job after its lease was lost together with the quorum", function()
+  t.it("does not block the job after a quorum loss causes it to lose its lease", function()
     local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 60000 } })
     request(c, "a")
     singleton.wait_for(c, "a")
@@ -154,7 +154,8 @@ t.describe("a cron run", function()
 
   t.it("that cannot start is reported when later runs are skipped", function()
     local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
-    t.ok(c:propose("kv", "set", { key = "cron/active/a", value = 1 })) -- as left by a failed host
+    -- simulate a key left behind by a failed host
+    t.ok(c:propose("kv", "set", { key = "cron/active/a", value = 1 }))
     c:run_for(1000)
     request(c, "a")
     request(c, "a")
@@ -261,7 +262,7 @@ t.describe("a worker", function()
     return { name = name, argv = { name, argument }, sticky = sticky, restart_ms = 100, give_up_after = 3 }
   end
 
-  t.it("that is sticky stays on its node during pauses and transfers, and moves if the node fails", function()
+  t.it("in sticky mode survives pauses and leadership transfers, and moves if its node fails", function()
     local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { stop_ms = 100 } })
     local node = singleton.wait_for(c, "a").node
     disturb(c, node)
@@ -280,7 +281,7 @@ t.describe("a worker", function()
     t.eq(#singleton.check(c, "a"), 4)
   end, OPTIONS)
 
-  t.it("that is sticky and keeps failing is reported and moves without an election", function()
+  t.it("in sticky mode is reported and moved without an election if it keeps failing", function()
     local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 1000 } })
     local bad = singleton.wait_for(c, "a").node
     c:program("a")
@@ -296,7 +297,7 @@ t.describe("a worker", function()
   end, OPTIONS)
 
   for name, fail_disk in pairs(disk_faults) do
-    t.it(("that is sticky continues despite a %s disk, and moves when it exits"):format(name), function()
+    t.it(("in sticky mode keeps running with a %s disk and moves when it exits"):format(name), function()
       local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 30000 } })
       local node = singleton.wait_for(c, "a").node
       fail_disk(c, node)
@@ -337,7 +338,7 @@ t.describe("a worker", function()
     wait_resolved(c, node, "worker/a")
   end, OPTIONS)
 
-  t.it("that is sticky is not reported as stopped while its unreachable node holds the lease", function()
+  t.it("in sticky mode is not reported as stopped while an unreachable node holds its lease", function()
     local config = { workers = { { name = "a", argv = { "a" }, sticky = true, lease_ms = 20000 } } }
     local c <close> = start("worker", config, { a = {} })
     local node = singleton.wait_for(c, "a").node
@@ -352,7 +353,7 @@ t.describe("a worker", function()
     wait_resolved(c, other, "worker/a")
   end, OPTIONS)
 
-  t.it("that is sticky is reported as waiting for its old lease after a loss of quorum", function()
+  t.it("in sticky mode is reported as waiting for its old lease to expire after a quorum loss", function()
     local c <close> = start("worker", { workers = { worker("a", true) } }, { a = {} })
     local node = singleton.wait_for(c, "a").node
     c:run_for(2000)
@@ -375,7 +376,7 @@ t.describe("a task", function()
     return function() return t.ok(c:query("kv", "get", { key = key })).value end
   end
 
-  t.it("survives pauses and transfers", function()
+  t.it("survives node pauses and leadership transfers", function()
     local c <close> = start("tasks", config, { a = { run_ms = 40000 } })
     local task = submit(c, { exclusive = true })
     local node = singleton.wait_for(c, "a").node

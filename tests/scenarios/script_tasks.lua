@@ -238,7 +238,7 @@ t.describe("tasks", function()
     end
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("are rebalanced once when a node returns, if they are movable", function(mode)
+  t.it("are rebalanced once when a node rejoins, provided that they are movable", function(mode)
     local c <close> = tasks.cluster(mode, { rebalance_ms = 1000 })
     local leader = tasks.start(c)
     local back = leader.id % 3 + 1

@@ -18,7 +18,7 @@ Network.__index = Network
 
 function Network:__close() self.c:close() end
 
--- Returns the current period { node, address, from_ms, until_ms } in which a node has an address, or nil.
+-- Returns the current assignment of an address to a node as { node, address, from_ms, until_ms }, or nil.
 function Network:find(address, node)
   for _, period in ipairs(self.periods) do
     if period.address == address and period.node == (node or period.node)
@@ -132,14 +132,14 @@ t.describe("vip", function()
       t.ok(c:transfer(2))
       c:run_for(math.random(1000, 1500))
       local held = t.ok(net:find(A, 1))
-      local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL allows for clock drift.
+      local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL is a margin for clock drift.
       c[fault](c, 1)
       net:wait_holder(A, 2, 6000)
       t.le(held.until_ms, guaranteed_ms)
     end, OPTIONS)
   end
 
-  t.it("stays on its node during elections, a stalled disk and 2 s without a quorum", function()
+  t.it("stays on its node during elections, a disk stall and a 2 s loss of quorum", function()
     local net <close>, c = start()
     t.ok(c:transfer(2))
     c:crash(2, { host = true })

@@ -173,7 +173,7 @@ t.describe("worker", function()
     singleton.check(c, "good")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("is enabled again after avoid_ms or a change to its command", function()
+  t.it("is resumed when avoid_ms has elapsed or its command is changed", function()
     local c <close> = cluster({ give_up_after = 3 }, { avoid_ms = 60000 })
     c:program("web")
     c:program("fixed")

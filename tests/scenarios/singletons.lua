@@ -102,7 +102,7 @@ t.describe("singleton", function()
     t.eq(#c:programs(), 1)
   end, SEEDS)
 
-  t.it("does not expire early when a deposed leader returns with a later cluster time", function()
+  t.it("does not expire early when a former leader whose cluster time is ahead rejoins", function()
     local c <close> = new_cluster()
     local deposed = c:leader().id
     c:isolate(deposed)
@@ -135,7 +135,7 @@ t.describe("singleton", function()
     wait_for_run(c, 2, 5000)
   end, SEEDS)
 
-  t.it("is placed by health and node preference, and is reported when no node runs it", function()
+  t.it("is placed according to health and preference, and is reported if no node runs it", function()
     local c <close>, holder = start_service { checks = true, options = { prefer = { "n3", "n1" } } }
     t.eq(holder, 3)
     set(c, "sick/n3", "fail")
@@ -158,7 +158,7 @@ t.describe("singleton", function()
       { { name = "web", state = "unhealthy", holder = "n3", token = token } })
   end, SEEDS)
 
-  t.it("is not reported as vacant by a former holder whose disk hangs", function()
+  t.it("is not reported as unassigned by a former holder with a hung disk", function()
     local c <close>, holder = start_service()
     make_leader(c, holder % 3 + 1)
     c:disk(holder, "stall", { ms = 90000 })
@@ -248,7 +248,7 @@ t.describe("early release", function()
     t.ok(is_lock_free(c, 2))
   end, SEEDS)
 
-  t.it("a lease whose nested lease has finished its cleanup is released after a crash", function()
+  t.it("after a crash, a lease is released once the cleanup of its nested lease has finished", function()
     local c <close> = new_cluster()
     t.ok(c:node(1):eval [[
       return mk.task.spawn(mk.lock.with, "a", function()

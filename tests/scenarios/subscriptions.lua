@@ -1,4 +1,4 @@
--- Delivery by mk.kv.subscribe, and forwarding by the bundled notify script.
+-- Tests how changes are delivered by mk.kv.subscribe and forwarded by the bundled notify script.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -46,7 +46,7 @@ local function drain(c, statuses)
   return bodies
 end
 
--- Formats batches as in "+o/a -o/b | gap 3".
+-- Formats batches as a string such as "+o/a -o/b | gap 3".
 local function summarize(batches)
   local texts = {}
   for i, batch in ipairs(batches) do

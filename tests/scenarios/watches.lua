@@ -41,7 +41,7 @@ t.describe("watches", function()
     t.eq(result, { "small/x", "too_large", false })
   end, { modes = { "sim" } })
 
-  t.it("a failure of the task shared by all watches is reported, and new watches still work", function(mode)
+  t.it("if the shared watch task fails, the failure is reported and new watches still work", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:allow_errors "injected"
     c:start()
@@ -214,7 +214,7 @@ t.describe("watches", function()
   ]], { want = { "a/b+ b+ a/b- a+ a/b/c+", "a/b+ a/b- a+ a/b/c+", "a/b+ a/b- a/b/c+", "a/b+ a/b- a/b/c+",
     "b+", "a/b/c+" } }), { modes = { "sim" } })
 
-  t.it("changes that no watch wants are not sent to the script, but remain available", eval_test([[
+  t.it("changes that match no watch are not sent to the script but remain available", eval_test([[
     local core, received = require "moonkeeper.core", 0
     local changes = core.changes
     core.changes = function(...)

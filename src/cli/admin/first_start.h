@@ -21,7 +21,7 @@ struct first_start {
     char *join_token; /* NULL if there is none or the directory is not new. */
     char *join_name;  /* Configured node name, or NULL if the cluster assigns one. */
     char *secret;     /* Bootstrap secret; NULL if there is none or it has expired. */
-    int64_t until_ms; /* Unix time from which the node must not bootstrap; 0: no limit. */
+    int64_t until_ms; /* Deadline for bootstrapping, as Unix time, or 0 if there is none. */
 };
 
 /* Applies the rules above to a configuration whose node and cluster names have not been filled in

@@ -38,8 +38,8 @@ static void check_apps(struct node *n, struct problems *out)
     }
 }
 
-/* Each check derives problems from the current state of a subsystem, so a problem disappears with
- * its cause. The checks are ordered so that a root cause is listed before its symptoms. */
+/* Each check inspects the current state of a subsystem, so a problem is no longer reported once its
+ * cause is resolved. The checks are ordered so that a root cause is listed before its symptoms. */
 static void (*const checks[])(struct node *n, struct problems *out) = {
     check_lifecycle,
     check_state,

@@ -10,7 +10,7 @@
 
 struct memory {
     struct heap heap;
-    size_t used_bytes; /* total size that Lua has requested */
+    size_t used_bytes; /* total size of Lua's live allocations, excluding overhead */
     size_t limit_bytes;
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */

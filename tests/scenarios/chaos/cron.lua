@@ -1,4 +1,4 @@
--- The cron script under random faults. A slot is never started more often than the retry limit allows,
+-- Tests the cron script under random faults. A slot is never started more often than the retry limit allows,
 -- and is skipped only as the configured policy requires. Each process receives its slot as an argument, so
 -- the simulator's records identify every start.
 local t = require "moonkeeper.test"

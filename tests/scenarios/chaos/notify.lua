@@ -1,5 +1,5 @@
--- The notify script under random faults. Every committed event is delivered, and none is resent
--- after its delivery record is committed. The checks use the test server's request log.
+-- Tests the notify script under random faults. Every committed event is delivered, and none is resent after
+-- its delivery record is committed. The checks use the test server's request log.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local notices = require "lib.notices"

@@ -15,7 +15,7 @@ t.describe("a leader-only worker under random faults", function()
     singleton.check(c, "worker")
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
-  t.it("never runs on two nodes at once and eventually starts with bundled:worker", function(mode)
+  t.it("never runs on two nodes at once and eventually starts when managed by bundled:worker", function(mode)
     local workers = {
       { name = "a", argv = { "a" }, stop_ms = 300, restart_ms = 50, well_after_ms = 2000 },
       { name = "b", argv = { "b" }, stop_ms = 300, restart_ms = 50, restart_max_ms = 1000,
@@ -58,7 +58,7 @@ t.describe("a leader-only worker under random faults", function()
     c:program("worker")
     c:start()
     local rounds = 0
-    repeat -- A single round fails to produce an overlap for about 2 in 1,000 seeds.
+    repeat -- For about 2 in 1,000 seeds, one round is not enough to produce an overlap.
       rounds = rounds + 1
       chaos.run(c, { seconds = 60, faults = { "pause", "partition", "isolate" } })
     until rounds == 5 or singleton.overlap(c:programs("worker"))

@@ -1,4 +1,5 @@
--- Records the keys of the kv commands named config.cmd. The hook blocks at the key "block".
+-- Records the key of each kv command whose name is config.cmd. The hook blocks when it receives the key
+-- "block".
 local mk = require "moonkeeper"
 
 mk.on("commit", function(ev)
