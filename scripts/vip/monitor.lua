@@ -47,7 +47,7 @@ function monitor.add(vip)
   watched[vip] = {
     held = mk.metrics.gauge("vip_held", labels, { help = "Whether this node has the address." }),
     healthy = mk.metrics.gauge("vip_healthy", labels,
-      { help = "Whether this node passes the checks of the address." }),
+      { help = "Whether the health checks for this address pass on this node." }),
     assignments = mk.metrics.counter("vip_assignments_total", labels,
       { help = "Number of times that this node added the address." }),
   }

@@ -485,7 +485,7 @@ static int on_begin_frame(nghttp2_session *http2, const nghttp2_frame_hd *frame,
         return fail_session(s, "too many CONTINUATION frames");
     }
     if (nghttp2_session_get_outbound_queue_size(http2) > QUEUED_FRAMES_MAX) {
-        return fail_session(s, "the client does not read its responses");
+        return fail_session(s, "the client is not reading its responses");
     }
     return 0;
 }

@@ -251,8 +251,9 @@ static enum err set_position(struct node *n, struct kv_cursor *c, struct kv_vers
     if (!c->awaits_position || at.revision < c->revision || at.revision > n->apply.last_applied ||
         (at.changes > 0 && at.revision == n->apply.last_applied)) {
         return err_format(errmsg, ERR_INVALID,
-                          "cannot continue the range: only the first page of a prepared cursor "
-                          "takes a revision, which must lie between the prepared and current ones");
+                          "cannot continue the range read: a revision is allowed only in the first "
+                          "request on a prepared cursor, and it must be between the prepared "
+                          "revision and the current revision");
     }
     c->awaits_position = false;
     kv_scan_init(&c->scan, n, &c->query, at);
