@@ -106,7 +106,7 @@ uint8_t *buffer_reserve(struct buffer *b, size_t size_bytes)
     size_t needed;
     bool overflow = __builtin_add_overflow(b->size, size_bytes, &needed);
     ASSERT(!overflow);
-    if (needed > b->capacity) {
+    if (needed > b->capacity || b->data == NULL) {
         size_t capacity = b->capacity < 64 ? 64 : b->capacity;
         while (capacity < needed) {
             capacity += capacity / 2;

@@ -71,8 +71,8 @@ struct buffer {
 };
 
 void buffer_close(struct buffer *b);
-/* Reserves size_bytes at the end of the buffer and returns a pointer to that space. Does not change
- * size. */
+/* Reserves size_bytes at the end of the buffer and returns a pointer to that space, which is never
+ * NULL. Does not change size. */
 uint8_t *buffer_reserve(struct buffer *b, size_t size_bytes);
 void buffer_add(struct buffer *b, const void *data, size_t size_bytes);
 void buffer_add_bytes(struct buffer *b, struct bytes from);

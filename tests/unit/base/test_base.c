@@ -63,6 +63,14 @@ static void bytes_are_ordered_as_unsigned_then_by_length(void **context)
     assert_true(bytes_compare(bytes_of("", 0), bytes_of("", 0)) == 0);
 }
 
+static void empty_reservation_returns_a_valid_pointer(void **context)
+{
+    (void)context;
+    struct buffer b = {0};
+    assert_non_null(buffer_reserve(&b, 0));
+    buffer_close(&b);
+}
+
 static void buffer_grows_and_consumes(void **context)
 {
     (void)context;
@@ -230,6 +238,7 @@ int main(void)
         cmocka_unit_test(long_error_message_is_truncated),
         cmocka_unit_test(slices_keep_their_blob_alive),
         cmocka_unit_test(bytes_are_ordered_as_unsigned_then_by_length),
+        cmocka_unit_test(empty_reservation_returns_a_valid_pointer),
         cmocka_unit_test(buffer_grows_and_consumes),
         cmocka_unit_test(same_seed_produces_same_sequence),
         cmocka_unit_test(queue_is_bounded_ordered_and_wakes_once),
