@@ -112,6 +112,22 @@ t.describe("event history", function()
     t.eq(find(leader, { message = "last words" })[1].nodes, { name_of(other) })
   end)
 
+  t.it("returns an event to the node that recorded it and lost it in a crash", function() -- swarm seed 761
+    local c <close>, leader, author = start()
+    local witness = c:node(author.id % 3 + 1)
+    c:run_for(5000)
+    c:partition({ leader.id }, { author.id, witness.id })
+    author:eval 'mk.history.record("custom", "unsaved")'
+    c:run_for(300) -- The record is sent after 100 ms and saved after one second.
+    c:crash(author.id, { host = true })
+    c:partition({ leader.id, author.id }, { witness.id })
+    c:restart(author.id)
+    c:run_for(10000)
+    t.eq(find(author, { message = "unsaved" }), {})
+    c:partition({ leader.id, author.id }, { leader.id, witness.id })
+    wait_for(c, author, { message = "unsaved" })
+  end)
+
   t.it("forwards the events of a failed node to a member that missed them", function()
     local c <close>, leader, author = start()
     local absent = c:node(author.id % 3 + 1)

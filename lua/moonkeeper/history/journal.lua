@@ -76,10 +76,10 @@ function Journal:get(id)
   return entry and entry.record
 end
 
-local function list(self, after, excluded_node)
+local function list(self, after)
   local by_revision, records = {}, core.array {}
   for _, entry in pairs(self.entries) do
-    if entry.revision > after and entry.record.node ~= excluded_node then
+    if entry.revision > after then
       by_revision[entry.revision], records[#records + 1] = entry.record, entry.revision
     end
   end
@@ -91,8 +91,7 @@ end
 --- Returns the records in insertion order, and the journal's current revision. The order must not
 --- depend on pairs(), because simulations must be deterministic.
 ---@param after integer? Selects the records that were added after this revision.
----@param excluded_node string? Omits the records that this node has created.
-function Journal:list(after, excluded_node) return core.call_atomic(list, self, after or 0, excluded_node) end
+function Journal:list(after) return core.call_atomic(list, self, after or 0) end
 
 --- Searches the stream that `new` belongs to and returns the latest record for which matches(new, record) is
 --- true, or nil. The caller must not be preemptible.

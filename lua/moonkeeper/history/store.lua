@@ -58,12 +58,12 @@ end
 -- ---- exchange ------------------------------------------------------------------------------------
 
 -- Sends the new records to a member, or all records if the member's process has received none. Records
--- created by other nodes are included, because those nodes may be unable to reach the member. Returns true on
--- success.
+-- created by other nodes are included, because those nodes may be unable to reach the member. So are the
+-- member's own records, which it may have lost in a crash. Returns true on success.
 local function send(id)
   local peer = peers[id]
   local incarnation, sent = peer.incarnation, peer.sent
-  local records, revision = journal:list(sent, sent > 0 and id or nil)
+  local records, revision = journal:list(sent)
   if sent > 0 and #records == 0 then return true end
   if not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS) then
     return false
