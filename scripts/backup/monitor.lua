@@ -24,7 +24,7 @@ local function find_problem(last, schedule, topic)
   if last.err then
     local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
     return { cause = ("no backup since %s: %s"):format(since, last.err),
-      remedy = "Check the upload command, and that the leader's backup directory is writable and not full" }
+      remedy = "Check the upload command and the leader's backup directory (permissions, free space)" }
   end
   local leader = mk.raft.status().leader_id
   local is_due = mk.time.wall_ms() >= (schedule:next(last.at_ms or 0) or math.huge)

@@ -108,7 +108,8 @@ const char *dashboard_parse_read(struct http_call *call, const struct http_reque
     set_security_headers(call);
     if (!http_query(request, "method", name, sizeof name) ||
         !http_query(request, "params", json, sizeof json)) {
-        http_fail(call, 400, ERR_INVALID, "the parameters method and params are required");
+        http_fail(call, 400, ERR_INVALID,
+                  "the query parameters \"method\" and \"params\" are required");
         return NULL;
     }
     if (decode_params(json, params, &errmsg) != ERR_OK) {

@@ -199,7 +199,7 @@ t.describe("worker", function()
     c:run_until(function() return #c:programs("web") == 2 end, 3000, "the next attempt")
   end)
 
-  t.it("moves to another node if it fails after a pause interrupted the previous attempt", function()
+  t.it("moves to another node after an interrupted attempt is followed by a failure", function()
     local c <close> = cluster { give_up_after = 1 }
     c:program("web")
     c:start()

@@ -278,7 +278,7 @@ t.describe("early release", function()
   end, SEEDS)
 
   for _, recovers in ipairs { true, false } do
-    t.it("failed cleanup keeps the lease until " .. (recovers and "a retry succeeds" or "it expires"),
+    t.it("failed cleanup blocks the lease until " .. (recovers and "a retry succeeds" or "it expires"),
       function()
         local c <close>, holder = start_service { checks = true }
         c:program("undo", { run_ms = 5, code = 3 })

@@ -381,7 +381,7 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     hook_events_tick(n, node_now(n));
 }
 
-bool hook_events_can_work(const struct node *n)
+bool hook_events_can_run_leader_work(const struct node *n)
 {
     return node_is_leader(n) && n->hook_events.work_term == raft_current_term(n->raft) &&
            !n->failed;
@@ -488,7 +488,7 @@ void hook_events_publish_view(struct node *n)
     view->last_applied = n->apply.last_applied;
     view->last_index = status->last.index;
     view->is_catching_up = !node_has_caught_up(n);
-    view->leader_ready = hook_events_can_work(n);
+    view->leader_ready = hook_events_can_run_leader_work(n);
     view->token = view->leader_ready ? n->hook_events.ready_index : 0;
     view->lease_until_us = status->lease_until_us;
     view->cluster_time_at_us = node_now(n);

@@ -32,7 +32,7 @@ void hook_events_note(struct node *n, const struct raft_note *note);
  * leases that earlier leaders delegated have expired. */
 void hook_events_leader_ready(struct node *n, raft_index index);
 /* Returns true if this node may start or delegate leader-only work while it holds the lease. */
-bool hook_events_can_work(const struct node *n);
+bool hook_events_can_run_leader_work(const struct node *n);
 uint64_t hook_events_deadline(const struct node *n);
 void hook_events_tick(struct node *n, uint64_t now_us);
 /* Emits an event to hooks and the observer. fields is a MessagePack map. */

@@ -101,7 +101,7 @@ static void write_reply(struct node *n, uint64_t duration_us, struct buffer *res
 static bool can_delegate(const struct node *n, const struct delegated_lease *lease, uint64_t holder)
 {
     bool is_renewal = lease->holder == holder && lease->until_us > node_now(n);
-    return hook_events_can_work(n) && !raft_is_transferring(n->raft) &&
+    return hook_events_can_run_leader_work(n) && !raft_is_transferring(n->raft) &&
            (is_renewal || !n->transfer.active);
 }
 

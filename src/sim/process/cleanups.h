@@ -16,7 +16,7 @@ struct sim_cleanup_owner {
     void (*on_exit)(void *ctx, int status); /* May free the cleanup. */
 };
 
-/* Registers a command, which must be a defined program. Copies spec and owner. */
+/* Registers a command that names a mock program. Copies spec and owner. */
 struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_spec *spec,
                                     const struct sim_cleanup_owner *owner);
 void sim_cleanup_free(struct sim_cleanup *c);
