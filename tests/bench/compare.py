@@ -308,6 +308,7 @@ def first_write(clients, start_time):
 def fill(node, megabytes):
     """Fills the store with 16 KiB values."""
     wait_for_write(node)
+    node.set_quota((2 * megabytes + 64) << 20)
     client = Client(f"127.0.0.1:{node.client}", 60.0)
     waiting = []
     for i in range(megabytes * 64):
