@@ -10,6 +10,6 @@ add_test(NAME swarm/liveness_200_seeds COMMAND moonkeeper test --swarm --livenes
 set_tests_properties(swarm/liveness swarm/liveness_200_seeds PROPERTIES TIMEOUT ${swarm_timeout})
 set_tests_properties(swarm/liveness_200_seeds PROPERTIES LABELS long)
 # Seeds that have exposed bugs.
-foreach(seed 6240 13038 15487 17759)
+foreach(seed 6240 10431 13038 15487 17759)
     add_test(NAME swarm/seed_${seed} COMMAND moonkeeper test --swarm --seed ${seed})
 endforeach()

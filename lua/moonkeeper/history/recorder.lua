@@ -69,6 +69,12 @@ local function on_member_change(ev)
     id = ("%s/%d/%s"):format(ev.name, ev.index, ev.id), source = "member", kind = ev.name,
     time_ms = ev.time_ms, subject = ev.id, message = MEMBER_CHANGES[ev.name]:format(ev.id),
   }
+  store.share() -- The record may already be known, but the new member still needs the journal.
+end
+
+-- A snapshot can add members without a member_added event.
+local function on_snapshot(ev)
+  if ev.kind == "installed" then store.share() end
 end
 
 local function on_health_change(ev)
@@ -133,7 +139,7 @@ for event, fn in pairs {
   leader_elected = on_leader_elected, leader_lost = on_leader_lost, step_down = on_step_down,
   member_added = on_member_change, member_promoted = on_member_change, member_removed = on_member_change,
   health_change = on_health_change, reload = on_reload, config_change = on_config_change,
-  shutdown = on_shutdown, ["moonkeeper.history"] = on_submitted,
+  snapshot = on_snapshot, shutdown = on_shutdown, ["moonkeeper.history"] = on_submitted,
 } do
   core.on(event, fn, { name = "history" })
 end

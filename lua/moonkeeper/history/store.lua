@@ -13,7 +13,7 @@ local REPEAT_MS = 15 * 60 * 1000 -- An event that recurs within this interval co
 -- merged into a single additional record.
 local SEPARATE_OCCURRENCES = 3
 -- These delays allow changes to be batched and prevent sending and saving from slowing down an election.
-local SEND_DELAY_MS, SAVE_DELAY_MS = 100, 1000
+local SEND_DELAY_MS, SAVE_DELAY_MS = 50, 1000
 local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
 
 local NODE = core.info().id
@@ -22,7 +22,7 @@ local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff)
 local store = { journal = Journal.new(), INCARNATION = INCARNATION }
 
 local journal, serial = store.journal, 0
-local loaded, unsaved = task.event(), task.event()
+local loaded, unsaved, unshared = task.event(), task.event(), task.event()
 -- Maps member IDs to { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
 -- acknowledged, and the event `unsent` wakes the task that sends records to that member.
 local peers = {}
@@ -102,12 +102,20 @@ local function wake_sender(id)
   return peers[id]
 end
 
---- Starts or retries the transfer of records to all members.
-function store.share()
-  for _, member in ipairs(core.members()) do
-    if not member.is_self then core.call_atomic(wake_sender, member.id) end
+-- The member list is read after a delay, because it can still be outdated while a hook handles the event that
+-- changed it.
+local function share_loop()
+  while unshared:wait() do
+    core.sleep(SEND_DELAY_MS)
+    unshared:clear()
+    for _, member in ipairs(core.members()) do
+      if not member.is_self then core.call_atomic(wake_sender, member.id) end
+    end
   end
 end
+
+--- Starts or retries the transfer of records to all members.
+function store.share() unshared:set() end
 
 -- A member that has restarted may have lost unsaved records, so all records are sent to that member again.
 local function receive(message, from)
@@ -178,6 +186,7 @@ end
 function store.start()
   core.handle(TOPIC, receive)
   core.spawn_work(save_loop)
+  core.spawn_work(share_loop)
 end
 
 return store
