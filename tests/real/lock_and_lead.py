@@ -421,6 +421,18 @@ class LeadTest(WorkerTest):
             self.assertEqual(done.returncode, NO_LEADER, done.stderr)
             self.assertIn(f"the leader is {self.leader.name}", done.stderr)
 
+    def test_wait_that_expires_during_a_request_is_not_a_timeout(self):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.settimeout(30)
+            process = subprocess.Popen([BINARY, "-e", f"127.0.0.1:{server.getsockname()[1]}", "--timeout", "30s",
+                                        "lead", "--wait", "1s", "--", "true"],
+                                       env=environment(), text=True, stderr=subprocess.PIPE)
+            with server.accept()[0] as connection:  # Only the first request gets a reply.
+                request = unpack_first(connection.recv(4096))[0]
+                connection.sendall(pack([1, request[1], None, {"is_leader": False, "node": "n2", "leader": "n1"}]))
+                message = process.communicate(timeout=30)[1]
+        self.assertEqual(process.returncode, NO_LEADER, message)
+
     def start_on_all(self, *stop_delay):
         """Starts `moonkeeper lead` for every node. Returns {node name: process}."""
         self.stop_delay = stop_delay

@@ -115,9 +115,12 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
         if (retry_now_us() >= l->wait_until_us) {
             continue; /* Report the last result. */
         }
-        e = request_lease(l, false,
-                          min_u64(l->wait_until_us, retry_now_us() + h->cli->timeout_ms * 1000),
-                          &leads, errmsg);
+        uint64_t timeout_at_us = retry_now_us() + h->cli->timeout_ms * 1000;
+        bool had_reply = e == ERR_OK;
+        e = request_lease(l, false, min_u64(l->wait_until_us, timeout_at_us), &leads, errmsg);
+        if (e == ERR_TIMEOUT && had_reply && l->wait_until_us < timeout_at_us) {
+            return not_leader_error(l, errmsg); /* --wait expired during the request. */
+        }
     }
     supervise_setenv(h, "MOONKEEPER_NODE", l->node);
     supervise_setenv_u64(h, "MOONKEEPER_TERM", l->term);
