@@ -27,6 +27,10 @@ foreach(source ${unit_tests})
     set_tests_properties(unit/${directory}/${name} PROPERTIES TIMEOUT ${unit_timeout})
 endforeach()
 
+# This test takes about 40 seconds of CPU time.
+math(EXPR memory_timeout "3 * ${unit_timeout}")
+set_tests_properties(unit/script/test_host_memory PROPERTIES TIMEOUT ${memory_timeout})
+
 # Sanitizer builds run only a sample of the exhaustive fault-injection points.
 if(MK_SANITIZE)
     set_property(TEST unit/sim/test_snapshot_faults PROPERTY ENVIRONMENT MK_STRIDE=4)

@@ -89,11 +89,14 @@ t.describe("scripts in a cluster", function()
       mk.on("commit", function(ev)
         if ev.cmd then seen[#seen + 1] = ev.cmd .. " " .. ev.args.key end
       end)
+      local started = mk.task.event()
       mk.task.spawn(function()
-        for ev in mk.kv.watch "a/" do watched[#watched + 1] = ev.type .. " " .. ev.key end
+        local watch = mk.kv.watch "a/"
+        started:set()
+        for ev in watch do watched[#watched + 1] = ev.type .. " " .. ev.key end
       end)
+      started:wait() -- A watch does not report earlier changes.
       mk.kv.set("a/plain", 1) ]]
-    -- Wait for the watch to start, because it does not report earlier changes.
     c:run_until(function() return leader:eval "#watched" == 1 end, 5000, "the watch's first change")
     leader:eval [[
       writer = mk.while_leader("writer", function(lead)

@@ -156,9 +156,11 @@ static void start_descendants(void)
     struct supervisor *s;
     struct supervisor_event event;
     if (supervisor_start(&all, &spec, &s, NULL) != ERR_OK ||
-        read(fds[0], text, sizeof text - 1) <= 0 || sscanf(text, "%d", &grandchild) != 1 ||
-        !supervisor_read(s, &event)) {
+        read(fds[0], text, sizeof text - 1) <= 0 || sscanf(text, "%d", &grandchild) != 1) {
         _exit(99);
+    }
+    while (!supervisor_read(s, &event)) { /* The grandchild can run before the start is reported. */
+        nanosleep(&(struct timespec){.tv_nsec = 1000000}, NULL);
     }
     shared->child = event.pid;
     shared->grandchild = grandchild;
