@@ -252,6 +252,12 @@ do_fuzz() {
         seconds=${2:?--seconds requires a number}
         shift 2
     fi
+    case $seconds in
+    0* | *[!0-9]*) # libFuzzer would take such a value as no limit.
+        log "./do fuzz: invalid --seconds \"$seconds\"; specify a positive integer"
+        exit 2
+        ;;
+    esac
     # shellcheck disable=SC2046
     [ $# -gt 0 ] || set -- $(ls tests/fuzz/corpus)
     for name in "$@"; do
