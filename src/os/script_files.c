@@ -64,9 +64,12 @@ static bool resolve_path(const struct script_files *f, const char *path, char ou
 
 static enum err read_all(int descriptor, size_t size, struct buffer *out)
 {
+    /* For a file in /proc/sys, the kernel allocates a buffer of the requested size, and fails with
+     * ENOMEM if the request is large. */
+    enum { READ_BYTES = 64 * 1024 };
     while (out->size < size) {
-        uint8_t *tail = buffer_reserve(out, size - out->size);
-        ssize_t n = read(descriptor, tail, size - out->size);
+        size_t wanted = size - out->size < READ_BYTES ? size - out->size : READ_BYTES;
+        ssize_t n = read(descriptor, buffer_reserve(out, wanted), wanted);
         if (n < 0 && errno == EINTR) {
             continue;
         }

@@ -130,6 +130,11 @@ static void file_contents_round_trip(void **state)
     assert_int_equal(access(temp_path(f, "own/state.json"), F_OK), 0);
 }
 
+static void kernel_settings_can_be_read(void **state)
+{
+    expect_read(*state, "/proc/sys/kernel/ostype", ERR_OK, "Linux\n");
+}
+
 static void failures_name_the_path_and_the_reason(void **state)
 {
     struct fixture *f = *state;
@@ -269,6 +274,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(file_contents_round_trip, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(kernel_settings_can_be_read, set_up, tear_down),
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
         cmocka_unit_test_setup_teardown(mode_applies_to_new_and_existing_files, set_up, tear_down),
