@@ -48,6 +48,8 @@ for name, size in pairs(sizes) do
       end, 2000, "a new leader accepts the write")
       t.lt(c:now_ms() - started_ms, 2000)
       local leader = c:wait_leader()
+      -- The full node drops appends that contain entries, so it learns of the leader from a heartbeat.
+      c:run_until(function() return full:leader() == leader end, 1000, "the full node knows the leader")
       for _ = 1, 5 do
         t.ok(write(leader, size))
         check_rejected(c, full, write, 1)
