@@ -48,12 +48,19 @@ end
 
 function raft.snapshot(ms) return core.request("snapshot", check_ms(ms)) end
 
+local waits_count = 0
+
 -- Waits for a leader and returns its ID, or nil and a timeout error.
 function raft.wait_leader(ms)
   check_ms(ms)
+  local known = core.status().leader_id
+  if known then return known end
   local until_ms = ms and core.now_ms() + ms
   local elected = task.event()
-  local _ <close> = core.on("leader_elected", function() elected:set() end)
+  -- The hook has a name, because the script's unnamed hooks are identified by their position.
+  waits_count = waits_count + 1
+  local _ <close> = core.on("leader_elected", function() elected:set() end,
+    { name = "mk.raft.wait_leader " .. waits_count })
   while true do
     elected:clear()
     local leader = core.status().leader_id

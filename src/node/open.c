@@ -305,7 +305,7 @@ void node_start(struct node *n)
     guardian_page_write_peers(n);
     peers_sync_members(n);
     quarantine_review(n);
-    hook_events_publish_view(n); /* Commit hooks start after the view's last_applied. */
+    hook_events_start(n);
     node_request_round(n);
 }
 

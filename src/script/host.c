@@ -126,6 +126,7 @@ void script_host_free(struct script_host *host)
     for (uint32_t i = 0; i < host->node_states_count; i++) {
         queued_event_release(host->node_states[i]);
     }
+    election_close(&host->election);
     metrics_close(host);
     deadline_clear(&host->deadlines, &host->leadership.lease_timer);
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
@@ -289,6 +290,7 @@ static void drain_inbox(struct script_host *host)
 
 static void start_due_hooks(struct script_host *host)
 {
+    election_catch_up(host);
     struct hook *hook;
     while ((hook = TAILQ_FIRST(&host->due_hooks)) != NULL) {
         TAILQ_REMOVE(&host->due_hooks, hook, due_link);

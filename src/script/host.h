@@ -14,6 +14,7 @@
 #include "base/log_limit.h"
 #include "base/rng.h"
 #include "lua/meter.h"
+#include "script/hooks/election.h"
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/feed.h"
 #include "script/hooks/handler.h"
@@ -108,10 +109,11 @@ struct app {
     uint64_t last_error_us;
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
-    char *reload_error; /* error from the last reload, or NULL */
-    uint64_t serial;    /* unique in this host */
-    uint64_t load_seq;  /* last event sequence number at load time */
-    bool metrics_full;  /* metric limit warning was logged */
+    char *reload_error;                              /* error from the last reload, or NULL */
+    uint64_t serial;                                 /* unique in this host */
+    uint64_t load_seq;                               /* last event sequence number at load time */
+    uint32_t unnamed_election_hooks[ELECTION_STEPS]; /* see struct election_hook */
+    bool metrics_full;                               /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);
@@ -158,6 +160,7 @@ struct script_host {
     struct queued_event *state_events[STATES_COUNT];    /* latest event per category, for replay */
     struct queued_event *node_states[SCRIPT_PEERS_MAX]; /* latest event per node, for replay */
     uint32_t node_states_count;
+    struct election election;
     struct queued_event
         *recent[SCRIPT_RECENT]; /* ring buffer for hooks registered late by a main chunk */
     uint64_t recent_count;      /* total number of events recorded */

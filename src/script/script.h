@@ -290,6 +290,9 @@ struct script_event {
     int64_t time_ms;
     uint64_t term;
     struct slice fields; /* MessagePack map with text keys; may be empty */
+    /* The event describes state that the node recovered from its disk instead of a change. Only the
+     * hooks that catch up with the current election receive it; see hooks/election.h. */
+    bool is_recovered;
 };
 /* Allocates an event. [any thread] */
 struct script_event *script_event_new(const char *name);

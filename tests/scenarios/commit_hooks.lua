@@ -1,5 +1,6 @@
 -- Tests the sm, cmd and fields options of commit hooks, and the reuse of tasks across hook calls.
 local t = require "moonkeeper.test"
+local apps = require "lib.apps"
 
 local SIM = { modes = { "sim" }, seeds = 3 }
 -- record(opts) registers a hook and returns the hook and a list of the keys that it has received.
@@ -63,16 +64,12 @@ t.describe("a commit filter", function()
     return { state, calls, #others }
   ]], { "tripped", 15, 15 })
 
-  t.it("can change in a reload without losing the entries that the old filter skipped", function()
-    local function scripts(cmd)
-      return { { script = "tests/scenarios/scripts/filtered_hook.lua", config = { cmd = cmd } } }
-    end
-    local c <close> = t.cluster { n = 1, scripts = scripts "set" }
-    c:start()
-    c:wait_leader()
+  local SCRIPT = "tests/scenarios/scripts/filtered_hook.lua"
+  apps.it("can change in a reload without losing entries that the old filter skipped", SCRIPT, function(app)
+    local c <close> = app.start({ n = 1 }, { cmd = "set" })
     t.ok(c:propose("kv", "set", { key = "block", value = 1 }))
     t.ok(c:propose("kv", "delete", { key = "block" }))
-    t.eq(t.ok(c:reload(1, { scripts = scripts "delete" }))[1].outcome, "reloaded")
+    app.update(c, { cmd = "delete" })
     c:run_for(3000)
     local calls = {}
     for i, ev in ipairs(c:events { name = "hook.called" }) do calls[i] = ev.payload end

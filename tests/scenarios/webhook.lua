@@ -1,12 +1,13 @@
 -- The webhook example: a newly elected leader posts to a webhook and retries on failure.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
+local apps = require "lib.apps"
 
-local URL = "http://hooks.example/team"
+local SCRIPT, URL = "tests/scenarios/scripts/webhook.lua", "http://hooks.example/team"
 
-local function cluster(mode)
-  return t.cluster { n = 3, mode = mode, scripts = { "tests/scenarios/scripts/webhook.lua" },
-    config = { webhook = { url = URL } } }
+local function start(app, mode, behavior)
+  return app.start({ n = 3, mode = mode }, { webhook = { url = URL } },
+    function(c) c:http_server(URL, behavior) end)
 end
 
 local function elections(c)
@@ -21,10 +22,8 @@ local function elections(c)
 end
 
 t.describe("webhook.lua", function()
-  t.it("posts one notification per election if the receiver accepts it", function(mode)
-    local c <close> = cluster(mode)
-    c:http_server(URL, { status = 204, latency_ms = { 1, 20 } })
-    c:start()
+  apps.it("posts one notification per election if the receiver accepts it", SCRIPT, function(app, mode)
+    local c <close> = start(app, mode, { status = 204, latency_ms = { 1, 20 } })
     for round = 1, 2 do
       local leader = c:wait_leader()
       c:run_until(function() return #elections(c) == round end, 10000, "the request arrives")
@@ -33,12 +32,9 @@ t.describe("webhook.lua", function()
     end
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("retries with backoff and finally raises an error", function(mode)
-    local c <close> = cluster(mode)
+  apps.it("retries with backoff and finally raises an error", SCRIPT, function(app, mode)
+    local c <close> = start(app, mode, { status = { 500, 200 } })
     c:allow_errors "webhook gave up"
-    c:http_server(URL, { status = { 500, 200 } })
-    c:start()
-    c:wait_leader()
     c:run_until(function() return #elections(c) == 2 end, 10000, "the second attempt")
     t.eq(elections(c)[1], elections(c)[2])
     if mode == "sim" then

@@ -34,6 +34,17 @@ static void field_bool(struct node *n, const char *key, bool value)
     write_bool(&n->hook_events.fields, value);
 }
 
+static struct script_event *new_event(struct node *n, const char *name, raft_term term,
+                                      struct bytes fields)
+{
+    struct script_event *event = script_event_new(name);
+    event->seq = ++n->hook_events.seq;
+    event->time_ms = clock_wall_ms(n->ports.clock);
+    event->term = term;
+    event->fields = slice_copy(fields);
+    return event;
+}
+
 /* Emits an event. subject is the affected member's name, or "". */
 static void emit_event(struct node *n, const char *name, raft_term term, struct bytes fields,
                        const char *subject)
@@ -45,12 +56,10 @@ static void emit_event(struct node *n, const char *name, raft_term term, struct 
     if (n->scripts == NULL) {
         return;
     }
-    struct script_event *event = script_event_new(name);
-    event->seq = ++n->hook_events.seq;
-    event->time_ms = clock_wall_ms(n->ports.clock);
-    event->term = term;
-    event->fields = slice_copy(fields);
+    struct script_event *event = new_event(n, name, term, fields);
     text_copy(event->subject, sizeof event->subject, subject);
+    /* A hook can run before this round ends, and must see the state that the event announces. */
+    hook_events_publish_view(n);
     script_host_post(n->scripts, event);
 }
 
@@ -76,6 +85,22 @@ static void on_term_change(struct node *n, const struct raft_note *note)
     fields_begin(n, 1);
     field_u64(n, "old_term", note->term_change.old_term);
     post_event(n, "term_change", note->term);
+}
+
+void hook_events_start(struct node *n)
+{
+    hook_events_publish_view(n); /* Commit hooks start after the view's last_applied. */
+    raft_term term = raft_current_term(n->raft);
+    if (n->scripts == NULL || term == 0) {
+        return;
+    }
+    /* A node that restarts into an unchanged term would otherwise never announce that term. */
+    fields_begin(n, 1);
+    field_u64(n, "old_term", 0);
+    struct script_event *event =
+        new_event(n, "term_change", term, buffer_bytes(&n->hook_events.fields));
+    event->is_recovered = true;
+    script_host_post(n->scripts, event);
 }
 
 static const char *role_change_reason(const struct node *n, const struct raft_note *note)

@@ -11,7 +11,8 @@ const struct event_kind event_kinds[] = {
     {"leader_lost", STATE_LEADER, "last_leader_id, reason",
      "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term or "
      "stepped_down"},
-    {"term_change", STATE_TERM, "old_term", "this node persisted a new term"},
+    {"term_change", STATE_TERM, "old_term",
+     "this node persisted a new term; old_term is 0 for the term in which the node started"},
     {"role_change", STATE_ROLE, "from, to, reason",
      "this node changed role: follower, pre_candidate, candidate, leader or learner"},
     {"step_down", STATE_LEADING, "reason, cause, successor_id?",

@@ -116,6 +116,28 @@ static void queue_push(struct hook *hook, struct queued_event *queued)
     queued->references++;
 }
 
+static bool queue_contains(struct hook *hook, const struct queued_event *queued)
+{
+    for (uint32_t i = 0; i < hook->queue_count; i++) {
+        if (*queue_at(hook, i) == queued) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void hook_queue_missed(struct hook *hook, struct queued_event *queued)
+{
+    if (!queue_contains(hook, queued)) {
+        queue_push(hook, queued);
+    }
+    if (hook->due) {
+        TAILQ_REMOVE(&hook->app->host->due_hooks, hook, due_link);
+        hook->due = false;
+    }
+    hook_wake(hook);
+}
+
 static void queue_clear(struct hook *hook)
 {
     while (hook->queue_count > 0) {
@@ -257,6 +279,7 @@ static void start_delivery(struct hook *hook, bool may_replay)
     if (hook->replay && may_replay) {
         replay(hook);
     }
+    election_on_activate(hook);
     if (hook->kind == HOOK_COMMIT) {
         feed_subscribe(hook->app->host, hook, hook->from_index);
     } else if (hook->kind == HOOK_LEAD) {
@@ -287,6 +310,7 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     /* Nothing below can raise. */
     init_hook(hook, app, spec);
     hook->kind = kind;
+    election_on_register(hook);
     struct hook *old = find_hook(app, hook->event, hook->name);
     if (old != NULL) {
         inherit_queue(hook, old);
@@ -521,6 +545,24 @@ static void retain_recent(struct script_host *host, struct queued_event *queued)
     host->recent_count++;
 }
 
+/* Retains a state event for replay(). */
+static void retain_state(struct script_host *host, struct queued_event *queued)
+{
+    enum event_state state = event_state_of(queued->event->name);
+    if (queued->event->subject[0] != 0) {
+        retain_node_state(host, queued);
+    } else if (state != STATE_NONE) {
+        retain_event(&host->state_events[state], queued);
+    }
+}
+
+static bool wants_event(const struct hook *hook, const struct script_event *event)
+{
+    return hook->kind == HOOK_EVENT && hook->state == HOOK_ON &&
+           strcmp(hook->event, event->name) == 0 &&
+           (!event->is_recovered || hook->election.catches_up);
+}
+
 void hooks_deliver(struct script_host *host, struct script_event *event_take)
 {
     struct queued_event *queued = NEW(struct queued_event);
@@ -534,17 +576,15 @@ void hooks_deliver(struct script_host *host, struct script_event *event_take)
     host->event_seq = event_take->seq;
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_EVENT && hook->state == HOOK_ON &&
-            strcmp(hook->event, event_take->name) == 0) {
+        if (wants_event(hook, event_take)) {
             queue_push(hook, queued);
             hook_wake(hook);
         }
     }
-    retain_recent(host, queued);
-    if (event_take->subject[0] != 0) {
-        retain_node_state(host, queued);
-    } else if (event_state_of(event_take->name) != STATE_NONE) {
-        retain_event(&host->state_events[event_state_of(event_take->name)], queued);
+    election_on_event(&host->election, queued);
+    if (!event_take->is_recovered) {
+        retain_recent(host, queued);
+        retain_state(host, queued);
     }
     queued_event_release(queued);
 }

@@ -73,10 +73,11 @@ struct hook {
     uint64_t call_start_us;
     struct deadline timeout;
 
-    struct feed_cursor cursor;   /* HOOK_COMMIT */
-    struct commit_filter filter; /* HOOK_COMMIT */
-    commit_fields fields;        /* HOOK_COMMIT */
-    struct lead lead;            /* HOOK_LEAD */
+    struct election_hook election; /* HOOK_EVENT */
+    struct feed_cursor cursor;     /* HOOK_COMMIT */
+    struct commit_filter filter;   /* HOOK_COMMIT */
+    commit_fields fields;          /* HOOK_COMMIT */
+    struct lead lead;              /* HOOK_LEAD */
 
     uint64_t calls;
     uint64_t errors;
@@ -117,6 +118,9 @@ void hook_dispatch(struct hook *hook);
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */
 void hook_release(struct hook *hook);
+/* Queues an event that occurred before the hook was registered, unless it is already queued. The
+ * call starts after those of the hooks that are already due. */
+void hook_queue_missed(struct hook *hook, struct queued_event *queued);
 /* Dequeues an event and transfers its reference to the caller. Returns NULL if the queue is
  * empty. */
 struct queued_event *hook_dequeue(struct hook *hook);

@@ -155,6 +155,7 @@ static void dispatch_event(struct hook *hook)
         return;
     }
     struct start start = {.hook = hook, .event = queued->event};
+    election_on_call(hook, queued->event);
     invoke_hook(hook, &start);
     queued_event_release(queued);
     if (hook->once) {

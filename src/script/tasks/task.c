@@ -263,6 +263,8 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
+    task->is_startup =
+        spec->kind == TASK_MAIN || (spec->creator != NULL && spec->creator->is_startup);
     task->parent = spec->parent;
     task->unwind_us = spec->parent != NULL ? spec->parent->unwind_us : TASK_UNWIND_US;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
@@ -392,6 +394,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     struct script_host *host = task->app->host;
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
+    task->is_startup = task->kind == TASK_MAIN;
     task->waiting_since_us = host_now_us(host);
     task->wake = WAKE_NONE;
     if (until_us != UINT64_MAX) {

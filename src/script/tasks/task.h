@@ -71,9 +71,10 @@ struct task {
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct task *parent;
     struct task_list children;
-    bool is_scope;         /* owns timers created by descendants */
-    bool is_call;          /* serves a request; drained before the app stops */
-    bool is_daemon;        /* background service; canceled after regular tasks */
+    bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */
+    bool is_scope;   /* owns timers created by descendants */
+    bool is_call;    /* serves a request; drained before the app stops */
+    bool is_daemon;  /* background service; canceled after regular tasks */
     bool fails_with_child; /* canceled when a child fails */
     bool awaits_children;  /* in an uncancelable wait for its children */
     bool is_work;          /* the parent waits for this task */

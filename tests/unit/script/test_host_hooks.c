@@ -82,11 +82,15 @@ static void state_event_is_replayed(void **state)
     load_named(
         &f, "late",
         MK "mk.on('term_change', function(ev) log('now ' .. ev.old_term) end, {replay = true})\n"
-           "mk.on('term_change', function(ev) log('later ' .. ev.old_term) end)\n"
+           "mk.timer.after(0, function()\n"
+           "  mk.on('term_change', function(ev) log('later ' .. ev.old_term) end)\n"
+           "  log('registered')\n"
+           "end)\n"
            "log(tostring(select(2, pcall(mk.on, 'commit', print, {replay = true}))))");
     settle(&f);
     assert_logged(&f, "now 4");
     assert_not_logged(&f, "now 3");
+    assert_logged(&f, "registered");
     assert_not_logged(&f, "later");
     assert_logged(&f, "only state events can be replayed");
     fixture_close(&f);

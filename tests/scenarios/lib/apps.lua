@@ -1,0 +1,54 @@
+-- Runs a scenario once with a local app and once with a deployed app. A local app starts before the first
+-- election, and a deployed app only after its node has caught up, so hooks must be tested in both ways.
+local t = require "moonkeeper.test"
+
+local apps = {}
+
+local Local, Deployed = { kind = "local" }, { kind = "deployed" }
+
+local function scripts_of(script, config) return { { script = script, config = config } } end
+
+-- Creates a stopped cluster that will run the script.
+function Local.cluster(options, script, config)
+  options.scripts = scripts_of(script, config)
+  return t.cluster(options)
+end
+
+function Deployed.cluster(options) return t.cluster(options) end
+
+-- Replaces the app on all nodes.
+function Local.update(c, script, config)
+  for id = 1, c.n do
+    t.eq(t.ok(c:reload(id, { scripts = scripts_of(script, config) }))[1].outcome, "reloaded")
+  end
+end
+
+function Deployed.update(c, script, config)
+  t.ok(c:deploy(script:match "([%w_]+)%.lua$", script, { config = config, trial_ms = 0 }))
+end
+
+function Local.install() end
+
+Deployed.install = Deployed.update
+
+-- Like t.it, but calls fn(app, mode) in two tests. `app` has these members:
+--   kind                               "local" or "deployed"
+--   start(options, config, prepare?)   returns a running cluster; calls prepare(c) before starting it
+--   update(c, config)                  reloads or redeploys the script with a new configuration
+function apps.it(name, script, fn, test_options)
+  for _, way in ipairs { Local, Deployed } do
+    local app = { kind = way.kind }
+    function app.start(options, config, prepare)
+      local c = way.cluster(options, script, config)
+      if prepare then prepare(c) end
+      c:start()
+      c:wait_leader()
+      way.install(c, script, config)
+      return c
+    end
+    function app.update(c, config) way.update(c, script, config) end
+    t.it(("%s (%s app)"):format(name, way.kind), function(mode) fn(app, mode) end, test_options)
+  end
+end
+
+return apps
