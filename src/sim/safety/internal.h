@@ -33,6 +33,19 @@ struct commit_gap {
     raft_index from, to;
 };
 
+enum { ELECTION_EVENTS = 3 }; /* term_change, leader_elected and leader_ready */
+
+/* The latest occurrences of one election event in a process. */
+struct election_model {
+    raft_term term; /* 0 if the event has not occurred */
+    uint32_t count; /* occurrences in that term */
+    bool applies;   /* the event describes the present */
+    struct {
+        raft_term term;
+        uint32_t count;
+    } calls[SAFETY_APPS]; /* hook calls for the latest term that each app has seen */
+};
+
 /* The checker's model of one host. */
 struct host_model {
     const struct node *node; /* NULL: no process */
@@ -68,6 +81,7 @@ struct host_model {
     size_t cursors_count, cursors_capacity;
     struct commit_gap *gaps;
     size_t gaps_count, gaps_capacity;
+    struct election_model election[ELECTION_EVENTS];
 };
 
 struct committed {

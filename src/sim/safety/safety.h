@@ -107,6 +107,21 @@ raft_index safety_committed(const struct safety *s);
  * send ["set", {key =, value =}] with unique values. */
 raft_index safety_command_index(const struct safety *s, struct bytes value);
 
+/* The apps whose election hooks are checked. They must include the Lua code below, with the number
+ * of the app as a string literal. */
+enum safety_app { SAFETY_LOCAL_APP, SAFETY_DEPLOYED_APP, SAFETY_APPS };
+#define SAFETY_ELECTION_EVENT "safety.election"
+#define SAFETY_ELECTION_HOOKS(app)                                                    \
+    "local core = require 'moonkeeper.core'\n"                                        \
+    "for i, event in ipairs { 'term_change', 'leader_elected', 'leader_ready' } do\n" \
+    "  core.on(event, function(ev)\n"                                                 \
+    "    core.emit('" SAFETY_ELECTION_EVENT "', { app = " app                         \
+    ", event = i - 1, term = ev.term })\n"                                            \
+    "  end)\n"                                                                        \
+    "end\n"
+/* Returns true if the app's hooks on the host have received the election events that apply now. */
+bool safety_knows_election(const struct safety *s, uint32_t host, enum safety_app app);
+
 struct safety_stats {
     uint64_t steps;
     uint64_t elections;

@@ -8,7 +8,8 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-#define APP "deployed"
+#define APP   "deployed"
+#define HOOKS SAFETY_ELECTION_HOOKS("1")
 enum { MS = 1000 };
 
 /* The sources use only moonkeeper.core, because loading the full API would dominate their run
@@ -17,14 +18,12 @@ static const struct variant {
     const char *origin;
     const char *source;
 } variants[] = {
-    {"good", "return"},
-    {"good", "require('moonkeeper.core').sleep(20)"},
-    {"good", "local core = require 'moonkeeper.core'\n"
-             "core.while_leader('deployed', function() core.sleep(1e6) end)"},
-    {"broken", "error 'in the main chunk'"},
-    {"broken", "local core = require 'moonkeeper.core'\n"
-               "core.on_reload(error)\n"
-               "core.spawn_work(error, 'in a task')"},
+    {"good", HOOKS},
+    {"good", "require('moonkeeper.core').sleep(20)\n" HOOKS},
+    {"good", HOOKS "core.while_leader('deployed', function() core.sleep(1e6) end)"},
+    {"broken", HOOKS "error 'in the main chunk'"},
+    {"broken", HOOKS "core.on_reload(error)\n"
+                     "core.spawn_work(error, 'in a task')"},
 };
 
 static bool has_text(struct bytes map, const char *key, const char *expected)
@@ -182,10 +181,18 @@ static void on_history(void *ctx, const struct node_reply *reply)
     d->converged = true;
     for (uint32_t i = 0; i < cluster_nodes(d->cluster); i++) {
         struct node *n = sim_process_node(cluster_host(d->cluster, i));
-        if (n != NULL && cluster_is_member(d->cluster, i) && !runs_version(n, hash)) {
+        if (n == NULL || !cluster_is_member(d->cluster, i)) {
+            continue;
+        }
+        if (!runs_version(n, hash)) {
             d->converged = false;
             snprintf(d->obstacle, sizeof d->obstacle,
                      "n%" PRIu32 " does not run the current version", i + 1);
+        } else if (hash[0] != 0 &&
+                   !safety_knows_election(cluster_safety(d->cluster), i, SAFETY_DEPLOYED_APP)) {
+            d->converged = false;
+            snprintf(d->obstacle, sizeof d->obstacle,
+                     "the hooks on n%" PRIu32 " have missed the current election", i + 1);
         }
     }
 }

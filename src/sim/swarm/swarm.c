@@ -154,6 +154,29 @@ static void check_deployments(struct cluster *c, struct swarm_deployments *deplo
     knobs[SWARM_VERSIONS_FAILED] = deployments->failed;
 }
 
+static bool have_local_hooks_seen_election(struct cluster *c)
+{
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        if (sim_process_node(cluster_host(c, i)) != NULL && cluster_is_member(c, i) &&
+            !safety_knows_election(cluster_safety(c), i, SAFETY_LOCAL_APP)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static void check_local_hooks(struct cluster *c)
+{
+    enum { TIMEOUT_US = 120000 * MS };
+    uint64_t until_us = world_now_us(cluster_world(c)) + TIMEOUT_US;
+    while (safety_violation(cluster_safety(c)) == NULL && !have_local_hooks_seen_election(c)) {
+        if (advance_recovery(c) && world_now_us(cluster_world(c)) >= until_us) {
+            safety_fail(cluster_safety(c), 0, "hooks receive the current election",
+                        "a hook of the local app was not called");
+        }
+    }
+}
+
 static void check_event_history(struct cluster *c, struct swarm_event_history *history)
 {
     enum { TIMEOUT_US = 120000 * MS, STEPS_PER_POLL = 25 };
@@ -329,6 +352,9 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
         run_recovery(c, &d, result);
         swarm_subscription_finish(&subscription, result->knobs);
         check_deployments(c, &deployments, result->knobs);
+        if (d.cluster.scripts_count > 0) {
+            check_local_hooks(c);
+        }
         check_event_history(c, &history);
     }
     swarm_finish(options, c, &d.cluster, faults.count, result, out);
