@@ -1,11 +1,11 @@
 #include "auth/share.h"
 
 #include <stdlib.h>
-#include <uthash.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/hash_table.h"
 
 enum { RESERVE_DIVISOR = 8 };
 

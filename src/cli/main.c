@@ -5,9 +5,11 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/hash.h"
 #include "base/nearest.h"
 #include "base/shell_word.h"
 #include "cli/cli.h"
+#include "os/system_entropy.h"
 
 const struct cli_subcommand cli_subcommands[] = {
     {"start", "start [-c FILE]", "run a node", cmd_start},
@@ -98,9 +100,17 @@ static void open_missing_descriptors(void)
     }
 }
 
+static void seed_hash_tables(void)
+{
+    uint8_t secret[HASH_SECRET_BYTES];
+    entropy_fill(system_entropy(), secret, sizeof secret);
+    hash_set_secret(secret);
+}
+
 int main(int argc, char **argv)
 {
     open_missing_descriptors();
+    seed_hash_tables();
     static struct buffer program; /* lives until process exit */
     shell_word_add(&program, argv[0]);
     struct cli cli = {

@@ -2,10 +2,10 @@
 
 #include <stdlib.h>
 #include <string.h>
-#include <uthash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/hash_table.h"
 #include "checker/linearizability.h"
 #include "wire/reader.h"
 

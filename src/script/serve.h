@@ -2,8 +2,7 @@
 #ifndef MK_SCRIPT_SERVE_H
 #define MK_SCRIPT_SERVE_H
 
-#include <uthash.h>
-
+#include "base/hash_table.h"
 #include "script/host.h"
 #include "script/route.h"
 

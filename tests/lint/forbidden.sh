@@ -37,6 +37,9 @@ report "bounded functions only" "$(
     calls 'strcpy|strcat|sprintf|vsprintf|gets|strtok|atoi' 'none'
 )"
 report "use ASSERT from base/assert.h, which is always enabled" "$(calls 'assert' 'none')"
+report "include base/hash_table.h, which uses a keyed hash function" "$(
+    git grep -n '<uthash.h>' -- src ':!src/base/hash_table.h' || true
+)"
 
 # The patterns are written so that this file does not match itself.
 report "host-specific paths" "$(

@@ -4,7 +4,6 @@
 #include <stdlib.h>
 #include <sys/queue.h>
 #include <sys/socket.h>
-#include <uthash.h>
 
 #include <event2/buffer.h>
 #include <event2/event.h>
@@ -12,6 +11,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/hash_table.h"
 #include "base/log_limit.h"
 #include "net/address.h"
 #include "net/http/grpc_socket.h"

@@ -1,10 +1,10 @@
 /* Table of pending commands, indexed by session sequence number or idempotency key. */
 #include <stdlib.h>
 #include <string.h>
-#include <uthash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/hash_table.h"
 #include "node/node_internal.h"
 
 struct keyed_pending {

@@ -3,12 +3,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include <xxhash.h>
-
-/* Most lookups fail, so use a fast hash function and a Bloom filter of 2^16 bits. */
-#define HASH_BLOOM                     16
-#define HASH_FUNCTION(key, size, hash) ((hash) = (unsigned)XXH3_64bits(key, size))
-#include <uthash.h>
+/* Most lookups fail, so use a Bloom filter of 2^16 bits. */
+#define HASH_BLOOM 16
+#include "base/hash_table.h"
 
 #include "base/alloc.h"
 #include "base/assert.h"
