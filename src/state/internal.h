@@ -12,9 +12,6 @@ struct undo {
     struct record *current; /* NULL for a delete. */
 };
 
-enum { STATE_WATCH_BUCKETS = 1024 };
-LIST_HEAD(watch_bucket, state_read_key);
-
 /* Progress of state_defragment(). */
 struct defragment {
     bool is_running;
@@ -30,9 +27,7 @@ struct state {
     struct defragment defragment;
 
     struct state_read_set *read_set; /* Read set being recorded, or NULL. */
-    /* Each watched read set is on one of these lists. */
-    struct read_set_list waiting, waiting_for_any, woken;
-    struct watch_bucket watched[STATE_WATCH_BUCKETS]; /* Hash table of the keys in `waiting`. */
+    struct waiters waiters;          /* Keys of the watched read sets. */
 
     struct state_listener listener;
 
@@ -50,9 +45,5 @@ struct state {
 
 void read_set_add(struct state_read_set *read_set, struct bytes key);
 void read_set_add_all(struct state_read_set *read_set);
-/* Wakes the readers that watch key. */
-void read_sets_wake(struct state *s, struct bytes key);
-void read_sets_wake_all(struct state *s);
-void read_sets_init(struct state *s);
 
 #endif

@@ -43,7 +43,7 @@ enum err state_restore_end(struct state *s, const struct state_hash *expected)
     s->incoming = (struct tree){0};
     s->restoring = false;
     s->writes++;
-    read_sets_wake_all(s);
+    waiters_wake_all(&s->waiters, 0);
     return ERR_OK;
 }
 

@@ -17,7 +17,7 @@ struct state *state_new(void)
 {
     struct state *s = NEW(struct state);
     lifetime_init(&s->lifetime);
-    read_sets_init(s);
+    waiters_init(&s->waiters);
     return s;
 }
 
@@ -112,7 +112,7 @@ static void finish_write(struct state *s, struct bytes key, struct record *old,
                          struct record *current)
 {
     s->writes++;
-    read_sets_wake(s, key);
+    waiters_wake(&s->waiters, key, 0);
     if (s->in_transaction) {
         if (s->undo_count == s->undo_capacity) {
             s->undo_capacity = s->undo_capacity > 0 ? 2 * s->undo_capacity : 16;

@@ -16,10 +16,10 @@
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
-#include <sys/queue.h>
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "base/waiters.h"
 
 #define STATE_KEY_BYTES_MAX   4096
 #define STATE_VALUE_BYTES_MAX (8 * 1024 * 1024)
@@ -54,15 +54,11 @@ size_t state_delete_prefix(struct state *s, struct bytes prefix, size_t count_ma
 enum { STATE_READ_SET_MAX = 8 };
 struct state_read_key {
     uint64_t hash;
-    LIST_ENTRY(state_read_key) link;
-    struct state_read_set *read_set;
+    struct key_waiter waiter;
 };
-TAILQ_HEAD(read_set_list, state_read_set);
 /* Keys accessed by a reader. The reader owns this struct and must zero it before use. */
 struct state_read_set {
     void *reader;
-    struct read_set_list *list; /* Current list, or NULL if not watched. */
-    TAILQ_ENTRY(state_read_set) link;
     uint32_t count; /* Above STATE_READ_SET_MAX, any write matches. */
     struct state_read_key keys[STATE_READ_SET_MAX];
 };

@@ -512,6 +512,9 @@ static void unrelated_write_does_not_invalidate_read(void **context)
     set(s, "awaited/7", "1");
     assert_ptr_equal(state_next_woken(s), &seen[7]);
     assert_null(state_next_woken(s));
+    for (int i = 0; i < READERS; i++) {
+        state_unwatch(s, &seen[i]);
+    }
     state_free(s);
     free(seen);
 }
