@@ -118,11 +118,13 @@ static void on_change(void *ctx, struct bytes key, struct bytes before, struct b
     if (key.size == n->history.prefix.size) {
         return; /* Ignore creation of the table that holds the records. */
     }
-    record_change(&n->history,
-                  &(struct kv_change){.index = n->apply.last_applied + 1, /* being applied */
-                                      .key = key,
-                                      .before = before,
-                                      .after = after});
+    struct kv_history *h = &n->history;
+    const raft_index index = n->apply.last_applied + 1; /* being applied */
+    record_change(
+        h, &(struct kv_change){.index = index, .key = key, .before = before, .after = after});
+    if (waiters_are_waiting(&h->polls)) {
+        waiters_wake(&h->polls, machine_kv_key(key, h->prefix.size, &h->scratch), index);
+    }
 }
 
 /* ---- Iteration ------------------------------------------------------------------------------- */
@@ -215,6 +217,7 @@ void kv_history_open(struct node *n)
 {
     struct kv_history *h = &n->history;
     TAILQ_INIT(&h->blocks);
+    waiters_init(&h->polls);
     h->bytes_max = n->options.history_bytes_max;
     h->pinned = KV_HISTORY_UNPINNED;
     machine_kv_prefix(&h->prefix);
@@ -235,6 +238,7 @@ void kv_history_reset(struct node *n)
 {
     drop_all(&n->history);
     init_from_snapshot(n);
+    waiters_wake_all(&n->history.polls, 0);
 }
 
 void kv_history_close(struct node *n)

@@ -10,6 +10,7 @@
 #include <sys/queue.h>
 
 #include "base/bytes.h"
+#include "base/waiters.h"
 #include "raft/raft.h"
 
 struct node;
@@ -28,6 +29,9 @@ struct kv_history {
     struct buffer prefix;    /* State key prefix of kv records. */
     struct buffer scratch;
     struct buffer last; /* Changes from the snapshot being loaded. */
+    /* Long polls by prefix. The tag of a woken poll is the index of the first change that it may
+     * have missed, or 0 if that is unknown. */
+    struct waiters polls;
 };
 
 #define KV_HISTORY_UNPINNED UINT64_MAX

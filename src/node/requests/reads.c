@@ -3,13 +3,15 @@
  * serve reads.
  *
  * Reads that arrive in the same round form a batch that moves through the queues of struct reads
- * (reads.h). Ready reads are served round-robin by user, so a backlog delays only its owner. A
- * blocking query whose result is unchanged runs again only when a key that it read is written. */
+ * (reads.h). A blocking query whose result is unchanged runs again only when a key that it read is
+ * written, and a long poll for changes runs again only when a key under its prefix is written. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
+#include "node/requests/read_queues.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -20,28 +22,14 @@ enum {
     HELD_US = 1000000,
     SLICE_US = 1000,
     PAUSE_US_MAX = 100000,
+    /* A lane that has spent WASTED_US_MAX on reads that blocked again pauses for a multiple of that
+     * time. */
+    WASTED_US_MAX = 100,
+    WASTED_PAUSE_FACTOR = 20,
     QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
     /* Shared by all users. Limits the cost of sorting the indexed queue. */
     FUTURE_READS_MAX = 1024,
 };
-
-struct read_batch {
-    TAILQ_ENTRY(read_batch) link;
-    struct read_queue *queue; /* Current queue. */
-    enum read_level level;
-    bool index_only;  /* The reads return the index without waiting for it to be applied. */
-    uint64_t token;   /* Identifies the read index request. */
-    raft_index index; /* Minimum index that the reads must observe. */
-    TAILQ_HEAD(, pending_read) reads;
-};
-
-struct read_lane {
-    TAILQ_ENTRY(read_lane) link;
-    share_id user;
-    struct read_queue ready;
-};
-
-/* ---- batches -------------------------------------------------------------------------------- */
 
 void reads_init(struct node *n)
 {
@@ -54,65 +42,11 @@ void reads_init(struct node *n)
     TAILQ_INIT(&r->held);
     TAILQ_INIT(&r->unchanged);
     TAILQ_INIT(&r->lanes);
+    TAILQ_INIT(&r->paused_lanes);
     TAILQ_INIT(&r->all);
     r->bytes_pool.capacity = QUERY_BYTES_MAX;
     r->future_pool.capacity = FUTURE_READS_MAX;
     wheel_init(&r->deadlines, node_now(n));
-}
-
-static struct read_batch *batch_new(struct read_queue *queue, enum read_level level,
-                                    bool index_only)
-{
-    struct read_batch *b = NEW(struct read_batch);
-    TAILQ_INIT(&b->reads);
-    b->level = level;
-    b->index_only = index_only;
-    b->queue = queue;
-    TAILQ_INSERT_TAIL(queue, b, link);
-    return b;
-}
-
-static void batch_move(struct read_batch *b, struct read_queue *to)
-{
-    TAILQ_REMOVE(b->queue, b, link);
-    TAILQ_INSERT_TAIL(to, b, link);
-    b->queue = to;
-}
-
-/* Moves a batch to a queue sorted by index, searching from the tail. */
-static void batch_move_in_order(struct read_batch *b, struct read_queue *to)
-{
-    struct read_batch *before = TAILQ_LAST(to, read_queue);
-    while (before != NULL && before->index > b->index) {
-        before = TAILQ_PREV(before, read_queue, link);
-    }
-    TAILQ_REMOVE(b->queue, b, link);
-    if (before != NULL) {
-        TAILQ_INSERT_AFTER(to, before, b, link);
-    } else {
-        TAILQ_INSERT_HEAD(to, b, link);
-    }
-    b->queue = to;
-}
-
-/* Removes a read from its batch and frees the batch if it becomes empty. */
-static void batch_remove(struct pending_read *x)
-{
-    struct read_batch *b = x->batch;
-    TAILQ_REMOVE(&b->reads, x, link);
-    x->batch = NULL;
-    if (TAILQ_EMPTY(&b->reads)) {
-        TAILQ_REMOVE(b->queue, b, link);
-        free(b);
-    }
-}
-
-/* Moves a read to a different batch. */
-static void batch_transfer(struct pending_read *x, struct read_batch *b)
-{
-    batch_remove(x);
-    TAILQ_INSERT_TAIL(&b->reads, x, link);
-    x->batch = b;
 }
 
 static struct read_batch *find_requested_batch(struct reads *r, uint64_t token)
@@ -130,7 +64,7 @@ static struct read_batch *find_requested_batch(struct reads *r, uint64_t token)
 
 static void complete_read(struct node *n, struct pending_read *x, const struct node_reply *reply)
 {
-    batch_remove(x);
+    read_batch_remove(x);
     wheel_clear(&n->reads.deadlines, &x->deadline);
     if (reply->err != ERR_OK && x->range.cursor != 0) {
         kv_ranges_close(n, x->range.cursor, x->user);
@@ -142,6 +76,7 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
     n->reads.query_bytes -= x->query.size;
     node_reply(n, x->caller.reply, x->caller.ctx, reply);
     slice_close(&x->query);
+    waiters_remove(&n->history.polls, &x->poll);
     if (x->read_set != NULL) {
         state_unwatch(n->state, x->read_set);
         free(x->read_set);
@@ -162,11 +97,7 @@ void reads_fail_all(struct node *n)
         complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     }
     ASSERT(r->count == 0);
-    struct read_lane *lane;
-    while ((lane = TAILQ_FIRST(&r->lanes)) != NULL) {
-        TAILQ_REMOVE(&r->lanes, lane, link);
-        free(lane);
-    }
+    read_lanes_close(r);
 }
 
 static struct read_queue *queue_for(struct node *n, const struct read_request *q)
@@ -174,23 +105,22 @@ static struct read_queue *queue_for(struct node *n, const struct read_request *q
     if (q->level != READ_LOCAL) {
         return &n->reads.fresh;
     }
-    return q->index != 0 || n->catch_up.done ? &n->reads.ready : &n->reads.starting;
+    return n->catch_up.done ? &n->reads.ready : &n->reads.starting;
 }
 
 static struct read_batch *batch_for(struct node *n, const struct read_request *q)
 {
-    struct reads *r = &n->reads;
+    if (q->level == READ_LOCAL && q->index != 0) {
+        return read_batch_at_index(&n->reads.indexed, q->index);
+    }
     bool index_only = q->kind == READ_INDEX;
     struct read_queue *queue = queue_for(n, q);
     struct read_batch *b = TAILQ_LAST(queue, read_queue);
     if (b != NULL && b->level == q->level && b->index_only == index_only && b->index == q->index) {
         return b;
     }
-    b = batch_new(queue, q->level, index_only);
+    b = read_batch_new(queue, q->level, index_only);
     b->index = q->index;
-    if (q->level == READ_LOCAL && q->index != 0) {
-        batch_move_in_order(b, &r->indexed);
-    }
     return b;
 }
 
@@ -268,8 +198,8 @@ void reads_add(struct node *n, const struct read_request *q)
     x->version = q->version;
     x->range = q->range;
     x->min_index = q->index;
-    x->batch = batch_for(n, q);
-    TAILQ_INSERT_TAIL(&x->batch->reads, x, link);
+    x->poll.reader = x;
+    read_batch_add(batch_for(n, q), x);
     bool starting = x->batch->queue == &r->starting; /* Leave time to try another node. */
     wheel_set(&r->deadlines, &x->deadline, now_us + q->timeout_us / (starting ? 2 : 1));
     r->query_bytes += x->query.size;
@@ -291,7 +221,7 @@ static uint64_t start_request(struct reads *r, enum read_level level)
         if (b->level == level) {
             token = token != 0 ? token : ++r->next_token;
             b->token = token;
-            batch_move(b, &r->requested);
+            read_batch_move(b, &r->requested);
         }
     }
     return token;
@@ -317,9 +247,9 @@ static void on_read_index(struct node *n, uint64_t token, raft_index index)
     while ((b = find_requested_batch(r, token)) != NULL) {
         b->index = b->index < index ? index : b->index;
         if (b->index_only) {
-            batch_move(b, &r->ready);
+            read_batch_move(b, &r->ready);
         } else {
-            batch_move_in_order(b, &r->indexed);
+            read_batch_move_in_order(b, &r->indexed);
         }
         node_request_round(n);
     }
@@ -330,7 +260,7 @@ static void on_read_index_failed(struct node *n, uint64_t token)
 {
     struct read_batch *b;
     while ((b = find_requested_batch(&n->reads, token)) != NULL) {
-        batch_move(b, &n->reads.fresh);
+        read_batch_move(b, &n->reads.fresh);
     }
 }
 
@@ -407,28 +337,75 @@ void reads_leader_changed(struct node *n)
     struct reads *r = &n->reads;
     struct read_batch *b;
     while ((b = TAILQ_FIRST(&r->requested)) != NULL) {
-        batch_move(b, &r->fresh);
+        read_batch_move(b, &r->fresh);
     }
     r->request_token = 0; /* Do not wait for the previous leader's reply. */
     node_request_round(n);
 }
 
-/* ---- Blocking queries ------------------------------------------------------------------------ */
+/* ---- Blocked reads --------------------------------------------------------------------------- */
 
-static void move_read(struct pending_read *x, struct read_queue *to)
+/* Ends the wait of a long poll, and advances its start index past the entries that did not concern
+ * it. The history may have evicted those entries, which would otherwise appear as a gap. */
+static void unblock_poll(struct node *n, struct pending_read *x)
 {
-    struct read_batch *b = TAILQ_LAST(to, read_queue);
-    if (b == NULL || b->index_only || b->index != 0) {
-        b = batch_new(to, READ_LOCAL, false);
+    if (x->poll.group == NULL) {
+        return;
     }
-    batch_transfer(x, b);
+    raft_index from;
+    if (!waiter_is_woken(&x->poll, &from)) {
+        from = n->apply.last_applied + 1;
+    }
+    x->version = from > x->version ? from : x->version;
+    waiters_remove(&n->history.polls, &x->poll);
 }
 
-static void wake_blocked_queries(struct node *n)
+static struct pending_read *take_woken_query(struct node *n)
 {
-    struct state_read_set *seen;
-    while ((seen = state_next_woken(n->state)) != NULL) {
-        move_read(seen->reader, &n->reads.ready);
+    const struct state_read_set *seen = state_next_woken(n->state);
+    return seen != NULL ? seen->reader : NULL;
+}
+
+static struct pending_read *take_woken_poll(struct node *n)
+{
+    const struct key_waiter *poll = waiters_first_woken(&n->history.polls);
+    if (poll == NULL) {
+        return NULL;
+    }
+    unblock_poll(n, poll->reader);
+    return poll->reader;
+}
+
+/* For one time slice, moves woken reads to their lanes. Returns true if more may remain. */
+static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struct node *n))
+{
+    uint64_t end_us = 0;
+    struct pending_read *x;
+    while ((x = take(n)) != NULL) {
+        read_lanes_add(&n->reads, x->user, READ_LANE_WOKEN, x);
+        uint64_t now_us = node_now(n);
+        end_us = end_us != 0 ? end_us : now_us + SLICE_US;
+        if (now_us > end_us) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool can_apply_entries(struct node *n)
+{
+    return n->stuck.at == 0 && !disk_full_locally(n);
+}
+
+static void block_poll(struct node *n, struct pending_read *x, struct bytes prefix)
+{
+    /* The prefixes of a script host can change at any time, so its poll checks every entry. On a
+     * node that cannot continue, waiting for an index makes reads_serve() report the reason. */
+    if (x->watched_only || !can_apply_entries(n)) {
+        read_batch_add(read_batch_at_index(&n->reads.indexed, x->version), x);
+    } else {
+        waiters_add_prefix(&n->history.polls, &x->poll, prefix);
+        read_queue_append(&n->reads.unchanged, x);
     }
 }
 
@@ -462,18 +439,6 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
     return err;
 }
 
-/* Suspends a read until index is applied. */
-static void wait_for_index(struct reads *r, struct pending_read *x, raft_index index)
-{
-    struct read_batch *b = TAILQ_LAST(&r->indexed, read_queue);
-    if (b == NULL || b->index != index || b->index_only) {
-        b = batch_new(&r->ready, READ_LOCAL, false);
-        b->index = index;
-        batch_move_in_order(b, &r->indexed);
-    }
-    batch_transfer(x, b);
-}
-
 /* Completes a read whose result is in n->apply.result. */
 static void complete_with_result(struct node *n, struct pending_read *x, enum err err,
                                  const struct errmsg *errmsg)
@@ -500,7 +465,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             bool reports_progress =
                 x->watched_only && kv_history_is_progress_due(&n->history, x->recorded_bytes);
             if (x->long_poll && !reports_progress && !shutdown_rejects_requests(n)) {
-                wait_for_index(&n->reads, x, x->version);
+                block_poll(n, x, q.prefix);
                 return;
             }
             kv_history_write_empty(x->version, &n->apply.result);
@@ -523,7 +488,7 @@ static void serve_query(struct node *n, struct pending_read *x)
     if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
         state_watch(n->state, x->read_set);
-        move_read(x, &n->reads.unchanged);
+        read_queue_append(&n->reads.unchanged, x);
         return;
     }
     complete_with_result(n, x, err, &errmsg);
@@ -540,7 +505,7 @@ static void serve_range(struct node *n, struct pending_read *x)
         err = kv_ranges_step(n, &query, x->user, &x->range, &n->apply.result, &errmsg);
     }
     if (err == ERR_OK && n->apply.result.size == 0) {
-        batch_transfer(x, batch_new(x->batch->queue, READ_LOCAL, false));
+        read_queue_append(x->batch->queue, x);
     } else {
         complete_with_result(n, x, err, &errmsg);
     }
@@ -567,24 +532,12 @@ static void (*const serve_by_kind[])(struct node *n, struct pending_read *x) = {
     [READ_RANGE] = serve_range, [READ_BARRIER] = serve_index,     [READ_INDEX] = serve_index,
 };
 
-/* Moves a read that is ready to be served to another queue. The read index is preserved, because a
- * barrier returns it as its result. */
-static void defer(struct pending_read *x, struct read_queue *to)
-{
-    struct read_batch *b = TAILQ_LAST(to, read_queue);
-    if (b == NULL || b->index != x->batch->index) {
-        b = batch_new(to, x->batch->level, x->batch->index_only);
-        b->index = x->batch->index;
-    }
-    batch_transfer(x, b);
-}
-
 void node_drained(struct node *n)
 {
     struct reads *r = &n->reads;
     struct read_batch *b;
     while ((b = TAILQ_FIRST(&r->held)) != NULL) {
-        batch_move(b, &r->ready);
+        read_batch_move(b, &r->ready);
     }
     node_request_round(n);
 }
@@ -621,24 +574,9 @@ static void serve_or_hold(struct node *n, struct pending_read *x)
     } else if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
         complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     } else {
-        defer(x, &n->reads.held);
+        read_queue_append(&n->reads.held, x);
         x->was_held = true;
     }
-}
-
-static struct read_lane *lane_for(struct reads *r, share_id user)
-{
-    struct read_lane *lane;
-    TAILQ_FOREACH (lane, &r->lanes, link) {
-        if (lane->user == user) {
-            return lane;
-        }
-    }
-    lane = NEW(struct read_lane);
-    lane->user = user;
-    TAILQ_INIT(&lane->ready);
-    TAILQ_INSERT_TAIL(&r->lanes, lane, link);
-    return lane;
 }
 
 /* For one time slice, serves the ready reads of exempt callers and sorts the rest into lanes. */
@@ -647,11 +585,11 @@ static void serve_ready(struct node *n)
     struct reads *r = &n->reads;
     uint64_t end_us = node_now(n) + SLICE_US;
     while (!TAILQ_EMPTY(&r->ready) && node_now(n) <= end_us) {
-        struct pending_read *x = TAILQ_FIRST(&TAILQ_FIRST(&r->ready)->reads);
+        struct pending_read *x = read_queue_first(&r->ready);
         if (x->user == SHARE_EXEMPT) {
             serve_or_hold(n, x);
         } else {
-            defer(x, &lane_for(r, x->user)->ready);
+            read_lanes_add(r, x->user, READ_LANE_NEW, x);
         }
     }
 }
@@ -661,6 +599,30 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
+/* Serves the first read of a lane.
+ *
+ * A query that reads a range is woken by every write, and so is a poll whose prefix is too long for
+ * the index. The pause limits such reads to a small share of the event loop's time, however many of
+ * them there are. An empty lane pauses too, or a few of them would delay every write. */
+static void serve_lane(struct node *n, struct read_lane *lane)
+{
+    struct reads *r = &n->reads;
+    const uint32_t count = r->count;
+    const uint64_t start_us = node_now(n);
+    serve_or_hold(n, read_queue_first(&lane->ready));
+    if (lane->kind != READ_LANE_WOKEN) {
+        return;
+    }
+    const uint64_t now_us = node_now(n);
+    if (r->count == count) { /* The read has not completed. */
+        lane->wasted_us += now_us - start_us;
+    }
+    if (lane->wasted_us >= WASTED_US_MAX || (lane->wasted_us > 0 && TAILQ_EMPTY(&lane->ready))) {
+        uint64_t pause_us = lane->wasted_us * WASTED_PAUSE_FACTOR;
+        read_lanes_pause(r, lane, now_us + min_u64(pause_us, PAUSE_US_MAX));
+    }
+}
+
 /* For one time slice, serves one read from each lane in turn. If a read greatly overruns the slice,
  * the lanes pause for the duration of the overrun. This leaves half of the event loop's time for
  * other work. */
@@ -668,15 +630,9 @@ static void serve_lanes(struct node *n)
 {
     struct reads *r = &n->reads;
     uint64_t end_us = node_now(n) + SLICE_US;
-    while (lanes_are_due(r) && node_now(n) <= end_us) {
-        struct read_lane *lane = TAILQ_FIRST(&r->lanes);
-        TAILQ_REMOVE(&r->lanes, lane, link);
-        if (TAILQ_EMPTY(&lane->ready)) {
-            free(lane);
-        } else {
-            TAILQ_INSERT_TAIL(&r->lanes, lane, link);
-            serve_or_hold(n, TAILQ_FIRST(&TAILQ_FIRST(&lane->ready)->reads));
-        }
+    struct read_lane *lane;
+    while (lanes_are_due(r) && node_now(n) <= end_us && (lane = read_lanes_next(r)) != NULL) {
+        serve_lane(n, lane);
     }
     uint64_t now_us = node_now(n);
     if (now_us > end_us + SLICE_US) {
@@ -746,12 +702,16 @@ bool reads_serve(struct node *n)
     struct reads *r = &n->reads;
     struct read_batch *b;
     while ((b = TAILQ_FIRST(&r->indexed)) != NULL && b->index <= n->apply.last_applied) {
-        batch_move(b, &r->ready);
+        read_batch_move(b, &r->ready);
     }
     while ((b = TAILQ_FIRST(&r->starting)) != NULL && n->catch_up.done) {
-        batch_move(b, &r->ready);
+        read_batch_move(b, &r->ready);
     }
-    wake_blocked_queries(n);
+    if (waiters_are_waiting(&n->history.polls) && !can_apply_entries(n)) {
+        waiters_wake_all(&n->history.polls, n->apply.last_applied + 1); /* See block_poll(). */
+    }
+    bool has_woken = queue_woken_reads(n, take_woken_query);
+    has_woken |= queue_woken_reads(n, take_woken_poll);
     if (!TAILQ_EMPTY(&r->indexed) && disk_full_locally(n)) {
         reject_no_space(n);
     }
@@ -760,14 +720,14 @@ bool reads_serve(struct node *n)
                       &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
     }
     if (!has_work(r)) {
-        return false;
+        return has_woken;
     }
     guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
     serve_ready(n);
     serve_lanes(n);
     review_slice(n);
     guardian_page_set_work(n, GUARDIAN_WORK_NONE);
-    return has_work(r);
+    return has_woken || has_work(r);
 }
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
@@ -777,31 +737,39 @@ static struct pending_read *read_from_timer(struct wheel_timer *deadline)
     return (struct pending_read *)((char *)deadline - offsetof(struct pending_read, deadline));
 }
 
+static void expire_read(struct node *n, struct pending_read *x, uint64_t now_us)
+{
+    struct reads *r = &n->reads;
+    if (x->was_held) {
+        /* A read delayed by backpressure does not time out. It remains pending until it is served
+         * or the connection closes. */
+        wheel_set(&r->deadlines, &x->deadline, now_us + HELD_US);
+    } else if (x->batch->queue == &r->starting) {
+        complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_MESSAGE});
+    } else if (x->kind == READ_CHANGES && x->version <= n->apply.last_applied + 1) {
+        struct buffer none = {0};
+        unblock_poll(n, x);
+        kv_history_write_empty(x->version, &none);
+        complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&none)});
+        buffer_close(&none);
+    } else {
+        enum err err = n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
+        complete_read(n, x, &(struct node_reply){.err = err});
+    }
+}
+
 void reads_tick(struct node *n, uint64_t now_us)
 {
     struct reads *r = &n->reads;
     struct wheel_timer *t;
     while ((t = wheel_pop_expired(&r->deadlines, now_us)) != NULL) {
-        struct pending_read *x = read_from_timer(t);
-        if (x->was_held) {
-            /* A read delayed by backpressure does not time out. It remains pending until it is
-             * served or the connection closes. */
-            wheel_set(&r->deadlines, t, now_us + HELD_US);
-            continue;
+        expire_read(n, read_from_timer(t), now_us);
+        if (node_now(n) > now_us + SLICE_US) {
+            break; /* reads_deadline() reports that the remaining reads are due. */
         }
-        if (x->batch->queue == &r->starting) {
-            complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_MESSAGE});
-            continue;
-        }
-        if (x->kind == READ_CHANGES && x->version <= n->apply.last_applied + 1) {
-            struct buffer none = {0};
-            kv_history_write_empty(x->version, &none);
-            complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&none)});
-            buffer_close(&none);
-            continue;
-        }
-        enum err err = n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
-        complete_read(n, x, &(struct node_reply){.err = err});
+    }
+    if (read_lanes_resume(r, now_us)) {
+        node_request_round(n);
     }
     if (r->lanes_resume_us != 0 && now_us >= r->lanes_resume_us) {
         r->lanes_resume_us = 0;
@@ -816,7 +784,7 @@ void reads_tick(struct node *n, uint64_t now_us)
 uint64_t reads_deadline(const struct node *n)
 {
     const struct reads *r = &n->reads;
-    uint64_t at = wheel_deadline(&r->deadlines);
+    uint64_t at = min_u64(wheel_deadline(&r->deadlines), read_lanes_deadline(r));
     if (r->lanes_resume_us != 0 && r->lanes_resume_us < at) {
         at = r->lanes_resume_us;
     }

@@ -24,6 +24,7 @@ enum read_kind {
 
 struct read_batch;
 TAILQ_HEAD(read_queue, read_batch);
+TAILQ_HEAD(read_lanes, read_lane);
 
 struct pending_read {
     TAILQ_ENTRY(pending_read) link; /* Link in the batch. */
@@ -32,6 +33,7 @@ struct pending_read {
     struct slice query; /* [machine, name, args, user, credential] */
     struct wheel_timer deadline;
     struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
+    struct key_waiter poll;          /* In kv_history.polls while a long poll is blocked. */
     /* Result version that the caller already has; for READ_CHANGES, the start index. */
     uint64_t version;
     bool long_poll;          /* READ_CHANGES: block until a change exists. */
@@ -55,7 +57,7 @@ struct reads {
     struct read_queue starting;  /* Local reads waiting for this process to catch up. */
     struct read_queue ready;     /* Ready to be served. */
     struct read_queue held;      /* Delayed by backpressure from the client. */
-    struct read_queue unchanged; /* Blocking queries waiting for a write. */
+    struct read_queue unchanged; /* Blocking queries and long polls waiting for a write. */
     struct wheel deadlines;
     uint32_t count;
     uint64_t query_bytes;
@@ -64,11 +66,10 @@ struct reads {
     uint64_t retry_us;             /* Next time to retry the fresh queue. */
     struct share_pool bytes_pool;  /* all reads, weighted by size */
     struct share_pool future_pool; /* reads that wait for an index beyond the next log entry */
-    /* Users with reads that are ready to run, in round-robin order. */
-    TAILQ_HEAD(, read_lane) lanes;
-    TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
-    uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
-    const char *stale_reason;       /* See reads_set_stale(). */
+    struct read_lanes lanes, paused_lanes; /* See read_queues.h. */
+    TAILQ_HEAD(, pending_read) all;        /* least recently reviewed first */
+    uint64_t lanes_resume_us;              /* All lanes wait until this time, unless it is 0. */
+    const char *stale_reason;              /* See reads_set_stale(). */
     uint32_t unreviewed; /* Number of reads at the front of `all` that need to be reviewed. */
 };
 

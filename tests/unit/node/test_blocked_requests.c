@@ -1,6 +1,8 @@
 /* Tests requests that are blocked by client backpressure or by a leader that cannot commit. */
 #include "rig.h"
 
+#include "wire/writer.h"
+
 struct caller {
     struct reply reply;
     bool takes;
@@ -168,6 +170,68 @@ static void forwarding_retries_back_off(void **ctx)
     rig_end(c);
 }
 
+/* A long poll that counts how often the node is about to run it. */
+struct poll {
+    struct reply reply; /* must be first */
+    int runs;
+};
+
+static bool count_run(void *ctx)
+{
+    ((struct poll *)ctx)->runs++;
+    return true;
+}
+
+static void start_poll(struct cluster *c, const char *prefix, int timeout_ms, struct poll *poll)
+{
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_text(&params, prefix);
+    write_u64(&params, node_last_applied(node_of(c, 0)) + 1);
+    write_i64(&params, timeout_ms);
+    *poll = (struct poll){0};
+    node_call_from(
+        node_of(c, 0), bytes_of_string("changes"), buffer_bytes(&params),
+        &(struct node_caller){.reply = rig_on_reply, .ctx = poll, .can_receive = count_run});
+    buffer_close(&params);
+}
+
+static void set_key(struct cluster *c, const char *key, int value_bytes)
+{
+    struct buffer params = {0};
+    buffer_add_format(&params, "[\"kv\",\"set\",{\"key\":\"%s\",\"value\":\"%*s\"}]", key,
+                      value_bytes, "");
+    assert_int_equal(rig_call(c, 0, "propose", buffer_text(&params)).err, ERR_OK);
+    buffer_close(&params);
+}
+
+static void unrelated_writes_neither_run_a_long_poll_nor_cause_a_gap(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(7);
+    o.nodes = 1;
+    o.history_bytes_max = 128 << 10;
+    struct cluster *c = rig_start_with(&o);
+    struct poll woken, idle;
+    start_poll(c, "a/", 60000, &woken);
+    start_poll(c, "b/", 10000, &idle);
+    for (int i = 0; i < 50; i++) {      /* The history retains only the last few writes. */
+        set_key(c, "other", 10000 + i); /* The simulator requires distinct commands. */
+    }
+    assert_int_equal(woken.runs, 1);
+    set_key(c, "a/k", 1);
+    rig_await(c, &woken.reply, SECOND);
+    assert_non_null(strstr(woken.reply.result, "\"key\":\"a/k\""));
+
+    const unsigned long long last = node_last_applied(node_of(c, 0));
+    char progress[64];
+    snprintf(progress, sizeof progress, "{\"changes\":[],\"next\":%llu}", last + 1);
+    rig_await(c, &idle.reply, 20 * SECOND);
+    assert_reply(idle.reply, progress);
+    assert_int_equal(idle.runs, 1);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -175,6 +239,7 @@ int main(void)
         cmocka_unit_test(deferred_read_does_not_time_out_on_resume),
         cmocka_unit_test(query_waits_for_minimum_index),
         cmocka_unit_test(long_poll_does_not_delay_shutdown),
+        cmocka_unit_test(unrelated_writes_neither_run_a_long_poll_nor_cause_a_gap),
         cmocka_unit_test(forwarding_retries_back_off),
     };
     return cmocka_run_group_tests_name("node/blocked_requests", tests, NULL, NULL);
