@@ -1,6 +1,6 @@
-/* Each stream fetches a bounded batch of changes with its user's current permissions, and fetches
- * again once the batch is sent, so a slow reader delays only itself. Idle streams share one long
- * poll, which wakes the streams whose prefix matches. */
+/* Each stream polls for a bounded batch of changes with its user's current permissions, and polls
+ * again once the batch is sent, so a slow reader delays only itself. A poll that times out reports
+ * the stream's progress. */
 #include "daemon/changes.h"
 
 #include <inttypes.h>
@@ -8,7 +8,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/queue.h>
-#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "daemon/http_internal.h"
@@ -18,62 +17,34 @@
 #include "wire/writer.h"
 
 enum {
-    WAIT_MS = 60000,
-    KEEPALIVE_US = 15000000, /* prevents proxy idle timeouts */
-    RETRY_US = 100000,
+    KEEPALIVE_MS = 15000,    /* prevents proxy idle timeouts */
     PREFIX_BYTES_MAX = 1024, /* maximum key length */
-    BUCKETS = 1024,
 };
 
 #define NO_START UINT64_MAX /* the client did not request a start index */
 
 struct stream {
-    LIST_ENTRY(stream) link, bucket_link;
+    LIST_ENTRY(stream) link;
     struct daemon_changes *owner; /* NULL once closed; the pending reply frees the stream */
     struct http_call *call;
     char *prefix;
-    size_t prefix_bytes;
     raft_index from; /* first index not yet sent */
     bool begun;
-    bool pending; /* a reply from the node or the converter is outstanding */
-    bool sending;
+    bool pending;      /* a reply from the node or the converter is outstanding */
     bool disconnected; /* client disconnected */
 };
 
 struct daemon_changes {
     struct node *node;
     struct daemon_access *access;
-    struct loop_timer *timer;
     LIST_HEAD(, stream) streams;
-    LIST_HEAD(, stream) buckets[BUCKETS];   /* streams hashed by prefix */
-    uint32_t lengths[PREFIX_BYTES_MAX + 1]; /* stream count per prefix length */
-    raft_index next;                        /* idle streams are up to date below this index */
-    bool pending;                           /* the shared long poll is in flight */
-    bool closed;                            /* the pending reply frees this object */
 };
-
-static void link_stream(struct daemon_changes *d, struct stream *s)
-{
-    uint64_t hash = XXH3_64bits(s->prefix, s->prefix_bytes);
-    LIST_INSERT_HEAD(&d->streams, s, link);
-    LIST_INSERT_HEAD(&d->buckets[hash % BUCKETS], s, bucket_link);
-    d->lengths[s->prefix_bytes]++;
-}
-
-static void unlink_stream(struct stream *s)
-{
-    LIST_REMOVE(s, link);
-    LIST_REMOVE(s, bucket_link);
-    s->owner->lengths[s->prefix_bytes]--;
-}
 
 static void free_stream(struct stream *s)
 {
     free(s->prefix);
     free(s);
 }
-
-/* ---- per-stream requests --------------------------------------------------------------------- */
 
 static void on_reply(void *ctx, const struct node_reply *reply);
 
@@ -85,14 +56,6 @@ static bool is_disconnected(void *ctx)
 static bool takes_reply(void *ctx)
 {
     return daemon_http_takes_reply(((struct stream *)ctx)->call);
-}
-
-static void write_params(const char *prefix, raft_index from, uint32_t wait_ms, struct buffer *out)
-{
-    write_array(out, 3);
-    write_text(out, prefix);
-    write_u64(out, from);
-    write_u64(out, wait_ms);
 }
 
 /* Calls a method with the current permissions of the stream's user. */
@@ -114,7 +77,10 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
 static void fetch_changes(struct stream *s)
 {
     struct buffer params = {0};
-    write_params(s->prefix, s->from, 0, &params);
+    write_array(&params, 3);
+    write_text(&params, s->prefix);
+    write_u64(&params, s->from);
+    write_u64(&params, s->begun ? KEEPALIVE_MS : 0); /* The response headers must not wait. */
     call_node(s, "changes", buffer_bytes(&params), on_reply);
     buffer_close(&params);
 }
@@ -122,7 +88,7 @@ static void fetch_changes(struct stream *s)
 /* Must not be called from an HTTP server callback. */
 static void end_stream(struct stream *s)
 {
-    unlink_stream(s);
+    LIST_REMOVE(s, link);
     http_stream_end(s->call);
     free_stream(s);
 }
@@ -133,7 +99,9 @@ static void on_disconnect(void *ctx, struct http_call *call)
     (void)call;
     struct stream *s = ctx;
     s->disconnected = true;
-    if (!s->pending) {
+    if (s->pending) {
+        node_review_reads(s->owner->node);
+    } else {
         fetch_changes(s);
     }
 }
@@ -141,8 +109,7 @@ static void on_disconnect(void *ctx, struct http_call *call)
 static void on_sent(void *ctx)
 {
     struct stream *s = ctx;
-    s->sending = false;
-    if (!s->pending && s->from < s->owner->next) {
+    if (!s->pending) {
         fetch_changes(s);
     }
 }
@@ -210,7 +177,6 @@ static void send_events(void *ctx, const struct node_reply *encoded)
     snprintf(position, sizeof position, "id: %" PRIu64 "\n\n", s->from - 1);
     struct bytes events = encoded->result.size > 0 ? encoded->result : bytes_of_string(position);
     s->pending = false;
-    s->sending = true;
     if (encoded->err != ERR_OK || !http_stream_write(s->call, events)) {
         end_stream(s);
     }
@@ -241,7 +207,7 @@ static void begin_stream(struct stream *s)
 
 static void reject_stream(struct stream *s, const struct node_reply *reply)
 {
-    unlink_stream(s);
+    LIST_REMOVE(s, link);
     daemon_http_reply(s->call, reply);
     free_stream(s);
 }
@@ -314,95 +280,6 @@ static void fetch_after_replay(struct stream *s)
     buffer_close(&params);
 }
 
-/* ---- shared long poll ------------------------------------------------------------------------ */
-
-static void on_poll_reply(void *ctx, const struct node_reply *reply);
-
-static void start_poll(struct daemon_changes *d)
-{
-    struct buffer params = {0};
-    if (d->pending || LIST_EMPTY(&d->streams)) {
-        return;
-    }
-    d->pending = true;
-    write_params("", d->next, WAIT_MS, &params);
-    node_call(d->node, bytes_of_string("changes"), buffer_bytes(&params), on_poll_reply, d);
-    buffer_close(&params);
-}
-
-static void wake(struct stream *s)
-{
-    if (!s->pending && !s->sending) {
-        s->from = s->from > s->owner->next ? s->from : s->owner->next;
-        fetch_changes(s);
-    }
-}
-
-static void wake_all(struct daemon_changes *d)
-{
-    struct stream *s;
-    LIST_FOREACH (s, &d->streams, link) {
-        wake(s);
-    }
-}
-
-/* Wakes the streams whose prefix matches the key. */
-static void wake_matching(struct daemon_changes *d, struct bytes key)
-{
-    for (size_t size = 0; size <= key.size && size <= PREFIX_BYTES_MAX; size++) {
-        struct stream *s;
-        if (d->lengths[size] == 0) {
-            continue;
-        }
-        LIST_FOREACH (s, &d->buckets[XXH3_64bits(key.data, size) % BUCKETS], bucket_link) {
-            if (s->prefix_bytes == size && memcmp(key.data, s->prefix, size) == 0) {
-                wake(s);
-            }
-        }
-    }
-}
-
-static void dispatch_changes(struct daemon_changes *d, struct bytes result)
-{
-    raft_index compacted = view_u64(result, "compacted");
-    struct bytes changes = view_get(result, "changes");
-    struct reader r = reader_of(changes);
-    uint32_t count = changes.size > 0 ? read_array(&r) : 0;
-    for (uint32_t i = 0; i < count; i++) {
-        struct reader key = reader_of(view_get(read_raw(&r), "key"));
-        wake_matching(d, read_str_or_bin(&key, SIZE_MAX));
-    }
-    if (compacted > 0) {
-        wake_all(d);
-    }
-    d->next = compacted > 0 ? compacted : view_u64(result, "next");
-}
-
-static void on_poll_reply(void *ctx, const struct node_reply *reply)
-{
-    struct daemon_changes *d = ctx;
-    d->pending = false;
-    if (d->closed) {
-        free(d);
-    } else if (reply->err != ERR_OK) { /* The node is shutting down, stale or overloaded. */
-        loop_timer_set(d->timer, RETRY_US);
-    } else {
-        dispatch_changes(d, reply->result);
-        start_poll(d);
-    }
-}
-
-/* Sends progress to idle streams and rechecks their permissions. */
-static void on_timer(void *ctx)
-{
-    struct daemon_changes *d = ctx;
-    wake_all(d);
-    start_poll(d);
-    if (!LIST_EMPTY(&d->streams)) {
-        loop_timer_set(d->timer, KEEPALIVE_US);
-    }
-}
-
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
@@ -423,31 +300,21 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
     bool awaits_replay = from == NO_START && !node_has_caught_up(d->node);
     from = from == NO_START ? now : from;
     struct stream *s = NEW(struct stream);
-    *s = (struct stream){.owner = d,
-                         .call = call,
-                         .prefix = alloc_string(prefix),
-                         .prefix_bytes = strlen(prefix),
-                         .from = from > 0 ? from : 1};
-    if (LIST_EMPTY(&d->streams)) {
-        loop_timer_set(d->timer, KEEPALIVE_US);
-        d->next = d->pending ? d->next : now;
-    }
-    link_stream(d, s);
+    *s = (struct stream){
+        .owner = d, .call = call, .prefix = alloc_string(prefix), .from = from > 0 ? from : 1};
+    LIST_INSERT_HEAD(&d->streams, s, link);
     if (awaits_replay) {
         fetch_after_replay(s);
     } else {
         fetch_changes(s);
     }
-    start_poll(d);
 }
 
-struct daemon_changes *daemon_changes_new(struct loop *loop, struct node *node,
-                                          struct daemon_access *access)
+struct daemon_changes *daemon_changes_new(struct node *node, struct daemon_access *access)
 {
     struct daemon_changes *d = NEW(struct daemon_changes);
     d->node = node;
     d->access = access;
-    d->timer = loop_timer_new(loop, on_timer, d);
     return d;
 }
 
@@ -469,9 +336,5 @@ void daemon_changes_close(struct daemon_changes *d)
             free_stream(s);
         }
     }
-    loop_timer_free(d->timer);
-    d->closed = true;
-    if (!d->pending) {
-        free(d);
-    }
+    free(d);
 }

@@ -11,12 +11,10 @@
 #include "daemon/access.h"
 #include "net/http/server.h"
 #include "node/node.h"
-#include "os/loop.h"
 
 struct daemon_changes;
 
-struct daemon_changes *daemon_changes_new(struct loop *loop, struct node *node,
-                                          struct daemon_access *access);
+struct daemon_changes *daemon_changes_new(struct node *node, struct daemon_access *access);
 /* Closes all streams and ignores later node replies. Accepts NULL. */
 void daemon_changes_close(struct daemon_changes *d);
 /* Starts a change stream. Takes ownership of the call. */

@@ -602,7 +602,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     }
     h->converter = converter_new(o->loop, o->node);
     h->events = daemon_events_new(o->loop, o->access);
-    h->changes = daemon_changes_new(o->loop, o->node, o->access);
+    h->changes = daemon_changes_new(o->node, o->access);
     *out = h;
     return ERR_OK;
 }
