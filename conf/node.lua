@@ -124,13 +124,14 @@ return {
   },
 
   -- The node saves a snapshot when the log has grown by `entries` or `bytes` (0 disables a
-  -- trigger), and on `moonkeeper snapshot save`. Compaction retains keep_entries entries so that a
-  -- follower can catch up after a short outage, plus up to hold_bytes that a follower or commit
-  -- hook is still reading.
+  -- trigger), and on `moonkeeper snapshot save`. Compaction retains keep_entries entries, as far as
+  -- they fit in keep_bytes, so that a follower can catch up after a short outage, plus up to
+  -- hold_bytes that a follower or commit hook is still reading.
   snapshot = {
     entries = 200000,
     bytes = 64 * 1024 * 1024,
     keep_entries = 10000,
+    keep_bytes = 64 * 1024 * 1024,
     hold_bytes = 64 * 1024 * 1024,
   },
 

@@ -67,6 +67,7 @@ struct config_snapshot {
     uint64_t bytes;
     uint64_t apply_ms;
     uint64_t keep_entries;
+    uint64_t keep_bytes;
     uint64_t hold_bytes;
 };
 

@@ -79,7 +79,8 @@ struct node_snapshot_options {
     uint64_t bytes;
     uint64_t apply_ms; /* Time spent applying entries. */
     /* Log retention after a snapshot. */
-    uint64_t keep_entries; /* Always retained for lagging followers. */
+    uint64_t keep_entries; /* Retained for lagging followers. */
+    uint64_t keep_bytes;   /* Limit on the total size of those entries. */
     uint64_t hold_bytes;   /* Also retained while a follower or commit hook needs them. */
 
     uint32_t chunk_bytes; /* Transfer chunk size. Default: 256 KiB. */

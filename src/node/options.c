@@ -46,6 +46,7 @@ struct node_options config_options(const struct config *c)
         .snapshot = {.entries = c->snapshot.entries,
                      .bytes = c->snapshot.bytes,
                      .keep_entries = c->snapshot.keep_entries,
+                     .keep_bytes = c->snapshot.keep_bytes,
                      .apply_ms = c->snapshot.apply_ms,
                      .hold_bytes = c->snapshot.hold_bytes},
     };

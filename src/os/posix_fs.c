@@ -10,6 +10,7 @@
 #include <string.h>
 #include <sys/file.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
@@ -387,6 +388,16 @@ static enum err fs_check_writable(void *ctx, const char *name, struct errmsg *er
     return err_from_errno(number);
 }
 
+static uint64_t fs_free_bytes(void *ctx)
+{
+    const struct posix_fs *fs = ctx;
+    struct statvfs s;
+    if (fstatvfs(fs->directory, &s) != 0 || s.f_blocks == 0) {
+        return UINT64_MAX;
+    }
+    return (uint64_t)(geteuid() == 0 ? s.f_bfree : s.f_bavail) * s.f_frsize;
+}
+
 static const char *fs_path(void *ctx)
 {
     const struct posix_fs *fs = ctx;
@@ -409,6 +420,7 @@ static const struct fs_vtable vtable = {
     .sync_dir = fs_sync_dir,
     .list = fs_list,
     .check_writable = fs_check_writable,
+    .free_bytes = fs_free_bytes,
     .path = fs_path,
 };
 

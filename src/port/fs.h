@@ -55,6 +55,8 @@ struct fs_vtable {
     /* Checks that a file or directory is writable. Unlike the other functions, this one resolves the
      * path of the data directory again, so it fails after a move or an unmount. Optional. */
     enum err (*check_writable)(void *ctx, const char *name, struct errmsg *errmsg);
+    /* Returns the space that is available to this process, or UINT64_MAX if it is unknown. */
+    uint64_t (*free_bytes)(void *ctx);
     /* Returns the data directory path, for use in messages. */
     const char *(*path)(void *ctx);
 };

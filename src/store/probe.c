@@ -18,6 +18,12 @@ static enum err check_paths(struct store *s, struct errmsg *errmsg)
     return err;
 }
 
+void store_detect_lost_directory(struct store *s, struct outcome *outcome)
+{
+    outcome->is_directory_lost =
+        outcome->err == ERR_NOT_FOUND && check_paths(s, &outcome->errmsg) == ERR_NOT_FOUND;
+}
+
 /* The content of the lock file is never read, so a failed sync loses nothing and is not fatal. */
 static enum err sync_lock_file(struct store *s, struct errmsg *errmsg)
 {
@@ -34,6 +40,8 @@ static enum err sync_lock_file(struct store *s, struct errmsg *errmsg)
 static void probe_run(struct executor_job *job)
 {
     struct probe_job *p = (struct probe_job *)job;
+    const struct fs_port *fs = p->store->options.fs;
+    p->free_bytes = fs->v->free_bytes(fs->ctx);
     p->outcome.err = check_paths(p->store, &p->outcome.errmsg);
     if (p->outcome.err == ERR_OK && p->syncs) {
         p->outcome.err = sync_lock_file(p->store, &p->outcome.errmsg);
@@ -45,6 +53,7 @@ static void probe_done(struct executor_job *job)
     struct probe_job *p = (struct probe_job *)job;
     p->store->status.probing = false;
     p->store->status.probes++;
+    p->store->free_bytes = p->free_bytes;
     /* The log is preallocated, so a lack of space matters only once a log write reports it. */
     bool failed = p->outcome.err != ERR_OK && !err_is_transient(p->outcome.err);
     p->error = failed ? p->outcome.errmsg : (struct errmsg){""};

@@ -224,11 +224,39 @@ static struct wal_spare *spare_to_zero(struct wal *w)
     return NULL;
 }
 
+static bool is_compaction_pending(const struct wal *w)
+{
+    return w->compaction.index > w->base.index;
+}
+
+static enum err record_compaction(struct wal *w, struct errmsg *errmsg)
+{
+    size_t done;
+    uint64_t bytes;
+    return wal_append(w, &(struct wal_write){.base = w->compaction}, 1, &done, &bytes, errmsg);
+}
+
+static enum err add_spare(struct wal *w, struct errmsg *errmsg)
+{
+    if (w->reserve_bytes > 0 &&
+        w->fs->v->free_bytes(w->fs->ctx) < w->segment_bytes + w->reserve_bytes) {
+        return err_format(errmsg, ERR_NO_SPACE,
+                          "no space left in %s for a log segment and the next snapshot",
+                          w->fs->v->path(w->fs->ctx));
+    }
+    enum err err = create_spare(w, w->spare_number, w->segment_bytes, errmsg);
+    if (err == ERR_OK) {
+        w->spares[w->spares_count++] = (struct wal_spare){.number = w->spare_number++};
+    }
+    return err;
+}
+
 enum wal_maintenance wal_maintenance_needed(struct wal *w)
 {
-    return oldest_is_obsolete(w) || w->spares_count == 0 ? WAL_MAINTENANCE_NOW
-           : spare_to_zero(w) != NULL                    ? WAL_MAINTENANCE_LATER
-                                                         : WAL_MAINTENANCE_NONE;
+    if (oldest_is_obsolete(w) || is_compaction_pending(w) || w->spares_count == 0) {
+        return WAL_MAINTENANCE_NOW;
+    }
+    return spare_to_zero(w) != NULL ? WAL_MAINTENANCE_LATER : WAL_MAINTENANCE_NONE;
 }
 
 enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
@@ -237,11 +265,10 @@ enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
     *more = false;
     if (oldest_is_obsolete(w)) {
         err = retire_oldest(w, errmsg);
+    } else if (is_compaction_pending(w)) {
+        err = record_compaction(w, errmsg);
     } else if (w->spares_count == 0) {
-        err = create_spare(w, w->spare_number, w->segment_bytes, errmsg);
-        if (err == ERR_OK) {
-            w->spares[w->spares_count++] = (struct wal_spare){.number = w->spare_number++};
-        }
+        err = add_spare(w, errmsg);
     } else if (spare_to_zero(w) != NULL) {
         struct wal_spare *spare = spare_to_zero(w);
         err = zero_next_chunk(w, spare, errmsg);

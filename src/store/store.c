@@ -10,6 +10,9 @@
 
 /* At this batch size, zero-filling spares costs more than it saves. */
 enum { BUSY_BYTES = 16 << 10 };
+/* Number of segments by which the log may grow while a snapshot is being saved on a disk that is
+ * low on space. */
+enum { LOW_SPACE_SEGMENTS = 8 };
 
 /* ---- lists of writes ------------------------------------------------------------------------ */
 
@@ -77,10 +80,20 @@ void store_fail(struct store *s, enum err err, const struct errmsg *errmsg)
     }
 }
 
-/* Logs a transient error. The operation is retried at the next poll. */
-static void log_transient_error(const struct store *s, const struct errmsg *errmsg)
+/* Handles the failure of a log operation. Unless it is fatal, the next poll retries it. */
+static void handle_error(struct store *s, const struct outcome *outcome)
 {
-    log_warn(s->options.log, "transient disk error; retrying", log_text("reason", errmsg->text));
+    if (outcome->is_directory_lost) {
+        /* Memory may hold the only copy of the state, so the process must keep running. */
+        s->probe.error = outcome->errmsg;
+    } else if (outcome->err == ERR_NO_SPACE) {
+        store_set_full(s, true, outcome->errmsg.text);
+    } else if (err_is_transient(outcome->err)) {
+        log_warn(s->options.log, "transient disk error; retrying",
+                 log_text("reason", outcome->errmsg.text));
+    } else {
+        store_fail(s, outcome->err, &outcome->errmsg);
+    }
 }
 
 void store_set_full(struct store *s, bool full, const char *reason)
@@ -116,9 +129,12 @@ void store_apply_summary(struct store *s, const struct wal_summary *wal)
 void store_start_maintenance(struct store *s)
 {
     bool wanted = s->maintenance_needed == WAL_MAINTENANCE_NOW ||
+                  s->compaction.index > s->maintenance.compaction.index ||
                   (s->maintenance_needed == WAL_MAINTENANCE_LATER && !s->batch.running && !s->busy);
     if (wanted && !s->maintenance.running && !s->status.failed) {
         s->maintenance.running = true;
+        s->maintenance.compaction = s->compaction;
+        s->maintenance.reserve_bytes = s->reserve_bytes;
         executor_submit(s->options.disk, &s->maintenance.job);
     }
 }
@@ -174,6 +190,7 @@ static void batch_run(struct executor_job *job)
         b->outcome.err = wal_append(w, b->list.writes + b->next, b->list.count - b->next, &b->done,
                                     &b->bytes, &b->outcome.errmsg);
     }
+    store_detect_lost_directory(b->store, &b->outcome);
     store_summarize(w, &b->outcome.wal);
 }
 
@@ -197,16 +214,8 @@ static void batch_done(struct executor_job *job)
     if (s->status.failed) {
         return;
     }
-    if (b->outcome.err == ERR_NO_SPACE) {
-        store_set_full(s, true, b->outcome.errmsg.text);
-        return; /* Retried at the next write or poll. */
-    }
-    if (err_is_transient(b->outcome.err)) {
-        log_transient_error(s, &b->outcome.errmsg);
-        return;
-    }
     if (b->outcome.err != ERR_OK) {
-        store_fail(s, b->outcome.err, &b->outcome.errmsg);
+        handle_error(s, &b->outcome);
         return;
     }
     s->status.batches++;
@@ -272,7 +281,23 @@ void store_cork(struct store *s, bool on)
 
 bool store_accepts_entries(const struct store *s)
 {
-    return !s->status.full;
+    return !s->status.full && store_probe_error(s) == NULL;
+}
+
+void store_reserve(struct store *s, uint64_t snapshot_bytes)
+{
+    s->reserve_bytes = snapshot_bytes;
+}
+
+bool store_is_space_low(const struct store *s)
+{
+    uint64_t wanted_bytes = 2 * s->reserve_bytes + LOW_SPACE_SEGMENTS * store_segment_bytes(s);
+    return s->status.full || s->free_bytes < wanted_bytes;
+}
+
+uint64_t store_segment_bytes(const struct store *s)
+{
+    return s->wal.segment_bytes; /* Constant, so the event loop may read it. */
 }
 
 void store_compact(struct store *s, struct store_pos upto)
@@ -282,7 +307,9 @@ void store_compact(struct store *s, struct store_pos upto)
     }
     ASSERT(upto.term > 0);
     s->compacted = upto.index;
-    queue_write(s, &(struct wal_write){.base = upto});
+    /* Bypass the write queue, which may be waiting for the space that this compaction frees. */
+    s->compaction = upto;
+    store_start_maintenance(s);
 }
 
 void store_install(struct store *s, struct store_install *install)
@@ -306,7 +333,11 @@ static void maintenance_run(struct executor_job *job)
     struct maintenance_job *u = (struct maintenance_job *)job;
     struct wal *w = &u->store->wal;
     bool more;
+    w->compaction = u->compaction;
+    w->reserve_bytes = u->reserve_bytes;
     u->outcome.err = wal_maintenance(w, &more, &u->outcome.errmsg);
+    u->free_bytes = w->fs->v->free_bytes(w->fs->ctx);
+    store_detect_lost_directory(u->store, &u->outcome);
     store_summarize(w, &u->outcome.wal);
 }
 
@@ -316,17 +347,16 @@ static void maintenance_done(struct executor_job *job)
     struct store *s = u->store;
     u->running = false;
     store_apply_summary(s, &u->outcome.wal);
-    if (u->outcome.err == ERR_NO_SPACE) {
-        store_set_full(s, true, u->outcome.errmsg.text);
-    } else if (err_is_transient(u->outcome.err)) {
-        log_transient_error(s, &u->outcome.errmsg);
-    } else if (u->outcome.err != ERR_OK) {
-        store_fail(s, u->outcome.err, &u->outcome.errmsg);
-    } else {
-        store_set_full(s, s->status.spares == 0, "");
-        start_batch(s); /* Retry a batch that ran out of space. */
-        store_start_maintenance(s);
+    s->free_bytes = u->free_bytes;
+    if (u->outcome.err != ERR_OK) {
+        handle_error(s, &u->outcome);
+        return;
     }
+    if (s->status.spares > 0) {
+        store_set_full(s, false, "");
+    }
+    start_batch(s); /* Retry a batch that ran out of space. */
+    store_start_maintenance(s);
 }
 
 /* ---- identity ------------------------------------------------------------------------------- */

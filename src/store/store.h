@@ -8,8 +8,8 @@
  * durable.
  *
  * After a write or sync fails, options.failed is called once and no more writes complete. A failed
- * sync is never retried, because the retry could succeed despite data loss. A full disk is not
- * fatal; see store_accepts_entries(). Neither is a lack of file descriptors or memory, which defers
+ * sync is never retried, because the retry could succeed despite data loss. A full disk or a
+ * missing data directory is not fatal; see store_accepts_entries(). Neither is a lack of file descriptors or memory, which defers
  * the write until store_poll().
  *
  * Call all functions from the event loop. Only store_open() invokes callbacks synchronously.
@@ -151,9 +151,19 @@ void store_write(struct store *s, const struct store_write *write);
 /* While corked, the store queues writes without starting a batch. */
 void store_cork(struct store *s, bool on);
 
-/* Returns false while the disk is full, in which case the caller must reject new entries. One
- * segment is reserved for queued writes and for the term and vote. */
+/* Returns false while the disk is full or store_probe_error() reports an error, in which case the
+ * caller must reject new entries. One segment is reserved for queued writes and for the term and
+ * vote. */
 bool store_accepts_entries(const struct store *s);
+
+/* Sets the expected size of the next snapshot. The disk counts as full before the log takes that
+ * space, because the log cannot be compacted without a snapshot. */
+void store_reserve(struct store *s, uint64_t snapshot_bytes);
+/* Returns true if the disk is full or nearly so, in which case the caller should compact as much of
+ * the log as it can. */
+bool store_is_space_low(const struct store *s);
+/* Returns the size of a segment, which is the unit in which compaction frees space. */
+uint64_t store_segment_bytes(const struct store *s);
 
 /* Retries deferred work and checks for free space. Call it about once per second. */
 void store_poll(struct store *s);
@@ -161,7 +171,8 @@ void store_poll(struct store *s);
 /* Starts checking that the data directory exists and is writable, unless a probe is running. If the
  * log has been idle since the previous probe, the probe also writes and syncs one byte. */
 void store_probe(struct store *s);
-/* Returns the error that the last completed probe found, or NULL. */
+/* Returns the error that the last completed probe found, or NULL. A write that finds the data
+ * directory missing also sets this error. */
 const char *store_probe_error(const struct store *s);
 
 /* Returns true if no operations are queued or running. */
@@ -201,7 +212,7 @@ void store_read_close(struct store_read *read);
 
 /* Discards the entries up to and including upto, which must be durable and covered by a durable
  * snapshot. Does nothing if upto is already compacted. Obsolete segments are recycled in the
- * background. */
+ * background. Works on a full disk, even if writes are waiting for space. */
 void store_compact(struct store *s, struct store_pos upto);
 
 /* ---- identity ------------------------------------------------------------------------------- */

@@ -45,6 +45,7 @@ struct wal_summary {
 struct outcome {
     enum err err;
     struct errmsg errmsg;
+    bool is_directory_lost; /* err is the result of store_detect_lost_directory(). */
     struct wal_summary wal;
 };
 
@@ -64,16 +65,20 @@ struct maintenance_job {
     struct executor_job job;
     struct store *store;
     bool running;
+    struct store_pos compaction; /* Inputs; see struct wal. */
+    uint64_t reserve_bytes;
+    uint64_t free_bytes; /* Result. */
     struct outcome outcome;
 };
 
 struct probe_job {
     struct executor_job job;
     struct store *store;
-    uint64_t batches; /* status.batches when the probe started. */
-    bool syncs;       /* The log has been idle since the previous probe. */
+    uint64_t batches;    /* status.batches when the probe started. */
+    bool syncs;          /* The log has been idle since the previous probe. */
+    uint64_t free_bytes; /* Result. */
     struct outcome outcome;
-    struct errmsg error; /* Event loop only: result of the last completed probe. */
+    struct errmsg error; /* Event loop only: see store_probe_error(). */
 };
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
@@ -161,8 +166,11 @@ struct store {
     struct probe_job probe;
     struct snapshots snapshots;
     uint64_t reads_running;
-    uint64_t last_seq;  /* Last queued write. */
-    uint64_t compacted; /* base.index, including queued compactions. */
+    uint64_t last_seq;           /* Last queued write. */
+    uint64_t compacted;          /* base.index, including queued compactions. */
+    struct store_pos compaction; /* Last position passed to store_compact(). */
+    uint64_t reserve_bytes;      /* See store_reserve(). */
+    uint64_t free_bytes;         /* Free disk space at the last probe or maintenance step. */
     enum wal_maintenance maintenance_needed;
     bool busy;              /* see BUSY_BYTES */
     bool corked;            /* See store_cork(). */
@@ -180,6 +188,12 @@ void store_set_full(struct store *s, bool full, const char *reason);
 void store_summarize(struct wal *w, struct wal_summary *out);
 void store_apply_summary(struct store *s, const struct wal_summary *wal);
 void store_start_maintenance(struct store *s);
+
+/* ---- probe.c -------------------------------------------------------------------------------- */
+
+/* Sets outcome->is_directory_lost if a job missed a file because the data directory is gone. Runs
+ * on the disk thread. */
+void store_detect_lost_directory(struct store *s, struct outcome *outcome);
 
 /* ---- files.c ----------------------------------------------------------------------- */
 

@@ -246,6 +246,19 @@ static enum err write_and_sync(struct wal *w, uint64_t offset, struct errmsg *er
                       w->fs->v->path(w->fs->ctx), name);
 }
 
+/* Adds a page to the active segment. */
+static enum err extend_segment(struct wal *w, struct errmsg *errmsg)
+{
+    struct wal_segment *s = wal_active(w);
+    enum err err = w->fs->v->allocate(w->file, s->size_bytes + SEGMENT_HEADER_BYTES);
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot extend the log in %s: %s",
+                          w->fs->v->path(w->fs->ctx), err_message(err));
+    }
+    s->size_bytes += SEGMENT_HEADER_BYTES;
+    return ERR_OK;
+}
+
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
                     size_t *done, uint64_t *bytes, struct errmsg *errmsg)
 {
@@ -256,7 +269,9 @@ enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes
     size_t count = plan_batch(w, writes, writes_count, free_bytes, bytes, &rotate);
     *done = 0;
     if (rotate) {
-        enum err err = wal_rotate(w, *bytes, errmsg);
+        /* Compaction is what frees a full disk, so it cannot wait for a whole segment. */
+        bool extends = writes[0].base.index > 0 && w->spares_count == 0;
+        enum err err = extends ? extend_segment(w, errmsg) : wal_rotate(w, *bytes, errmsg);
         if (err != ERR_OK) {
             return err;
         }

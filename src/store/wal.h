@@ -69,6 +69,10 @@ struct wal {
     size_t spares_count;
     uint64_t spare_number; /* Next spare number. */
 
+    /* Inputs of wal_maintenance(). */
+    struct store_pos compaction; /* Requested base. No effect unless it is after base. */
+    uint64_t reserve_bytes;      /* Free space that must remain after a spare is created. */
+
     struct buffer staging; /* Encoded records, excluding large bodies. */
     struct bytes *chunks;  /* I/O vector over staging and the large bodies. */
     size_t chunks_count;
@@ -90,7 +94,9 @@ static inline struct wal_segment *wal_active(struct wal *w)
 
 struct wal_write {
     struct store_write content;
-    struct store_pos base; /* If nonzero, compact the log up to this position. */
+    /* If nonzero, compact the log up to this position. Such a write has no other content and does
+     * not need a new segment. */
+    struct store_pos base;
     /* If nonzero, discard the log and restart after this position. A restart has no other content
      * and forms its own batch. */
     struct store_pos restart;
@@ -126,8 +132,8 @@ uint64_t wal_index_first(const struct wal *w);
 
 /* Starts a new segment with space for at least `bytes` of records. Errors: same as wal_append(). */
 enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg);
-/* Performs one short maintenance step: recycling an obsolete segment or preparing a spare. Sets
- * *more if work remains. Errors: ERR_NO_SPACE (cannot allocate a spare). */
+/* Performs one short maintenance step: recycling an obsolete segment, recording a compaction or
+ * preparing a spare. Sets *more if work remains. Errors: same as wal_append(). */
 enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg);
 enum wal_maintenance {
     WAL_MAINTENANCE_NONE,

@@ -50,8 +50,11 @@ class Health(unittest.TestCase):
         node, = self.start(1)
         os.rename(node.data, node.data + ".moved")
         self.assert_unready(node, "disk_unwritable")
+        done = moonkeeper("kv", "put", "k", "v", "-e", node.address(), "--timeout", "300ms")
+        self.assertIn("data directory is missing", done.stderr)
         os.rename(node.data + ".moved", node.data)
         wait_until(lambda: node.http_request("GET", "/readyz")[0] == 200, TIMEOUT, "readiness")
+        self.assertEqual(moonkeeper("kv", "put", "k", "v", "-e", node.address()).returncode, 0)
 
     def test_commands_and_watches_leave_a_paused_node(self):
         nodes = self.start(3)

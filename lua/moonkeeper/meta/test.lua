@@ -102,7 +102,7 @@ function t.fail(message) end
 ---@field check_quorum boolean? Default: true.
 ---@field fast_failover boolean? Default: true.
 ---@field event_history boolean? Default: false, unlike in a node's configuration.
----@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, hold_bytes: integer? }?
+---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }?
 ---@field limits table<string, integer>? Same as in the node configuration, except for `clients`.
 ---@field scripts (string|t.Script)[]? Scripts to run on every node.
 ---@field config table? Default application settings.

@@ -1,7 +1,9 @@
-/* Compacts the log after a snapshot. The last keep_entries entries are always retained, plus up to
- * hold_bytes that followers or commit hooks still need. Followers that lag further receive a
- * snapshot, and hooks receive a gap event. */
+/* Compacts the log after a snapshot. The last keep_entries entries are retained as far as they fit
+ * in keep_bytes, plus up to hold_bytes that followers or commit hooks still need. Followers that lag
+ * further receive a snapshot, and hooks receive a gap event. Nothing is retained when disk space is
+ * low. */
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 
 static void clamp_index(raft_index *upto, raft_index index)
@@ -40,14 +42,14 @@ static void retain_for_hooks(const struct node *n, raft_index *upto)
     }
 }
 
-/* Returns the lowest index such that the entries (index, hi] fit in hold_bytes. */
-static raft_index min_retained_index(const struct node *n, raft_index base, raft_index hi)
+/* Returns the lowest index such that the entries (index, hi] are in the log and fit in bytes_max. */
+static raft_index min_retained_index(const struct node *n, raft_index hi, uint64_t bytes_max)
 {
-    raft_index lo = base;
+    raft_index lo = n->compacted_index;
     raft_index top = hi;
     while (lo < top) {
         raft_index middle = lo + (top - lo) / 2;
-        if (raft_log_bytes(n->raft, middle, hi) <= n->options.snapshot.hold_bytes) {
+        if (raft_log_bytes(n->raft, middle, hi) <= bytes_max) {
             top = middle;
         } else {
             lo = middle + 1;
@@ -62,26 +64,41 @@ static bool should_compact(raft_index base, raft_index upto, raft_index goal)
     return upto == goal || upto - base >= (goal - base) / 4 + 1;
 }
 
-void snapshot_compact(struct node *n)
+/* Returns the index up to which the retention settings allow the log to be compacted. */
+static raft_index apply_retention(struct node *n, raft_index covered)
 {
-    const struct store_snapshot *s = store_snapshot(n->store);
-    uint64_t keep = n->options.snapshot.keep_entries;
-    if (s->last.index <= keep || s->last.index - keep <= n->compacted_index ||
-        node_is_installing_snapshot(n) || n->failed) {
-        return;
-    }
-    raft_index goal = s->last.index - keep;
+    const struct node_snapshot_options *o = &n->options.snapshot;
     raft_index base = n->compacted_index;
+    raft_index goal = covered - min_u64(o->keep_entries, covered - base);
+    if (raft_log_bytes(n->raft, goal, covered) > o->keep_bytes) {
+        goal = min_retained_index(n, covered, o->keep_bytes);
+    }
+    if (goal == base) {
+        return base;
+    }
     raft_index upto = goal;
     raft_status(n->raft, &n->status);
     retain_for_followers(n, &upto);
     retain_for_hooks(n, &upto);
     if (upto < goal) {
-        raft_index least = min_retained_index(n, base, goal);
-        upto = upto < least ? least : upto;
+        upto = max_u64(upto, min_retained_index(n, goal, o->hold_bytes));
     }
+    return should_compact(base, upto, goal) ? upto : base;
+}
+
+void snapshot_compact(struct node *n)
+{
+    raft_index covered = store_snapshot(n->store)->last.index;
+    if (covered <= n->compacted_index || node_is_installing_snapshot(n) || n->failed) {
+        return;
+    }
+    raft_index upto = store_is_space_low(n->store) ? covered : apply_retention(n, covered);
+    if (upto == n->compacted_index) {
+        return;
+    }
+    raft_status(n->raft, &n->status);
     clamp_index(&upto, n->status.durable_index);
-    if (upto <= base || !should_compact(base, upto, goal)) {
+    if (upto <= n->compacted_index) {
         return;
     }
     struct raft_pos last = {.index = upto, .term = raft_term_at(n->raft, upto)};

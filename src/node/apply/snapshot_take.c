@@ -5,6 +5,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "node/node_internal.h"
+#include "store/snapshot/format.h"
 #include "wire/writer.h"
 
 enum {
@@ -74,13 +75,22 @@ static bool is_due(const struct node *n)
     bool grown = (o->entries != 0 && entries >= o->entries) ||
                  (o->bytes != 0 && t->log_bytes >= o->bytes) ||
                  (o->apply_ms != 0 && t->apply_us >= o->apply_ms * 1000);
-    return grown && node_now(n) >= t->not_before_us;
+    bool frees_space =
+        store_is_space_low(n->store) && t->log_bytes >= store_segment_bytes(n->store) / 2;
+    /* The pause after a successful snapshot must not let the log grow without bound. */
+    bool is_overdue =
+        (o->bytes != 0 && t->log_bytes >= 2 * o->bytes) || (frees_space && disk_full_locally(n));
+    if (is_overdue && t->failures == 0) {
+        return true;
+    }
+    return (grown || frees_space) && node_now(n) >= t->not_before_us;
 }
 
 static bool can_take_snapshot(const struct node *n)
 {
     return !n->snapshot_take.saving && !node_is_installing_snapshot(n) && !n->apply.failed &&
            !n->failed && n->shutdown.stage < SHUTDOWN_DRAIN &&
+           store_probe_error(n->store) == NULL &&
            n->apply.last_applied > store_snapshot(n->store)->last.index &&
            n->apply.last_applied >= n->snapshot_take.not_before_index;
 }
@@ -165,6 +175,8 @@ static void take_snapshot(struct node *n)
 void snapshot_take_round(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
+    store_reserve(n->store,
+                  state_bytes(n->state) + state_count(n->state) * SNAPSHOT_PAIR_HEADER_BYTES);
     bool requested = !STAILQ_EMPTY(&t->waiters) || t->renew;
     if ((!requested && !is_due(n)) || !can_take_snapshot(n)) {
         return;
@@ -189,6 +201,9 @@ void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn re
     } else if (node_is_installing_snapshot(n)) {
         err = ERR_BUSY;
         message = "this node is installing a snapshot from the leader";
+    } else if (store_probe_error(n->store) != NULL) {
+        err = ERR_NO_SPACE;
+        message = disk_full_local_reason(n);
     } else if (t->waiters_count >= WAITERS_MAX) {
         err = ERR_BUSY;
         message = "too many pending snapshot requests";

@@ -102,7 +102,9 @@ void health_check_disk(struct node *n, struct problems *out)
     if (store_probe_error(n->store) != NULL) {
         problems_add(out, PROBLEM_DISK_UNWRITABLE, "", "%s", store_probe_error(n->store));
     }
-    if (disk_full_locally(n)) {
+    struct store_status disk;
+    store_status(n->store, &disk);
+    if (disk.full) {
         problems_add(out, PROBLEM_DISK_FULL, "",
                      "disk is full; the node rejects commands and avoids leadership");
     }

@@ -22,6 +22,13 @@ bool disk_full_locally(const struct node *n)
     return !store_accepts_entries(n->store);
 }
 
+const char *disk_full_local_reason(const struct node *n)
+{
+    return store_probe_error(n->store) != NULL
+               ? "this node's data directory is missing or unwritable; try another node"
+               : "this node's disk is full; try another node";
+}
+
 bool node_disk_is_full(const struct node *n)
 {
     return disk_full_locally(n);
@@ -72,12 +79,12 @@ void disk_full_on_peer_status(struct node *n, raft_id peer, bool full)
 const char *disk_full_reason(const struct node *n)
 {
     if (disk_full_locally(n)) {
-        return DISK_FULL_MESSAGE;
+        return disk_full_local_reason(n);
     }
     uint64_t until_us = n->disk_full.quorum_full_until_us;
     return until_us != 0 && node_now(n) < until_us && node_is_leader(n)
-               ? "too many nodes have full disks; writes are rejected until a majority has free "
-                 "space"
+               ? "too many nodes have full disks or unwritable data directories; writes are "
+                 "rejected until a majority can store them"
                : NULL;
 }
 
@@ -126,7 +133,7 @@ static void on_transfer_done(void *ctx, const struct node_reply *reply)
 {
     struct node *n = ctx;
     if (reply->err != ERR_OK && reply->err != ERR_SHUTDOWN) {
-        log_warn(n->ports.log, "disk is full and leadership transfer failed",
+        log_warn(n->ports.log, "log cannot grow and leadership transfer failed",
                  log_text("reason", reply->message),
                  log_u64("retry_in_ms", n->disk_full.backoff_us / 1000));
     }
@@ -140,7 +147,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
         r->next_attempt_us = now_us + POLL_US;
         if (!r->logged_no_target) {
             r->logged_no_target = true;
-            log_error(n->ports.log, "disk is full and too few reachable voters have space; free "
+            log_error(n->ports.log, "log cannot grow and too few reachable voters have space; free "
                                     "space on a majority to resume writes");
         }
         return;
@@ -150,7 +157,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
     r->backoff_us = r->backoff_us == 0 ? BACKOFF_US_MIN : 2 * r->backoff_us;
     r->backoff_us = r->backoff_us < BACKOFF_US_MAX ? r->backoff_us : BACKOFF_US_MAX;
     r->next_attempt_us = now_us + r->backoff_us;
-    log_warn(n->ports.log, "disk is full; transferring leadership",
+    log_warn(n->ports.log, "log cannot grow; transferring leadership",
              log_text("to", members_name(n, to)));
     transfer_begin(n, to, TRANSFER_TIMEOUT_US, on_transfer_done, n);
 }

@@ -1,4 +1,5 @@
-/* Handling of a full disk; see store/README.md for detection. Private to src/node. */
+/* Handling of a full disk; see store/README.md for detection. A data directory that is missing or
+ * unwritable is handled in the same way. Private to src/node. */
 #ifndef MK_NODE_REQUESTS_DISK_FULL_H
 #define MK_NODE_REQUESTS_DISK_FULL_H
 
@@ -19,8 +20,8 @@ struct disk_full {
     bool logged_no_target;    /* The lack of a transfer target has been logged. */
 };
 
-/* Error message for rejected local requests. */
-#define DISK_FULL_MESSAGE "this node's disk is full; try another node"
+/* Returns the error message for requests that are rejected while disk_full_locally() is true. */
+const char *disk_full_local_reason(const struct node *n);
 
 /* Returns an error message if this node or a quorum lacks space for new commands, otherwise
  * NULL. */

@@ -560,8 +560,9 @@ static void reject_no_space(struct node *n)
     struct read_batch *b;
     raft_index last = disk_full_last_index(n);
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > last) {
-        complete_read(n, TAILQ_FIRST(&b->reads),
-                      &(struct node_reply){.err = ERR_NO_SPACE, .message = DISK_FULL_MESSAGE});
+        complete_read(
+            n, TAILQ_FIRST(&b->reads),
+            &(struct node_reply){.err = ERR_NO_SPACE, .message = disk_full_local_reason(n)});
     }
 }
 

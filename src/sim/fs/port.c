@@ -314,6 +314,16 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     return ERR_OK;
 }
 
+static uint64_t fs_free_bytes(void *ctx)
+{
+    const struct sim_fs *fs = ctx;
+    if (fs->capacity == NEVER) {
+        return UINT64_MAX;
+    }
+    uint64_t used = sim_fs_used_bytes(fs);
+    return used < fs->capacity ? fs->capacity - used : 0;
+}
+
 static const char *fs_path(void *ctx)
 {
     const struct sim_fs *fs = ctx;
@@ -335,5 +345,6 @@ const struct fs_vtable sim_fs_vtable = {
     .make_dir = fs_make_dir,
     .sync_dir = fs_sync_dir,
     .list = fs_list,
+    .free_bytes = fs_free_bytes,
     .path = fs_path,
 };

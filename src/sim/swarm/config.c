@@ -88,6 +88,7 @@ static void randomize_snapshots(struct rng *rng, struct node_snapshot_options *s
     snapshot->entries = PICK(rng, 0, 5, 10, 30, 30, 100, 300);
     snapshot->bytes = PICK(rng, 0, 0, 3000, 20 << 10);
     snapshot->keep_entries = PICK(rng, 0, 0, 3, 20);
+    snapshot->keep_bytes = 4096;
     snapshot->hold_bytes = PICK(rng, 0, 0, 2000, 64 << 10);
     snapshot->chunk_bytes = (uint32_t)PICK(rng, 500, 2000, 2000, 8000, 0);
 }

@@ -99,8 +99,11 @@ static void chunk_run(struct executor_job *job)
         return;
     }
     discard_incoming(r);
-    if (err_is_transient(
-            chunk->err)) { /* Report as NO_SPACE, because BUSY has another meaning here. */
+    if (chunk->err == ERR_NOT_FOUND) {
+        err_format(&chunk->errmsg, chunk->err, "cannot write %s/%s: the directory is missing",
+                   fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
+    } else if (err_is_transient(chunk->err)) {
+        /* Report as NO_SPACE, because BUSY has another meaning here. */
         chunk->err =
             err_format(&chunk->errmsg, ERR_NO_SPACE, "no space left for a snapshot (%s/%s)",
                        fs->v->path(fs->ctx), SNAPSHOT_INCOMING);

@@ -49,7 +49,7 @@ struct store_save {
 
     /* Result. On success, the snapshot is durable and the old one is removed once unpinned. Errors:
      * ERR_EXISTS (the current snapshot is at least as new), ERR_NO_SPACE (retry later),
-     * ERR_CANCELED, ERR_IO. */
+     * ERR_NOT_FOUND (the directory is missing), ERR_CANCELED, ERR_IO. */
     enum err err;
     struct errmsg errmsg;
 };
@@ -101,8 +101,8 @@ struct store_receive {
      * store_incoming(). A partial transfer may survive a restart; see store_recovered.incoming.
      *
      * Errors: ERR_INVALID (out-of-order chunk), ERR_BUSY (verification or installation in
-     * progress), ERR_CANCELED, ERR_IO. ERR_CORRUPT, ERR_VERSION, ERR_WRONG_CLUSTER and ERR_NO_SPACE
-     * also discard the transfer. */
+     * progress), ERR_CANCELED, ERR_IO. ERR_CORRUPT, ERR_VERSION, ERR_WRONG_CLUSTER, ERR_NO_SPACE
+     * and ERR_NOT_FOUND (the directory is missing) also discard the transfer. */
     enum err err;
     struct errmsg errmsg;
 

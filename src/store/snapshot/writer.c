@@ -49,6 +49,9 @@ static enum err write_error(const struct snapshot_writer *w, enum err err, struc
     if (err == ERR_NO_SPACE) {
         return err_format(errmsg, err, "no space left for a snapshot (%s/%s)", path, name);
     }
+    if (err == ERR_NOT_FOUND) {
+        return err_format(errmsg, err, "cannot write %s/%s: the directory is missing", path, name);
+    }
     if (err_is_transient(err)) {
         return err_format(errmsg, err, "temporarily unable to write snapshot %s/%s: %s", path, name,
                           err_message(err));

@@ -31,7 +31,7 @@ void snapshot_writer_init(struct snapshot_writer *w, const struct fs_port *fs, u
 void snapshot_writer_close(struct snapshot_writer *w);
 
 /* Performs one short write or sync. Sets *complete once the temporary file is finished and synced.
- * After an error, call snapshot_writer_discard(). Errors: ERR_NO_SPACE, ERR_IO. */
+ * After an error, call snapshot_writer_discard(). Errors: ERR_NO_SPACE, ERR_NOT_FOUND, ERR_IO. */
 enum err snapshot_writer_step(struct snapshot_writer *w, bool *complete, struct errmsg *errmsg);
 /* Durably renames the finished file. Errors: ERR_NO_SPACE, ERR_IO. */
 enum err snapshot_writer_publish(struct snapshot_writer *w, struct errmsg *errmsg);

@@ -6,6 +6,7 @@
 #include "sim/fs/disk.h"
 
 static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":2000}]";
+static const char disk_full_message[] = "this node's disk is full; try another node";
 static const char get[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"timeout_ms\":2000}]";
 static const char get_local[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\"}]";
 static const char get_by_lease[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"lease\"}]";
@@ -73,7 +74,7 @@ static void full_cluster_rejects_only_commands(void **ctx)
     for (uint32_t i = 0; i < 3; i++) {
         struct reply a = rig_call(c, i, "propose", set);
         assert_rejected(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_MESSAGE);
+        assert_string_equal(a.message, disk_full_message);
         assert_int_equal(rig_call(c, i, "query", get_local).err, ERR_OK);
     }
     assert_int_equal(rig_call(c, leader, "query", get).err, ERR_OK);
@@ -201,11 +202,11 @@ static void node_with_full_disk_rejects_requests_early(void **ctx)
     for (int i = 0; i < 3; i++) {
         assert_true(timed_call_us(c, full, "propose", other, &a) < 10 * MS);
         assert_rejected(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_MESSAGE);
+        assert_string_equal(a.message, disk_full_message);
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
         assert_true(timed_call_us(c, full, "query", get, &a) < 50 * MS);
         assert_rejected(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_MESSAGE);
+        assert_string_equal(a.message, disk_full_message);
         assert_true(timed_call_us(c, full, "barrier", "[2000]", &a) < 50 * MS);
         assert_rejected(a, ERR_NO_SPACE);
         assert_int_equal(rig_call(c, full, "read_index", "[2000]").err, ERR_OK);
@@ -336,9 +337,82 @@ static void deferred_write_is_retried_on_an_idle_node(void **state)
     rig_end(c);
 }
 
+/* Overwrites one key with 500-byte values, and returns the number of rejected writes. */
+static unsigned overwrite(struct cluster *c, unsigned count)
+{
+    char params[600];
+    unsigned rejected = 0;
+    for (unsigned i = 0; i < count; i++) {
+        snprintf(params, sizeof params, "[\"kv\",\"set\",{\"key\":\"k\",\"value\":[\"%0500u\"]}]",
+                 i);
+        rejected +=
+            rig_call(c, cluster_await_leader(c, 5 * SECOND), "propose", params).err != ERR_OK;
+    }
+    return rejected;
+}
+
+static struct sim_fs *disk_of(struct cluster *c, uint32_t host)
+{
+    return sim_process_fs(cluster_host(c, host));
+}
+
+static struct cluster *start_with_retention(struct node_snapshot_options snapshot)
+{
+    struct cluster_options o = cluster_defaults(7);
+    o.segment_bytes = 64 << 10;
+    o.snapshot = snapshot;
+    return rig_start_with(&o);
+}
+
+static void retained_log_is_bounded_in_bytes(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_retention((struct node_snapshot_options){
+        .bytes = 50000, .keep_entries = 10000, .keep_bytes = 100000});
+    assert_int_equal(overwrite(c, 1000), 0);
+    for (uint32_t i = 0; i < 3; i++) {
+        struct store_status disk;
+        store_status(node_of(c, i)->store, &disk);
+        assert_in_range(disk.log_bytes, 100000, 200000);
+    }
+    rig_end(c);
+}
+
+static void log_is_compacted_before_the_disk_is_full(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_retention(
+        (struct node_snapshot_options){.keep_entries = 10000, .keep_bytes = 1 << 30});
+    for (uint32_t i = 0; i < 3; i++) {
+        sim_fs_set_capacity(disk_of(c, i), 1 << 20);
+    }
+    assert_int_equal(overwrite(c, 3000), 0);
+    rig_end(c);
+}
+
+/* Release 0.2.0 could leave every node with a long log, no spare segment and no free byte. */
+static void cluster_recovers_from_disks_filled_by_the_log(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_retention((struct node_snapshot_options){
+        .entries = 100, .keep_entries = 10000, .keep_bytes = 1 << 30});
+    assert_int_equal(overwrite(c, 1000), 0);
+    for (uint32_t i = 0; i < 3; i++) {
+        assert_int_equal(node_of(c, i)->compacted_index, 0);
+        inject_disk_fault(c, i, SIM_DISK_FULL);
+    }
+    overwrite(c, 500);
+    assert_true(cluster_run(c, 5 * SECOND));
+    assert_int_equal(overwrite(c, 1000), 0);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(retained_log_is_bounded_in_bytes),
+        cmocka_unit_test(log_is_compacted_before_the_disk_is_full),
+        cmocka_unit_test(cluster_recovers_from_disks_filled_by_the_log),
         cmocka_unit_test(full_cluster_rejects_only_commands),
         cmocka_unit_test(leader_with_full_disk_transfers_leadership),
         cmocka_unit_test(briefly_full_disk_causes_no_transfer),

@@ -132,7 +132,8 @@ static struct reply propose_and_catch_up_by_snapshot(const char *command, uint64
 {
     struct cluster_options o = cluster_defaults(1);
     o.session_ttl_ms = TTL_MS;
-    o.snapshot = (struct node_snapshot_options){.entries = 10, .keep_entries = 1};
+    o.snapshot =
+        (struct node_snapshot_options){.entries = 10, .keep_entries = 1, .keep_bytes = 1 << 20};
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c), origin = (leader + 1) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);

@@ -330,6 +330,7 @@ static void restored_state_equals_replayed_state(void **state)
         struct cluster_options o = options(seed);
         o.snapshot.entries = 3 + seed * 7 % 23;
         o.snapshot.keep_entries = seed % 3;
+        o.snapshot.keep_bytes = 1 << 20;
         struct cluster *c = start(&o);
         for (uint32_t round = 0; round < 6; round++) {
             uint32_t victim = (cluster_leader(c) + 1 + round % 2) % 3;

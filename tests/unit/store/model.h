@@ -1,5 +1,6 @@
 /* Reference model of the store: the durable state and an ordered list of unacknowledged records.
- * Any prefix of that list may survive a crash. */
+ * Any prefix of that list may survive a crash. Compactions are not ordered with that list, and any
+ * of them may survive. */
 #ifndef MK_TESTS_STORE_MODEL_H
 #define MK_TESTS_STORE_MODEL_H
 
@@ -7,7 +8,7 @@
 
 struct atom {
     enum { ATOM_HARD_STATE, ATOM_TRUNCATE, ATOM_ENTRY, ATOM_BASE, ATOM_RESTART } kind;
-    uint64_t seq;         /* Write sequence number; the previous write's for a base or restart. */
+    uint64_t seq;         /* Write sequence number; the previous write's for a restart. */
     uint64_t index, term; /* hard state: vote, term */
 };
 
@@ -23,6 +24,8 @@ struct model {
     struct model_state now;     /* State with all atoms applied. */
     struct atom *atoms;         /* Unacknowledged records. */
     size_t atoms_count;
+    struct atom *bases; /* Positions passed to store_compact() since the store was opened. */
+    size_t bases_count;
     uint64_t seq;
     uint64_t commit; /* Entries up to this index are never truncated. */
 };
@@ -97,14 +100,20 @@ static inline void model_close(struct model *m)
     free(m->durable.terms);
     free(m->now.terms);
     free(m->atoms);
+    free(m->bases);
 }
 
 static inline void model_add(struct model *m, struct atom a)
 {
+    state_apply(&m->now, a);
+    if (a.kind == ATOM_BASE) {
+        m->bases = alloc_resize(m->bases, m->bases_count + 1, sizeof *m->bases);
+        m->bases[m->bases_count++] = a;
+        return;
+    }
     a.seq = m->seq;
     m->atoms = alloc_resize(m->atoms, m->atoms_count + 1, sizeof *m->atoms);
     m->atoms[m->atoms_count++] = a;
-    state_apply(&m->now, a);
 }
 
 /* Records that the store acknowledged all writes up to seq. */
@@ -112,7 +121,7 @@ static inline void model_durable(struct model *m, uint64_t seq)
 {
     size_t count = 0;
     while (count < m->atoms_count && m->atoms[count].seq <= seq &&
-           !(m->atoms[count].kind >= ATOM_BASE && m->atoms[count].seq == seq)) {
+           !(m->atoms[count].kind == ATOM_RESTART && m->atoms[count].seq == seq)) {
         state_apply(&m->durable, m->atoms[count++]);
     }
     m->atoms_count -= count;
@@ -121,12 +130,24 @@ static inline void model_durable(struct model *m, uint64_t seq)
     }
 }
 
+/* Adds the recovered base to the durable state if it was requested, then compares the states. */
+static inline bool model_matches(struct model *m, const struct rig *r)
+{
+    uint64_t index = r->recovered.base.index;
+    for (size_t i = 0; i < m->bases_count; i++) {
+        if (m->bases[i].index == index && index <= m->durable.count) {
+            state_apply(&m->durable, m->bases[i]);
+        }
+    }
+    return state_matches(&m->durable, r);
+}
+
 /* Asserts that a reopened store contains the durable state and a prefix of the unacknowledged
  * records. */
 static inline void model_check(struct model *m, const struct rig *r)
 {
     size_t taken = 0;
-    while (!state_matches(&m->durable, r)) {
+    while (!model_matches(m, r)) {
         if (taken == m->atoms_count) {
             fail_msg("recovered last %llu/%llu base %llu term %llu vote %llu: not allowed by the "
                      "model (%zu records in doubt)",
@@ -140,6 +161,7 @@ static inline void model_check(struct model *m, const struct rig *r)
     }
     rig_check_bodies(r);
     m->atoms_count = 0;
+    m->bases_count = 0;
     m->seq = 0;
     state_copy(&m->now, &m->durable);
 }

@@ -273,12 +273,61 @@ static void runs_are_deterministic(void **state)
     assert_int_equal(count_workload_operations(7), count_workload_operations(7));
 }
 
+static void compaction_overtakes_writes_that_wait_for_space(void **state)
+{
+    (void)state;
+    struct rig r;
+    rig_init(&r, 5, false);
+    rig_must_open(&r);
+    uint64_t seq = 0;
+    for (uint64_t index = 1; index <= 100; index++) {
+        rig_write(&r, ++seq, index, 1, 1, 1000);
+    }
+    rig_run(&r);
+    /* Votes are as small as a compaction record, so they leave no room for one. */
+    sim_fs_set_capacity(r.sim, sim_fs_used_bytes(r.sim) + 4096);
+    for (uint64_t term = 2; r.durable_seq == seq; term++) {
+        rig_vote(&r, ++seq, term, 1);
+        rig_run(&r);
+    }
+    assert_false(store_accepts_entries(r.store));
+    store_compact(r.store, (struct store_pos){.index = 90, .term = 1});
+    rig_run(&r);
+    assert_true(store_accepts_entries(r.store));
+    assert_int_equal(r.durable_seq, seq);
+    rig_crash(&r, true);
+    rig_must_open(&r);
+    assert_int_equal(r.recovered.base.index, 90);
+    assert_int_equal(r.recovered.last.index, 100);
+    rig_close(&r);
+}
+
+static void log_leaves_room_for_a_snapshot(void **state)
+{
+    (void)state;
+    enum { SNAPSHOT_BYTES = 100000 };
+    struct rig r;
+    rig_init(&r, 5, false);
+    rig_must_open(&r);
+    sim_fs_set_capacity(r.sim, sim_fs_used_bytes(r.sim) + 2 * SNAPSHOT_BYTES);
+    store_reserve(r.store, SNAPSHOT_BYTES);
+    for (uint64_t index = 1; store_accepts_entries(r.store); index++) {
+        rig_write(&r, index, index, 1, 1, 1000);
+        rig_run(&r);
+    }
+    assert_in_range(r.fs->v->free_bytes(r.fs->ctx), SNAPSHOT_BYTES,
+                    SNAPSHOT_BYTES + store_segment_bytes(r.store));
+    rig_close(&r);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(crash_at_any_operation_loses_nothing_durable),
         cmocka_unit_test(io_error_at_any_operation_loses_nothing_durable),
         cmocka_unit_test(store_survives_enospc_at_any_operation),
+        cmocka_unit_test(compaction_overtakes_writes_that_wait_for_space),
+        cmocka_unit_test(log_leaves_room_for_a_snapshot),
         cmocka_unit_test(full_disk_persists_vote_and_recovers_automatically),
         cmocka_unit_test(random_crashes_lose_nothing_durable),
         cmocka_unit_test(runs_are_deterministic),
