@@ -1,5 +1,6 @@
 #include "backup/backup.h"
 
+#include "machine/kv.h"
 #include "node/apply/snapshots.h"
 #include "store/snapshot/reader.h"
 
@@ -18,9 +19,23 @@ static enum err fill_info(const struct snapshot_reader *r, struct backup_info *o
     *out = (struct backup_info){.cluster_id = r->header.cluster_id,
                                 .last = snapshot.last,
                                 .wall_ms = meta.wall_ms,
-                                .pairs = snapshot.pairs,
                                 .bytes = snapshot.bytes,
                                 .members = meta.members};
+    return ERR_OK;
+}
+
+struct tally {
+    struct buffer kv_prefix;
+    uint64_t keys;
+};
+
+static enum err count_pair(void *ctx, struct bytes key, struct bytes value)
+{
+    (void)value;
+    struct tally *t = ctx;
+    size_t size = t->kv_prefix.size; /* The prefix alone is the key of the table itself. */
+    t->keys +=
+        key.size > size && bytes_equal(bytes_of(key.data, size), buffer_bytes(&t->kv_prefix));
     return ERR_OK;
 }
 
@@ -32,10 +47,14 @@ static enum err read_backup(const struct fs_port *fs, const char *name, bool ver
     if (err != ERR_OK) {
         return err;
     }
-    err = verify ? snapshot_reader_check(&r, errmsg) : ERR_OK;
+    struct tally tally = {0};
+    machine_kv_prefix(&tally.kv_prefix);
+    err = verify ? snapshot_reader_check(&r, count_pair, &tally, errmsg) : ERR_OK;
     if (err == ERR_OK) {
         err = fill_info(&r, out, errmsg);
+        out->keys = tally.keys;
     }
+    buffer_close(&tally.kv_prefix);
     snapshot_reader_close(&r);
     return err;
 }

@@ -14,8 +14,8 @@ struct backup_info {
     uint64_t cluster_id;
     struct store_pos last; /* Last entry included. */
     int64_t wall_ms;       /* Timestamp of that entry. */
-    uint64_t pairs;
-    uint64_t bytes; /* File size. */
+    uint64_t keys;         /* Keys in the key-value store. Set only by backup_check(). */
+    uint64_t bytes;        /* File size. */
     struct membership members;
 };
 

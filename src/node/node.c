@@ -385,6 +385,7 @@ static const struct {
     {snapshot_send_deadline, snapshot_send_tick},
     {stuck_deadline, stuck_tick},
     {resync_deadline, resync_tick},
+    {state_export_deadline, state_export_tick},
     {hash_check_deadline, hash_check_tick},
     {quarantine_deadline, quarantine_tick},
     {cluster_version_deadline, cluster_version_tick},

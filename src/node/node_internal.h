@@ -15,6 +15,7 @@
 #include "node/apply/resync.h"
 #include "node/apply/skip.h"
 #include "node/apply/snapshots.h"
+#include "node/apply/state_export.h"
 #include "node/apply/stuck.h"
 #include "node/core/address_book.h"
 #include "node/core/catch_up.h"
@@ -102,6 +103,7 @@ struct node {
     struct hash_check hash_check;
     struct resync resync;
     struct snapshot_exports exports;
+    struct state_exports state_exports;
     struct skips skips;
     struct pending_skip pending_skip;
     struct node_shutdown_state shutdown;

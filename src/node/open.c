@@ -320,6 +320,7 @@ void node_free(struct node *n)
     change_close(n);
     skip_close(n);
     resync_close(n);
+    state_export_close(n);
     hash_check_close(n);
     machine_timers_close(n);
     proposals_close(n);

@@ -2,7 +2,7 @@
 """Tests `moonkeeper backup`, `restore` and `recover`, including node failures during a backup."""
 import json
 import os
-import re
+import shutil
 import socket
 import stat
 import subprocess
@@ -19,10 +19,11 @@ VALUE = "v" * 50000
 
 
 class FailingProxy:
-    """A proxy to a node that shuts down after forwarding bytes_max bytes of replies."""
+    """A proxy to a node that shuts down after forwarding bytes_max bytes of replies and calling
+    before_failure."""
 
-    def __init__(self, node, bytes_max):
-        self.node, self.left = node, bytes_max
+    def __init__(self, node, bytes_max, before_failure=lambda: None):
+        self.node, self.left, self.before_failure = node, bytes_max, before_failure
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self.serve, daemon=True).start()
@@ -35,6 +36,7 @@ class FailingProxy:
             while self.left > 0 and (data := server.recv(65536)):
                 self.left -= len(data)
                 client.sendall(data)
+            self.before_failure()
             for s in (client, server):
                 s.shutdown(socket.SHUT_RDWR)
         self.listener.close()
@@ -99,7 +101,7 @@ class Backup(unittest.TestCase):
             self.assertEqual(result.returncode, 0, result.stderr)
             found = json.loads(result.stdout)
             self.assertGreaterEqual(found["index"], before)
-            self.assertGreaterEqual(found["keys"], 100)
+            self.assertEqual(found["keys"], 100)
             self.assertEqual(found["members"], ["n1", "n2", "n3"])
         self.assertEqual(stat.S_IMODE(os.stat(self.file).st_mode), 0o600)
         self.assertFalse(os.path.exists(self.file + ".new"))
@@ -126,7 +128,8 @@ class Backup(unittest.TestCase):
 
     def test_download_restarts_on_node_with_different_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
-        result = self.backup(ports=[FailingProxy(self.leader, 2000000).port, other.client])
+        proxy = FailingProxy(self.leader, 2000000, lambda: moonkeeper("kv", "put", "k", "v", "-e", other.address()))
+        result = self.backup(ports=[proxy.port, other.client])
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("restarting the download", result.stderr)
 
@@ -148,7 +151,19 @@ class Backup(unittest.TestCase):
         self.assertIn("--local", result.stderr)
         result = self.backup("--local")
         self.assertEqual(result.returncode, 0, result.stderr)
-        self.assertTrue(re.search(r"1\d\d keys", result.stdout), result.stdout)
+        self.assertIn("; 100 keys", result.stdout)
+
+    def test_state_is_rescued_after_the_data_directories_are_deleted(self):
+        def put():
+            return moonkeeper("kv", "put", "k/0", "v", "-e", self.leader.address(), "--timeout", "300ms")
+
+        for node in self.cluster.nodes:
+            shutil.rmtree(node.data)
+        moonkeeper("snapshot", "save", "-e", self.leader.address(), "--timeout", "300ms")
+        wait_until(lambda: "data directory is missing" in put().stderr, 20, "writes to be rejected")
+        for node in self.cluster.nodes:
+            result = self.backup("--local", ports=[node.client])
+            self.assertIn("; 100 keys", result.stdout, result.stderr)
 
     def test_keep_retains_newest_backups(self):
         directory = os.path.join(self.cluster.directory, "backups")
@@ -156,6 +171,8 @@ class Backup(unittest.TestCase):
         other = os.path.join(directory, "of-mine.backup")
         with open(other, "w") as f:
             f.write("not a backup")
+        named = os.path.join(directory, "test-20200101T000000Z-1.backup")
+        self.assertEqual(moonkeeper("backup", named, "-e", self.leader.address()).returncode, 0)
         files = []
         for _ in range(4):
             result = moonkeeper("backup", directory, "--keep", "2", "-o", "simple", "-e", f"127.0.0.1:{self.leader.client}")
@@ -165,7 +182,7 @@ class Backup(unittest.TestCase):
             client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
             client.call("propose", "kv", "set", {"key": "more", "value": 1}, timeout=10.0)
             client.close()
-        self.assertEqual(sorted(os.path.join(directory, f) for f in os.listdir(directory)), sorted(files[2:] + [other]))
+        self.assertEqual(sorted(os.path.join(directory, f) for f in os.listdir(directory)), sorted(files[2:] + [other, named]))
 
     def test_bundled_script_creates_and_uploads_backups(self):
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)

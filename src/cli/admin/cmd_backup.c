@@ -29,12 +29,12 @@ struct destination {
     char cluster[MEMBER_NAME_MAX + 1]; /* prefix for generated names */
 };
 
-static void generate_name(struct destination *destination, const struct backup_info *found)
+static void generate_name(const char *cluster, const struct backup_info *found,
+                          char out[PATHS_NAME_BYTES])
 {
     char time[UTC_TEXT_BYTES];
-    snprintf(destination->final.name, sizeof destination->final.name, "%s-%s-%" PRIu64 SUFFIX,
-             destination->cluster, utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time),
-             found->last.index);
+    snprintf(out, PATHS_NAME_BYTES, "%s-%s-%" PRIu64 SUFFIX, cluster,
+             utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time), found->last.index);
 }
 
 /* Creates and locks the temporary file. Replaces a stale file, but fails if another backup holds
@@ -74,7 +74,7 @@ static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
             return err;
         }
         if (destination->final.name[0] == 0) {
-            generate_name(destination, found);
+            generate_name(destination->cluster, found, destination->final.name);
         }
         err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
     }
@@ -204,6 +204,7 @@ struct backup_entry {
 
 struct listing {
     const struct fs_port *fs;
+    const char *cluster;
     uint64_t cluster_id;
     struct backup_entry *at;
     size_t count;
@@ -213,11 +214,16 @@ static void on_dir_entry(void *arg, const char *name)
 {
     struct listing *l = arg;
     struct backup_info found;
+    char generated[PATHS_NAME_BYTES];
     size_t size = strlen(name);
-    if (size < sizeof SUFFIX || size >= PATHS_NAME_BYTES ||
-        strcmp(name + size - strlen(SUFFIX), SUFFIX) != 0 ||
+    /* Check the suffix first, because opening another kind of file, such as a pipe, can block. */
+    if (size < sizeof SUFFIX || strcmp(name + size - strlen(SUFFIX), SUFFIX) != 0 ||
         backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
         found.cluster_id != l->cluster_id) {
+        return;
+    }
+    generate_name(l->cluster, &found, generated);
+    if (strcmp(name, generated) != 0) {
         return;
     }
     l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
@@ -232,11 +238,12 @@ static int compare_newest_first(const void *a, const void *b)
     return (left < right) - (left > right);
 }
 
-/* Removes all but the newest `keep` backups of this cluster. */
-static enum err prune_backups(const struct fs_port *fs, uint64_t cluster_id, uint64_t keep,
-                              struct errmsg *errmsg)
+/* Removes all but the newest `keep` backups of this cluster. A file whose name was not
+ * generated from its contents is neither counted nor removed. */
+static enum err prune_backups(const struct fs_port *fs, const char *cluster, uint64_t cluster_id,
+                              uint64_t keep, struct errmsg *errmsg)
 {
-    struct listing l = {.fs = fs, .cluster_id = cluster_id};
+    struct listing l = {.fs = fs, .cluster = cluster, .cluster_id = cluster_id};
     enum err err = fs->v->list(fs->ctx, ".", on_dir_entry, &l);
     if (l.count > 0) {
         qsort(l.at, l.count, sizeof *l.at, compare_newest_first);
@@ -264,7 +271,7 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     if (cli->output == OUTPUT_TABLE) {
         printf("%s: state as of %s, up to entry %" PRIu64 " (term %" PRIu64 "); %" PRIu64
                " keys, %" PRIu64 " bytes, verified\n",
-               path, time, found->last.index, found->last.term, found->pairs, found->bytes);
+               path, time, found->last.index, found->last.term, found->keys, found->bytes);
         return EXIT_OK;
     }
     struct buffer out = {0};
@@ -276,7 +283,7 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     write_u64_field(&out, "index", found->last.index);
     write_u64_field(&out, "term", found->last.term);
     write_text_field(&out, "time", time);
-    write_u64_field(&out, "keys", found->pairs);
+    write_u64_field(&out, "keys", found->keys);
     write_u64_field(&out, "bytes", found->bytes);
     write_text(&out, "members");
     write_array(&out, found->members.count);
@@ -300,7 +307,8 @@ static int save_and_prune(const struct cli *cli, bool local, struct destination 
     }
     err = write_backup(cli, local, posix_fs_port(fs), destination, &found, &errmsg);
     if (err == ERR_OK && keep > 0) {
-        err = prune_backups(posix_fs_port(fs), found.cluster_id, keep, &errmsg);
+        err =
+            prune_backups(posix_fs_port(fs), destination->cluster, found.cluster_id, keep, &errmsg);
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {
@@ -382,7 +390,8 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
     const char *keep_text = NULL;
     bool verify_only = false, local = false;
     const struct flag flags[] = {
-        {"keep", 0, "N", "keep only the N newest backups in DIRECTORY", &keep_text, NULL},
+        {"keep", 0, "N", "keep only the N newest timestamped backups in DIRECTORY", &keep_text,
+         NULL},
         {"verify", 0, NULL, "verify an existing FILE and print a summary", NULL, &verify_only},
         {"local", 0, NULL, "save the node's local state; works without a leader", NULL, &local},
     };

@@ -10,7 +10,7 @@
 
 enum {
     WAIT_MS = 1000,              /* server-side timeout per request */
-    SAVE_MAX_US = 600 * 1000000, /* total time allowed for saving the snapshot */
+    SAVE_MAX_US = 600 * 1000000, /* total time to wait for a node that is not ready */
     PAUSE_US = 100000,
 };
 
@@ -20,6 +20,7 @@ struct fetch {
     const struct fs_port *fs;
     struct fs_file *file;
     bool local;
+    bool uses_file; /* The node runs release 0.2, which can serve only a saved snapshot. */
     uint64_t save_deadline_us;
     uint64_t retry_until_us; /* deadline for retrying transient save errors */
     uint64_t min;            /* index the snapshot must include; 0 if unknown */
@@ -102,7 +103,7 @@ static enum err write_chunk(struct fetch *f, struct bytes reply, struct errmsg *
     return ERR_OK;
 }
 
-static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
+static enum err read_chunk(struct fetch *f, const char *method, struct errmsg *errmsg)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 4);
@@ -110,17 +111,42 @@ static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
     write_u64(&params, f->last.index);
     write_u64(&params, f->last.term);
     write_u64(&params, f->at_bytes);
-    enum err err = call(f, "snapshot_read", &params, &result, errmsg);
+    enum err err = call(f, method, &params, &result, errmsg);
     if (err == ERR_OK) {
         err = write_chunk(f, buffer_bytes(&result), errmsg);
-    } else if (err == ERR_NOT_FOUND && f->last.index != 0) {
-        err = restart_download(f, errmsg);
-    } else if (err == ERR_NOT_FOUND && retry_now_us() < f->save_deadline_us) {
-        /* This node lags behind the previous endpoint. */
-        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
-        err = ERR_OK;
     }
     buffer_close(&result);
+    return err;
+}
+
+static enum err step_from_memory(struct fetch *f, struct errmsg *errmsg)
+{
+    enum err err = read_chunk(f, "state_read", errmsg);
+    if (err == ERR_NOT_FOUND) { /* Unknown method. */
+        f->uses_file = true;
+        return ERR_OK;
+    }
+    if (err == ERR_EXPIRED) {
+        return restart_download(f, errmsg);
+    }
+    return err == ERR_BUSY && retry_now_us() < f->save_deadline_us ? ERR_OK : err;
+}
+
+static enum err step_from_file(struct fetch *f, struct errmsg *errmsg)
+{
+    enum err err = f->last.index == 0 ? request_snapshot(f, errmsg) : ERR_OK;
+    if (err != ERR_OK || (f->min == 0 && f->last.index == 0)) {
+        return err;
+    }
+    err = read_chunk(f, "snapshot_read", errmsg);
+    if (err == ERR_NOT_FOUND && f->last.index != 0) {
+        return restart_download(f, errmsg);
+    }
+    if (err == ERR_NOT_FOUND && retry_now_us() < f->save_deadline_us) {
+        /* This node lags behind the previous endpoint. */
+        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
+        return ERR_OK;
+    }
     return err;
 }
 
@@ -130,10 +156,7 @@ static enum err fetch(struct fetch *f, struct errmsg *errmsg)
     f->retry_until_us = retry_now_us() + f->cli->timeout_ms * 1000;
     f->save_deadline_us = retry_now_us() + SAVE_MAX_US;
     while (err == ERR_OK && !f->end) {
-        err = f->last.index == 0 ? request_snapshot(f, errmsg) : ERR_OK;
-        if (err == ERR_OK && f->min != 0) {
-            err = read_chunk(f, errmsg);
-        }
+        err = f->uses_file ? step_from_file(f, errmsg) : step_from_memory(f, errmsg);
     }
     return err;
 }

@@ -611,19 +611,39 @@ static void call_members_join(const struct call *c, struct params *p)
     change_members(c, p, &change);
 }
 
-static void call_snapshot_read(const struct call *c, struct params *p)
+static bool parse_chunk_request(struct params *p, struct snapshot_chunk_request *out)
 {
-    struct snapshot_chunk_request request = {0};
-    uint64_t *const numbers[] = {&request.min, &request.last.index, &request.last.term,
-                                 &request.offset_bytes};
+    uint64_t *const numbers[] = {&out->min, &out->last.index, &out->last.term, &out->offset_bytes};
     for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
         *numbers[i] = params_next(p) ? read_u64(&p->r) : 0;
     }
-    if (!params_end(p)) {
+    return params_end(p);
+}
+
+static void call_snapshot_read(const struct call *c, struct params *p)
+{
+    struct snapshot_chunk_request request;
+    if (!parse_chunk_request(p, &request)) {
         reject_params(c, NULL);
         return;
     }
     resync_serve_chunk(c->n, &request, c->caller->reply, c->caller->ctx);
+}
+
+static void call_state_read(const struct call *c, struct params *p)
+{
+    struct snapshot_chunk_request request;
+    if (!parse_chunk_request(p, &request)) {
+        reject_params(c, NULL);
+        return;
+    }
+    struct errmsg errmsg = {""};
+    struct buffer result = {0};
+    enum err err = state_export_read(c->n, &request, &result, &errmsg);
+    const struct node_reply reply = {
+        .err = err, .message = err != ERR_OK ? errmsg.text : NULL, .result = buffer_bytes(&result)};
+    node_reply_later(c->n, c->caller->reply, c->caller->ctx, &reply);
+    buffer_close(&result);
 }
 
 static void call_snapshot_adopt(const struct call *c, struct params *p)
@@ -808,6 +828,10 @@ const struct node_method node_methods[] = {
      "read a chunk of the snapshot ending at index, or of the newest snapshot if it includes entry "
      "min",
      call_snapshot_read, 0},
+    {"state_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",
+     "read the next chunk of a snapshot from memory; index 0 selects the current state, which must "
+     "include entry min",
+     call_state_read, 0},
     {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      call_snapshot_adopt, 0},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",

@@ -86,13 +86,17 @@ static bool is_due(const struct node *n)
     return (grown || frees_space) && node_now(n) >= t->not_before_us;
 }
 
+bool snapshot_is_state_complete(const struct node *n)
+{
+    return !node_is_installing_snapshot(n) && !n->apply.failed &&
+           n->apply.last_applied >= n->snapshot_take.not_before_index;
+}
+
 static bool can_take_snapshot(const struct node *n)
 {
-    return !n->snapshot_take.saving && !node_is_installing_snapshot(n) && !n->apply.failed &&
-           !n->failed && n->shutdown.stage < SHUTDOWN_DRAIN &&
-           store_probe_error(n->store) == NULL &&
-           n->apply.last_applied > store_snapshot(n->store)->last.index &&
-           n->apply.last_applied >= n->snapshot_take.not_before_index;
+    return !n->snapshot_take.saving && snapshot_is_state_complete(n) && !n->failed &&
+           n->shutdown.stage < SHUTDOWN_DRAIN && store_probe_error(n->store) == NULL &&
+           n->apply.last_applied > store_snapshot(n->store)->last.index;
 }
 
 /* ---- Saving ---------------------------------------------------------------------------------- */
@@ -143,19 +147,25 @@ static void on_save_done(struct store_save *save)
     n->view_stale = true;
 }
 
+void snapshot_encode_current_meta(struct node *n, struct buffer *out)
+{
+    struct snapshot_meta meta = {.members = *members_at(n, n->apply.last_applied),
+                                 .cluster_time_ms = n->apply.cluster_time_ms,
+                                 .wall_ms = n->apply.wall_ms};
+    struct buffer last_changes = {0};
+    kv_history_write_last(n, &last_changes);
+    meta.last_changes = buffer_bytes(&last_changes);
+    snapshot_meta_encode(&meta, out);
+    buffer_close(&last_changes);
+}
+
 static void take_snapshot(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
     struct raft_pos last = {.index = n->apply.last_applied};
     last.term = raft_term_at(n->raft, last.index);
-    struct snapshot_meta meta = {.members = *members_at(n, last.index),
-                                 .cluster_time_ms = n->apply.cluster_time_ms,
-                                 .wall_ms = n->apply.wall_ms};
-    struct buffer encoded = {0}, last_changes = {0};
-    kv_history_write_last(n, &last_changes);
-    meta.last_changes = buffer_bytes(&last_changes);
-    snapshot_meta_encode(&meta, &encoded);
-    buffer_close(&last_changes);
+    struct buffer encoded = {0};
+    snapshot_encode_current_meta(n, &encoded);
     t->root = state_snapshot_take(n->state);
     t->saving = true;
     t->start_us = node_now(n);

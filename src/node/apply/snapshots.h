@@ -65,6 +65,10 @@ struct snapshot_take {
 
 void snapshot_take_init(struct node *n);
 void snapshot_take_close(struct node *n);
+/* Returns true if the state is exactly the result of the entries up to last_applied. */
+bool snapshot_is_state_complete(const struct node *n);
+/* Appends the metadata for a snapshot of the current state. */
+void snapshot_encode_current_meta(struct node *n, struct buffer *out);
 /* Starts a snapshot if one is due. */
 void snapshot_take_round(struct node *n);
 /* Requests a snapshot of all entries applied so far. Replies with {index, term, bytes}. */

@@ -195,18 +195,26 @@ enum err snapshot_reader_pairs(struct snapshot_reader *r,
     return err;
 }
 
+struct hashing {
+    struct state_hash sum;
+    enum err (*pair)(void *ctx, struct bytes key, struct bytes value);
+    void *ctx;
+};
+
 static enum err add_to_hash(void *ctx, struct bytes key, struct bytes value)
 {
-    struct state_hash *sum = ctx;
-    *sum = state_hash_add_pair(*sum, key, value);
-    return ERR_OK;
+    struct hashing *h = ctx;
+    h->sum = state_hash_add_pair(h->sum, key, value);
+    return h->pair != NULL ? h->pair(h->ctx, key, value) : ERR_OK;
 }
 
-enum err snapshot_reader_check(struct snapshot_reader *r, struct errmsg *errmsg)
+enum err snapshot_reader_check(struct snapshot_reader *r,
+                               enum err (*pair)(void *ctx, struct bytes key, struct bytes value),
+                               void *ctx, struct errmsg *errmsg)
 {
-    struct state_hash sum = {0};
-    enum err err = snapshot_reader_pairs(r, add_to_hash, &sum, errmsg);
-    if (err == ERR_OK && !state_hash_equal(sum, r->header.hash)) {
+    struct hashing h = {.pair = pair, .ctx = ctx};
+    enum err err = snapshot_reader_pairs(r, add_to_hash, &h, errmsg);
+    if (err == ERR_OK && !state_hash_equal(h.sum, r->header.hash)) {
         err = err_format(errmsg, ERR_CORRUPT, "%s/%s does not match its state hash", r->path,
                          r->name);
     }

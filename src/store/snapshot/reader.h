@@ -41,8 +41,10 @@ enum err snapshot_reader_next(struct snapshot_reader *r, struct bytes *pairs, bo
 enum err snapshot_reader_pairs(struct snapshot_reader *r,
                                enum err (*pair)(void *ctx, struct bytes key, struct bytes value),
                                void *ctx, struct errmsg *errmsg);
-/* Reads all pairs and verifies the state hash. Errors: same as snapshot_reader_next(). */
-enum err snapshot_reader_check(struct snapshot_reader *r, struct errmsg *errmsg);
+/* Like snapshot_reader_pairs(), but also verifies the state hash. pair may be NULL. */
+enum err snapshot_reader_check(struct snapshot_reader *r,
+                               enum err (*pair)(void *ctx, struct bytes key, struct bytes value),
+                               void *ctx, struct errmsg *errmsg);
 
 /* Opens and validates the snapshot at position last. info points into r, which the caller must
  * close even on failure. Errors: same as snapshot_reader_open(). */

@@ -7,7 +7,7 @@
 static void publish(struct save_job *j)
 {
     const struct wal *w = &j->store->wal;
-    struct store_pos last = j->writer.header.last;
+    struct store_pos last = j->writer.encoder.header.last;
     j->published = false;
     if (w->base.index >= last.index) {
         j->outcome.err = ERR_EXISTS; /* A newer snapshot was installed in the meantime. */
@@ -56,12 +56,12 @@ static void finish_save(struct save_job *j, enum err err)
 static void make_current(struct save_job *j)
 {
     struct store *s = j->store;
-    const struct snapshot_header *h = &j->writer.header;
+    const struct snapshot_header *h = &j->writer.encoder.header;
     const struct store_snapshot info = {.last = h->last,
-                                        .bytes = j->writer.at,
+                                        .bytes = j->writer.written_bytes,
                                         .pairs = h->pairs,
                                         .hash = h->hash,
-                                        .meta = slice_bytes(j->writer.meta)};
+                                        .meta = slice_bytes(j->writer.encoder.meta)};
     struct snapshot_file *file = snapshots_add(s, &info);
     file->named = true;
     if (store_snapshot(s)->last.index < h->last.index) {
@@ -84,7 +84,7 @@ static enum err abort_reason(const struct save_job *j)
     if (j->canceled) {
         return ERR_CANCELED;
     }
-    if (store_snapshot(s)->last.index >= j->writer.header.last.index) {
+    if (store_snapshot(s)->last.index >= j->writer.encoder.header.last.index) {
         return ERR_EXISTS;
     }
     bool waits = j->step == SAVE_PUBLISH && !j->published;

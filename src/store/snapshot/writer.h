@@ -2,25 +2,15 @@
 #ifndef MK_STORE_SNAPSHOT_WRITER_H
 #define MK_STORE_SNAPSHOT_WRITER_H
 
-#include <xxhash.h>
-
 #include "port/fs.h"
-#include "store/snapshot/format.h"
+#include "store/snapshot/encoder.h"
 
 struct snapshot_writer {
     const struct fs_port *fs;
-    struct snapshot_header header;
-    struct slice meta;
-    const struct state_snapshot *root; /* borrowed */
-    struct fs_file *file;              /* NULL unless open. */
-    struct state_cursor cursor;
-    bool more;            /* the cursor points to a key-value pair */
-    bool sealed;          /* the footer is staged or written */
-    struct buffer staged; /* Encoded data awaiting a write. */
-    size_t staged_written;
-    uint64_t at;       /* File size including staged data. */
-    uint64_t unsynced; /* bytes written since the last sync */
-    XXH3_state_t *check;
+    struct snapshot_encoder encoder;
+    struct fs_file *file; /* NULL unless open. */
+    uint64_t written_bytes;
+    uint64_t unsynced_bytes;
 };
 
 /* Initializes the writer without any I/O. meta is copied. */

@@ -353,7 +353,7 @@ static unsigned overwrite(struct cluster *c, unsigned count)
 
 static struct sim_fs *disk_of(struct cluster *c, uint32_t host)
 {
-    return sim_process_fs(cluster_host(c, host));
+    return sim_process_disk(cluster_host(c, host));
 }
 
 static struct cluster *start_with_retention(struct node_snapshot_options snapshot)

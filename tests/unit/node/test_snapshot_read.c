@@ -83,11 +83,40 @@ static void outdated_snapshot_triggers_new_save(void **unused)
     rig_end(c);
 }
 
+static struct reply read_state(struct cluster *c, uint64_t min, const struct saved *s)
+{
+    char params[96];
+    snprintf(params, sizeof params, "[%" PRIu64 ",%" PRIu64 ",%" PRIu64 ",%" PRIu64 "]", min,
+             s->index, s->term, s->bytes);
+    return rig_call(c, 0, "state_read", params);
+}
+
+static void state_exports_are_limited_and_expire(void **unused)
+{
+    (void)unused;
+    struct cluster *c = rig_start(1);
+    struct saved first = save(c);
+    assert_rejected(read_state(c, first.index + 1, &first), ERR_BUSY);
+    assert_int_equal(read_state(c, 0, &first).err, ERR_OK);
+    write_more(c);
+    assert_int_equal(read_state(c, 0, &first).err, ERR_OK); /* The old state is still pinned. */
+    struct saved second = save(c), third = second;
+    third.bytes++;
+    assert_int_equal(read_state(c, 0, &second).err, ERR_OK);
+    assert_rejected(read_state(c, 0, &third), ERR_BUSY);
+    assert_true(cluster_run(c, 11 * SECOND));
+    assert_rejected(read_state(c, 0, &first), ERR_EXPIRED);
+    third = save(c);
+    assert_int_equal(read_state(c, 0, &third).err, ERR_OK);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(snapshot_is_retained_while_being_read),
         cmocka_unit_test(outdated_snapshot_triggers_new_save),
+        cmocka_unit_test(state_exports_are_limited_and_expire),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -389,7 +389,7 @@ static void backup_with_wrong_hash_is_rejected(void **unused)
         struct state *state = make_state(50, 100);
         struct state_snapshot *root = state_snapshot_take(state);
         snapshot_writer_init(&writer, r.fs, 99, last, (struct bytes){0}, root);
-        writer.header.hash.lo += (uint64_t)wrong;
+        writer.encoder.header.hash.lo += (uint64_t)wrong;
         while (!whole) {
             assert_int_equal(snapshot_writer_step(&writer, &whole, &errmsg), ERR_OK);
         }
@@ -402,7 +402,8 @@ static void backup_with_wrong_hash_is_rejected(void **unused)
         snapshot_name(last, name);
         assert_int_equal(snapshot_reader_open(&reader, r.fs, name, SNAPSHOT_ANY_CLUSTER, &errmsg),
                          ERR_OK);
-        assert_int_equal(snapshot_reader_check(&reader, &errmsg), wrong ? ERR_CORRUPT : ERR_OK);
+        assert_int_equal(snapshot_reader_check(&reader, NULL, NULL, &errmsg),
+                         wrong ? ERR_CORRUPT : ERR_OK);
         snapshot_reader_close(&reader);
         rig_close(&r);
     }
