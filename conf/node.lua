@@ -145,6 +145,6 @@ return {
     segment_bytes = 8 * 1024 * 1024, -- size of a log segment file
     clients = 1024, -- connections; also bounded by the open file limit (ulimit -n)
     script_memory_bytes = 64 * 1024 * 1024, -- per app
-    script_budget_ms = 100, -- CPU time that a task can use without yielding
+    script_budget_ms = 1000, -- CPU time that a task can use without yielding
   },
 }

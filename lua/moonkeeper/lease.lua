@@ -69,8 +69,9 @@ local function update_deadlines(self)
   for _, command in ipairs(self.cleanups) do
     if command.handle then core.process_set_deadline(command.handle, self:expiry_ms() - command.lead_ms) end
   end
-  if self.work and self.grace_ms and not self.expired then
-    core.set_expiry(self.work, deadline_ms, self.grace_ms)
+  -- The host enforces this deadline itself, because no other task can run while the work is computing.
+  if self.work and not self.expired then
+    core.set_expiry(self.work, deadline_ms, self.grace_ms, not self.grace_ms)
   end
   for _, inner in pairs(self.inner) do update_deadlines(inner) end
   self.changed:set()
@@ -220,7 +221,7 @@ function lease.grant(ttl_ms, opts)
     { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil }, proposal)
   if not granted then return nil, err end
   self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
-  core.spawn_daemon(renew_loop, self)
+  core.set_urgent(core.spawn_daemon(renew_loop, self), true)
   return self
 end
 

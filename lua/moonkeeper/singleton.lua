@@ -123,10 +123,17 @@ local function watch_key(self, suffix)
   end
 end
 
+-- Returns the time on a clock that stops while a long computation keeps the health check from running.
+local function unblocked_time_ms() return core.now_ms() - core.blocked_ms() end
+
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
   local check = core.spawn(pcall, task.scope, self.check)
-  local returned, result, reason = check:join(self.interval_ms)
+  local returned, result, reason
+  local until_ms = unblocked_time_ms() + self.interval_ms
+  repeat
+    returned, result, reason = check:join(math.max(0, until_ms - unblocked_time_ms()))
+  until check:done() or unblocked_time_ms() >= until_ms
   if not check:done() then
     core.set_expiry(check, 0)
     return "the health check timed out"
@@ -358,6 +365,7 @@ return function(name, fn, opts)
   local err = budget.find_error(self, 0)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
   self.task = core.spawn_daemon(run, self)
+  core.set_urgent(self.task, true)
   table.insert(singletons, self)
   publish()
   return self

@@ -92,7 +92,7 @@ end
 -- ---- synchronization ----------------------------------------------------------------------------
 
 -- Waiters are {task, ticket} entries in a circular list. A ticket identifies one wait, so a late
--- wakeup cannot affect the task's next wait. Tasks can be preempted anywhere, so shared state is
+-- wakeup cannot affect the task's next wait. A task can be killed anywhere, so shared state is
 -- modified only through core.call_atomic().
 local function new_ring()
   local ring = {}

@@ -10,7 +10,7 @@
 -- snapshot was installed or the reader is too slow), the watch emits a "gap" and lists the keys again. All
 -- changes made by one log entry become readable together.
 --
--- Tasks can be preempted anywhere in this module, so shared state is changed inside core.call_atomic().
+-- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -237,8 +237,8 @@ local function reap()
   while true do
     local owner = core.next_exit()
     while by_owner[owner] do
-      core.reset_budget()
       by_owner[owner][1]:close()
+      core.reset_budget() -- This can yield, after which the owner may have no watches left.
     end
   end
 end

@@ -103,7 +103,7 @@ static const struct setting limits_settings[] = {
             "memory limit per application in bytes", .def = "67108864", .min = 1 << 20,
             .max = INT64_C(1) << 36, .simulated = true),
     SETTING("script_budget_ms", INTEGER, limits.script_budget_ms,
-            "maximum CPU time that a task may use without yielding", .def = "100", .min = 1,
+            "maximum CPU time that a task may use without yielding", .def = "1000", .min = 1,
             .max = 60000, .simulated = true),
     END,
 };

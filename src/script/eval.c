@@ -110,7 +110,7 @@ static void on_eval_finished(struct task *task)
 /* Loads the source after a prefix. Stack: [-0, +2], with the function or error on top. */
 static bool load_with_prefix(lua_State *L, const struct eval *e, const char *prefix)
 {
-    /* The main chunk of the eval app cannot define mk, because it may be preempted. */
+    /* Each chunk defines mk, so that it does not depend on the main chunk of the eval app. */
     lua_pushstring(L, strcmp(e->app, EVAL_APP) == 0 ? "mk = require 'moonkeeper'; " : "");
     lua_pushstring(L, prefix);
     lua_pushlstring(L, (const char *)e->source.data, e->source.size);

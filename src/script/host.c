@@ -38,7 +38,8 @@ const char *script_role_name(enum script_role role)
 void script_limits_set_defaults(struct script_limits *l)
 {
     l->slice_us = l->slice_us != 0 ? l->slice_us : 2000;
-    l->budget_us = l->budget_us != 0 ? l->budget_us : 100000;
+    l->warning_us = l->warning_us != 0 ? l->warning_us : 100000;
+    l->budget_us = l->budget_us != 0 ? l->budget_us : 1000000;
     l->memory_bytes = l->memory_bytes != 0 ? l->memory_bytes : 64u << 20;
     l->events_max = l->events_max != 0 ? l->events_max : 1024;
     l->commits_max = l->commits_max != 0 ? l->commits_max : 4096;
@@ -311,9 +312,9 @@ static void run_round(struct script_host *host)
     struct task *task;
     do {
         task = TAILQ_FIRST(&host->ready);
-        TAILQ_REMOVE(&host->ready, task, run_link);
-        task->queued = false;
-        task_run(task); /* may free the task; only its address is used below */
+        if (run_queue_admit(task)) {
+            task_run(task); /* may free the task; only its address is used below */
+        }
     } while (task != last && !TAILQ_EMPTY(&host->ready) && !should_charge_cpu(host));
 }
 
@@ -339,9 +340,9 @@ static void run_users_round(struct script_host *host)
     for (int i = 0; i < USERS_ROUND_TASKS && !TAILQ_EMPTY(&host->users_ready); i++) {
         struct task *task = TAILQ_FIRST(&host->users_ready);
         share_id user = task->user;
-        TAILQ_REMOVE(&host->users_ready, task, run_link);
-        task->queued = false;
-        task_run(task);
+        if (run_queue_admit(task)) {
+            task_run(task);
+        }
         if (host_now_us(host) >= end_us || should_charge_cpu(host)) {
             move_to_back(&host->users_ready, user);
             return;

@@ -29,6 +29,7 @@
 #include "script/tasks/lead.h"
 #include "script/tasks/process.h"
 #include "script/tasks/request_table.h"
+#include "script/tasks/run_queue.h"
 #include "wire/problem.h"
 
 struct eval;
@@ -41,7 +42,6 @@ struct queued_event;
 LIST_HEAD(eval_list, eval);
 LIST_HEAD(route_list, route);
 LIST_HEAD(served_list, served);
-TAILQ_HEAD(task_list, task);
 TAILQ_HEAD(hook_list, hook);
 
 enum { SCRIPT_RECENT = 64 };
@@ -50,6 +50,7 @@ enum { SCRIPT_RECENT = 64 };
 enum yield_kind {
     YIELD_USER,    /* coroutine.yield; returns to coroutine.resume */
     YIELD_WAIT,    /* task blocked; propagates to the scheduler */
+    YIELD_TURN,    /* task remains ready but lets others run; propagates to the scheduler */
     YIELD_PREEMPT, /* time slice expired; propagates to the scheduler */
     YIELD_KILL,    /* CPU budget exceeded; the task is never resumed */
 };
@@ -83,7 +84,9 @@ struct app {
     } uncaught; /* the latest error, for the app manager; both fields may be NULL */
     lua_State *main;
     struct memory memory;
-    struct log_limit failures;     /* rate limit for app_protect() errors */
+    struct log_limit failures;   /* rate limit for app_protect() errors */
+    struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
+    struct app_schedule schedule;
     struct task_list tasks;        /* live tasks, oldest first */
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */

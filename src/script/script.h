@@ -81,7 +81,8 @@ void script_request_free(struct script_request *request);
 
 struct script_limits {
     uint64_t slice_us;        /* CPU time slice; default 2 ms */
-    uint64_t budget_us;       /* maximum CPU time without blocking; default 100 ms */
+    uint64_t warning_us;      /* CPU time without yielding that is logged; default 100 ms */
+    uint64_t budget_us;       /* maximum CPU time without yielding; default 1 s */
     size_t memory_bytes;      /* memory limit per app; default 64 MiB */
     uint32_t events_max;      /* queued events per host and per hook; default 1024 */
     uint32_t commits_max;     /* commits buffered for hooks; default 4096 */

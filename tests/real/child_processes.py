@@ -186,7 +186,10 @@ def is_alive(pid):
 class ChildProcesses(unittest.TestCase):
     def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(),
               election_ms=(1000, 1200)):
-        self.cluster = cluster = Cluster(BINARY, n=n, extra="election_ms = { %d, %d }, heartbeat_ms = 50," % election_ms)
+        extra = "election_ms = { %d, %d }, heartbeat_ms = 50," % election_ms
+        if spinner:  # Its C call must exceed the budget even on a fast host.
+            extra += " limits = { script_budget_ms = 100 },"
+        self.cluster = cluster = Cluster(BINARY, n=n, extra=extra)
         cluster.flags = flags
         worker = os.path.join(cluster.directory, "worker.py")
         script = os.path.join(cluster.directory, "script.lua")

@@ -172,7 +172,7 @@ class Metrics(unittest.TestCase):
         self.wait_for_value(node, "hook_lag_entries", lambda v: v == 0,
                      app="app", event="commit", hook="commits")
         self.assertEqual(self.value(node, "app_failed", app="app"), 0)
-        # The hook ran for its whole CPU budget of 100 ms.
+        # The hook ran for its whole CPU budget of 1 s.
         self.assertEqual(self.value(node, "hook_duration_seconds_bucket", le="0.05", **spins), 0)
         self.assertEqual(self.value(node, "hook_duration_seconds_bucket", le="+Inf", **spins), 1)
 

@@ -18,6 +18,8 @@ HEARTBEAT_MS = 50
 SPIN_SECONDS = 2
 # Long timeouts avoid spurious elections. Delays still show up as heartbeat gaps.
 TIMES = f"heartbeat_ms = {HEARTBEAT_MS}, election_ms = {{ 1000, 1500 }},"
+# The long C call must exceed the budget even on a fast host.
+LIMITS = "limits = { script_budget_ms = 100 },"
 
 # The spinning hook runs first and shares its application with the neighbor hook and the timer. It
 # is registered again each time, because ten failures would disable it.
@@ -99,7 +101,7 @@ class Spinning(unittest.TestCase):
         return [status["leader_silence_max_us"] / 1000 for status in seen if status["role"] != "leader"]
 
     def spin_once(self, body, killed):
-        cluster = Cluster(BINARY, extra=TIMES)
+        cluster = Cluster(BINARY, extra=TIMES + LIMITS)
         apps = []
         for name, text in (("hostile", SCRIPT % body), ("bystander", BYSTANDER)):
             path = os.path.join(cluster.directory, name + ".lua")

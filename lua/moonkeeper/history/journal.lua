@@ -94,7 +94,7 @@ end
 function Journal:list(after) return core.call_atomic(list, self, after or 0) end
 
 --- Searches the stream that `new` belongs to and returns the latest record for which matches(new, record) is
---- true, or nil. The caller must not be preemptible.
+--- true, or nil.
 function Journal:find_latest(new, matches)
   local stream, latest = self.streams[stream_name(new)], nil
   for _, entry in pairs(stream and stream.entries or {}) do

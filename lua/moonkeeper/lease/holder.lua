@@ -43,11 +43,15 @@ local function guard(lease)
   core.set_expiry(lease.work, 0)
 end
 
+local function stop_if_expired(lease)
+  if core.now_ms() >= lease:deadline_ms() then holder.stop(lease, lost_error(lease)) end
+end
+
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
   guard_task:cancel("work finished")
-  if core.now_ms() >= lease:deadline_ms() then holder.stop(lease, lost_error(lease)) end
+  stop_if_expired(lease)
   local _, inner = next(lease.inner)
   while inner do
     core.wait_task(inner.releaser)
@@ -73,6 +77,7 @@ local function work(lease, fn, ...)
     core.join_children() -- This also stops the processes that the child tasks started.
   end)
   local results = table.pack(pcall(fn, ...))
+  stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
   lease.results = (results[1] or not lease.stop_error) and results or nil
   if not results[1] then error(results[2], 0) end
 end
@@ -81,6 +86,8 @@ local function start(lease, fn, ...)
   lease.work = core.spawn(work, lease, fn, ...)
   by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
   lease.releaser = core.spawn_daemon(release, lease)
+  core.set_urgent(lease.work, false)
+  core.set_urgent(lease.releaser, true)
   running[lease.id], lease.outer = lease, core.lookup_inherited(by_task)
   if lease.outer then lease.outer.inner[lease.id] = lease end
   lease:update_deadlines()
@@ -114,9 +121,7 @@ function holder.is_app_stopping() return ended ~= nil end
 function holder.stop_all(err)
   ended = { at_ms = core.now_ms(), err = err }
   local leases = {}
-  core.call_atomic(function()
-    for _, lease in pairs(running) do leases[#leases + 1] = lease end
-  end)
+  for _, lease in pairs(running) do leases[#leases + 1] = lease end
   for _, lease in ipairs(leases) do holder.stop(lease, err) end
   for _, lease in ipairs(leases) do core.wait_task(lease.releaser) end
 end

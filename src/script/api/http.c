@@ -241,7 +241,9 @@ static int send_chunk(lua_State *L, int status, lua_KContext ctx)
         task_enqueue_waiter(task, &s->senders);
         return task_wait(L, UINT64_MAX, send_chunk, 0);
     }
-    task->burst_us = 0;
+    if (task_should_yield(task)) {
+        return task_yield(L, send_chunk);
+    }
     if (size > 0) { /* an empty chunk would terminate the body */
         serve_chunk(s, bytes_of(chunk, size));
     }

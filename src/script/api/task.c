@@ -245,13 +245,6 @@ static int core_park(lua_State *L)
 {
     uint64_t until_us = api_opt_deadline_us(L, 1);
     struct task *task = thread_app(L)->host->current;
-    if (task->woken_early) {
-        task->woken_early = false;
-        task->ticket++;
-        task->burst_us = 0;
-        lua_pushliteral(L, "woken");
-        return 1;
-    }
     if (task->canceled != ERR_OK && !task->shielded) {
         lua_pushliteral(L, "canceled");
         return 1;
@@ -260,20 +253,16 @@ static int core_park(lua_State *L)
     return task_wait(L, until_us, on_unparked, 0);
 }
 
-/* wake(task, ticket) -> true if the task was in, or about to enter, the wait identified by
- * ticket */
+/* wake(task, ticket) -> true if the task was in the wait identified by ticket */
 static int core_wake(lua_State *L)
 {
     struct task *task = check_task(L, 1);
-    bool is_next = (lua_Integer)task->ticket == luaL_checkinteger(L, 2);
-    bool waits = task->state == TASK_WAITING && is_next;
-    bool will_wait = (task->state == TASK_READY || task->state == TASK_RUNNING) && is_next;
+    bool waits =
+        (lua_Integer)task->ticket == luaL_checkinteger(L, 2) && task->state == TASK_WAITING;
     if (waits) {
         task_wake(task, WAKE_CALL);
-    } else if (will_wait) { /* preempted before parking */
-        task->woken_early = true;
     }
-    lua_pushboolean(L, waits || will_wait);
+    lua_pushboolean(L, waits);
     return 1;
 }
 
@@ -284,20 +273,19 @@ static int core_check(lua_State *L)
     return 0;
 }
 
-/* reset_budget(): like check(), but also resets the CPU budget. Queue consumers call this so that
- * draining a backlog is not mistaken for a busy loop. */
+/* reset_budget(): like check(), but yields if the task has run for a whole time slice. Queue
+ * consumers call this so that draining a backlog neither blocks the app nor exceeds the budget. */
 static int core_reset_budget(lua_State *L)
 {
     task_check_canceled(L);
-    struct task *task = thread_app(L)->host->current;
-    if (task != NULL) {
-        task->burst_us = 0;
+    if (task_can_wait(L) && task_should_yield(thread_app(L)->host->current)) {
+        return task_yield(L, on_woken);
     }
     return 0;
 }
 
-/* call_atomic(fn, ...) -> results of fn. Calls fn with preemption disabled. Intended for short
- * critical sections; fn must not block. */
+/* call_atomic(fn, ...) -> results of fn. Postpones a kill of the task until fn has returned, so that
+ * state shared with other tasks is never left half updated. fn must be short and must not block. */
 static int core_call_atomic(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -458,9 +446,9 @@ static int task_cancel_method(lua_State *L)
     return 0;
 }
 
-/* set_expiry(task, at_ms, grace_ms?): prevents the task and its descendants from running after
- * at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the time
- * allowed for unwinding after a cancellation. */
+/* set_expiry(task, at_ms, grace_ms?, cancels?): prevents the task and its descendants from running
+ * after at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the
+ * time allowed for unwinding after a cancellation. For `cancels`, see task_enforce_expiry(). */
 static int core_set_expiry(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -469,9 +457,27 @@ static int core_set_expiry(lua_State *L)
     if (task->state != TASK_ENDED) {
         task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
         task->unwind_us = grace_us > task->unwind_us ? grace_us : task->unwind_us;
-        task_kill_if_expired(task);
+        task->cancels_at_expiry = lua_toboolean(L, 4);
+        task_enforce_expiry(task);
     }
     return 0;
+}
+
+/* set_urgent(task, is_urgent): see tasks/run_queue.h */
+static int core_set_urgent(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    if (task->state < TASK_ENDING) {
+        run_queue_set_urgent(task, lua_toboolean(L, 2));
+    }
+    return 0;
+}
+
+/* blocked_ms() -> total time for which urgent tasks could not run because of other tasks */
+static int core_blocked_ms(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)(thread_app(L)->schedule.blocked_us / 1000));
+    return 1;
 }
 
 /* Task:done() -> boolean */
@@ -601,6 +607,8 @@ void api_task_add(lua_State *L)
         {"wait_task", core_wait_task},
         {"failed", core_failed},
         {"set_expiry", core_set_expiry},
+        {"set_urgent", core_set_urgent},
+        {"blocked_ms", core_blocked_ms},
         {"was_killed", core_was_killed},
         {"error", core_error},
         {"join_children", core_join_children},

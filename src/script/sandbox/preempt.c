@@ -73,6 +73,15 @@ static void raise_killed(struct task *task, lua_State *L, lua_Hook hook)
     lua_error(L);
 }
 
+/* The scheduler checks the deadlines between time slices, so a task that overruns its slice because
+ * it cannot yield must check them itself. */
+static void enforce_deadlines_if_overrun(struct task *task, uint64_t used_us)
+{
+    if (!task->closing && used_us - task->burst_us >= task->app->host->options.limits.slice_us) {
+        task_enforce_deadlines(task);
+    }
+}
+
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
     const struct script_limits *limits = &task->app->host->options.limits;
@@ -102,6 +111,9 @@ static void on_count(lua_State *L, lua_Debug *ar)
     const struct script_limits *limits = &host->options.limits;
     uint64_t used_us = preempt_used_us(task);
     bool can_yield = task->blocked == 0 && lua_isyieldable(L);
+    if (!can_yield) {
+        enforce_deadlines_if_overrun(task, used_us);
+    }
     if (must_kill(task, used_us)) {
         if (!can_yield) {
             raise_killed(task, L, on_count);
@@ -193,7 +205,9 @@ void preempt_check_budget(lua_State *L, uint64_t instructions)
         return;
     }
     host->slice_instructions += instructions;
-    if (task->raising || must_kill(task, preempt_used_us(task))) {
+    uint64_t used_us = preempt_used_us(task);
+    enforce_deadlines_if_overrun(task, used_us);
+    if (task->raising || must_kill(task, used_us)) {
         raise_killed(task, L, on_count);
     }
 }

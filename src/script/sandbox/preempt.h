@@ -4,9 +4,10 @@
  * one-instruction count hook on the running lua_State; a permanent hook would halve performance. In
  * simulation, the hook is always on and each instruction counts as 10 ns.
  *
- * The hook checks the CPU time used since the task last blocked. After one slice, the task yields
- * to the scheduler (YIELD_PREEMPT). If it exceeds its budget, it yields permanently (YIELD_KILL)
- * and its threads are closed.
+ * The hook checks the CPU time used since the task last yielded. After one slice, the task returns
+ * to the scheduler (YIELD_PREEMPT), which runs only other apps until it resumes the task
+ * (tasks/run_queue.h). If the task exceeds its budget, it yields permanently (YIELD_KILL) and its
+ * threads are closed.
  *
  * If the task cannot yield (in a table.sort comparator, a metamethod called from C, or a message
  * handler), the hook instead raises an error at every instruction until the stack unwinds. pcall,
@@ -26,7 +27,7 @@ void preempt_begin(struct task *task);
 void preempt_end(struct task *task);
 /* Records L as the running coroutine. */
 void preempt_enter(struct task *task, lua_State *L);
-/* Returns the CPU time used since the task last blocked. */
+/* Returns the CPU time used since the task last yielded. */
 uint64_t preempt_used_us(const struct task *task);
 
 /* Raises an error that kills the running task if the task has exceeded its budget. Intended for

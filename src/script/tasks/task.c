@@ -211,18 +211,11 @@ static void on_kill_deadline(struct deadline *d)
     }
 }
 
-struct task_list *task_ready_queue(const struct task *task)
-{
-    struct script_host *host = task->app->host;
-    return task->user == SHARE_EXEMPT ? &host->ready : &host->users_ready;
-}
-
 void task_make_ready(struct task *task)
 {
     task->state = TASK_READY;
-    if (!task->queued && !task->held) {
-        task->queued = true;
-        TAILQ_INSERT_TAIL(task_ready_queue(task), task, run_link);
+    if (!task->held) {
+        run_queue_add(task);
     }
 }
 
@@ -270,6 +263,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
+        run_queue_set_urgent(task, spec->creator->is_urgent);
     }
     lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
     task->alarm.fire = on_alarm;
@@ -404,6 +398,17 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     return lua_yieldk(L, 0, ctx, k);
 }
 
+bool task_should_yield(const struct task *task)
+{
+    return task->app->schedule.preempted == task;
+}
+
+int task_yield(lua_State *L, lua_KFunction k)
+{
+    thread_app(L)->host->yield = YIELD_TURN;
+    return lua_yieldk(L, 0, 0, k);
+}
+
 enum task_wake task_wake_reason(lua_State *L)
 {
     task_check_canceled(L);
@@ -449,7 +454,6 @@ void task_wake(struct task *task, enum task_wake wake)
     task_clear_wait(task);
     task->wake = wake;
     task->ticket++;
-    task->burst_us = 0;
     task_make_ready(task);
 }
 
@@ -515,16 +519,38 @@ void task_kill(struct task *task, const char *reason)
     }
 }
 
-void task_kill_if_expired(struct task *task)
+void task_enforce_expiry(struct task *task)
 {
+    static const char reason[] = "killed: the grace period of its lease has ended";
+    struct script_host *host = task->app->host;
     for (struct task *holder = task; holder != NULL; holder = holder->parent) {
-        if (holder->expires_us != 0 && host_now_us(task->app->host) >= holder->expires_us) {
-            task->lease_lost = true;
-            task->shielded = false;
-            if (!task->kill_requested) {
-                task_kill(holder, "killed: the grace period of its lease has ended");
+        if (holder->expires_us == 0 || host_now_us(host) < holder->expires_us) {
+            continue;
+        }
+        if (holder->cancels_at_expiry) {
+            holder->expires_us = 0; /* The cleanup that follows may compute for longer. */
+            task_cancel(holder, ERR_CANCELED, "the lease was lost", task_unwind_deadline(holder));
+            if (preempt_used_us(task) < host->options.limits.slice_us) {
+                continue;
             }
         }
+        task->lease_lost = true;
+        task->shielded = false;
+        if (!task->kill_requested) {
+            task_kill(holder->cancels_at_expiry ? task : holder, reason);
+        }
+    }
+}
+
+void task_enforce_deadlines(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    if (task->lead != NULL) {
+        lead_check_lease(host);
+    }
+    task_enforce_expiry(task);
+    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
+        task_kill_overdue(task);
     }
 }
 

@@ -1,4 +1,4 @@
-/* Tasks: coroutines scheduled round-robin in time slices.
+/* Tasks: coroutines scheduled round-robin in time slices (run_queue.h).
  *
  * A task is a full userdata, anchored in the registry until it finishes so that C lists can point
  * to it. A finished hook task that Lua has never referenced stays anchored as a spare, because
@@ -81,21 +81,21 @@ struct task {
     bool awaits_work;      /* waits for work children before finishing */
     bool has_returned;     /* function has returned; work children remain */
     bool completes_early;  /* on_finish runs before waiting for children */
-    bool no_preempt;       /* inside a short critical section */
+    bool no_preempt;       /* inside a short critical section, which a kill must not interrupt */
     bool exit_watched;     /* registered for exit notification */
     bool exit_queued;      /* on app->exited_tasks */
     TAILQ_ENTRY(task) exit_link;
     TAILQ_ENTRY(task) sibling;
     TAILQ_ENTRY(task) app_link;
     TAILQ_ENTRY(task) run_link;
-    bool queued; /* on task_ready_queue() */
-    bool held;   /* suspended until its staged app is activated (reload.h) */
+    struct task_list *queue; /* the list that contains run_link, or NULL */
+    bool is_urgent;          /* maintains a lease; inherited from the creator (run_queue.h) */
+    bool held;               /* suspended until its staged app is activated (reload.h) */
 
     /* Waiting. */
     uint64_t waiting_since_us;
     enum task_wake wake;
-    uint64_t ticket;  /* ID of the current or last wait */
-    bool woken_early; /* woken between core.ticket() and core.park() */
+    uint64_t ticket; /* ID of the current or last wait */
     struct deadline alarm;
     uint64_t request_id; /* pending request, or 0 */
     /* Optional callback to cancel the request if the wait ends before the reply arrives. */
@@ -119,12 +119,14 @@ struct task {
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
     const char *end_reason;
-    bool overdue;        /* the deadline was extended to allow time for killing the children */
-    uint64_t expires_us; /* lease deadline of the task and its descendants, or 0 */
-    uint64_t unwind_us;  /* grace period after cancellation; inherited */
+    bool overdue;           /* the deadline was extended to allow time for killing the children */
+    uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
+    bool cancels_at_expiry; /* see task_enforce_expiry() */
+    uint64_t unwind_us;     /* grace period after cancellation; inherited */
 
     /* CPU accounting; see preempt.h. */
-    uint64_t burst_us; /* CPU time of completed slices since the last wait */
+    uint64_t burst_us; /* CPU time of completed slices since the last yield */
+    bool is_slow;      /* the burst has exceeded limits.warning_us */
     uint32_t blocked;  /* number of enclosing non-yieldable frames */
     bool closing;
     lua_State **nest; /* active nested coroutines, outermost first */
@@ -180,6 +182,10 @@ struct task *task_require_waitable(lua_State *L);
 /* Blocks until task_wake() or until_us (UINT64_MAX for no limit). Use only as `return
  * task_wait(...)`. */
 int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx);
+/* Returns true if the current task has used a whole time slice since it last yielded. */
+bool task_should_yield(const struct task *task);
+/* Lets the other ready tasks run, and then continues in k. Use only as `return task_yield(...)`. */
+int task_yield(lua_State *L, lua_KFunction k);
 /* Returns the reason for the wakeup. Raises an error if the task was canceled. Stack: [-0, +0]. */
 enum task_wake task_wake_reason(lua_State *L);
 /* Wakes the task if it is waiting. */
@@ -203,8 +209,12 @@ uint64_t task_unwind_deadline(const struct task *task);
 void task_kill(struct task *task, const char *reason);
 /* Schedules task_kill() no later than at_us. reason must be a static string. */
 void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
-/* Kills the task if its expires_us or that of an ancestor has passed. This is not an error. */
-void task_kill_if_expired(struct task *task);
+/* Enforces the expires_us of the task and its ancestors by killing the expired task, which is not
+ * an error. With cancels_at_expiry, the expired task is canceled instead, and only a task in the
+ * middle of a long computation is killed, because it would not notice the cancellation. */
+void task_enforce_expiry(struct task *task);
+/* Rechecks the leases and the kill deadline of a task that is running or about to run. */
+void task_enforce_deadlines(struct task *task);
 /* Handles an expired kill deadline. A task that is only waiting for its children gets an extension
  * while they are killed. */
 void task_kill_overdue(struct task *task);
@@ -221,8 +231,6 @@ void task_unhold(struct task *task);
 void task_notify_exit(struct task *task);
 /* Adds the task to the run queue. */
 void task_make_ready(struct task *task);
-/* Returns the queue that holds the task while it is ready. */
-struct task_list *task_ready_queue(const struct task *task);
 /* Clears the task's timer, wait queue entry and pending request. */
 void task_clear_wait(struct task *task);
 
@@ -232,7 +240,7 @@ void task_try_finish(struct task *task);
 /* Finishes a TASK_ENDING task without waiting for its processes or children. */
 void task_force_finish(struct task *task);
 
-/* Runs a task for one time slice. The task must be ready and dequeued. */
+/* Runs a task for one time slice. The task must have been admitted by run_queue_admit(). */
 void task_run(struct task *task);
 /* Closes and drops all tasks of an app before its Lua state is closed. */
 void task_drop_all(struct app *app);

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/text.h"
 #include "script/app.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
@@ -194,10 +195,8 @@ static void drop_resources(struct task *task)
     struct script_host *host = task->app->host;
     task_clear_wait(task);
     deadline_clear(&host->deadlines, &task->kill_deadline);
-    if (task->queued) {
-        TAILQ_REMOVE(task_ready_queue(task), task, run_link);
-        task->queued = false;
-    }
+    run_queue_remove(task);
+    run_queue_set_urgent(task, false);
     slice_close(&task->reply);
     slice_close(&task->principal);
     free(task->reply_message);
@@ -224,9 +223,10 @@ static void format_location(struct task *task, char *out, size_t size)
 
 static void set_budget_kill_reason(struct task *task, const char *location)
 {
-    snprintf(task->kill_reason, sizeof task->kill_reason,
-             "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
+    char reason[2 * TASK_WHERE_MAX];
+    snprintf(reason, sizeof reason, "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
              task->app->host->options.limits.budget_us / 1000, location);
+    text_copy(task->kill_reason, sizeof task->kill_reason, reason);
 }
 
 /* Finalizes the task and wakes all waiters. */
@@ -335,6 +335,7 @@ static void close_threads(struct task *task)
 
 static void kill_now(struct task *task)
 {
+    run_queue_end_burst(task);
     close_threads(task);
     finish(task, TASK_WAS_KILLED);
 }
@@ -365,8 +366,11 @@ static void handle_yield(struct task *task)
             complete_early(task);
         }
         break;
-    case YIELD_PREEMPT:
+    case YIELD_TURN:
         task_make_ready(task);
+        break;
+    case YIELD_PREEMPT:
+        run_queue_preempt(task);
         break;
     case YIELD_USER: /* a C module yielded outside any coroutine */
         snprintf(task->kill_reason, sizeof task->kill_reason,
@@ -392,25 +396,39 @@ static void observe_leader_work(const struct task *task)
     }
 }
 
-/* Rechecks the lease and kill deadline, because the process may have been suspended since this
- * round began. */
-static void kill_if_overdue(struct task *task)
+/* Logs a burst that has kept the other tasks of the app waiting for a long time. */
+static void warn_if_slow(struct task *task)
 {
-    struct script_host *host = task->app->host;
-    if (task->lead != NULL) {
-        lead_check_lease(host);
+    struct app *app = task->app;
+    const struct script_options *options = &app->host->options;
+    if (task->is_slow || task->burst_us < options->limits.warning_us) {
+        return;
     }
-    task_kill_if_expired(task);
-    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
-        task_kill_overdue(task);
+    task->is_slow = true;
+    if (options->log == NULL || options->log->level > LOG_LEVEL_WARN ||
+        !log_limit_allows(&app->slow_tasks, host_now_us(app->host))) {
+        return;
     }
+    char location[LUA_IDSIZE + 32], where[TASK_WHERE_MAX + sizeof location];
+    format_location(task, location, sizeof location);
+    snprintf(where, sizeof where, "%s%s", task->where, location);
+    const struct log_field fields[] = {
+        log_text("app", app->name),
+        log_text("where", where),
+        log_u64("cpu_ms", task->burst_us / 1000),
+        log_u64("limit_ms", options->limits.budget_us / 1000),
+        log_u64("suppressed", app->slow_tasks.last_suppressed),
+    };
+    report_log(app, LOG_LEVEL_WARN,
+               bytes_of_string("task is slow to yield; call mk.task.checkpoint() more often"),
+               fields, sizeof fields / sizeof *fields);
 }
 
 void task_run(struct task *task)
 {
     struct app *app = task->app;
     ASSERT(task->state == TASK_READY);
-    kill_if_overdue(task);
+    task_enforce_deadlines(task); /* The process may have been suspended since the round began. */
     if (task->kill_requested) {
         kill_now(task);
         return;
@@ -429,6 +447,10 @@ void task_run(struct task *task)
     preempt_begin(task);
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
+    warn_if_slow(task);
+    if (status != LUA_YIELD || app->host->yield != YIELD_PREEMPT) {
+        run_queue_end_burst(task);
+    }
     if (status == LUA_YIELD) {
         handle_yield(task);
     } else if (status == LUA_OK) {
@@ -450,6 +472,7 @@ void task_drop_all(struct app *app)
         drop_resources(task);
         task->state = TASK_ENDED;
     }
+    deadline_clear(&app->host->deadlines, &app->schedule.rest);
     TAILQ_INIT(&app->tasks);
     app->tasks_count = 0;
 }

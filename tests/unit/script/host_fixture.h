@@ -95,6 +95,7 @@ static inline struct script_options fixture_options(struct fixture *f)
         .entropy = &f->entropy,
         .log = &f->log,
         .simulated = true,
+        .limits.budget_us = 100000, /* Infinite loops would take long to reach the default. */
         .node = {.id = "n1", .addr = "127.0.0.1:7118", .version = "0.0", .cluster = "test"},
         .request = fixture_request,
         .wake = fixture_wake,

@@ -396,15 +396,81 @@ static void blocking_across_c_call_raises_error(void **state)
         "3 test.lua:5: cannot block");
 }
 
-static void long_computation_is_preempted(void **state)
+#define COMPUTE "local function compute(ms) for _ = 1, ms * 100000 do end end\n"
+
+static void long_computation_is_preempted_only_for_other_apps(void **state)
 {
     (void)state;
-    EXPECT("local n = 0\n"
-           "task.spawn(function() for i = 1, 1000000 do n = n + 1 end log('long done at ' .. "
-           "mk.time.now_ms()) end)\n"
-           "task.spawn(function() for i = 1, 5 do task.sleep(2) log('short ' .. i .. ' at ' .. "
-           "mk.time.now_ms()) end end)",
-           200, "short 1 at 1006", "short 5 at 1022", "long done at 1038");
+    struct fixture f;
+    fixture_open(&f);
+    load_named(&f, "other", MK "task.sleep(20) log('other app')");
+    load_named(&f, "app",
+               MK COMPUTE "task.spawn(function() task.sleep(20) log('same app') end)\n"
+                          "task.spawn(function() compute(50) log('computed') end)");
+    run_for(&f, 40);
+    assert_logged(&f, "other app");
+    assert_not_logged(&f, "computed");
+    assert_not_logged(&f, "same app");
+    run_for(&f, 40);
+    assert_logged(&f, "computed");
+    assert_logged(&f, "same app");
+    fixture_close(&f);
+}
+
+static void hooks_and_close_handlers_wait_for_a_computation(void **state)
+{
+    (void)state;
+    EXPECT(COMPUTE
+           "local core, busy = require 'moonkeeper.core', false\n"
+           "local function report(what) log(busy and 'NO' or what) end\n"
+           "mk.on('test.event', function() report 'hook ran' end)\n"
+           "local victim = task.spawn(function()\n"
+           "  local _ <close> = setmetatable({}, { __close = function() report 'closed' end })\n"
+           "  task.sleep(1000)\n"
+           "end)\n"
+           "task.sleep(1)\n"
+           "busy = true\n"
+           "mk.emit 'test.event'\n"
+           "core.set_expiry(victim, 0)\n"
+           "coroutine.wrap(compute)(50)\n"
+           "busy = false",
+           100, "hook ran", "closed");
+}
+
+static void draining_a_channel_lets_other_tasks_run(void **state)
+{
+    (void)state;
+    EXPECT(COMPUTE "local queue, left = task.channel(100), 100\n"
+                   "for i = 1, 100 do queue:send(i) end\n"
+                   "mk.timer.after(10, function() log(left > 0 and 'timer ran' or 'NO') end)\n"
+                   "while left > 0 do queue:recv() compute(1) left = left - 1 end",
+           200, "timer ran");
+}
+
+static void slow_task_is_logged_and_then_killed_by_default(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_init(&f);
+    struct script_options options = fixture_options(&f);
+    options.limits.budget_us = 0;
+    f.host = script_host_new(&options);
+    /* Each caught error costs 100 microseconds of simulated time. */
+    load_named(&f, "app",
+               MK "local function compute(ms) for _ = 1, ms * 10 do pcall(error) end end\n"
+                  "task.sleep(100) compute(90) task.sleep(200)\n"
+                  "compute(900) log('survived') task.checkpoint() compute(1100)");
+    run_for(&f, 300);
+    assert_not_logged(&f, "slow");
+    run_for(&f, 300);
+    assert_logged(&f, "task is slow to yield");
+    assert_logged(&f, "main chunk (at test.lua:2)");
+    clear_log(&f);
+    run_for(&f, 4000);
+    assert_logged(&f, "survived");
+    assert_logged(&f, "exceeded the CPU time limit of 1000 ms");
+    assert_not_logged(&f, "slow"); /* The warning is rate-limited. */
+    fixture_close(&f);
 }
 
 static void checkpoint_resets_cpu_budget(void **state)
@@ -538,7 +604,10 @@ int main(void)
         cmocka_unit_test(coroutines_may_wait),
         cmocka_unit_test(script_cannot_resume_task),
         cmocka_unit_test(blocking_across_c_call_raises_error),
-        cmocka_unit_test(long_computation_is_preempted),
+        cmocka_unit_test(long_computation_is_preempted_only_for_other_apps),
+        cmocka_unit_test(hooks_and_close_handlers_wait_for_a_computation),
+        cmocka_unit_test(draining_a_channel_lets_other_tasks_run),
+        cmocka_unit_test(slow_task_is_logged_and_then_killed_by_default),
         cmocka_unit_test(checkpoint_resets_cpu_budget),
         cmocka_unit_test(draining_full_channel_is_not_killed),
         cmocka_unit_test(sandbox_restricts_standard_library),

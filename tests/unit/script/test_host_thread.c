@@ -49,24 +49,41 @@ static void busy_loop_is_killed(void **state)
     expect_killed("local function f() pcall(f) f() end f()");
 }
 
-static void other_tasks_run_during_busy_loop(void **state)
+static void preempted_code_is_atomic_within_its_app(void **state)
 {
     (void)state;
     struct rig rig = {0};
-    struct buffer source = {0};
-    buffer_add_format(&source,
-                      "local mk = require 'moonkeeper'\n"
-                      "mk.task.spawn(function() %s end)\n"
-                      "mk.task.spawn(function()\n"
-                      "  for i = 1, 5 do mk.task.sleep(1) mk.log.info('turn ' .. i) end end)\n",
-                      SPIN);
-    rig_open(&rig, buffer_text(&source));
-    wait_logged(&rig, "turn 5");
-    pthread_mutex_lock(&rig.lock);
-    assert_null(strstr(buffer_text(&rig.logged), "killed"));
-    pthread_mutex_unlock(&rig.lock);
-    wait_logged(&rig, "killed");
-    buffer_close(&source);
+    rig_open(&rig, "local mk = require 'moonkeeper'\n"
+                   "local a, b, reads, torn = 0, 0, 0, 0\n"
+                   "mk.timer.every(1, function()\n"
+                   "  reads = reads + 1\n"
+                   "  if a ~= b then torn = torn + 1 end\n"
+                   "end)\n"
+                   "while a < 10 or reads == 0 do\n"
+                   "  a = a + 1\n"
+                   "  local until_s = os.clock() + 0.01\n"
+                   "  while os.clock() < until_s do end\n"
+                   "  b = b + 1\n"
+                   "  mk.task.checkpoint()\n"
+                   "end\n"
+                   "mk.log.info('finished', { torn = torn })\n");
+    wait_logged(&rig, "finished");
+    wait_logged(&rig, "torn=0");
+    rig_close(&rig);
+}
+
+/* A comparator cannot be preempted, so the scheduler cannot check the lease between its slices. */
+static void code_that_cannot_yield_is_killed_when_its_lease_expires(void **state)
+{
+    (void)state;
+    struct rig rig = {0};
+    rig_open(&rig, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
+                   "local _, err = mk.task.spawn(function()\n"
+                   "  core.set_expiry(core.current(), mk.time.now_ms() + 10)\n"
+                   "  table.sort({ 1, 2 }, function() while true do end end)\n"
+                   "end):join()\n"
+                   "mk.log.info(err.message)\n");
+    wait_logged(&rig, "the grace period of its lease has ended");
     rig_close(&rig);
 }
 
@@ -126,7 +143,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(busy_loop_is_killed),
-        cmocka_unit_test(other_tasks_run_during_busy_loop),
+        cmocka_unit_test(preempted_code_is_atomic_within_its_app),
+        cmocka_unit_test(code_that_cannot_yield_is_killed_when_its_lease_expires),
         cmocka_unit_test(long_c_call_does_not_block_node),
         cmocka_unit_test(requests_and_replies_cross_threads),
     };

@@ -93,6 +93,7 @@ static inline void rig_open(struct rig *rig, const char *source)
         .preempt = script_timer_port(rig->timer),
         .processes = processes != NULL ? processes_port(processes) : NULL,
         .log = &rig->log,
+        .limits.budget_us = 100000, /* Infinite loops would take long to reach the default. */
         .node = {.id = "n1"},
         .request = rig_request,
         .wake = rig_wake,

@@ -198,12 +198,13 @@ static void busy_script_does_not_disturb_raft(void **state)
     assert_true(cluster_run(c, SECOND));
     raft_term term = cluster_term(c);
     uint64_t mark = events_end(cluster_events(c));
-    assert_true(cluster_run(c, 2 * SECOND));
+    assert_true(cluster_run(c, 3 * SECOND));
     for (uint32_t host = 0; host < 3; host++) {
         assert_int_equal(count_events(c, mark, host, "my.spin"), 1);
         assert_int_equal(count_events(c, mark, host, "error"),
                          1); /* killed exceeded the CPU time limit */
-        assert_in_range(count_events(c, mark, host, "my.tick"), 150, 200);
+        /* The loop blocks the timer of its own app for one second. */
+        assert_in_range(count_events(c, mark, host, "my.tick"), 190, 210);
     }
     assert_int_equal(cluster_term(c), term);
     assert_safe(c);

@@ -1,0 +1,49 @@
+/* The queues of ready tasks, and the rules that decide whether a task may run now.
+ *
+ * Code between two yields (a "burst") is atomic within its app. While a task is preempted, other
+ * apps run, but the other tasks of its app are postponed until the burst ends.
+ *
+ * Long bursts must not starve the renewal of the app's leases, however many tasks are ready. The
+ * tasks that maintain leases are therefore marked as urgent. Each time an app with urgent tasks has
+ * accumulated 100 ms of long bursts, it rests for a tenth of that time, and only its urgent tasks
+ * run. */
+#ifndef MK_SCRIPT_TASKS_RUN_QUEUE_H
+#define MK_SCRIPT_TASKS_RUN_QUEUE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/queue.h>
+
+#include "script/tasks/deadlines.h"
+
+struct task;
+TAILQ_HEAD(task_list, task);
+
+/* The scheduling state of one app. */
+struct app_schedule {
+    struct task *preempted;     /* task in the middle of a burst, or NULL */
+    struct task_list postponed; /* ready tasks that wait for the end of a burst or a rest */
+    uint64_t preempted_at_us;   /* time of the first preemption of that burst */
+    uint64_t blocked_us; /* total time for which tasks that are not urgent have blocked the app */
+    uint32_t urgent_count;
+    uint64_t busy_us;     /* CPU time of the long bursts since the last rest */
+    struct deadline rest; /* set during a rest */
+};
+
+void run_queue_init(struct app_schedule *schedule);
+
+/* Appends a task to the appropriate queue of its host, unless it is already queued. */
+void run_queue_add(struct task *task);
+/* Does nothing if the task is not queued. */
+void run_queue_remove(struct task *task);
+/* Dequeues a task, and returns true if it may run now. Otherwise, postpones it. */
+bool run_queue_admit(struct task *task);
+
+/* Queues a task whose time slice has expired in the middle of a burst. */
+void run_queue_preempt(struct task *task);
+/* Records that a task has yielded, finished or been killed, and resets its CPU budget. */
+void run_queue_end_burst(struct task *task);
+
+void run_queue_set_urgent(struct task *task, bool is_urgent);
+
+#endif
