@@ -30,7 +30,7 @@ t.describe("computations within the CPU time limit", function()
     local c <close>, node = start [[
       local function hold(name)
         mk.emit("test.changed", "acquired")
-        local _ <close> = setmetatable({}, { __close = function() mk.emit("test.changed", "lost " .. name) end })
+        mk.task.defer(function() mk.emit("test.changed", "lost " .. name) end)
         mk.task.event():wait()
       end
       mk.task.spawn(function() mk.lock.with("lock", function() hold "lock" end) end)
