@@ -39,6 +39,7 @@ struct blob *blob_new(size_t size_bytes)
     struct blob *b = alloc_bytes(sizeof *b + size_bytes);
     atomic_init(&b->references, 1);
     b->size = size_bytes;
+    b->on_free = NULL;
     return b;
 }
 
@@ -60,6 +61,9 @@ struct blob *blob_ref(struct blob *b)
 void blob_unref(struct blob *b)
 {
     if (b != NULL && atomic_fetch_sub_explicit(&b->references, 1, memory_order_acq_rel) == 1) {
+        if (b->on_free != NULL) {
+            b->on_free(b);
+        }
         free(b);
     }
 }

@@ -33,6 +33,8 @@ int bytes_compare(struct bytes a, struct bytes b);
 struct blob {
     _Atomic uint32_t references;
     size_t size;
+    /* Optional. Called on the thread that drops the last reference, before the blob is freed. */
+    void (*on_free)(struct blob *b);
     uint8_t data[];
 };
 
