@@ -46,6 +46,7 @@ struct config_limits {
     uint64_t pending; /* Maximum pending proposals and reads. */
     uint64_t history_bytes;
     uint64_t range_bytes;
+    uint64_t client_bytes;
     uint64_t cache_bytes; /* log kept in memory for followers */
     uint64_t segment_bytes;
     uint64_t clients; /* connections */

@@ -10,6 +10,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/exit_codes.h"
+#include "base/min.h"
 #include "daemon/addresses.h"
 #include "daemon/clients.h"
 #include "daemon/control.h"
@@ -50,6 +51,7 @@ struct daemon {
     struct daemon_keys keys;
     struct node *node;
     struct links *links;
+    struct budget *budget;
     struct daemon_access access;
     struct daemon_clients clients, local_clients;
     struct rpc_server *rpc;
@@ -489,6 +491,13 @@ static uint32_t message_bytes_max(const struct daemon *d)
     return (uint32_t)(message < MESSAGE_BYTES_MIN ? MESSAGE_BYTES_MIN : message);
 }
 
+static struct budget *new_budget(const struct daemon *d)
+{
+    enum { MESSAGES_MIN = 8 }; /* A request is held in several forms on its way to the log. */
+    uint64_t bytes_min = (uint64_t)MESSAGES_MIN * message_bytes_max(d);
+    return budget_new(max_u64(d->config->limits.client_bytes, bytes_min));
+}
+
 static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
 {
     const struct rpc_server_options options = {
@@ -497,6 +506,7 @@ static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
         .frame_bytes_max = message_bytes_max(d),
         .connections_max = d->descriptors.clients,
         .authenticator = daemon_access_authenticator(&d->access),
+        .budget = d->budget,
     };
     const struct rpc_server_callbacks callbacks = {.ctx = &d->clients,
                                                    .on_request = daemon_clients_on_request,
@@ -511,8 +521,8 @@ static enum err open_local(struct daemon *d, struct errmsg *errmsg)
     const struct rpc_server_callbacks callbacks = {.ctx = &d->local_clients,
                                                    .on_request = daemon_clients_on_request,
                                                    .on_drain = daemon_clients_on_drain};
-    struct rpc_server_options options = {.frame_bytes_max = message_bytes_max(d),
-                                         .connections_max = LOCAL_MAX};
+    struct rpc_server_options options = {
+        .frame_bytes_max = message_bytes_max(d), .connections_max = LOCAL_MAX, .budget = d->budget};
     struct errmsg reason = {""};
     enum err e = daemon_local_address(d->config->data_dir, &options.listen, &reason);
     if (e == ERR_INVALID) { /* Test directories can exceed the socket path limit. */
@@ -551,6 +561,7 @@ static enum err open_http(struct daemon *d, struct errmsg *errmsg)
         .public_bytes_max = (uint32_t)d->config->limits.public_body_bytes,
         .connections_max = d->descriptors.http,
         .clients = d->rpc,
+        .budget = d->budget,
         .names = d->config->http_names,
         .access = &d->access,
         .node = d->node,
@@ -617,6 +628,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     enum err e = addresses_from_config(d->config, &d->addresses, errmsg);
     d->clock = loop_clock();
     d->loop = loop_new();
+    d->budget = new_budget(d);
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
         e = err_format(errmsg, ERR_IO, "cannot start the disk thread");
@@ -705,6 +717,7 @@ static void close_all(struct daemon *d)
     pause_detector_close(&d->pauses);
     loop_timer_free(d->load_timer);
     loop_free(d->loop);
+    budget_free(d->budget);
 }
 
 int daemon_run(const struct config *config, const struct daemon_source *source,

@@ -7,6 +7,10 @@
 
 #include "net/address.h"
 
+/* Unsent data that the kernel accepts for a client. Without this limit, it buffers megabytes for
+ * each client that does not read, outside the node's memory budget. */
+enum { SOCKET_CLIENT_UNSENT_BYTES = 32 << 10 };
+
 void socket_set_no_delay(int fd);
 /* Sets the timeout for unacknowledged data (TCP_USER_TIMEOUT). */
 void socket_set_user_timeout(int fd, uint32_t timeout_ms);

@@ -19,12 +19,13 @@ from secured import TLS, secured_cluster, users  # noqa: E402
 # A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
 TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 3200 },"
 PING = h2.frame(h2.PING, 0, 0, bytes(8))
+BUDGET = "limits = { client_bytes = 48 << 20 },"  # A user is disconnected above 32 MiB.
 
 
 class Floods(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.node = cls.enterClassContext(secured_cluster(TIMING)).wait_leader()
+        cls.node = cls.enterClassContext(secured_cluster(TIMING + BUDGET)).wait_leader()
         cls.token = users(cls.node, "add", "reader", "--read", "a")
         cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
         cls.addClassCleanup(cls.admin.close)

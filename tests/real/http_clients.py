@@ -14,14 +14,15 @@ from command import BINARY, failure, main  # noqa: E402
 
 CONNECTIONS_MAX = 2048  # from server.h
 LARGE = 900_000
-HELD_MAX_KIB = 96 << 10  # 32 MiB each for input and output, one response with its copies, and allocator overhead.
+BUDGET_BYTES = 48 << 20
+HELD_MAX_KIB = 96 << 10  # The budget, one response with its copies, and allocator overhead.
 TIMEOUT = 20
 
 
 class HttpClients(unittest.TestCase):
     def setUp(self):
         raise_file_limit()
-        self.cluster = Cluster(BINARY, n=1)
+        self.cluster = Cluster(BINARY, n=1, extra=f"limits = {{ client_bytes = {BUDGET_BYTES} }},")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
         self.pid = self.node.node_pid()

@@ -14,7 +14,7 @@
 
 enum {
     PREFIX_BYTES = 5, /* compression flag and message length */
-    /* The windows of all streams total 16 MiB, which is within the server's input limit. */
+    /* The windows of all streams total 16 MiB, which is well within a user's memory budget. */
     STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
     /* Window size for a stream that has reserved part of LARGE_BYTES_MAX. */
     LARGE_WINDOW_BYTES = 64 << 10,

@@ -28,8 +28,7 @@ struct grpc_call {
     struct grpc_stream *stream; /* NULL after disconnect */
     struct bufferevent *connection;
     share_id user;
-    struct share_claim slot, body;
-    size_t body_bytes;
+    struct share_claim slot;
     unsigned status;
     char *message; /* may be NULL */
     void (*on_message)(void *ctx, const struct bytes *message);
@@ -40,6 +39,7 @@ struct http_call {
     LIST_ENTRY(http_call) entry;
     struct http_server *server;     /* NULL: closed */
     struct evhttp_request *request; /* NULL after disconnect, and for gRPC */
+    size_t body_bytes;
     bool is_grpc;
     struct grpc_call grpc;
     bool streaming;
@@ -122,7 +122,6 @@ static void unlink_call(struct http_call *call)
     LIST_REMOVE(call, entry);
     call->server->streaming_count[call->is_grpc] -= call->streaming;
     share_release(&call->grpc.slot);
-    share_release(&call->grpc.body);
     call->server = NULL;
 }
 
@@ -175,7 +174,7 @@ static void dispatch_request(struct http_server *s, struct evhttp_request *reque
     LIST_INSERT_HEAD(&s->calls, call, entry);
     http_streams_begin_call(s->streams, request_stream(request), call);
     struct evbuffer *body = evhttp_request_get_input_buffer(request);
-    size_t size = evbuffer_get_length(body);
+    size_t size = call->body_bytes = evbuffer_get_length(body);
     struct http_request r = {
         .method = request_method(request),
         .path = path,
@@ -233,8 +232,8 @@ static void on_grpc_call(void *ctx, struct bufferevent *connection, struct grpc_
     struct http_call *call = NEW(struct http_call);
     call->server = s;
     call->is_grpc = true;
-    call->grpc =
-        (struct grpc_call){.stream = stream, .connection = connection, .body_bytes = message.size};
+    call->body_bytes = message.size;
+    call->grpc = (struct grpc_call){.stream = stream, .connection = connection};
     LIST_INSERT_HEAD(&s->calls, call, entry);
     grpc_stream_accept(stream, &callbacks, call);
     const struct http_request r = {
@@ -365,17 +364,30 @@ void *http_context(const struct http_call *call)
     return call->server->callbacks.ctx;
 }
 
+static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id user)
+{
+    grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
+    /* The connection remains unauthenticated if the user has too many connections. */
+    bool has_connection = grpc->user == SHARE_UNAUTHENTICATED ||
+                          http_streams_user(s->streams, grpc->connection) != SHARE_UNAUTHENTICATED;
+    return has_connection && share_acquire(&s->grpc_calls, grpc->user, 1, &grpc->slot);
+}
+
 bool http_admit(struct http_call *call, share_id user)
 {
     struct http_server *s = call->server;
-    struct grpc_call *grpc = &call->grpc;
-    if (!call->is_grpc) {
-        return http_streams_admit(s->streams, request_stream(call->request), user);
-    }
-    grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
-    return share_acquire(&s->grpc_calls, grpc->user, 1, &grpc->slot) &&
-           http_streams_admit_grpc(s->streams, grpc->connection, grpc->user, grpc->body_bytes,
-                                   &grpc->body);
+    bool has_slot = call->is_grpc
+                        ? admit_grpc(s, &call->grpc, user)
+                        : http_streams_admit(s->streams, request_stream(call->request), user);
+    /* Closing its connection would not free an admitted request, so the limit applies here. */
+    return has_slot && (call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
+                        !budget_is_spent(http_account(call)));
+}
+
+struct budget_account *http_account(const struct http_call *call)
+{
+    const struct http_server *s = call->server;
+    return s != NULL ? budget_account(s->options.budget, http_user(call)) : NULL;
 }
 
 share_id http_user(const struct http_call *call)
@@ -509,7 +521,6 @@ void http_stream(struct http_call *call, int status, const char *content_type,
         call->server->streaming_count[call->is_grpc]++;
     }
     if (call->grpc.stream != NULL) {
-        share_release(&call->grpc.body);
         grpc_stream_write(call->grpc.stream, (struct bytes){0});
     }
     http_set_header(call, "Content-Type", content_type);
@@ -644,8 +655,7 @@ static struct http_streams *new_streams(struct loop *loop, struct http_server *s
 {
     const struct http_streams_options options = {
         .connections_max = s->options.connections_max,
-        .received_bytes_max = s->options.received_bytes_max,
-        .unsent_bytes_max = s->options.unsent_bytes_max,
+        .budget = s->options.budget,
         .request_ms = s->options.request_ms,
         .encrypted = s->options.tls != NULL,
         .authenticator = s->options.authenticator,
@@ -696,8 +706,6 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     set_default(&s->options.public_bytes_max, 8u << 10);
     set_default(&s->options.timeout_s, 60);
     set_default(&s->options.connections_max, 2048);
-    set_default(&s->options.received_bytes_max, 32u << 20);
-    set_default(&s->options.unsent_bytes_max, 32u << 20);
     set_default(&s->options.request_ms, 30000);
     s->callbacks = *callbacks;
     s->log = log;

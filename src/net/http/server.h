@@ -13,6 +13,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "auth/budget.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
@@ -29,16 +30,15 @@ struct http_server_options {
     struct tls_server *tls; /* NULL: no TLS */
     /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
     const struct authenticator *authenticator;
+    /* Borrowed. Limits the buffers of all connections. NULL: only the limits below apply. */
+    struct budget *budget;
     /* Zero selects the default shown in brackets. */
     uint32_t header_bytes_max; /* [16 KiB] */
     uint32_t body_bytes_max;   /* [4 MiB] */
     uint32_t public_bytes_max; /* [8 KiB] body size limit for unauthenticated clients */
     uint32_t timeout_s;        /* [60] idle timeout */
     uint32_t request_ms;       /* [30000] time limit for receiving a request */
-    /* Server-wide limits; see streams.h for the eviction policy. */
-    uint32_t connections_max;    /* [2048] */
-    uint32_t received_bytes_max; /* [32 MiB] pending request data */
-    uint32_t unsent_bytes_max;   /* [32 MiB] unsent response data */
+    uint32_t connections_max;  /* [2048] see streams.h for the eviction policy */
 };
 
 enum http_method {
@@ -104,11 +104,13 @@ bool http_is_closing(const struct http_call *call);
 /* Returns the ctx of the server's callbacks. The server must be open. */
 void *http_context(const struct http_call *call);
 
-/* Charges the connection and the request body to a user. Call it at most once, from on_request.
- * Returns false if the user is at its limit; the caller must then reject the request. */
+/* Charges the request to a user. Call it at most once, from on_request. Returns false if the user
+ * has too many connections or no memory for the body; the caller must then reject the request. */
 bool http_admit(struct http_call *call, share_id user);
 /* Returns the user to whom the connection is charged. */
 share_id http_user(const struct http_call *call);
+/* Returns that user's account, or NULL if the server is closed. */
+struct budget_account *http_account(const struct http_call *call);
 
 /* These functions replace or add a response header. Call them before responding. */
 void http_set_header(struct http_call *call, const char *name, const char *value);

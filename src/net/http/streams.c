@@ -13,6 +13,7 @@
 #include "base/assert.h"
 #include "base/hash_table.h"
 #include "base/log_limit.h"
+#include "base/min.h"
 #include "net/address.h"
 #include "net/http/grpc_socket.h"
 #include "net/linger.h"
@@ -25,9 +26,8 @@
 
 enum {
     SWEEP_US = 1000000,
-    SMALL_REQUEST_BYTES = 4 << 10, /* only the connection limit applies up to this size */
-    READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
-    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
+    READ_AHEAD_BYTES = 32 << 10, /* request headers and one TLS record */
+    ARRIVALS_MAX = 32,           /* accepts per loop round; evhttp has no limit of its own */
 };
 
 struct connection {
@@ -42,8 +42,9 @@ struct connection {
     struct buffer authorization;    /* filled by framing */
     struct evhttp_connection *http; /* set by attach_connections() */
     share_id user;
-    struct share_claim slot;      /* in set->slots */
-    struct share_claim body;      /* in set->bodies, while a request is pending */
+    struct share_claim slot; /* in set->slots */
+    struct budget_account *account;
+    struct budget_charge buffers;
     bool revoked;                 /* the user was removed while a request was pending */
     bool closing;                 /* the client has sent EOF while a request was pending */
     bool owner_checked, is_owner; /* cached result of peer_is_owner() */
@@ -51,12 +52,14 @@ struct connection {
     uint64_t progress_us;         /* time of the last write progress */
     size_t received_bytes;        /* current request */
     size_t unsent_bytes;
+    /* Peak of unsent_bytes since it was zero. A response is freed only when all of it is sent. */
+    size_t unsent_peak_bytes;
     char remote[ADDRESS_TEXT_MAX]; /* set on first use */
     enum http_protocol protocol;
     /* HTTP/2 only. */
     struct grpc_socket *grpc;
     struct grpc_usage usage; /* latest report */
-    uint64_t buffering_us;   /* time at which received_bytes last exceeded SMALL_REQUEST_BYTES */
+    uint64_t buffering_us;   /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
 };
 
 struct http_streams {
@@ -65,16 +68,13 @@ struct http_streams {
     const struct log *log;
     struct connection *streams;
     struct loop *loop;
-    struct share_pool slots;  /* connections per user */
-    struct share_pool bodies; /* bytes of pending requests per user */
-    uint64_t users_version;   /* authenticator version at the last sweep */
-    uint64_t sweep_us;        /* earliest time of the next sweep */
+    struct share_pool slots; /* connections per user */
+    uint64_t users_version;  /* authenticator version at the last sweep */
+    uint64_t sweep_us;       /* earliest time of the next sweep */
     struct loop_timer *timer;
     struct event *attach_event;
     uint32_t arrivals;           /* accepts since the last attach pass */
     struct lingering *lingering; /* rejected connections being drained */
-    size_t received_bytes;
-    size_t unsent_bytes;
     struct log_limit warnings;
 };
 
@@ -100,6 +100,12 @@ static bool has_calls(const struct connection *s)
     return s->call != NULL || s->usage.calls > 0;
 }
 
+static void update_charge(struct connection *s)
+{
+    size_t output_bytes = s->grpc != NULL ? s->unsent_bytes : s->unsent_peak_bytes;
+    budget_charge_set(&s->buffers, s->account, s->evicted ? 0 : s->received_bytes + output_bytes);
+}
+
 /* ---- users ---------------------------------------------------------------------------------- */
 
 static void set_user(struct connection *s, share_id user)
@@ -108,6 +114,8 @@ static void set_user(struct connection *s, share_id user)
     size_t body_bytes_max = user == SHARE_UNAUTHENTICATED ? o->public_bytes_max : o->body_bytes_max;
     share_release(&s->slot);
     s->user = user;
+    s->account = budget_account(o->budget, user);
+    update_charge(s);
     evhttp_connection_set_max_body_size(s->http, (ev_ssize_t)body_bytes_max);
 }
 
@@ -184,17 +192,7 @@ bool http_streams_admit(struct http_streams *set, struct bufferevent *bev, share
     if (s == NULL || set->options.authenticator == NULL) {
         return true;
     }
-    size_t bytes = s->received_bytes > SMALL_REQUEST_BYTES ? s->received_bytes : 0;
-    return charge_connection(s, user) && share_acquire(&set->bodies, user, bytes, &s->body);
-}
-
-bool http_streams_admit_grpc(struct http_streams *set, struct bufferevent *bev, share_id user,
-                             size_t bytes, struct share_claim *out)
-{
-    bool has_slot =
-        user == SHARE_UNAUTHENTICATED || http_streams_user(set, bev) != SHARE_UNAUTHENTICATED;
-    return has_slot &&
-           share_acquire(&set->bodies, user, bytes > SMALL_REQUEST_BYTES ? bytes : 0, out);
+    return charge_connection(s, user);
 }
 
 share_id http_streams_user(struct http_streams *set, struct bufferevent *bev)
@@ -211,17 +209,11 @@ bool http_streams_is_closing(struct http_streams *set, struct bufferevent *bev)
 
 /* ---- eviction -------------------------------------------------------------------------------- */
 
-static void release_bytes(struct connection *s)
-{
-    s->set->received_bytes -= s->received_bytes;
-    s->set->unsent_bytes -= s->unsent_bytes;
-    s->received_bytes = s->unsent_bytes = 0;
-}
-
 static void shut_down(struct connection *s)
 {
-    release_bytes(s);
+    s->received_bytes = s->unsent_bytes = 0;
     s->evicted = true;
+    update_charge(s);
     shutdown(bufferevent_getfd(s->bev), SHUT_RDWR);
 }
 
@@ -275,24 +267,38 @@ static uint64_t buffering_since(const struct connection *s)
     size_t bytes =
         s->call == NULL ? s->received_bytes : evbuffer_get_length(bufferevent_get_input(s->bev));
     uint64_t since_us = s->grpc != NULL ? s->buffering_us : s->since_us;
-    return bytes > SMALL_REQUEST_BYTES ? since_us : 0;
+    return bytes > BUDGET_SMALL_BYTES ? since_us : 0;
 }
 
-static uint64_t unread_since(const struct connection *s)
+/* Selects connections that must be closed to free memory. */
+static uint64_t over_budget_since(const struct connection *s)
 {
-    return s->unsent_bytes == 0 ? 0 : s->progress_us;
+    if (s->buffers.bytes <= BUDGET_SMALL_BYTES || !budget_is_spent(s->account)) {
+        return 0;
+    }
+    bool has_output = s->buffers.bytes - s->received_bytes > BUDGET_SMALL_BYTES;
+    uint64_t since_us = has_output ? s->progress_us : buffering_since(s);
+    bool must_close =
+        since_us != 0 && budget_requires_eviction(s->account, now_us(s->set) - since_us);
+    return must_close ? since_us : 0;
 }
 
-static void enforce_memory_limits(struct http_streams *set)
+static void enforce_budget(struct http_streams *set)
 {
     struct connection *s;
-    while (set->received_bytes > set->options.received_bytes_max &&
-           (s = find_oldest(set, buffering_since)) != NULL) {
-        evict(s, "incomplete requests exceed the memory limit");
+    while ((s = find_oldest(set, over_budget_since)) != NULL) {
+        evict(s, "its user exceeds limits.client_bytes");
     }
-    while (set->unsent_bytes > set->options.unsent_bytes_max &&
-           (s = find_oldest(set, unread_since)) != NULL) {
-        evict(s, "unsent responses exceed the memory limit");
+}
+
+/* May evict any connection, including this one. */
+static void charge_and_enforce(struct connection *s)
+{
+    size_t before = s->buffers.bytes;
+    update_charge(s);
+    if (s->buffers.bytes > before && s->buffers.bytes > BUDGET_SMALL_BYTES &&
+        budget_is_exceeded(s->account)) {
+        enforce_budget(s->set);
     }
 }
 
@@ -302,7 +308,7 @@ static void enforce_input_limits(struct connection *s)
         s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
         evict(s, "too much data before authentication");
     }
-    enforce_memory_limits(s->set);
+    charge_and_enforce(s);
 }
 
 /* ---- HTTP/2 ---------------------------------------------------------------------------------- */
@@ -356,15 +362,12 @@ static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
         (s->unsent_bytes == 0 && s->user != SHARE_UNAUTHENTICATED)) {
         s->progress_us = now;
     }
-    if (s->received_bytes <= SMALL_REQUEST_BYTES) {
+    if (s->received_bytes <= BUDGET_SMALL_BYTES) {
         s->buffering_us = now;
     }
-    release_bytes(s);
     s->usage = *usage;
     s->received_bytes = usage->received_bytes;
     s->unsent_bytes = usage->unsent_bytes;
-    s->set->received_bytes += s->received_bytes;
-    s->set->unsent_bytes += s->unsent_bytes;
     enforce_input_limits(s);
     return !s->evicted;
 }
@@ -516,7 +519,6 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
         s->since_us = now_us(s->set);
     }
     s->received_bytes += info->n_added;
-    s->set->received_bytes += info->n_added;
     authenticate_early(s);
     enforce_input_limits(s);
 }
@@ -532,19 +534,17 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
     if (s->unsent_bytes == 0 || info->n_deleted > 0) {
         s->progress_us = now_us(set);
     }
-    size_t left = evbuffer_get_length(out);
-    set->unsent_bytes += left - s->unsent_bytes;
-    s->unsent_bytes = left;
-    enforce_memory_limits(set);
+    s->unsent_bytes = evbuffer_get_length(out);
+    s->unsent_peak_bytes = s->unsent_bytes > 0 ? max_u64(s->unsent_peak_bytes, s->unsent_bytes) : 0;
+    charge_and_enforce(s);
 }
 
 /* ---- connection tracking --------------------------------------------------------------------- */
 
 static void remove_connection(struct connection *s)
 {
-    release_bytes(s);
+    budget_charge_set(&s->buffers, NULL, 0);
     share_release(&s->slot);
-    share_release(&s->body);
     buffer_close(&s->authorization);
     HASH_DEL(s->set->streams, s);
     free(s);
@@ -586,6 +586,7 @@ static void attach_connections(evutil_socket_t fd, short what, void *ctx)
             evhttp_connection_set_closecb(connection, on_closed, s);
             /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
             socket_set_no_delay(bufferevent_getfd(s->bev));
+            socket_set_notsent_lowat(bufferevent_getfd(s->bev), SOCKET_CLIENT_UNSENT_BYTES);
             if (set->options.encrypted) {
                 tls_server_throttle_handshake(s->bev, set->loop);
             }
@@ -633,6 +634,7 @@ static void sweep(void *ctx)
         for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
             check_connection(s, now);
         }
+        enforce_budget(set);
     }
     http_streams_update_accepting(set);
     if (stream_count(set) > 0) {
@@ -698,9 +700,8 @@ void http_streams_release(struct http_streams *set, struct bufferevent *bev)
 {
     struct connection *s = find(set, bev);
     if (s != NULL) {
-        share_release(&s->body);
-        set->received_bytes -= s->received_bytes;
         s->received_bytes = 0;
+        update_charge(s);
     }
 }
 
@@ -712,15 +713,13 @@ void http_streams_end_call(struct http_streams *set, struct bufferevent *bev)
     }
     s->call = NULL;
     s->revoked = s->closing = false;
-    share_release(&s->body);
     if (s->user == SHARE_UNAUTHENTICATED) {
         share_release(&s->slot);
     }
     s->since_us = now_us(set);
     if (!s->evicted) { /* Any buffered input belongs to the next request. */
-        size_t next = evbuffer_get_length(bufferevent_get_input(bev));
-        set->received_bytes += next - s->received_bytes;
-        s->received_bytes = next;
+        s->received_bytes = evbuffer_get_length(bufferevent_get_input(bev));
+        update_charge(s);
     }
 }
 
@@ -735,7 +734,6 @@ struct http_streams *http_streams_new(struct loop *loop, const struct http_strea
     set->log = log;
     set->loop = loop;
     set->slots.capacity = options->connections_max;
-    set->bodies.capacity = options->received_bytes_max;
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);

@@ -2,8 +2,7 @@
  * request.
  *
  *     connection limit  close the oldest idle or incomplete connection, or stop accepting
- *     input limit       close connections with incomplete requests, oldest first
- *     output limit      close stalled connections, longest stall first
+ *     memory budget     close connections of the same user, longest stall first
  *     request timeout   close the connection
  *
  * With an authenticator, a connection is charged to the user of its latest request. Without a valid
@@ -24,6 +23,7 @@
 
 #include <event2/bufferevent.h>
 
+#include "auth/budget.h"
 #include "base/bytes.h"
 #include "base/log.h"
 #include "net/authenticator.h"
@@ -34,10 +34,9 @@ struct http_streams;
 
 struct http_streams_options {
     uint32_t connections_max;
-    size_t received_bytes_max; /* total size of pending requests */
-    size_t unsent_bytes_max;   /* total size of unsent responses */
-    uint32_t request_ms;       /* time limit for receiving a request */
-    bool encrypted;            /* TLS is in use, so direct writes to the socket are not allowed */
+    struct budget *budget; /* may be NULL */
+    uint32_t request_ms;   /* time limit for receiving a request */
+    bool encrypted;        /* TLS is in use, so direct writes to the socket are not allowed */
     const struct authenticator *authenticator; /* may be NULL */
     size_t header_bytes_max;
     size_t body_bytes_max;
@@ -71,10 +70,6 @@ void http_streams_begin_call(struct http_streams *set, struct bufferevent *strea
 bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
 share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
 bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
-/* Charges the first message of a gRPC call to a user. Returns false if the user has too many
- * connections or request bytes. */
-bool http_streams_admit_grpc(struct http_streams *set, struct bufferevent *stream, share_id user,
-                             size_t bytes, struct share_claim *out);
 /* Returns the client's address, or "" if it is unknown. */
 const char *http_streams_remote(struct http_streams *set, struct bufferevent *stream);
 /* Returns true if the client is a local process running as root or as the node's user. */

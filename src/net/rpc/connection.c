@@ -8,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/rpc/server_internal.h"
+#include "net/socket.h"
 #include "net/wrong_port.h"
 
 enum {
@@ -50,6 +51,9 @@ void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_addres
     c->from = *from;
     c->active_us = c->begun_us = clock_now_us(&s->clock);
     c->class = s->options.authenticator != NULL ? RPC_CLASS_UNAUTHENTICATED : RPC_CLASS_EXEMPT;
+    c->user = s->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT;
+    c->account = budget_account(s->options.budget, c->user);
+    socket_set_notsent_lowat(fd, SOCKET_CLIENT_UNSENT_BYTES);
     c->login_deadline_us = c->begun_us + AUTHENTICATION_TIMEOUT_US;
     LIST_INIT(&c->calls);
     c->readable = event_new(loop_base(s->loop), fd, EV_READ | EV_PERSIST, on_readable, c);
@@ -74,6 +78,18 @@ void rpc_connection_free_if_unused(struct rpc_connection *c)
     rpc_server_free_if_unused(s);
 }
 
+static void report_drain(struct rpc_connection *c)
+{
+    const struct rpc_server *s = c->server;
+    if (c->needs_drain && rpc_connection_unsent(c) <= s->options.output_bytes_max / 2 &&
+        rpc_connection_has_capacity(c)) {
+        c->needs_drain = false;
+        if (s->callbacks.on_drain != NULL) {
+            s->callbacks.on_drain(s->callbacks.ctx);
+        }
+    }
+}
+
 void rpc_connection_close(struct rpc_connection *c)
 {
     if (c->closed) {
@@ -82,10 +98,13 @@ void rpc_connection_close(struct rpc_connection *c)
     c->closed = true;
     c->busy++;
     c->server->connections_count--;
-    c->out_sent = c->out.size; /* Discard unsent output. */
-    rpc_server_account_output(c);
-    c->server->buffered -= c->buffered;
-    c->buffered = 0;
+    buffer_close(&c->out);
+    c->out_sent = 0;
+    if (c->busy == 1) { /* Otherwise, the input is still being parsed. */
+        buffer_close(&c->in);
+    }
+    rpc_server_charge(c);
+    report_drain(c); /* Deferred replies can now be discarded. */
     share_release(&c->slot);
     if (c->ready != NULL) {
         TAILQ_REMOVE(c->ready, c, ready_entry);
@@ -162,20 +181,12 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
     return true;
 }
 
-/* Above the server-wide output limit, only connections with no unsent output may proceed. */
-bool rpc_connection_has_capacity(struct rpc_connection *c)
+/* While its budget is spent, a connection gets one reply at a time. */
+bool rpc_connection_has_capacity(const struct rpc_connection *c)
 {
-    struct rpc_server *s = c->server;
     size_t unsent = rpc_connection_unsent(c);
-    if (rpc_server_is_full(c)) {
-        s->full = s->throttled = true;
-        return false;
-    }
-    if (unsent > 0 && s->unsent >= s->options.output_bytes_total) {
-        s->throttled = true;
-        return false;
-    }
-    return unsent < s->options.output_bytes_max;
+    return unsent == 0 ||
+           (unsent < c->server->options.output_bytes_max && !budget_is_spent(c->account));
 }
 
 static bool can_dispatch(struct rpc_connection *c)
@@ -287,7 +298,7 @@ static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_
     if (c->in.size == 0 && c->in.capacity > 0) {
         buffer_close(&c->in); /* free the buffer of an idle connection */
     }
-    rpc_server_account_input(c);
+    rpc_server_charge(c);
 }
 
 /* Handles EOF. Pending requests still get replies, since the client may have only half-closed; a
@@ -429,7 +440,7 @@ void rpc_connection_intake(struct rpc_connection *c)
 
 void rpc_connection_mark_dirty(struct rpc_connection *c)
 {
-    rpc_server_account_output(c);
+    rpc_server_charge(c);
     if (!c->dirty && !c->blocked) {
         c->dirty = true;
         TAILQ_INSERT_TAIL(&c->server->dirty, c, dirty_entry);
@@ -476,7 +487,8 @@ void rpc_connection_flush(struct rpc_connection *c)
         c->blocked = true;
         event_add(c->writable, NULL);
     }
-    rpc_server_account_output(c);
+    rpc_server_charge(c);
+    report_drain(c);
     rpc_connection_resume(c);
     rpc_connection_close_if_done(c);
 }

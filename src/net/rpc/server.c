@@ -14,10 +14,7 @@ enum {
     INTAKE_US = 1000, /* time budget per round for reading clients */
     TICK_US = 1000000,
     SPARE_CALLS_MAX = 4096,
-    SMALL_BYTES = 4096,
     CONNECTION_LIMIT_FACTOR = 16, /* hard limit per connection, as a multiple of output_bytes_max */
-    SERVER_LIMIT_FACTOR = 4,      /* hard server-wide limit, as a multiple of output_bytes_total */
-    STALLED_US = 1000000,
 };
 
 /* ---- calls ---- */
@@ -69,11 +66,6 @@ static void end_call(struct rpc_call *call)
 
 /* ---- users ---- */
 
-static bool is_administrator(const struct rpc_connection *c)
-{
-    return c->server->options.authenticator != NULL && c->class == RPC_CLASS_EXEMPT;
-}
-
 void rpc_server_identify(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
@@ -87,16 +79,17 @@ void rpc_server_identify(struct rpc_connection *c)
     }
     share_release(&c->slot);
     c->user = user;
-    c->class = RPC_CLASS_UNAUTHENTICATED;
-    if (user == SHARE_UNAUTHENTICATED) {
-        return;
-    }
-    if (share_acquire(&s->slots, user, 1, &c->slot)) {
-        c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
-    } else {
+    c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
+    if (user != SHARE_UNAUTHENTICATED && !share_acquire(&s->slots, user, 1, &c->slot)) {
+        c->user = SHARE_UNAUTHENTICATED;
         c->has_identity = false;
         s->rejected_total++;
     }
+    if (c->user == SHARE_UNAUTHENTICATED) {
+        c->class = RPC_CLASS_UNAUTHENTICATED;
+    }
+    c->account = budget_account(s->options.budget, c->user);
+    rpc_server_charge(c);
 }
 
 bool rpc_call_admit(struct rpc_call *call)
@@ -131,62 +124,56 @@ static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_u
            now_us >= c->login_deadline_us;
 }
 
-/* ---- output backpressure --------------------------------------------------------------------- */
+/* ---- memory ---------------------------------------------------------------------------------- */
 
-/* Resumes connections paused by the server-wide output limit. */
-static void resume_all(struct rpc_server *s)
+/* A buffer is charged by capacity, because a client can leave the last bytes of a large reply
+ * unread. tick() frees empty buffers. */
+void rpc_server_charge(struct rpc_connection *c)
 {
-    s->throttled = false;
-    struct rpc_connection *c;
-    TAILQ_FOREACH (c, &s->connections, entry) {
-        rpc_connection_resume(c);
+    size_t bytes = 0;
+    if (!c->closed) {
+        bytes = c->in.capacity + (c->out.size > 0 ? c->out.capacity : 0);
+    }
+    bool has_grown = bytes > c->buffers.bytes;
+    budget_charge_set(&c->buffers, c->account, bytes);
+    if (has_grown && bytes > BUDGET_SMALL_BYTES && budget_is_exceeded(c->account)) {
+        c->server->is_over_budget = true; /* The caller may still be using the connection. */
+        loop_schedule(c->server->loop, LOOP_FLUSH);
     }
 }
 
-bool rpc_server_is_full(const struct rpc_connection *c)
+static struct rpc_connection *find_connection_to_evict(struct rpc_server *s, uint64_t now_us)
 {
-    uint64_t factor = is_administrator(c) ? SERVER_LIMIT_FACTOR + 1 : SERVER_LIMIT_FACTOR;
-    return c->server->unsent >= factor * c->server->options.output_bytes_total;
-}
-
-/* Closes connections that are not reading their replies, so that they cannot block other
- * clients. */
-static void close_stalled(struct rpc_server *s, uint64_t now_us)
-{
-    struct rpc_connection *next;
-    for (struct rpc_connection *c = TAILQ_FIRST(&s->connections);
-         c != NULL && s->unsent > s->options.output_bytes_total / 2; c = next) {
-        next = TAILQ_NEXT(c, entry);
-        if (!c->closed && c->counted > 0 && now_us - c->active_us >= STALLED_US) {
-            if (log_limit_allows(&s->warnings, now_us)) {
-                log_warn(s->log, "client connection closed",
-                         log_text("reason", "unsent replies exceed the memory limit"),
-                         log_u64("suppressed", s->warnings.last_suppressed));
-            }
-            rpc_connection_close(c);
+    struct rpc_connection *c, *found = NULL;
+    TAILQ_FOREACH (c, &s->connections, entry) {
+        if (c->buffers.bytes > BUDGET_SMALL_BYTES &&
+            (found == NULL || c->active_us < found->active_us) &&
+            budget_requires_eviction(c->account, now_us - c->active_us)) {
+            found = c;
         }
     }
-    s->full = s->unsent > s->options.output_bytes_total / 2;
+    return found;
 }
 
-void rpc_server_account_output(struct rpc_connection *c)
+static void enforce_budget(struct rpc_server *s)
 {
-    struct rpc_server *s = c->server;
-    const struct rpc_server_options *o = &s->options;
-    size_t unsent = rpc_connection_unsent(c);
-    s->unsent = s->unsent - c->counted + unsent;
-    c->counted = unsent;
-    bool drained = c->needs_drain && unsent <= o->output_bytes_max / 2;
-    if (drained) {
-        c->needs_drain = false;
+    uint64_t now_us = clock_now_us(&s->clock);
+    struct rpc_connection *c;
+    while ((c = find_connection_to_evict(s, now_us)) != NULL) {
+        if (log_limit_allows(&s->warnings, now_us)) {
+            log_warn(s->log, "client connection closed",
+                     log_text("reason", "its user exceeds limits.client_bytes"),
+                     log_text("client", rpc_call_client(&(struct rpc_call){.connection = c})),
+                     log_u64("suppressed", s->warnings.last_suppressed));
+        }
+        rpc_connection_close(c);
     }
-    if (s->throttled && s->unsent <= o->output_bytes_total / 2) {
-        resume_all(s);
-        drained = true;
-    }
-    if (drained && s->callbacks.on_drain != NULL) {
-        s->callbacks.on_drain(s->callbacks.ctx);
-    }
+    s->is_over_budget = false;
+}
+
+struct budget_account *rpc_call_account(const struct rpc_call *call)
+{
+    return call->connection->account;
 }
 
 bool rpc_call_can_reply(struct rpc_call *call)
@@ -247,8 +234,8 @@ static bool expects_reply(const struct rpc_call *call)
 static bool exceeds_output_limit(const struct rpc_call *call, size_t size)
 {
     const struct rpc_connection *c = call->connection;
-    return size > SMALL_BYTES &&
-           (rpc_server_is_full(c) ||
+    return size > BUDGET_SMALL_BYTES &&
+           (budget_is_exceeded(c->account) ||
             rpc_connection_unsent(c) >
                 (size_t)CONNECTION_LIMIT_FACTOR * c->server->options.output_bytes_max);
 }
@@ -330,38 +317,6 @@ const char *rpc_call_client(const struct rpc_call *call)
 
 /* ---- incomplete requests --------------------------------------------------------------------- */
 
-/* Returns the connection other than c whose incomplete request has been stalled the longest.
- * Administrators are chosen last. */
-static struct rpc_connection *find_longest_idle(const struct rpc_connection *c)
-{
-    struct rpc_connection *x, *found = NULL;
-    TAILQ_FOREACH (x, &c->server->connections, entry) {
-        if (x != c && !x->closed && !x->paused && x->buffered > 0 &&
-            (found == NULL ||
-             (is_administrator(x) == is_administrator(found) ? x->active_us < found->active_us
-                                                             : is_administrator(found)))) {
-            found = x;
-        }
-    }
-    return found;
-}
-
-void rpc_server_account_input(struct rpc_connection *c)
-{
-    struct rpc_server *s = c->server;
-    s->buffered = s->buffered - c->buffered + c->in.size;
-    c->buffered = c->in.size;
-    struct rpc_connection *silent;
-    while (s->buffered > s->options.input_bytes_total && (silent = find_longest_idle(c)) != NULL) {
-        if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
-            log_warn(s->log, "client connection closed",
-                     log_text("reason", "incomplete requests exceed the memory limit"),
-                     log_u64("suppressed", s->warnings.last_suppressed));
-        }
-        rpc_connection_close(silent);
-    }
-}
-
 static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
 {
     enum { BYTES_PER_S = 16 << 10 };
@@ -409,6 +364,9 @@ static void flush(void *ctx)
         c->dirty = false;
         rpc_connection_flush(c);
     }
+    if (s->is_over_budget) {
+        enforce_budget(s);
+    }
 }
 
 /* Returns true if the connection has exceeded its stall or idle timeout. */
@@ -434,6 +392,9 @@ static void tick(void *ctx)
         if (c->closed) {
             continue;
         }
+        if (c->out.size == 0) {
+            buffer_close(&c->out);
+        }
         if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* waiting for this node */
             c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
         }
@@ -445,9 +406,7 @@ static void tick(void *ctx)
             rpc_connection_report_eof(c);
         }
     }
-    if (s->full) {
-        close_stalled(s, now_us);
-    }
+    enforce_budget(s);
     loop_timer_set(s->tick, TICK_US);
 }
 
@@ -504,12 +463,7 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     set_default(&s->options.frame_bytes_max, 4u << 20);
     set_default(&s->options.in_flight_max, 4096);
     set_default(&s->options.output_bytes_max, 1u << 20);
-    set_default(&s->options.output_bytes_total, 32u << 20);
     set_default(&s->options.connections_max, 1024);
-    set_default(&s->options.input_bytes_total, 32u << 20);
-    if (s->options.input_bytes_total / 4 < s->options.frame_bytes_max) {
-        s->options.input_bytes_total = 4 * s->options.frame_bytes_max;
-    }
     set_default(&s->options.request_ms, 30000);
     set_default(&s->options.stall_timeout_ms, 30000);
     s->slots.capacity = s->options.connections_max;

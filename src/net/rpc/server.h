@@ -9,6 +9,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "auth/budget.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
@@ -26,16 +27,12 @@ struct rpc_server_options {
     struct tls *tls;       /* required of all clients; NULL: no TLS */
     /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
     const struct authenticator *authenticator;
+    /* Borrowed. Limits the buffers of all connections. NULL: only the limits below apply. */
+    struct budget *budget;
     /* Zero selects the default shown in brackets. */
     uint32_t frame_bytes_max;  /* [4 MiB] a larger request fails and closes the connection */
     uint32_t in_flight_max;    /* [4096] pending requests per connection before reading pauses */
     uint32_t output_bytes_max; /* [1 MiB] unsent bytes per connection before reading pauses */
-    /* [32 MiB] Above this limit, clients with unsent replies are paused. At four times the limit,
-     * stalled clients are disconnected. */
-    uint32_t output_bytes_total;
-    /* [32 MiB, at least 4 messages] Total size of partial requests. Above this limit, the senders
-     * that have been idle the longest are disconnected. */
-    uint32_t input_bytes_total;
     uint32_t request_ms;       /* [30000] time to receive a request, plus 1 s per 16 KiB */
     uint32_t connections_max;  /* [1024] further connections are rejected */
     uint32_t stall_timeout_ms; /* [30000] drop a client that makes no progress */
@@ -67,8 +64,8 @@ uint64_t rpc_server_requests_total(const struct rpc_server *s);
 /* Returns the number of requests awaiting a reply. */
 uint32_t rpc_server_in_flight(const struct rpc_server *s);
 
-/* Completes the call with a borrowed, encoded result (empty for nil). Above the hard output limit,
- * a large result is replaced by ERR_OUTCOME_UNKNOWN. */
+/* Completes the call with a borrowed, encoded result (empty for nil). If the client is far behind
+ * or its budget is exhausted, a large result is replaced by ERR_OUTCOME_UNKNOWN. */
 void rpc_reply(struct rpc_call *call, struct bytes result);
 /* Completes the call with an error. message defaults to err_message(e). leader (a client address)
  * and data (an encoded value) are optional. */
@@ -78,6 +75,8 @@ void rpc_fail(struct rpc_call *call, enum err e, const char *message, const char
 bool rpc_call_is_notification(const struct rpc_call *call);
 /* Returns false if the reply should be deferred because of backpressure. */
 bool rpc_call_can_reply(struct rpc_call *call);
+/* Returns the account to which the connection is charged. */
+struct budget_account *rpc_call_account(const struct rpc_call *call);
 /* Returns true if the connection is open or half-closed. */
 bool rpc_call_connected(const struct rpc_call *call);
 /* Registers a callback that runs if the client closes or half-closes the connection before the

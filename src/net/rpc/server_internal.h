@@ -47,9 +47,11 @@ struct rpc_connection {
     uint8_t identity[RPC_IDENTITY_BYTES];
     share_id user;
     enum rpc_class class;
-    struct share_claim slot;    /* in server->slots */
-    uint64_t login_deadline_us; /* applies while the client is unauthenticated */
-    struct rpc_queue *ready;    /* intake queue that holds this connection, or NULL */
+    struct share_claim slot; /* in server->slots */
+    struct budget_account *account;
+    struct budget_charge buffers; /* memory of in and out */
+    uint64_t login_deadline_us;   /* applies while the client is unauthenticated */
+    struct rpc_queue *ready;      /* intake queue that holds this connection, or NULL */
     bool closing; /* the client has sent EOF, possibly after requests that are still unread */
     bool closed;
     bool eof;        /* EOF received; replies may still be sent */
@@ -64,11 +66,9 @@ struct rpc_connection {
     struct event *writable;
     struct rpc_scan scan;
     struct buffer in;  /* an incomplete message */
-    size_t buffered;   /* this connection's share of server->buffered */
     uint64_t begun_us; /* start of the connection or current partial request */
     struct buffer out;
     size_t out_sent;  /* bytes of out already written */
-    size_t counted;   /* this connection's share of server->unsent */
     bool needs_drain; /* rpc_call_can_reply() returned false */
     LIST_HEAD(, rpc_call) calls;
     uint32_t in_flight;
@@ -94,10 +94,7 @@ struct rpc_server {
     TAILQ_HEAD(, rpc_connection) dirty;
     uint32_t connections_count; /* open */
     uint32_t in_flight;
-    uint64_t unsent;   /* total unsent reply bytes */
-    bool throttled;    /* a connection is paused until the unsent byte count decreases */
-    bool full;         /* hard limit reached; close stalled connections */
-    uint64_t buffered; /* total bytes of incomplete messages */
+    bool is_over_budget; /* A connection has taken its account above the hard limit. */
     uint64_t rejected_total;
     uint64_t requests_total;
     LIST_HEAD(, rpc_call) spare; /* free list */
@@ -105,11 +102,6 @@ struct rpc_server {
     struct log_limit warnings;
     uint8_t scratch[RPC_SCRATCH_BYTES];
 };
-
-/* ---- server.c ---- */
-
-/* Updates input accounting. May close other connections. */
-void rpc_server_account_input(struct rpc_connection *c);
 
 /* ---- connection.c ---- */
 
@@ -120,7 +112,7 @@ void rpc_connection_flush(struct rpc_connection *c);
 /* Schedules a flush at the end of the round. */
 void rpc_connection_mark_dirty(struct rpc_connection *c);
 /* Returns true if the output limits allow more replies. */
-bool rpc_connection_has_capacity(struct rpc_connection *c);
+bool rpc_connection_has_capacity(const struct rpc_connection *c);
 /* Resumes reading if the limits allow it. */
 void rpc_connection_resume(struct rpc_connection *c);
 void rpc_connection_close(struct rpc_connection *c);
@@ -140,10 +132,8 @@ static inline size_t rpc_connection_unsent(const struct rpc_connection *c)
 
 void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m);
 void rpc_server_free_if_unused(struct rpc_server *s);
-/* Updates output accounting after the connection's unsent bytes change. */
-void rpc_server_account_output(struct rpc_connection *c);
-/* Returns true if the server buffers too much output to accept more for this connection. */
-bool rpc_server_is_full(const struct rpc_connection *c);
+/* Updates the connection's charge after its buffers or its user have changed. */
+void rpc_server_charge(struct rpc_connection *c);
 /* Determines the connection's user and class. Requires an authenticator. */
 void rpc_server_identify(struct rpc_connection *c);
 

@@ -42,6 +42,8 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
     }
 }
 
+static struct budget *budget; /* NULL unless a test needs one */
+
 static void open_server_with(struct rpc_server_options options,
                              const struct rpc_server_callbacks *callbacks)
 {
@@ -56,6 +58,12 @@ static void open_server_with(struct rpc_server_options options,
 static void open_server(struct rpc_server_options options)
 {
     open_server_with(options, &(struct rpc_server_callbacks){.on_request = on_request});
+}
+
+static void open_server_with_budget(size_t capacity_bytes)
+{
+    budget = budget_new(capacity_bytes);
+    open_server((struct rpc_server_options){.budget = budget});
 }
 
 static int set_up(void **state)
@@ -75,6 +83,8 @@ static int tear_down(void **state)
         rpc_reply(pending_calls[--pending_count], (struct bytes){0});
     }
     loop_free(loop);
+    budget_free(budget);
+    budget = NULL;
     return 0;
 }
 
@@ -428,7 +438,7 @@ static void full_output_queue_defers_replies(void **state)
 static void global_output_limit_blocks_only_stalled_clients(void **state)
 {
     (void)state;
-    open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
+    open_server_with_budget(12 << 20);
     struct client stalled[8];
     for (int i = 0; i < 8; i++) {
         stalled[i] = open_stalled_client(20);
@@ -481,7 +491,7 @@ static void global_output_limit_blocks_only_stalled_clients(void **state)
 static void stalled_clients_are_dropped_to_bound_total_output(void **state)
 {
     (void)state;
-    open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
+    open_server_with_budget(24 << 20);
     enum { STALLED = 40 };
     struct client stalled[STALLED];
     uint32_t replied = 0;
@@ -492,7 +502,7 @@ static void stalled_clients_are_dropped_to_bound_total_output(void **state)
         stalled[i] = open_stalled_client(1);
     }
     for (unsigned i = 0; i < STALLED; i++) {
-        if (rpc_call_can_reply(pending_calls[i])) {
+        if (reply.size <= budget_room(rpc_call_account(pending_calls[i]))) {
             rpc_reply(pending_calls[i], buffer_bytes(&reply));
             replied++;
         } else {
@@ -502,7 +512,8 @@ static void stalled_clients_are_dropped_to_bound_total_output(void **state)
     pending_count = 0;
     buffer_close(&reply);
     assert_int_equal(replied, 2);
-    run_until(loop, rpc_server_connections(server) == STALLED - replied);
+    /* Closing one connection brings the account below its soft limit. */
+    run_until(loop, rpc_server_connections(server) == STALLED - 1);
     struct client good = open_client();
     request(&good, 1, "big");
     run_until(loop, try_receive(&good));
@@ -755,7 +766,7 @@ static void partial_requests_share_a_budget(void **state)
     (void)state;
     enum { CLIENTS = 10, SIZE = 60000, REST = 5536 };
     static uint8_t text[SIZE];
-    open_server((struct rpc_server_options){.frame_bytes_max = 70000, .input_bytes_total = 1});
+    open_server_with_budget(8 * 70000);
     struct client c[CLIENTS];
     for (int i = 0; i < CLIENTS; i++) {
         c[i] = open_client();
@@ -766,7 +777,7 @@ static void partial_requests_share_a_budget(void **state)
         send_raw(c[i].fd, text, sizeof text);
         run_for(loop, 10000);
     }
-    /* The budget covers four messages and a remainder. */
+    /* The hard limit covers five messages at most. */
     run_until(loop, rpc_server_connections(server) <= 5);
     assert_true(is_closed(c[0].fd, NULL));
     send_raw(c[CLIENTS - 1].fd, text, REST);
