@@ -93,7 +93,7 @@ static const struct setting limits_settings[] = {
     SETTING("client_bytes", INTEGER, limits.client_bytes,
             "memory budget for the requests and unread replies of clients, in bytes; one user gets "
             "about half. Values below 8 times the largest request are raised to that size",
-            .def = "201326592", .min = 32 << 20, .max = INT64_C(1) << 36),
+            .def = "209715200", .min = 32 << 20, .max = INT64_C(1) << 36),
     SETTING("segment_bytes", INTEGER, limits.segment_bytes, "size of a log segment file in bytes",
             .def = "8388608", .min = 64 << 10, .max = 1 << 30, .simulated = true),
     SETTING(

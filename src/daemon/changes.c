@@ -69,7 +69,8 @@ static void call_node(struct stream *s, const char *method, struct bytes params,
                                        .ctx = s,
                                        .can_receive = takes_reply,
                                        .is_disconnected = is_disconnected,
-                                       .user = &user};
+                                       .user = &user,
+                                       .account = http_account(s->call)};
     s->pending = true;
     node_call_from(s->owner->node, bytes_of_string(method), params, &caller);
 }
@@ -189,7 +190,7 @@ static void send_reply(struct stream *s, struct bytes reply)
     next = next > 0 ? next : view_u64(reply, "compacted");
     s->from = next > s->from ? next : s->from;
     s->pending = true;
-    const struct conversion conversion = {.user = http_user(s->call),
+    const struct conversion conversion = {.account = http_account(s->call),
                                           .input = reply,
                                           .convert = encode_events,
                                           .done = send_events,

@@ -116,7 +116,8 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
                                            .can_receive = can_send_reply,
                                            .is_disconnected = is_disconnected,
                                            .is_closing = is_closing,
-                                           .user = &user};
+                                           .user = &user,
+                                           .account = rpc_call_account(call)};
         rpc_call_on_disconnect(call, on_disconnect, c->access->node);
         node_call_from(c->access->node, method, params, &caller);
     }

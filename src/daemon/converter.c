@@ -12,6 +12,7 @@
 enum {
     INLINE_BYTES_MAX = 8 << 10, /* input of this size is converted within a few milliseconds */
     USER_BYTES_MAX = 1 << 20,
+    CHARGE_FACTOR = 3, /* The copy of the input, and an estimate of the output. */
     NICE_INCREMENT = 5,
 };
 
@@ -60,6 +61,7 @@ static void finish(struct executor_job *base)
         reply = (struct node_reply){.err = j->err, .message = j->errmsg.text};
     }
     LIST_REMOVE(j, link);
+    budget_subtract(j->conversion.account, CHARGE_FACTOR * j->input.size);
     j->conversion.done(j->conversion.ctx, &reply);
     slice_close(&j->input);
     buffer_close(&j->output);
@@ -93,18 +95,19 @@ void converter_run(struct converter *c, const struct conversion *conversion)
         j->err = err_format(&j->errmsg, ERR_BUSY, "cannot convert JSON: no thread is available");
         finish(&j->base);
     } else {
+        budget_add(conversion->account, CHARGE_FACTOR * conversion->input.size);
         j->input = slice_copy(conversion->input);
         j->conversion.input = slice_bytes(j->input);
         executor_submit(disk_thread_port(c->thread), &j->base);
     }
 }
 
-bool converter_has_capacity(const struct converter *c, share_id user)
+bool converter_has_capacity(const struct converter *c, const struct budget_account *account)
 {
     size_t bytes = 0;
     const struct job *j;
     LIST_FOREACH (j, &c->jobs, link) {
-        bytes += j->conversion.user == user ? j->input.size : 0;
+        bytes += j->conversion.account == account ? j->input.size : 0;
     }
     return bytes < USER_BYTES_MAX;
 }

@@ -4,7 +4,7 @@
 #ifndef MK_DAEMON_CONVERTER_H
 #define MK_DAEMON_CONVERTER_H
 
-#include "auth/share.h"
+#include "auth/budget.h"
 #include "base/bytes.h"
 #include "node/node.h"
 #include "os/loop.h"
@@ -12,8 +12,8 @@
 struct converter;
 
 struct conversion {
-    share_id user;
-    struct bytes input; /* borrowed until converter_run() returns */
+    struct budget_account *account; /* charged while the conversion is queued or running */
+    struct bytes input;             /* borrowed until converter_run() returns */
     /* Runs on either thread, so it must use only its arguments. */
     enum err (*convert)(struct bytes input, struct buffer *output, struct errmsg *errmsg);
     /* Receives the output or the error, exactly once, on the loop. Additional errors: BUSY (cannot
@@ -29,6 +29,6 @@ void converter_free(struct converter *c);
 void converter_run(struct converter *c, const struct conversion *conversion);
 /* For node_caller.takes: returns false while the user has too much input queued. The converter
  * calls node_drained() when that may have changed. */
-bool converter_has_capacity(const struct converter *c, share_id user);
+bool converter_has_capacity(const struct converter *c, const struct budget_account *account);
 
 #endif

@@ -94,7 +94,7 @@ static void send_converted(struct http_call *call, struct bytes value,
                            enum err (*convert)(struct bytes, struct buffer *, struct errmsg *))
 {
     const struct daemon_http *h = http_context(call);
-    const struct conversion conversion = {.user = http_user(call),
+    const struct conversion conversion = {.account = http_account(call),
                                           .input = value,
                                           .convert = convert,
                                           .done = send_value,
@@ -110,7 +110,7 @@ void daemon_http_value(struct http_call *call, struct bytes value)
 bool daemon_http_takes_reply(void *ctx)
 {
     const struct daemon_http *h = http_context(ctx);
-    return converter_has_capacity(h->converter, http_user(ctx));
+    return converter_has_capacity(h->converter, http_account(ctx));
 }
 
 static bool is_closing(void *ctx)
@@ -141,7 +141,8 @@ void daemon_http_call_node(struct daemon_http *h, struct http_call *call, const 
                                        .ctx = call,
                                        .can_receive = daemon_http_takes_reply,
                                        .is_closing = is_closing,
-                                       .user = &h->user};
+                                       .user = &h->user,
+                                       .account = http_account(call)};
     node_call_from(h->node, bytes_of_string(method), buffer_bytes(params), &caller);
     buffer_close(params);
 }
@@ -545,7 +546,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     if (e != ERR_OK) {
         reject(h, call, e, errmsg.text);
     } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {
-        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("HTTP connections or request bytes"));
+        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("HTTP connections or memory"));
     } else if (route != NULL) {
         if (is_open || daemon_http_authorize(h, call, route->permission)) {
             dispatch_route(h, call, request, route);

@@ -498,7 +498,7 @@ void daemon_http_propose(struct daemon_http *h, struct http_call *call,
                          const struct http_request *request)
 {
     if (check_write_request(h, call, request, false)) {
-        const struct conversion conversion = {.user = http_user(call),
+        const struct conversion conversion = {.account = http_account(call),
                                               .input = request->body,
                                               .convert = decode_command,
                                               .done = submit_command,
@@ -510,7 +510,7 @@ void daemon_http_propose(struct daemon_http *h, struct http_call *call,
 void daemon_http_query(struct daemon_http *h, struct http_call *call,
                        const struct http_request *request)
 {
-    const struct conversion conversion = {.user = http_user(call),
+    const struct conversion conversion = {.account = http_account(call),
                                           .input = request->body,
                                           .convert = decode_query,
                                           .done = submit_query,

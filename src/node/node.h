@@ -13,6 +13,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "auth/budget.h"
 #include "auth/permissions.h"
 #include "base/bytes.h"
 #include "base/err.h"
@@ -216,6 +217,9 @@ struct node_caller {
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
     const struct user *user;
+    /* Account that is charged for the pending request. A read waits until its result fits into the
+     * account, to which the caller must charge any copy that it keeps. NULL: no limit. */
+    struct budget_account *account;
     /* A script cannot move to another node, so its reads keep waiting while this node is stale. */
     bool is_script;
 };

@@ -206,6 +206,7 @@ static void call_propose(const struct call *c, struct params *p)
                                            .machine = machine,
                                            .payload = buffer_bytes(&payload),
                                            .user = c->caller->user,
+                                           .account = c->caller->account,
                                            .key = o.keyed ? o.key : NULL,
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,

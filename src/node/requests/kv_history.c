@@ -359,7 +359,7 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
     struct kv_history_position at = kv_history_seek(h, q->from);
     struct kv_change change;
     bool has_room = true;
-    while (has_room && kv_history_next(&at, &change)) {
+    while (has_room && r.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
         has_room = scan_change(&r, &change, at);
     }
     bool has_reply = r.count > 0 || !has_room;

@@ -82,6 +82,9 @@ struct kv_history_query {
     struct bytes prefix;
     /* If not NULL, omit keys that the scripts in this script host are not watching. */
     struct script_host *watcher;
+    /* The scan stops as soon as the reply exceeds this size. Such a reply may end in the middle of
+     * an entry, and must be discarded. */
+    size_t bytes_max;
 };
 bool kv_history_read(struct node *n, const struct kv_history_query *q, struct buffer *out);
 /* Returns true if a long poll that began when recorded_bytes was `since_bytes` should return an

@@ -19,6 +19,7 @@ struct kv_cursor {
      * It is 0 until the cursor needs to be kept open after its first step. */
     uint64_t id;
     share_id user;
+    struct budget_account *account;
     uint64_t deadline_us;
     struct slice args;
     struct kv_query query; /* points into args */
@@ -43,6 +44,7 @@ static void free_cursor(struct node *n, struct kv_cursor *c)
 {
     TAILQ_REMOVE(&n->ranges.cursors, c, link);
     n->ranges.used_bytes -= c->charged_bytes;
+    budget_subtract(c->account, c->charged_bytes);
     share_release(&c->claim);
     kv_scan_close(&c->scan);
     slice_close(&c->args);
@@ -159,6 +161,10 @@ static enum err charge_cursor(struct kv_ranges *r, struct kv_cursor *c, struct e
     if (bytes <= c->charged_bytes) {
         return ERR_OK;
     }
+    if (bytes - c->charged_bytes > budget_headroom(c->account)) {
+        return err_format(errmsg, ERR_BUSY, BUDGET_EXCEEDED);
+    }
+    budget_add(c->account, bytes - c->charged_bytes);
     r->used_bytes += bytes - c->charged_bytes;
     c->charged_bytes = bytes;
     share_release(&c->claim);
@@ -209,10 +215,11 @@ static enum err check_revision(struct node *n, raft_index revision, struct errms
 }
 
 static struct kv_cursor *new_cursor(struct node *n, const struct machine_query *query,
-                                    share_id user)
+                                    share_id user, struct budget_account *account)
 {
     struct kv_cursor *c = NEW(struct kv_cursor);
     c->user = user;
+    c->account = user != SHARE_EXEMPT ? account : NULL;
     c->deadline_us = node_now(n) + KV_CURSOR_SECONDS * UINT64_C(1000000);
     c->args = slice_copy(query->args);
     c->is_list = bytes_is(query->name, "list");
@@ -358,10 +365,12 @@ static enum err advance_cursor(struct node *n, struct kv_cursor *c, struct buffe
 }
 
 enum err kv_ranges_step(struct node *n, const struct machine_query *query, share_id user,
-                        struct kv_range_read *read, struct buffer *out, struct errmsg *errmsg)
+                        struct budget_account *account, struct kv_range_read *read,
+                        struct buffer *out, struct errmsg *errmsg)
 {
     bool is_new = read->cursor == 0, stays_open = false;
-    struct kv_cursor *c = is_new ? new_cursor(n, query, user) : find_cursor(n, read->cursor, user);
+    struct kv_cursor *c =
+        is_new ? new_cursor(n, query, user, account) : find_cursor(n, read->cursor, user);
     if (c == NULL) {
         return report_missing_cursor(errmsg);
     }

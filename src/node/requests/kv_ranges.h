@@ -14,6 +14,7 @@
 
 #include <sys/queue.h>
 
+#include "auth/budget.h"
 #include "auth/share.h"
 #include "machine/machine.h"
 #include "node/requests/kv_scan.h"
@@ -40,12 +41,14 @@ void kv_ranges_close_all(struct node *n);
 
 /* Performs one step of a read. The reply is appended to out in the last step; until then, out is
  * unchanged and the caller must repeat the call. A query named "range" gets the reply of the RPC
- * method, and one named "list" gets a single page in the format of the kv query.
+ * method, and one named "list" gets a single page in the format of the kv query. A new cursor is
+ * charged to account, which may be NULL.
  *
  * Errors close the cursor: INVALID (bad arguments or a future revision), EXPIRED (the revision is
  * compacted or the cursor is gone), BUSY (no memory is left, or a snapshot is being installed). */
 enum err kv_ranges_step(struct node *n, const struct machine_query *query, share_id user,
-                        struct kv_range_read *read, struct buffer *out, struct errmsg *errmsg);
+                        struct budget_account *account, struct kv_range_read *read,
+                        struct buffer *out, struct errmsg *errmsg);
 /* Gets the arguments of a user's cursor, borrowed until it closes. Errors: EXPIRED. */
 enum err kv_ranges_get_args(struct node *n, uint64_t cursor, share_id user, struct bytes *out,
                             struct errmsg *errmsg);

@@ -90,7 +90,15 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     p->bytes -= x->content.size;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;
-    node_reply(n, x->reply, x->ctx, reply);
+    /* Unlike a read, a command cannot wait until there is room for its result. */
+    static const struct node_reply dropped = {
+        .err = ERR_OUTCOME_UNKNOWN,
+        .message = "the command was applied, but its result was dropped because this user's unread "
+                   "replies exceed limits.client_bytes"};
+    struct budget_account *account = x->charge.account;
+    budget_charge_set(&x->charge, NULL, 0);
+    bool fits = reply->err != ERR_OK || reply->result.size <= budget_headroom(account);
+    node_reply(n, x->reply, x->ctx, fits ? reply : &dropped);
     slice_close(&x->content);
     free(x);
 }

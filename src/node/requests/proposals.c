@@ -105,14 +105,17 @@ static bool charge(struct node *n, const struct proposal *q, struct pending *x)
 {
     struct proposals *p = &n->proposals;
     share_id user = share_id_of(q->user);
+    x->charge.account = q->account;
     if (user == SHARE_EXEMPT) {
         return true;
     }
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
-    if (share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
+    if (x->content.size <= budget_room(q->account) &&
+        share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
         (x->instructions <= LONG_INSTRUCTIONS ||
          share_acquire(&p->instructions_pool, user, x->instructions, &x->instructions_claim))) {
+        budget_charge_set(&x->charge, q->account, sizeof *x + x->content.size);
         return true;
     }
     share_release(&x->bytes_claim);

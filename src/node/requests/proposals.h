@@ -29,6 +29,7 @@ struct pending {
     uint64_t instructions; /* Estimated cost. */
     /* This proposal's claims on the pools in struct proposals. */
     struct share_claim bytes_claim, instructions_claim;
+    struct budget_charge charge;
     struct wheel_timer deadline;
     uint64_t sent_us;
     uint32_t sends;        /* If 0, the command cannot have committed. */
@@ -97,8 +98,9 @@ struct proposal {
     enum entry_kind kind;
     struct bytes machine;
     struct bytes payload;
-    const struct user *user; /* User whose limits apply, or NULL. */
-    const uint8_t *key;      /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
+    const struct user *user;        /* User whose limits apply, or NULL. */
+    struct budget_account *account; /* See struct node_caller. */
+    const uint8_t *key;             /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
     bool forward;
     bool batchable; /* May be delayed to share a disk write. */

@@ -26,6 +26,7 @@ enum {
      * time. */
     WASTED_US_MAX = 100,
     WASTED_PAUSE_FACTOR = 20,
+    BUDGET_POLL_US = 5000,      /* Other threads release memory too, so there is no notification. */
     QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
     /* Shared by all users. Limits the cost of sorting the indexed queue. */
     FUTURE_READS_MAX = 1024,
@@ -73,6 +74,7 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
     TAILQ_REMOVE(&n->reads.all, x, review_link);
     share_release(&x->bytes_claim);
     share_release(&x->future_claim);
+    budget_charge_set(&x->charge, NULL, 0);
     n->reads.query_bytes -= x->query.size;
     node_reply(n, x->caller.reply, x->caller.ctx, reply);
     slice_close(&x->query);
@@ -153,9 +155,15 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     uint64_t weight_min = QUERY_BYTES_MAX / n->options.pending_max;
     uint64_t weight = q->query.size > weight_min ? q->query.size : weight_min;
     x->user = share_id_of(q->caller.user);
-    if (share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
+    if (x->user == SHARE_EXEMPT) {
+        return true;
+    }
+    if (q->query.size <= budget_room(q->caller.account) &&
+        share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
         (q->index <= node_last_pos(n).index + 1 ||
          share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
+        size_t bytes = sizeof *x + q->query.size + (q->awaits_change ? sizeof *x->read_set : 0);
+        budget_charge_set(&x->charge, q->caller.account, bytes);
         return true;
     }
     share_release(&x->bytes_claim);
@@ -449,17 +457,38 @@ static void complete_with_result(struct node *n, struct pending_read *x, enum er
     complete_read(n, x, &reply);
 }
 
+static void wait_for_room(struct node *n, struct pending_read *x, size_t bytes)
+{
+    x->wanted_bytes = bytes;
+    read_lanes_add(&n->reads, budget_user(x->caller.account), READ_LANE_OVER_BUDGET, x);
+}
+
+/* Completes a read that can safely run again. Its result so far exists only in the node's scratch
+ * buffer, so a result that is larger than room_bytes is discarded before anything is held for the
+ * client. */
+static void complete_if_room(struct node *n, struct pending_read *x, size_t room_bytes,
+                             enum err err, const struct errmsg *errmsg)
+{
+    if (n->apply.result.size > room_bytes) {
+        wait_for_room(n, x, n->apply.result.size);
+    } else {
+        complete_with_result(n, x, err, errmsg);
+    }
+}
+
 static void serve_changes(struct node *n, struct pending_read *x)
 {
     struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
     enum err err = read_query(n, x, &query, &errmsg);
+    const size_t room_bytes = budget_room(x->caller.account);
     if (err == ERR_OK) {
         struct reader prefix = reader_of(view_get(query.args, "prefix"));
         const struct kv_history_query q = {.from = x->version,
                                            .prefix = read_str_or_bin(&prefix, SIZE_MAX),
-                                           .watcher = x->watched_only ? n->scripts : NULL};
+                                           .watcher = x->watched_only ? n->scripts : NULL,
+                                           .bytes_max = room_bytes};
         if (!kv_history_read(n, &q, &n->apply.result)) {
             x->version = n->apply.last_applied + 1;
             bool reports_progress =
@@ -471,7 +500,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             kv_history_write_empty(x->version, &n->apply.result);
         }
     }
-    complete_with_result(n, x, err, &errmsg);
+    complete_if_room(n, x, room_bytes, err, &errmsg);
 }
 
 static void serve_query(struct node *n, struct pending_read *x)
@@ -491,18 +520,26 @@ static void serve_query(struct node *n, struct pending_read *x)
         read_queue_append(&n->reads.unchanged, x);
         return;
     }
-    complete_with_result(n, x, err, &errmsg);
+    complete_if_room(n, x, budget_room(x->caller.account), err, &errmsg);
 }
 
-/* Performs one step of a range read. An unfinished read is requeued after the other ready reads. */
+/* Performs one step of a range read. An unfinished read is requeued after the other ready reads.
+ *
+ * A step advances the cursor, so its page cannot be discarded. A page has a bounded size, and is
+ * allowed up to the hard limit because the caller may have reserved memory for the whole range. */
 static void serve_range(struct node *n, struct pending_read *x)
 {
+    if (budget_is_exceeded(x->caller.account)) {
+        wait_for_room(n, x, 1);
+        return;
+    }
     struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
     enum err err = read_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
-        err = kv_ranges_step(n, &query, x->user, &x->range, &n->apply.result, &errmsg);
+        err = kv_ranges_step(n, &query, x->user, x->caller.account, &x->range, &n->apply.result,
+                             &errmsg);
     }
     if (err == ERR_OK && n->apply.result.size == 0) {
         read_queue_append(x->batch->queue, x);
@@ -568,6 +605,7 @@ static void reject_no_space(struct node *n)
 
 static void serve_or_hold(struct node *n, struct pending_read *x)
 {
+    x->wanted_bytes = 0;
     if (is_disconnected(x)) {
         complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
     } else if (x->caller.can_receive == NULL || x->caller.can_receive(x->caller.ctx)) {
@@ -600,6 +638,12 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
+static bool has_room(const struct pending_read *x)
+{
+    const struct budget_account *account = x->caller.account;
+    return !budget_is_exceeded(account) && x->wanted_bytes <= budget_room(account);
+}
+
 /* Serves the first read of a lane.
  *
  * A query that reads a range is woken by every write, and so is a poll whose prefix is too long for
@@ -610,7 +654,16 @@ static void serve_lane(struct node *n, struct read_lane *lane)
     struct reads *r = &n->reads;
     const uint32_t count = r->count;
     const uint64_t start_us = node_now(n);
-    serve_or_hold(n, read_queue_first(&lane->ready));
+    struct pending_read *x = read_queue_first(&lane->ready);
+    if (lane->kind == READ_LANE_OVER_BUDGET && !has_room(x)) {
+        if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
+            complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+        } else {
+            read_lanes_pause(r, lane, start_us + BUDGET_POLL_US);
+        }
+        return;
+    }
+    serve_or_hold(n, x);
     if (lane->kind != READ_LANE_WOKEN) {
         return;
     }
@@ -741,7 +794,9 @@ static struct pending_read *read_from_timer(struct wheel_timer *deadline)
 static void expire_read(struct node *n, struct pending_read *x, uint64_t now_us)
 {
     struct reads *r = &n->reads;
-    if (x->was_held) {
+    if (x->wanted_bytes > 0) {
+        complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = BUDGET_EXCEEDED});
+    } else if (x->was_held) {
         /* A read delayed by backpressure does not time out. It remains pending until it is served
          * or the connection closes. */
         wheel_set(&r->deadlines, &x->deadline, now_us + HELD_US);
