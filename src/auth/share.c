@@ -55,18 +55,6 @@ bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, stru
     return true;
 }
 
-struct share_claim share_split(struct share_claim *claim, uint64_t amount)
-{
-    if (claim->share == NULL || amount == 0) {
-        return (struct share_claim){0};
-    }
-    ASSERT(amount <= claim->amount);
-    const struct share_claim part = {.share = claim->share, .amount = amount};
-    claim->amount -= amount;
-    claim->share = claim->amount > 0 ? claim->share : NULL;
-    return part;
-}
-
 void share_release(struct share_claim *claim)
 {
     struct share *share = claim->share;

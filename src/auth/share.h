@@ -40,9 +40,6 @@ struct share_claim {
 /* Fills the empty claim *out. Returns false and leaves it empty if the user is at its limit. */
 bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount,
                    struct share_claim *out);
-/* Moves `amount` from an existing claim to a new claim. If the existing claim is empty, the new
- * claim is also empty. */
-struct share_claim share_split(struct share_claim *claim, uint64_t amount);
 /* Releases the claim. Does nothing if the claim is empty. */
 void share_release(struct share_claim *claim);
 

@@ -22,7 +22,8 @@ enum { USER_REQUESTS_MAX = 512 };
 struct route_request {
     struct mailbox_item item; /* must be first */
     struct daemon_routes *routes;
-    uint64_t number; /* ID assigned by the script host */
+    uint64_t number;                /* ID assigned by the script host */
+    struct budget_account *account; /* charged for reply and chunks */
 
     pthread_mutex_t lock;
     bool posted;          /* queued in the mailbox */
@@ -53,6 +54,7 @@ struct daemon_routes {
 static void free_request(struct route_request *a)
 {
     pthread_mutex_destroy(&a->lock);
+    budget_subtract(a->account, a->chunks.size);
     buffer_close(&a->chunks);
     slice_close(&a->reply);
     free(a);
@@ -80,7 +82,9 @@ static void on_chunk(void *ctx, struct bytes chunk)
         pthread_mutex_unlock(&a->lock);
         return;
     }
+    size_t before = a->chunks.size;
     write_bin(&a->chunks, chunk);
+    budget_add(a->account, a->chunks.size - before);
     post(a);
 }
 
@@ -105,7 +109,7 @@ static void on_done(void *ctx, struct bytes reply)
         free_request(a);
         return;
     }
-    a->reply = slice_copy(reply);
+    a->reply = budget_copy(a->account, reply);
     a->done = true;
     post(a);
 }
@@ -299,6 +303,7 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
         a->posted = false;
     }
     pthread_mutex_unlock(&a->lock);
+    budget_subtract(a->account, chunks.size); /* The connection takes over the charge. */
     send_chunks(a, buffer_bytes(&chunks));
     buffer_close(&chunks);
     if (wants_message && a->streaming) {
@@ -368,6 +373,7 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     a->routes = d;
     a->call = call;
     a->slot = slot;
+    a->account = http_account(call);
     a->auth = daemon_access_stream_auth(d->access, user);
     pthread_mutex_init(&a->lock, NULL);
     mailbox_register(d->replies, &a->item);
@@ -380,6 +386,7 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
                                       .fields = buffer_bytes(&fields),
                                       .body = request->body,
                                       .user = user,
+                                      .account = a->account,
                                       .has_tls = has_tls,
                                       .chunk = on_chunk,
                                       .done = on_done,

@@ -82,7 +82,8 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->ready);
     TAILQ_INIT(&host->users_ready);
-    STAILQ_INIT(&host->deferred_http);
+    host->requests.users.capacity = host->options.limits.requests_max;
+    serve_init(host);
     TAILQ_INIT(&host->metrics);
     inbox_init(&host->inbox, &host->options);
     feed_init(&host->feed, host->options.limits.commits_max);

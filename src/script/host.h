@@ -21,7 +21,6 @@
 #include "script/hooks/watched_prefixes.h"
 #include "script/inbox.h"
 #include "script/metric.h"
-#include "script/protobuf/spool.h"
 #include "script/sandbox/memory.h"
 #include "script/script.h"
 #include "script/sources.h"
@@ -155,8 +154,9 @@ struct script_host {
     uint64_t route_ids;
     struct served_list served;         /* HTTP requests in progress */
     struct served *streams;            /* streaming responses, hashed by ID */
-    struct served_items deferred_http; /* HTTP requests deferred during a reload */
-    struct spool_budget spools;        /* buffered responses of all apps */
+    struct served_items deferred_http; /* HTTP requests that wait for a reload or for memory */
+    struct share_pool bodies;          /* request bodies in the heaps of apps, in bytes */
+    struct deadline dispatch_retry;    /* set when a deferred request may have become eligible */
     struct feed feed;
     struct watched_prefixes watched;
     uint64_t event_seq; /* sequence number of the last delivered event */

@@ -23,6 +23,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "auth/budget.h"
 #include "auth/permissions.h"
 #include "base/bytes.h"
 #include "base/err.h"
@@ -71,8 +72,9 @@ enum { SCRIPT_NAME_MAX = 64 };
 struct script_request {
     uint64_t id;
     char method[48];
-    struct slice params;    /* MessagePack array */
-    struct slice principal; /* [user name, added_ms, permissions]; empty if unrestricted */
+    struct slice params;            /* MessagePack array */
+    struct slice principal;         /* [user name, added_ms, permissions]; empty if unrestricted */
+    struct budget_account *account; /* of the client that the task serves, or NULL */
 };
 /* Accepts NULL. [any thread] */
 void script_request_free(struct script_request *request);
@@ -449,6 +451,9 @@ struct script_http_request {
     struct bytes fields; /* MessagePack array [name, value, name, value, ...]; empty: none */
     struct bytes body;
     const struct user *user; /* authenticated user; NULL if unrestricted */
+    /* Charged for the request, and for the data that its handler requests from the node or buffers
+     * for the response. May be NULL. */
+    struct budget_account *account;
     /* The callbacks run on the script thread and borrow their arguments.
      *
      * For a streaming response, the first call carries the encoded status and headers, and later

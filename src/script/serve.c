@@ -8,12 +8,15 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/json_text.h"
+#include "base/min.h"
 #include "script/api/api.h"
 #include "script/manager.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"
 
+/* Request bodies may take this fraction of the memory limit of an app. */
+enum { BODIES_MEMORY_DIVISOR = 8 };
 enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 /* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
 enum { DISCONNECT_GRACE_US = 10000000 };
@@ -164,10 +167,12 @@ struct served *serve_request_new(struct script_host *host,
     s->path = alloc_string(request->path);
     s->query = alloc_string(request->query);
     s->remote = alloc_string(request->remote);
-    s->fields = slice_copy(request->fields);
-    s->body = slice_copy(request->body);
+    s->account = request->account;
+    s->fields = budget_copy(s->account, request->fields);
+    s->body = budget_copy(s->account, request->body);
     const struct user *user = request->user != NULL ? request->user : &user_owner;
     s->user = slice_copy(user->name);
+    s->user_id = share_id_of(user);
     s->user_added_ms = user->added_ms;
     s->permissions = slice_copy(user->permissions);
     s->has_tls = request->has_tls;
@@ -253,6 +258,10 @@ static void finish_request(struct served *s)
 {
     close_stream(s);
     deadline_clear(&s->host->deadlines, &s->timeout);
+    if (s->heap_claim.amount > 0 && !STAILQ_EMPTY(&s->host->deferred_http)) {
+        deadline_set(&s->host->deadlines, &s->host->dispatch_retry, host_now_us(s->host));
+    }
+    share_release(&s->heap_claim);
     LIST_REMOVE(s, link);
     free_request(s);
 }
@@ -483,9 +492,8 @@ static int spawn_handler(lua_State *L)
     lua_pushboolean(L, s->permissions.size > 0);
     lua_setfield(L, -2, "authenticated");
     set_params(L, s);
-    const struct user user = {.name = slice_bytes(s->user),
-                              .permissions = slice_bytes(s->permissions)};
-    const struct task_spec spec = {.user = share_id_of(&user),
+    const struct task_spec spec = {.user = s->user_id,
+                                   .account = s->account,
                                    .kind = TASK_SPAWNED,
                                    .where = where,
                                    .on_finish = on_handler_finished,
@@ -512,11 +520,21 @@ static bool is_starting(const struct script_host *host)
     return manager_is_catching_up(host);
 }
 
+/* All users share the heap of an app, where a failed allocation could hit any of them. A large body
+ * therefore stays outside the heap until its user's earlier requests have finished. */
+static bool claim_heap(struct script_host *host, struct served *s)
+{
+    uint64_t bytes = s->body.size > BUDGET_SMALL_BYTES ? s->body.size : 0;
+    /* The largest weight leaves room for other users, however small the heap is. */
+    uint64_t weight = min_u64(bytes, host->bodies.capacity / 4);
+    return share_acquire(&host->bodies, s->user_id, weight, &s->heap_claim);
+}
+
 static void dispatch_request(struct script_host *host, struct served *s)
 {
     bool path_known;
     s->route = find_route(host, s, &path_known);
-    if (s->route != NULL && s->route->app->phase != APP_LIVE) {
+    if (s->route != NULL && (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
         STAILQ_INSERT_TAIL(&host->deferred_http, s, waiting);
         return;
     }
@@ -566,6 +584,19 @@ void serve_dispatch_deferred(struct script_host *host)
     serve_dispatch_queued(host, &again);
 }
 
+static void on_dispatch_retry(struct deadline *d)
+{
+    serve_dispatch_deferred(
+        (struct script_host *)((char *)d - offsetof(struct script_host, dispatch_retry)));
+}
+
+void serve_init(struct script_host *host)
+{
+    STAILQ_INIT(&host->deferred_http);
+    host->bodies.capacity = host->options.limits.memory_bytes / BODIES_MEMORY_DIVISOR;
+    host->dispatch_retry.fire = on_dispatch_retry;
+}
+
 /* ---- cleanup --------------------------------------------------------------------------------- */
 
 static void abort_request(struct served *s)
@@ -598,6 +629,7 @@ void serve_close(struct script_host *host)
 {
     struct served_items left = STAILQ_HEAD_INITIALIZER(left);
     struct served *s, *next;
+    deadline_clear(&host->deadlines, &host->dispatch_retry);
     STAILQ_CONCAT(&left, &host->deferred_http);
     pthread_mutex_lock(&host->inbox.lock);
     STAILQ_CONCAT(&left, &host->inbox.served);

@@ -39,6 +39,9 @@ struct served {
     struct slice fields, body;
     struct slice user, permissions; /* caller's identity */
     uint64_t user_added_ms;
+    share_id user_id;
+    struct budget_account *account;
+    struct share_claim heap_claim; /* in host->bodies */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);
@@ -58,6 +61,7 @@ struct served {
     struct stream_event *received; /* the next message or the end of input; may be NULL */
 };
 
+void serve_init(struct script_host *host);
 /* Returns a heap-allocated copy of the request. [any thread] */
 struct served *serve_request_new(struct script_host *host,
                                  const struct script_http_request *request);
@@ -65,7 +69,7 @@ struct served *serve_request_new(struct script_host *host,
 void serve_dispatch_queued(struct script_host *host, struct served_items *items);
 /* Processes stream acknowledgments, messages and disconnects. */
 void serve_process_events(struct script_host *host, struct stream_events *items);
-/* Dispatches requests that were deferred during a reload. */
+/* Dispatches requests that were deferred, unless they must still wait. */
 void serve_dispatch_deferred(struct script_host *host);
 /* Removes an app's routes and fails its requests with status 503. */
 void serve_drop_app(struct app *app);

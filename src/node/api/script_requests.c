@@ -11,12 +11,14 @@
 struct script_caller {
     struct script_host *host;
     uint64_t id;
+    struct budget_account *account;
 };
 
 static void reply_to_script(void *ctx, const struct node_reply *reply)
 {
     struct script_caller *c = ctx;
-    script_host_reply(c->host, c->id, reply->err, reply->message, slice_copy(reply->result));
+    script_host_reply(c->host, c->id, reply->err, reply->message,
+                      budget_copy(c->account, reply->result));
     free(c);
 }
 
@@ -95,7 +97,7 @@ static void dispatch_method(struct node *n, const struct script_request *request
                             const struct user *user)
 {
     struct script_caller *c = NEW(struct script_caller);
-    *c = (struct script_caller){.host = n->scripts, .id = request->id};
+    *c = (struct script_caller){.host = n->scripts, .id = request->id, .account = request->account};
     struct bytes params = slice_bytes(request->params);
     if (strcmp(request->method, "cluster_call") == 0) {
         script_messages_call(n, params, reply_to_script, c);
@@ -106,8 +108,11 @@ static void dispatch_method(struct node *n, const struct script_request *request
         script_leases_propose_remotely(n, params, reply_to_script, c);
     } else {
         node_call_from(n, bytes_of_string(request->method), params,
-                       &(struct node_caller){
-                           .reply = reply_to_script, .ctx = c, .user = user, .is_script = true});
+                       &(struct node_caller){.reply = reply_to_script,
+                                             .ctx = c,
+                                             .user = user,
+                                             .account = request->account,
+                                             .is_script = true});
     }
 }
 

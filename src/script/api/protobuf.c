@@ -46,8 +46,7 @@ static struct lua_spool *push_spool(lua_State *L)
     struct script_host *host = thread_app(L)->host;
     struct lua_spool *s = lua_newuserdatauv(L, sizeof *s, 0);
     *s = (struct lua_spool){0};
-    spool_init(&s->spool, &host->spools,
-               host->current != NULL ? host->current->user : SHARE_EXEMPT);
+    spool_init(&s->spool, host->current != NULL ? host->current->account : NULL);
     luaL_setmetatable(L, SPOOL_METATABLE);
     return s;
 }

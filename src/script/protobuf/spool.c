@@ -6,19 +6,16 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-enum { RESERVE_BYTES = SPOOL_BUDGET_BYTES / 8 };
-
 struct spool_block {
     STAILQ_ENTRY(spool_block) link;
-    struct share_claim claim;
+    struct budget_account *account; /* A block can move to another spool. */
     size_t size, read_bytes;
     uint8_t data[];
 };
 
-void spool_init(struct spool *s, struct spool_budget *budget, share_id user)
+void spool_init(struct spool *s, struct budget_account *account)
 {
-    *s = (struct spool){.budget = budget, .user = user};
-    budget->users.capacity = SPOOL_BUDGET_BYTES;
+    *s = (struct spool){.account = account};
     STAILQ_INIT(&s->blocks);
 }
 
@@ -26,8 +23,7 @@ static void free_first_block(struct spool *s)
 {
     struct spool_block *block = STAILQ_FIRST(&s->blocks);
     STAILQ_REMOVE_HEAD(&s->blocks, link);
-    s->budget->used_bytes -= block->size;
-    share_release(&block->claim);
+    budget_subtract(block->account, block->size);
     free(block);
 }
 
@@ -40,24 +36,22 @@ void spool_clear(struct spool *s)
     spool_reserve(s, 0);
 }
 
-static enum err claim_bytes(const struct spool *s, size_t size, struct share_claim *out)
-{
-    if (s->size + size > SPOOL_BYTES_MAX) {
-        return ERR_TOO_LARGE;
-    }
-    size_t reserve_bytes = s->size + size > SPOOL_SMALL_BYTES ? RESERVE_BYTES : 0;
-    bool fits = s->budget->used_bytes + size + reserve_bytes <= SPOOL_BUDGET_BYTES;
-    return fits && share_acquire(&s->budget->users, s->user, size, out) ? ERR_OK : ERR_BUSY;
-}
-
 enum err spool_reserve(struct spool *s, size_t size)
 {
-    s->budget->used_bytes -= s->reserved_bytes;
-    share_release(&s->reservation);
-    enum err e = size > 0 ? claim_bytes(s, size, &s->reservation) : ERR_OK;
-    s->reserved_bytes = e == ERR_OK ? size : 0;
-    s->budget->used_bytes += s->reserved_bytes;
-    return e;
+    budget_subtract(s->account, s->reserved_bytes);
+    s->reserved_bytes = 0;
+    if (size > 0 && s->size + size > SPOOL_BYTES_MAX) {
+        return ERR_TOO_LARGE;
+    }
+    /* The allowance for small messages must not let a large one grow in small steps. */
+    bool is_small = s->size + size <= BUDGET_SMALL_BYTES;
+    if (size > 0 && !is_small &&
+        (size > budget_headroom(s->account) || budget_is_exceeded(s->account))) {
+        return ERR_BUSY;
+    }
+    budget_add(s->account, size);
+    s->reserved_bytes = size;
+    return ERR_OK;
 }
 
 enum err spool_add(struct spool *s, struct bytes data)
@@ -70,8 +64,7 @@ enum err spool_add(struct spool *s, struct bytes data)
         return e;
     }
     struct spool_block *block = alloc_bytes(sizeof *block + data.size);
-    *block =
-        (struct spool_block){.claim = share_split(&s->reservation, data.size), .size = data.size};
+    *block = (struct spool_block){.account = s->account, .size = data.size};
     memcpy(block->data, data.data, data.size);
     STAILQ_INSERT_TAIL(&s->blocks, block, link);
     s->size += data.size;

@@ -19,6 +19,7 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
     buffer_close(params);
     if (host->current != NULL) {
         request->principal = slice_ref(host->current->principal);
+        request->account = host->current->account;
     }
     host->stats.requests++;
     host->options.request(host->options.ctx, request);
@@ -71,7 +72,8 @@ uint64_t request_begin(lua_State *L)
         return 0;
     }
     host->current->cancel_request = NULL;
-    host->current->request_id = request_table_add(&host->requests, host->current);
+    host->current->request_id =
+        request_table_add(&host->requests, host->current, host->current->user);
     return host->current->request_id;
 }
 

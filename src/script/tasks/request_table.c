@@ -10,8 +10,12 @@ void request_table_close(struct request_table *all)
     *all = (struct request_table){0};
 }
 
-uint64_t request_table_add(struct request_table *all, struct task *task)
+uint64_t request_table_add(struct request_table *all, struct task *task, share_id user)
 {
+    struct share_claim claim = {0};
+    if (!share_acquire(&all->users, user, 1, &claim)) {
+        return 0;
+    }
     uint32_t slot;
     if (all->free != 0) {
         slot = all->free - 1;
@@ -26,6 +30,7 @@ uint64_t request_table_add(struct request_table *all, struct task *task)
     }
     struct request_slot *s = &all->slots[slot];
     s->task = task;
+    s->claim = claim;
     s->generation++;
     all->pending++;
     return (uint64_t)s->generation << 32 | (slot + 1);
@@ -40,6 +45,7 @@ struct task *request_table_take(struct request_table *all, uint64_t id)
     }
     struct task *task = all->slots[slot].task;
     all->slots[slot].task = NULL;
+    share_release(&all->slots[slot].claim);
     all->slots[slot].next_free = all->free;
     all->free = slot + 1;
     all->pending--;

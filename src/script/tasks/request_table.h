@@ -7,10 +7,13 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "auth/share.h"
+
 struct task;
 
 struct request_slot {
     struct task *task; /* NULL if the slot is free */
+    struct share_claim claim;
     uint32_t generation;
     uint32_t next_free; /* slot + 1; 0: none */
 };
@@ -22,11 +25,13 @@ struct request_table {
     uint32_t capacity;
     uint32_t free;
     uint32_t pending;
+    struct share_pool users; /* requests of tasks that serve a client */
 };
 
 void request_table_close(struct request_table *all);
-/* Registers a request and returns its nonzero ID. */
-uint64_t request_table_add(struct request_table *all, struct task *task);
+/* Registers a request and returns its ID. Returns 0 if the user has reached its share of
+ * users.capacity. */
+uint64_t request_table_add(struct request_table *all, struct task *task, share_id user);
 /* Removes a request and returns the waiting task, or NULL. */
 struct task *request_table_take(struct request_table *all, uint64_t id);
 /* Removes a request whose task has stopped waiting. */

@@ -261,6 +261,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->parent = spec->parent;
     task->unwind_us = spec->parent != NULL ? spec->parent->unwind_us : TASK_UNWIND_US;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
+    task->account = spec->parent != NULL ? spec->parent->account : spec->account;
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
         run_queue_set_urgent(task, spec->creator->is_urgent);

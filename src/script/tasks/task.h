@@ -69,6 +69,7 @@ struct task {
     /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
     struct slice principal;
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
+    struct budget_account *account; /* that client's account, or NULL */
     struct task *parent;
     struct task_list children;
     bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */
@@ -149,6 +150,7 @@ struct task {
 
 struct task_spec {
     share_id user; /* see struct task */
+    struct budget_account *account;
     enum task_kind kind;
     struct task *parent;
     /* Task to inherit permissions from, or NULL to use the script's permissions. */
