@@ -1,5 +1,5 @@
 /* The queues through which pending reads move, and the lanes in which they wait for their turn.
- * Private to reads.c.
+ * Private to reads.c and read_index.c.
  *
  * A queue is a list of batches. The reads of a batch wait for the same event, so that they move
  * from one queue to the next in constant time.
