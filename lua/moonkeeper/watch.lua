@@ -19,6 +19,7 @@ local task = require "moonkeeper.task"
 local QUEUE_MAX = 4096
 local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
 local WAIT_MS = 60000
+local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
 
 local Watch = {}
@@ -39,6 +40,20 @@ local function new_queue() return { first = 1, last = 0, bytes = 0 } end
 local function drop_queue(watch)
   queued_bytes = queued_bytes - watch.queue.bytes
   watch.queue = new_queue()
+end
+
+-- watch.history is { batch, index }, where index belongs to the batch's current change. The batch stays
+-- outside the Lua heap, and is charged to the watch's user until it is closed.
+local function drop_history(watch)
+  if watch.history then watch.history.batch:close() end
+  watch.history = nil
+end
+
+-- Moves to the next change that the queue does not contain.
+local function advance_history(watch)
+  local index = watch.history.batch:next()
+  watch.history.index = index
+  if not index or index >= watch.from then drop_history(watch) end
 end
 
 -- A bag is an unordered array. Each item stores its position for constant-time removal.
@@ -70,6 +85,7 @@ local function remove(watch)
   watch.closed = true
   core.unwatch_prefix(watch.registration)
   drop_queue(watch)
+  drop_history(watch)
   bag_remove(all, watch)
   index_remove(by_prefix, watch.prefix, watch)
   if watch.owner then index_remove(by_owner, watch.owner, watch) end
@@ -96,7 +112,8 @@ local function mark_gap(watch, index)
   if is_caught_up(watch) then watch.first_lost_index = oldest and oldest.index or index end
   watch.gap_index = math.max(watch.gap_index, index)
   drop_queue(watch)
-  watch.listed, watch.history_index, watch.history = nil, nil, nil
+  drop_history(watch)
+  watch.listed, watch.history_index = nil, nil
   watch.lost = true
   watch.ready:set()
 end
@@ -143,11 +160,15 @@ end
 
 local dispatch_index -- index of the entry whose changes are being queued
 
+-- Adds each watch to `pending` once per entry, however many of its keys the entry changed.
 local function dispatch(change, watches, pending)
   for _, watch in ipairs(watches) do
     core.reset_budget()
     core.call_atomic(enqueue, watch, change)
-    pending[#pending + 1] = watch
+    if watch.pending_index ~= change.index then
+      watch.pending_index = change.index
+      pending[#pending + 1] = watch
+    end
   end
 end
 
@@ -200,7 +221,7 @@ local function follow(self)
       dispatch_batch(batch)
       self.queued_until = next_index
     else -- The node is shutting down or overloaded.
-      task.sleep(100)
+      task.sleep(RETRY_MS)
     end
   end
 end
@@ -218,7 +239,8 @@ local function add(watch, from)
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
-  watch.history_index = from and from < watch.from and from or nil
+  -- A listing reflects every change in the history.
+  if from and from < watch.from and not watch.must_list then watch.history_index = from end
   watch.gap_index = (watch.history_index or watch.from) - 1
   watch.owner = core.watch_exit()
   bag_add(all, watch)
@@ -287,21 +309,23 @@ end
 -- Reads changes that predate the follower and precede queued changes. Returns false to request a
 -- retry.
 function Watch:read_history()
-  local batch <close>, next_or_err, compacted = core.changes(self.prefix, self.history_index, 0)
-  if not batch then fail_if_permanent(self, next_or_err) end
-  if not batch or self.lost then return false end
+  local batch, next_or_err, compacted = core.changes(self.prefix, self.history_index, 0)
+  if not batch then
+    fail_if_permanent(self, next_or_err)
+    return false
+  end
+  if self.lost or self.closed then
+    batch:close()
+    return false
+  end
+  self.history = { batch = batch }
   if compacted then
     self.is_compacted = true
     core.call_atomic(mark_gap, self, self.history_index - 1)
     return false
   end
-  local events = {}
-  for index in batch.next, batch do
-    if index >= self.from then break end
-    events[#events + 1] = { index = index, encoded = batch:encoded() }
-  end
   self.history_index = next_or_err < self.from and next_or_err or nil
-  self.history = events[1] and { first = 1, events = events }
+  advance_history(self)
   return true
 end
 
@@ -360,8 +384,8 @@ end
 -- Returns true if no further event will be delivered for the log entry at `index`, and none of that entry's
 -- events was lost.
 function Watch:is_entry_complete(index)
-  local source = self.history or self.queue
-  local changes, position = source.events or source, source.first
+  if self.history then return self.history.index ~= index end
+  local changes, position = self.queue, self.queue.first
   while changes[position] and changes[position].index == index do
     local event = self.pages and decode(self, changes[position])
     if not event or not self:is_listed(event) then return false end
@@ -376,10 +400,9 @@ local function pop(watch)
   if needs_authorization(watch) then return nil end
   local listed, history, queue = watch.listed, watch.history, watch.queue
   if history then
-    local event = history.events[history.first]
-    history.first = history.first + 1
-    if not history.events[history.first] then watch.history = nil end
-    return event, true
+    local change = { index = history.index, encoded = history.batch:encoded() }
+    advance_history(watch)
+    return change, true
   elseif listed then
     local item = listed.items[listed.first]
     if not item then
@@ -421,11 +444,12 @@ function Watch:next(ms)
       return { type = "gap", index = self.gap_index }
     end
     local is_read = self:read_ahead()
-    if is_read == false and not self.lost and not self.failure then -- The node is starting.
+    self.must_retry = is_read == false and not self.lost and not self.failure
+    if self.must_retry then -- The node is starting, or the user is at one of its limits.
       if until_ms and core.now_ms() >= until_ms then
         return nil, core.error("timeout", "the state of this node cannot be read yet")
       end
-      task.sleep(100)
+      task.sleep(RETRY_MS)
     elseif is_read == nil then
       local event, is_change = core.call_atomic(pop, self)
       if not event then
@@ -456,6 +480,7 @@ end
 
 -- Waits until next() has work to do. Does not decode any events.
 function Watch:wait()
+  if self.must_retry then task.sleep(RETRY_MS) end
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end
 

@@ -30,20 +30,29 @@ function transport.admit(method, req)
   if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
 end
 
+-- Waits until the client can take more data. A task that blocked with a chunk in hand would keep it in the
+-- Lua heap, which all users share and no user's budget covers.
+local function await_window(send) return send "" end
+
+local function send_next_chunk(send, spool, prefix, suffix)
+  local chunk = prefix .. spool:read()
+  return send(#spool == 0 and chunk .. suffix or chunk)
+end
+
 --- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
 --- in chunks.
 function transport.encode(req, type_name, response, frame)
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
   if type(encoded) == "string" then return prefix .. encoded .. suffix end
-  local chunk = prefix .. encoded:read()
-  if #encoded == 0 then return chunk .. suffix end
+  if #encoded <= protobuf.chunk_bytes then return prefix .. encoded:read() .. suffix end
   return function(send)
     local _ <close> = encoded
-    while chunk ~= "" do
-      local _, err = mk.task.with_timeout(STALL_MS, send, #encoded == 0 and chunk .. suffix or chunk)
+    while #encoded > 0 do
+      local _, err = mk.task.with_timeout(STALL_MS, await_window, send)
       if err then error("cannot send a large response: " .. err.message, 0) end
-      chunk = encoded:read()
+      send_next_chunk(send, encoded, prefix, suffix)
+      prefix = ""
     end
   end
 end
@@ -66,6 +75,7 @@ function transport.call(method, req, decode, frame)
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
   local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
+  req.body = nil -- The handler may wait for a long time.
   local encoded, err = messages.try(run_unary, method, req, request, frame)
   if err and req.committed_at then
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
@@ -93,6 +103,7 @@ end
 
 --- Sends a response. The caller must hold the lock.
 function Stream:write(response)
+  await_window(self.send_chunk)
   local encoded = transport.encode(self.req, self.output, response, self.frame)
   if type(encoded) == "string" then self.send_chunk(encoded) else encoded(self.send_chunk) end
 end

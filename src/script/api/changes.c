@@ -186,10 +186,8 @@ static int core_decode_change(lua_State *L)
 void api_changes_add(lua_State *L)
 {
     static const luaL_Reg methods[] = {
-        {"next", batch_next},
-        {"match", batch_match},
-        {"encoded", batch_encoded},
-        {NULL, NULL},
+        {"next", batch_next},   {"match", batch_match}, {"encoded", batch_encoded},
+        {"close", batch_close}, {NULL, NULL},
     };
     static const luaL_Reg functions[] = {
         {"changes", core_changes},

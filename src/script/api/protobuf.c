@@ -3,6 +3,7 @@
  *
  *   methods["package.Service/Method"] = {input = TYPE, output = TYPE}
  *   types[TYPE] = list of {name, kind, repeated, type (of a message), values (of an enum)}
+ *   chunk_bytes = maximum size of the result of spool:read()
  *
  * TYPE is the name of a message. A format is "protobuf" or "json". */
 #include <lauxlib.h>
@@ -299,6 +300,8 @@ int api_protobuf_open(lua_State *L)
     }
     lua_setfield(L, MODULE, "methods");
     lua_setfield(L, MODULE, "types");
+    lua_pushinteger(L, SPOOL_SMALL_BYTES);
+    lua_setfield(L, MODULE, "chunk_bytes");
     luaL_setfuncs(L, functions, 1);
     return 1;
 }
