@@ -86,7 +86,11 @@ struct value_writer {
     struct meter *meter;
     /* Encodes the userdata at index. If NULL, userdata is rejected. */
     enum err (*userdata)(struct value_writer *w, int index, void *ctx);
+    /* Called before the table at index is encoded, unless it is frozen (value_contents_key). An
+     * error stops the encoding. May be NULL. */
+    enum err (*table)(struct value_writer *w, int index, void *ctx);
     void *ctx;
+    bool has_unlimited_maps; /* disables VALUE_MAP_ENTRIES_MAX */
     uint32_t depth;
     char where[160]; /* path of the rejected value, e.g. ".user.tags[3]" */
 };

@@ -129,6 +129,7 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
 {
     lua_State *L = w->L;
     size_t count = 0;
+    size_t count_max = w->has_unlimited_maps ? SIZE_MAX : VALUE_MAP_ENTRIES_MAX;
     int rejected_type = LUA_TNONE;
     lua_pushnil(L);
     while (lua_next(L, table)) {
@@ -136,7 +137,7 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
         if (key_type != LUA_TSTRING && key_type != LUA_TNUMBER) {
             rejected_type = key_type > rejected_type ? key_type : rejected_type;
         }
-        if (++count > VALUE_MAP_ENTRIES_MAX || rejected_type != LUA_TNONE) {
+        if (++count > count_max || rejected_type != LUA_TNONE) {
             lua_pop(L, 1);
             continue;
         }
@@ -151,7 +152,7 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
                  lua_typename(L, rejected_type));
         return reject(w, what);
     }
-    if (count > VALUE_MAP_ENTRIES_MAX) {
+    if (count > count_max) {
         return err_format(w->errmsg, ERR_TOO_LARGE, "the table has more than %d entries",
                           (int)VALUE_MAP_ENTRIES_MAX);
     }
@@ -232,16 +233,20 @@ static enum err write_table(struct value_writer *w, int table)
         return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
     }
     int top = lua_gettop(L);
-    if (lua_getmetatable(L, table)) {
-        if (lua_rawgetp(L, table, &value_packed_key) == LUA_TUSERDATA) {
-            enum err e = write_packed(w);
+    bool has_metatable = lua_getmetatable(L, table);
+    if (has_metatable && lua_rawgetp(L, -1, &value_contents_key) == LUA_TTABLE) {
+        table = lua_gettop(L);
+    } else if (w->table != NULL) {
+        enum err e = w->table(w, table, w->ctx);
+        if (e != ERR_OK) {
             lua_settop(L, top);
             return e;
         }
-        lua_pop(L, 1);
-        if (lua_rawgetp(L, -1, &value_contents_key) == LUA_TTABLE) {
-            table = lua_gettop(L);
-        }
+    }
+    if (has_metatable && lua_rawgetp(L, table, &value_packed_key) == LUA_TUSERDATA) {
+        enum err e = write_packed(w);
+        lua_settop(L, top);
+        return e;
     }
     if (w->meter != NULL && !meter_spend_table(w->meter)) {
         lua_settop(L, top);

@@ -216,6 +216,8 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     uint64_t units = call->instructions_max != 0 ? call->instructions_max : m->instructions_max;
     meter_fill(&m->run.meter, units);
     m->run.out_of_memory = false;
+    m->run.is_inconsistent = false;
+    m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
     m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT;
@@ -226,6 +228,59 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     int status = lua_pcall(L, 1, 0, 0);
     m->spent = units - m->run.meter.left;
     return finish_call(m, &frame, status);
+}
+
+/* ---- calling a state machine ----------------------------------------------------------------- */
+
+bool machine_tracks_tables(const struct machines *m, const struct machine *machine)
+{
+    return m->cluster_version >= MACHINES_VERSION_PLAIN_TABLES && !machine->is_bundled;
+}
+
+void machine_push_st(lua_State *L, const struct machine *machine)
+{
+    if (machine_current_run(L)->tracks_tables) {
+        st_push_tracked(L, machine->st);
+    } else {
+        st_push_view(L, machine->st);
+    }
+}
+
+void machine_call_function(lua_State *L, int arguments)
+{
+    lua_call(L, arguments, 2);
+    if (machine_current_run(L)->tracks_tables && lua_isnil(L, -2) && !lua_isnil(L, -1)) {
+        lua_error(L);
+    }
+    lua_pop(L, 1);
+}
+
+static enum err flush_st(lua_State *L, void *ctx)
+{
+    st_flush(L, ctx);
+    return ERR_OK;
+}
+
+enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call)
+{
+    call->precise_metering = machine->precise_metering;
+    call->tracks_tables = machine_tracks_tables(m, machine);
+    call->source_bytes = machine->source_bytes;
+    size_t start = call->result != NULL ? call->result->size : 0;
+    enum err e = machine_call(m, call);
+    if (e != ERR_OK || !st_needs_flush(machine->st)) {
+        return e;
+    }
+    uint64_t spent = m->spent;
+    struct machine_call flush = *call;
+    flush.body = flush_st;
+    flush.ctx = machine->st;
+    e = machine_call(m, &flush);
+    m->spent += spent;
+    if (e != ERR_OK && call->result != NULL) {
+        call->result->size = start;
+    }
+    return e;
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -250,6 +305,8 @@ struct machines *machine_host_new(const struct machines_options *options, struct
     struct machines *m = NEW(struct machines);
     m->state = options->state;
     m->subscriptions.state = options->state;
+    m->cluster_version =
+        m->state != NULL ? machines_cluster_version(m->state) : MACHINES_CLUSTER_VERSION;
     m->log = options->log;
     m->instructions_max = options->instructions_max != 0 ? options->instructions_max
                                                          : MACHINES_INSTRUCTIONS_MAX_DEFAULT;

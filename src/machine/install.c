@@ -97,12 +97,12 @@ static enum err run_setup(lua_State *L, void *ctx)
         return ERR_OK;
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, function);
-    st_push(L, s->machine->st);
+    machine_push_st(L, s->machine);
     if (!is_new) {
         lua_pushinteger(L, (lua_Integer)s->before->info.version);
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, s->m->meta_ref);
-    lua_call(L, is_new ? 2 : 3, 0);
+    machine_call_function(L, is_new ? 2 : 3);
     return ERR_OK;
 }
 
@@ -119,17 +119,13 @@ static enum err store_source(struct machines *m, const char *name, struct bytes 
 static enum err activate(struct machines *m, struct setup *s, struct bytes source,
                          struct errmsg *errmsg)
 {
-    struct machine_call call = {.body = run_setup,
-                                .ctx = s,
-                                .instructions_max = SET_UP_INSTRUCTIONS_MAX,
-                                .precise_metering = s->machine->precise_metering,
-                                .source_bytes = s->machine->source_bytes,
-                                .errmsg = errmsg};
+    struct machine_call call = {
+        .body = run_setup, .ctx = s, .instructions_max = SET_UP_INSTRUCTIONS_MAX, .errmsg = errmsg};
     state_begin(m->state);
     st_set_writable(s->machine->st, true);
     enum err e = store_source(m, s->machine->info.name, source);
     if (e == ERR_OK) {
-        e = machine_call(m, &call);
+        e = machine_run(m, s->machine, &call);
     }
     st_set_writable(s->machine->st, false);
     if (e == ERR_OK) {
@@ -137,7 +133,7 @@ static enum err activate(struct machines *m, struct setup *s, struct bytes sourc
     } else {
         state_rollback(m->state);
     }
-    if (s->before != NULL) {
+    if (s->before != NULL || e == ERR_OK) { /* Otherwise st may not be attached. */
         st_end_command(m->L, s->machine->st, e != ERR_OK);
     }
     return e == ERR_OK || e == ERR_IO ? e : ERR_REJECTED;
@@ -279,6 +275,7 @@ enum err machines_reload(struct machines *m, struct errmsg *errmsg)
         list_remove(m, last);
         discard(m, last);
     }
+    m->cluster_version = machines_cluster_version(m->state);
     subscriptions_load(&m->subscriptions);
     const uint8_t prefix[] = {MACHINES_KEY_SYSTEM, MACHINES_KEY_SOURCES};
     struct state_cursor c;

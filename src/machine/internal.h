@@ -22,6 +22,7 @@ struct machine {
     int init_ref; /* functions, or LUA_NOREF */
     int migrate_ref;
     int wake_ref;
+    bool is_bundled;         /* has the name of a state machine that moonkeeper provides */
     bool is_builtin_kv;      /* machine/kv.h */
     bool precise_metering;   /* needs per-instruction metering; see cost.h */
     uint64_t load_units;     /* cost of loading the source */
@@ -46,6 +47,7 @@ struct machines {
     struct machine_kv kv;
     struct subscriptions subscriptions;
     size_t collect_at_bytes;
+    uint32_t cluster_version; /* cached from the state */
     uint64_t instructions_max;
     uint64_t spent; /* cost of the last call */
     int environment_ref;
@@ -63,11 +65,26 @@ struct machine_call {
     void *ctx;
     uint64_t instructions_max; /* 0 for the command limit */
     bool precise_metering;     /* meter every instruction; see cost.h */
+    bool tracks_tables;        /* see machine_tracks_tables() */
     size_t source_bytes;       /* source size of the called state machine */
     struct buffer *result;
     struct errmsg *errmsg;
 };
 enum err machine_call(struct machines *m, const struct machine_call *call);
+
+/* Returns true if a state machine follows the rules of MACHINES_VERSION_PLAIN_TABLES. The bundled
+ * state machines never do: they are written for views, and the kv fast path and subscriptions
+ * depend on the order of their writes. */
+bool machine_tracks_tables(const struct machines *m, const struct machine *machine);
+/* Pushes the `st` argument of a state machine's function. [-0, +1, m] */
+void machine_push_st(lua_State *L, const struct machine *machine);
+/* Calls a state machine's function and leaves its result. With tracked tables, `return nil, err`
+ * raises err. [-(arguments + 1), +1, e] */
+void machine_call_function(lua_State *L, int arguments);
+/* Like machine_call(), for a body that calls a function of the machine. Sets the fields of call that
+ * depend on the machine, and afterward writes the tables that the function assigned to st. That
+ * step has a budget of its own, of the same size. */
+enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call);
 
 /* Runs a full collection if the heap has grown past the threshold. */
 void machine_collect(struct machines *m);

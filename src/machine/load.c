@@ -4,6 +4,7 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "auth/permissions.h"
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "lua/compile.h"
@@ -35,6 +36,12 @@ static bool is_valid_name(const char *name, size_t size)
         }
     }
     return true;
+}
+
+static bool is_bundled_name(const char *name)
+{
+    return strcmp(name, "kv") == 0 || strcmp(name, AUTH_USERS_MACHINE) == 0 ||
+           strcmp(name, AUTH_APPS_MACHINE) == 0;
 }
 
 /* Compiles and runs the source under chunk_name, and pushes its result. */
@@ -235,6 +242,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         /* A long string created at load time may be used by any command. */
         l.machine->precise_metering = l.machine->precise_metering || m->run.has_long_string;
         l.machine->source_bytes = source.size;
+        l.machine->is_bundled = is_bundled_name(l.machine->info.name);
         l.machine->is_builtin_kv = machine_kv_is_builtin(source);
         l.machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + source.size;
     }

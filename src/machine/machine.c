@@ -93,13 +93,13 @@ static enum err invoke(lua_State *L, void *ctx)
     if (e != ERR_OK) {
         return e;
     }
-    st_push(L, in->machine->st);
+    machine_push_st(L, in->machine);
     e = push_arguments(L, in);
     if (e != ERR_OK) {
         return e;
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, in->m->meta_ref);
-    lua_call(L, 3, 1);
+    machine_call_function(L, 3);
     return write_result(L, in);
 }
 
@@ -116,11 +116,9 @@ static enum err run(struct invocation *in)
                                     in->instructions_max != 0
                                         ? in->instructions_max
                                         : in->m->instructions_max + in->argument_units,
-                                .precise_metering = in->machine->precise_metering,
-                                .source_bytes = in->machine->source_bytes,
                                 .result = in->result,
                                 .errmsg = in->errmsg};
-    enum err e = machine_call(in->m, &call);
+    enum err e = machine_run(in->m, in->machine, &call);
     if (e != ERR_OK && in->result->size == start) {
         write_nil(in->result);
     }
@@ -352,9 +350,9 @@ static enum err call_wake(lua_State *L, void *ctx)
 {
     struct wake_context *w = ctx;
     lua_rawgeti(L, LUA_REGISTRYINDEX, w->machine->wake_ref);
-    st_push(L, w->machine->st);
+    machine_push_st(L, w->machine);
     lua_rawgeti(L, LUA_REGISTRYINDEX, w->meta_ref);
-    lua_call(L, 2, 1);
+    machine_call_function(L, 2);
     if (lua_isnil(L, -1)) {
         return ERR_OK;
     }
@@ -379,13 +377,9 @@ bool machines_wake(struct machines *m, size_t i, const struct machine_position *
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
     struct wake_context w = {.machine = m->list[i], .meta_ref = m->meta_ref, .errmsg = errmsg};
-    struct machine_call call = {.body = call_wake,
-                                .ctx = &w,
-                                .instructions_max = WAKE_INSTRUCTIONS_MAX,
-                                .precise_metering = w.machine->precise_metering,
-                                .source_bytes = w.machine->source_bytes,
-                                .errmsg = errmsg};
-    enum err e = machine_call(m, &call);
+    struct machine_call call = {
+        .body = call_wake, .ctx = &w, .instructions_max = WAKE_INSTRUCTIONS_MAX, .errmsg = errmsg};
+    enum err e = machine_run(m, w.machine, &call);
     if (e == ERR_REJECTED && m->run.meter.exhausted) {
         err_format(errmsg, e,
                    "wake exceeded its instruction limit, which is lower than the command limit");

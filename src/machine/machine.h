@@ -38,7 +38,10 @@ struct state;
 
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
-#define MACHINES_CLUSTER_VERSION 1
+#define MACHINES_CLUSTER_VERSION 2
+/* From this version (release 0.3), users' state machines see st as tracked tables (st.h) and can
+ * fail with `return nil, err`. */
+#define MACHINES_VERSION_PLAIN_TABLES 2
 uint32_t machines_cluster_version(const struct state *state);
 
 /* A name must start with a lowercase letter and may contain only lowercase letters, digits, '_',
@@ -66,6 +69,9 @@ struct machines;
 struct machines *machines_new(const struct machines_options *options, struct errmsg *errmsg);
 /* Accepts NULL. */
 void machines_free(struct machines *m);
+
+/* Stores a new cluster version, which applies from the next call. */
+void machines_set_cluster_version(struct machines *m, uint32_t version);
 
 struct machine_info {
     char name[MACHINE_NAME_BYTES_MAX + 1];

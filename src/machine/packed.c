@@ -23,10 +23,15 @@ void machine_unpack(lua_State *L, int index)
     lua_setmetatable(L, index);
     lua_pushnil(L);
     lua_rawsetp(L, index, &value_packed_key);
-    struct value_limits limits = machine_argument_limits(machine_current_run(L));
+    struct machine_run *run = machine_current_run(L);
+    struct value_limits limits = machine_argument_limits(run);
     size_t memory_bytes = 0;
     enum err e = value_unpack(L, index, &limits, &memory_bytes);
     machine_charge(L, memory_bytes / MEMORY_BYTES_PER_UNIT);
+    if (e != ERR_OK && run->tracks_tables) {
+        run->is_inconsistent = true; /* The table has lost some of its elements. */
+        luaL_error(L, "a table exceeds the memory limit or has too many colliding numeric keys");
+    }
     if (e != ERR_OK) {
         luaL_error(L, "arguments exceed the memory limit or have too many colliding numeric keys");
     }

@@ -28,6 +28,10 @@ struct machine_run {
     /* Set if an allocation and its retry both failed. This is fatal regardless of the command's
      * result. */
     bool out_of_memory;
+    /* Set during an update that cannot be interrupted safely. pcall does not catch an error that
+     * leaves it set, so the command is rolled back. */
+    bool is_inconsistent;
+    bool tracks_tables; /* st is a tracked table (st.h) */
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
     uint64_t error_units;
     bool has_long_string; /* a long string was allocated; see cost.h */

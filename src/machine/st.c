@@ -6,53 +6,19 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "machine/st_inline.h"
+#include "machine/run.h"
+#include "machine/sandbox/freeze.h"
 #include "machine/st_path.h"
-#include "machine/st_tree.h"
+#include "machine/st_proxy.h"
 #include "wire/extent.h"
 
-enum {
-    /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
-    COST_PER_ACCESS = 16,
-    COST_PER_STEP = 32,
-    SCANNED_VALUES_PER_UNIT = 4,
-    CHILD_CACHE_MAX = 64,
-};
+enum { CHILD_CACHE_MAX = 64 };
 
-/* Address used as the proxy type tag and as the registry key of the metatable. */
-static const char proxy_type;
-
-struct st {
-    struct st_tree tree;
-    bool writable;
-    struct buffer encoded;
-    /* Cache of proxies for top-level tables. Entries are never evicted during a command, so proxy
-     * identity does not depend on earlier commands. */
-    int children_ref;
-    int root_ref;
-    size_t children_count;
-    size_t prefix_bytes;
-    uint8_t prefix[];
-};
-
-struct proxy {
-    const void *type;
-    struct st *st;
-    struct st_table_ref place; /* place.path points to the bytes stored at the end of this struct */
-    uint32_t depth;            /* levels below the root */
-    uint8_t path[];
-};
+const char st_proxy_type;
 
 int st_raise_exhausted(lua_State *L)
 {
     return luaL_error(L, "command exceeded the instruction limit");
-}
-
-static void charge(lua_State *L, struct st *st, uint64_t units)
-{
-    if (!meter_spend(st->tree.meter, units)) {
-        st_raise_exhausted(L);
-    }
 }
 
 bool st_is_proxy(lua_State *L, int index)
@@ -61,7 +27,7 @@ bool st_is_proxy(lua_State *L, int index)
         return false;
     }
     const struct proxy *p = lua_touserdata(L, index);
-    return p->type == &proxy_type;
+    return p->type == &st_proxy_type;
 }
 
 static struct proxy *check_proxy(lua_State *L, int index)
@@ -72,14 +38,20 @@ static struct proxy *check_proxy(lua_State *L, int index)
     return lua_touserdata(L, index);
 }
 
-/* Pushes a new proxy for path. */
-static struct proxy *push_proxy(lua_State *L, struct st *st, struct bytes path, uint32_t depth)
+struct proxy *proxy_push(lua_State *L, struct st *st, struct bytes path, int user_values)
 {
-    struct proxy *p = lua_newuserdatauv(L, sizeof *p + path.size, 0);
-    *p = (struct proxy){.type = &proxy_type, .st = st, .depth = depth};
+    struct proxy *p = lua_newuserdatauv(L, sizeof *p + path.size, user_values);
+    *p = (struct proxy){.type = &st_proxy_type, .st = st};
     memcpy(p->path, path.data, path.size);
     p->place.path = bytes_of(p->path, path.size);
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &proxy_type);
+    return p;
+}
+
+static struct proxy *push_view(lua_State *L, struct st *st, struct bytes path, uint32_t depth)
+{
+    struct proxy *p = proxy_push(L, st, path, 0);
+    p->depth = depth;
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &st_proxy_type);
     lua_setmetatable(L, -2);
     return p;
 }
@@ -91,9 +63,17 @@ static int raise_no_table(lua_State *L)
 
 /* ---- reading ------------------------------------------------------------------------------- */
 
-static void push_scalar(lua_State *L, struct bytes value)
+void proxy_push_leaf(lua_State *L, const struct st_node *node)
 {
-    struct reader r = reader_of(value);
+    if (node->kind == ST_NO_TABLE) {
+        raise_no_table(L);
+    }
+    if (node->kind == ST_ABSENT) {
+        lua_pushnil(L);
+        return;
+    }
+    machine_charge(L, node->value.size / 16);
+    struct reader r = reader_of(node->value);
     size_t memory_bytes = 0;
     if (reader_peek(&r) == WIRE_NIL) {
         value_push_null(L);
@@ -113,7 +93,7 @@ static void push_child(lua_State *L, struct proxy *parent, const struct value_ke
     buffer_clear(path);
     buffer_add_bytes(path, parent->place.path);
     st_path_add(path, key);
-    struct proxy *p = push_proxy(L, st, buffer_bytes(path), parent->depth + 1);
+    struct proxy *p = push_view(L, st, buffer_bytes(path), parent->depth + 1);
     p->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
 }
 
@@ -165,21 +145,10 @@ static void push_table(lua_State *L, struct proxy *parent, const struct value_ke
 static void push_node(lua_State *L, struct proxy *parent, const struct value_key *key,
                       int key_index, const struct st_node *node)
 {
-    switch (node->kind) {
-    case ST_NO_TABLE:
-        raise_no_table(L);
-        return;
-    case ST_ABSENT:
-        lua_pushnil(L);
-        return;
-    case ST_SCALAR:
-        charge(L, parent->st, node->value.size / 16);
-        push_scalar(L, node->value);
-        return;
-    case ST_INLINE:
-    case ST_EXPANDED:
+    if (node->kind == ST_INLINE || node->kind == ST_EXPANDED) {
         push_table(L, parent, key, key_index, node->kind);
-        return;
+    } else {
+        proxy_push_leaf(L, node);
     }
 }
 
@@ -187,7 +156,7 @@ static int proxy_index(lua_State *L)
 {
     struct proxy *p = check_proxy(L, 1);
     struct st *st = p->st;
-    charge(L, st, COST_PER_ACCESS);
+    machine_charge(L, ST_COST_PER_ACCESS);
     struct value_key key;
     if (!value_key_get(L, 2, &key)) {
         lua_pushnil(L);
@@ -200,7 +169,7 @@ static int proxy_index(lua_State *L)
         }
     }
     struct st_node node = st_tree_get(&st->tree, &p->place, &key);
-    charge(L, st, 0);
+    machine_charge(L, 0);
     push_node(L, p, &key, 2, &node);
     return 1;
 }
@@ -235,13 +204,8 @@ static int proxy_equal(lua_State *L)
 
 /* ---- writing ------------------------------------------------------------------------------- */
 
-enum err st_write(struct value_writer *w, int index, void *ctx)
+enum err proxy_write_stored(struct value_writer *w, const struct proxy *p)
 {
-    (void)ctx;
-    if (!st_is_proxy(w->L, index)) {
-        return err_format(w->errmsg, ERR_INVALID, "cannot serialize userdata");
-    }
-    struct proxy *p = lua_touserdata(w->L, index);
     size_t start = w->out->size;
     enum err e = st_tree_encode(&p->st->tree, p->place.path, w->end_bytes_max - start, w->out);
     if (e == ERR_NOT_FOUND) {
@@ -252,7 +216,7 @@ enum err st_write(struct value_writer *w, int index, void *ctx)
     }
     struct reader written = reader_of(bytes_of(w->out->data + start, w->out->size - start));
     struct extent extent = read_extent(&written);
-    if (!meter_spend(p->st->tree.meter, extent.values / SCANNED_VALUES_PER_UNIT)) {
+    if (!meter_spend(p->st->tree.meter, extent.values / ST_SCANNED_VALUES_PER_UNIT)) {
         return err_format(w->errmsg, ERR_TIMEOUT, "command exceeded the instruction limit");
     }
     if (w->depth + extent.levels > VALUE_DEPTH_MAX) {
@@ -261,25 +225,37 @@ enum err st_write(struct value_writer *w, int index, void *ctx)
     return ERR_OK;
 }
 
-/* Encodes the value at index for storage under p. */
-static struct bytes encode(lua_State *L, struct proxy *p, int index)
+enum err st_write(struct value_writer *w, int index, void *ctx)
 {
-    struct st *st = p->st;
-    struct errmsg errmsg = {.text = ""};
-    buffer_clear(&st->encoded);
-    struct value_writer w = {
-        .L = L,
-        .out = &st->encoded,
-        .end_bytes_max = STATE_VALUE_BYTES_MAX,
-        .errmsg = &errmsg,
-        .meter = st->tree.meter,
-        .userdata = st_write,
-        .depth = p->depth + 1,
-    };
-    if (p->depth >= VALUE_DEPTH_MAX) {
-        luaL_error(L, "st tables cannot be nested more than %d levels deep", (int)VALUE_DEPTH_MAX);
+    (void)ctx;
+    if (!st_is_proxy(w->L, index)) {
+        return err_format(w->errmsg, ERR_INVALID, "cannot serialize userdata");
     }
-    enum err e = value_write(&w, index);
+    const struct proxy *p = lua_touserdata(w->L, index);
+    return p->kind == PROXY_VIEW ? proxy_write_stored(w, p) : tracked_write(w, index);
+}
+
+enum err proxy_encode(lua_State *L, const struct proxy *p, int index, struct value_writer *w)
+{
+    if (p->depth >= VALUE_DEPTH_MAX) {
+        return err_format(w->errmsg, ERR_INVALID,
+                          "st tables cannot be nested more than %d levels deep",
+                          (int)VALUE_DEPTH_MAX);
+    }
+    buffer_clear(&p->st->encoded);
+    w->L = L;
+    w->out = &p->st->encoded;
+    w->meter = p->st->tree.meter;
+    w->depth = p->depth + 1;
+    return value_write(w, index);
+}
+
+struct bytes proxy_check_value(lua_State *L, const struct proxy *p, int index)
+{
+    struct errmsg errmsg = {.text = ""};
+    struct value_writer w = {
+        .end_bytes_max = STATE_VALUE_BYTES_MAX, .errmsg = &errmsg, .userdata = st_write};
+    enum err e = proxy_encode(L, p, index, &w);
     if (e == ERR_TIMEOUT) {
         st_raise_exhausted(L);
     }
@@ -289,7 +265,7 @@ static struct bytes encode(lua_State *L, struct proxy *p, int index)
     if (e != ERR_OK) {
         luaL_error(L, "%s", errmsg.text);
     }
-    return buffer_bytes(&st->encoded);
+    return buffer_bytes(&p->st->encoded);
 }
 
 static void raise_bad_key(lua_State *L, int index)
@@ -300,31 +276,36 @@ static void raise_bad_key(lua_State *L, int index)
     luaL_error(L, "st key must be an integer, float or string, got %s", luaL_typename(L, index));
 }
 
-static int proxy_newindex(lua_State *L)
+struct value_key proxy_check_assignment(lua_State *L, const struct proxy *p)
 {
-    struct proxy *p = check_proxy(L, 1);
-    struct st *st = p->st;
-    if (!st->writable) {
-        return luaL_error(L, "a query cannot write to st");
+    if (!p->st->writable) {
+        luaL_error(L, "a query cannot write to st");
     }
-    struct value_key key;
+    struct value_key key = {0};
     if (!value_key_get(L, 2, &key)) {
         raise_bad_key(L, 2);
     }
-    struct bytes value = {0};
-    if (!lua_isnil(L, 3)) {
-        value = encode(L, p, 3);
+    return key;
+}
+
+void proxy_store(lua_State *L, struct proxy *p, const struct value_key *key, struct bytes value)
+{
+    enum err e = st_tree_set(&p->st->tree, &p->place, key, value);
+    if (e == ERR_TIMEOUT) {
+        st_raise_exhausted(L);
+    } else if (e == ERR_TOO_LARGE) {
+        luaL_error(L, "st key path must be at most %d bytes", (int)STATE_KEY_BYTES_MAX);
+    } else if (e != ERR_OK) {
+        raise_no_table(L);
     }
-    switch (st_tree_set(&st->tree, &p->place, &key, value)) {
-    case ERR_OK:
-        return 0;
-    case ERR_TIMEOUT:
-        return st_raise_exhausted(L);
-    case ERR_TOO_LARGE:
-        return luaL_error(L, "st key path must be at most %d bytes", (int)STATE_KEY_BYTES_MAX);
-    default:
-        return raise_no_table(L);
-    }
+}
+
+static int proxy_newindex(lua_State *L)
+{
+    struct proxy *p = check_proxy(L, 1);
+    struct value_key key = proxy_check_assignment(L, p);
+    proxy_store(L, p, &key, lua_isnil(L, 3) ? (struct bytes){0} : proxy_check_value(L, p, 3));
+    return 0;
 }
 
 /* ---- iterating ----------------------------------------------------------------------------- */
@@ -332,11 +313,14 @@ static int proxy_newindex(lua_State *L)
 /* Pushes the next key and value. At the end, pushes nothing and returns false. */
 static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
 {
+    if (p->kind == PROXY_DETACHED) {
+        return tracked_push_next(L, from);
+    }
     struct value_key key;
     struct st_node node;
-    charge(L, p->st, COST_PER_STEP);
+    machine_charge(L, ST_COST_PER_STEP);
     bool more = st_tree_next(&p->st->tree, &p->place, from, &key, &node);
-    charge(L, p->st, 0);
+    machine_charge(L, 0);
     if (!more) {
         if (node.kind == ST_NO_TABLE) {
             raise_no_table(L);
@@ -344,6 +328,10 @@ static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
         return false;
     }
     value_key_push(L, &key);
+    if (p->kind == PROXY_ATTACHED) {
+        tracked_push_element(L, &node);
+        return true;
+    }
     int key_index = lua_gettop(L);
     /* Switch to Lua's copy of the key, because pushing a table may overwrite the scratch buffer. */
     value_key_get(L, key_index, &key);
@@ -406,8 +394,19 @@ static int next_in_range(lua_State *L)
 
 int st_range(lua_State *L)
 {
+    bool is_tracking = machine_current_run(L)->tracks_tables;
+    if (is_tracking && lua_istable(L, 1)) {
+        machine_contents_push(L, 1);
+        tracked_wrap(L, -1);
+        lua_replace(L, 1);
+        lua_pop(L, 1);
+    }
     check_proxy(L, 1);
     lua_settop(L, 3);
+    if (is_tracking && lua_isnil(L, 2)) {
+        lua_pushinteger(L, LUA_MININTEGER); /* the smallest key */
+        lua_replace(L, 2);
+    }
     struct value_key key;
     if (!value_key_get(L, 2, &key)) {
         raise_bad_key(L, 2);
@@ -439,7 +438,8 @@ void st_open(lua_State *L)
     lua_setfield(L, -2, "__name");
     lua_pushboolean(L, 0);
     lua_setfield(L, -2, "__metatable");
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &proxy_type);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &st_proxy_type);
+    tracked_open(L);
 }
 
 struct st *st_new(struct state *state, struct meter *meter, struct bytes prefix)
@@ -457,7 +457,7 @@ struct st *st_new(struct state *state, struct meter *meter, struct bytes prefix)
 
 void st_attach(lua_State *L, struct st *st)
 {
-    push_proxy(L, st, bytes_of(st->prefix, st->prefix_bytes), 0);
+    push_view(L, st, bytes_of(st->prefix, st->prefix_bytes), 0);
     st->root_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     lua_newtable(L);
     st->children_ref = luaL_ref(L, LUA_REGISTRYINDEX);
@@ -480,7 +480,7 @@ void st_free(struct st *st)
     }
 }
 
-void st_push(lua_State *L, const struct st *st)
+void st_push_view(lua_State *L, const struct st *st)
 {
     lua_rawgeti(L, LUA_REGISTRYINDEX, st->root_ref);
 }
@@ -493,6 +493,7 @@ void st_set_writable(struct st *st, bool writable)
 void st_end_command(lua_State *L, struct st *st, bool changed)
 {
     st_tree_end_command(&st->tree);
+    tracked_end_command(L, st);
     if (changed) {
         st->tree.epoch++;
     }

@@ -120,3 +120,22 @@ size_t st_path_parse(struct bytes rest, struct value_key *out, struct buffer *sc
     }
     return 0;
 }
+
+void st_path_format(struct bytes components, struct buffer *out)
+{
+    enum { SHOWN_BYTES_MAX = 40 };
+    struct buffer scratch = {0};
+    struct value_key key;
+    for (size_t size; (size = st_path_parse(components, &key, &scratch)) > 0;) {
+        if (key.kind == VALUE_KEY_INTEGER) {
+            buffer_add_format(out, "[%lld]", (long long)key.integer);
+        } else if (key.kind == VALUE_KEY_FLOAT) {
+            buffer_add_format(out, "[%.14g]", key.number);
+        } else {
+            int shown = key.string.size < SHOWN_BYTES_MAX ? (int)key.string.size : SHOWN_BYTES_MAX;
+            buffer_add_format(out, ".%.*s", shown, (const char *)key.string.data);
+        }
+        components = bytes_of(components.data + size, components.size - size);
+    }
+    buffer_close(&scratch);
+}

@@ -22,5 +22,7 @@ void st_path_add(struct buffer *path, const struct value_key *key);
 /* Parses the first component of rest and returns its length, or 0 if it is missing or malformed. A
  * string points into rest, or into scratch if it was unescaped. */
 size_t st_path_parse(struct bytes rest, struct value_key *out, struct buffer *scratch);
+/* Appends components in Lua notation, such as .users.ann[3], and abbreviates long strings. */
+void st_path_format(struct bytes components, struct buffer *out);
 
 #endif

@@ -5,6 +5,7 @@
 #include "base/assert.h"
 #include "machine/st_inline.h"
 #include "machine/st_path.h"
+#include "wire/extent.h"
 #include "wire/writer.h"
 
 /* Marker of an expanded table: a byte unused by MessagePack, then a flag that selects array or map
@@ -16,6 +17,9 @@ enum {
     COST_PER_STEP = 8, /* per cursor step */
     BYTES_PER_UNIT = 16,
     DELETE_BATCH_SIZE = 256,
+    /* Expanding a table beyond either size takes more than half of a command's budget. */
+    BULKY_VALUES = 32768,
+    BULKY_BYTES = 4 * 1024 * 1024,
 };
 
 void st_tree_end_command(struct st_tree *t)
@@ -253,13 +257,29 @@ static enum err store_expanded(struct st_tree *t, struct bytes table)
     return failed;
 }
 
+/* Returns true if a table that is being stored should be expanded at once. */
+static bool needs_expansion(struct st_tree *t, struct bytes table)
+{
+    uint64_t count = st_elements_of(table).left;
+    if (count == 0 || !t->splits_bulky || table.size <= BULKY_VALUES) {
+        return count == 0;
+    }
+    struct reader r = reader_of(table);
+    uint64_t values = read_extent(&r).values;
+    meter_spend(t->meter, values / ST_SCANNED_VALUES_PER_UNIT);
+    bool is_bulky = values > BULKY_VALUES || table.size > BULKY_BYTES;
+    /* If the budget is too small, a single entry is better than a rejected command. */
+    bool is_affordable = count * COST_PER_ENTRY <= t->meter->left / 2;
+    return is_bulky && (is_affordable || table.size > STATE_VALUE_BYTES_MAX);
+}
+
 /* Stores value at t->path, which must not hold an expanded table. */
 static enum err put(struct st_tree *t, struct bytes value)
 {
     if (!meter_spend(t->meter, COST_PER_ENTRY)) {
         return ERR_TIMEOUT;
     }
-    if (st_inline_is_table(value) && st_elements_of(value).left == 0) {
+    if (st_inline_is_table(value) && needs_expansion(t, value)) {
         return store_expanded(t, value);
     }
     return state_set(t->state, current_path(t), value);

@@ -4,7 +4,7 @@
  * contents have equal bytes. Tables have two representations, which readers cannot distinguish.
  *
  * An inline table is a single entry containing the whole map or array. Tables assigned in one
- * operation are stored inline, regardless of size.
+ * operation are stored inline, regardless of size, unless splits_bulky is set.
  *
  * An expanded table is a marker entry plus one entry per element, so the cost of an update is
  * independent of table size.
@@ -26,7 +26,7 @@
 #include "machine/st_index.h"
 #include "state/state.h"
 
-enum { ST_INLINE_BYTES_MAX = 4096 };
+enum { ST_INLINE_BYTES_MAX = 4096, ST_SCANNED_VALUES_PER_UNIT = 4 };
 
 struct st_tree {
     struct state *state; /* borrowed */
@@ -37,6 +37,8 @@ struct st_tree {
     /* Incremented whenever an expanded table may have been removed, invalidating cached table
      * kinds. */
     uint64_t epoch;
+    /* If set, st_tree_set() expands tables that a later command could not afford to expand. */
+    bool splits_bulky;
     size_t root_bytes;         /* length of the root path prefix */
     struct st_indexes indexes; /* per-command cache for large inline tables */
     struct buffer path;

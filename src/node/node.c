@@ -388,7 +388,6 @@ static const struct {
     {state_export_deadline, state_export_tick},
     {hash_check_deadline, hash_check_tick},
     {quarantine_deadline, quarantine_tick},
-    {cluster_version_deadline, cluster_version_tick},
     {skip_deadline, skip_tick},
     {disk_full_deadline, disk_full_tick},
     {disk_stall_deadline, disk_stall_tick},
@@ -457,6 +456,7 @@ void node_round_end(struct node *n)
     check_leader_change(n);
     /* Replicate before writing locally; followers are on the critical path. */
     store_cork(n->store, true);
+    cluster_version_round(n);
     batch_round(n);
     change_round(n);
     roster_round(n);

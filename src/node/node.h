@@ -110,9 +110,11 @@ struct node_options {
     uint64_t session_ttl_ms;     /* Tests only; must match on all nodes. Default: one hour. */
     /* If zeroed, snapshots are taken only on request and no log entries are retained. */
     struct node_snapshot_options snapshot;
-    uint32_t
-        max_cluster_version; /* Tests only: highest supported cluster version; 0 for the default. */
-    const char *kv_source;   /* Source of the built-in kv state machine, or NULL. */
+    /* Simulation only: cluster version of an empty state, identical on all nodes, or 0. */
+    uint32_t initial_cluster_version;
+    /* Tests only: highest supported cluster version; 0 for the default. */
+    uint32_t max_cluster_version;
+    const char *kv_source; /* Source of the built-in kv state machine, or NULL. */
     size_t kv_source_size;
     /* Validates a new member's address. Optional. Errors: INVALID. */
     enum err (*check_address)(const char *peer_address, struct errmsg *errmsg);

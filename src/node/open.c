@@ -164,11 +164,17 @@ static enum err open_machines(struct node *n, struct errmsg *errmsg)
     n->state = state_new();
     n->sessions =
         (struct sessions){.state = n->state, .ttl_ms = (int64_t)n->options.session_ttl_ms};
-    cluster_version_reload(n);
     quota_load(n);
     struct machines_options options = {.state = n->state, .log = n->ports.log};
     n->machines = machines_new(&options, errmsg);
-    return n->machines != NULL ? ERR_OK : ERR_INVALID;
+    if (n->machines == NULL) {
+        return ERR_INVALID;
+    }
+    if (n->options.initial_cluster_version != 0) {
+        machines_set_cluster_version(n->machines, n->options.initial_cluster_version);
+    }
+    cluster_version_reload(n);
+    return ERR_OK;
 }
 
 static enum err open_store(struct node *n, struct store_recovered *recovered,

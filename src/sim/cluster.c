@@ -9,6 +9,7 @@
 #include "base/assert.h"
 #include "checker/linearizability.h"
 #include "lua/embed.h"
+#include "machine/machine.h"
 #include "sim/http_servers.h"
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
@@ -119,6 +120,9 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
                 .raft = o->raft,
                 .segment_bytes = o->segment_bytes,
                 .session_ttl_ms = o->session_ttl_ms,
+                .initial_cluster_version =
+                    o->max_cluster_version == 0 ? MACHINES_CLUSTER_VERSION : 0,
+                .max_cluster_version = o->max_cluster_version,
                 .history_bytes_max = o->history_bytes_max,
                 .range_bytes_max = o->range_bytes_max,
                 .cache_bytes_max = o->cache_bytes_max,

@@ -26,6 +26,21 @@ check_machines() {
     done
 }
 
+cluster_version() {
+    sed -n 's/^#define MACHINES_CLUSTER_VERSION  *//p'
+}
+
+# Downgrades within a series require a constant cluster version. The version in CMakeLists.txt is
+# raised only when a release is made, so the series is not known before then.
+check_cluster_version() {
+    next=$(sed -n 's/^project(.* VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
+    released=$(git show "$commit:src/machine/machine.h" | cluster_version)
+    if [ "${next%.*}" = "${release%.*}" ] && ! grep -q "^$next " tests/releases.txt &&
+        [ "$(cluster_version <src/machine/machine.h)" != "$released" ]; then
+        fail "the cluster version has changed since $release: $next must start a new series"
+    fi
+}
+
 # Prints the name that starts each list item in the generated sections of a reference page.
 documented_names() {
     # shellcheck disable=SC2016 # The backquotes are Markdown.
@@ -45,6 +60,7 @@ while read -r release commit; do
         continue
     elif git cat-file -e "$commit" 2>/dev/null; then
         check_machines
+        check_cluster_version
         check_names
     else
         fail "cannot find commit $commit of release $release; run git fetch --unshallow"

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests compatibility with the oldest release in tests/releases.txt. Requires root."""
+import json
 import os
 import pathlib
 import shutil
@@ -22,8 +23,23 @@ COUNTER = """
 return {
   name = "counter", version = 1,
   init = function(st) st.count = 0 end,
-  apply = { add = function(st) st.count = st.count + 1 end },
-  query = { get = function(st) return st.count end },
+  apply = {
+    add = function(st) st.count = st.count + 1 end,
+    -- The effect of these commands depends on the cluster version.
+    pop = function(st)
+      st.queue = { { id = "first" }, { id = "second" } }
+      st.popped = table.remove(st.queue, 1).id
+      return st.popped
+    end,
+    refuse = function(st)
+      st.refusals = (st.refusals or 0) + 1
+      return nil, "refused"
+    end,
+  },
+  query = {
+    get = function(st) return st.count end,
+    outcomes = function(st) return { st.popped, st.refusals } end,
+  },
 }
 """
 APP = """
@@ -103,7 +119,7 @@ class Upgrade(unittest.TestCase):
         for host in self.hosts.nodes:
             checked(host.moonkeeper("snapshot", "save"))
         self.cli("kv", "put", "in_log", "2")
-        self.orders = 0
+        self.orders = self.refusals = 0
 
     def cli(self, *arguments):
         return checked(self.first.moonkeeper(*arguments))
@@ -120,14 +136,27 @@ class Upgrade(unittest.TestCase):
         before = self.count()
         wait_until(lambda: self.count() > before, TIMEOUT, "the singleton to run")
 
-    def restart_each_node(self, binary, writer):
+    def assert_all_nodes_follow(self, cluster_version):
+        """Checks the rules for new entries, and that no node has replayed old entries differently."""
+        wait_until(lambda: self.first.status()["cluster_version"] == cluster_version,
+                   TIMEOUT, f"cluster version {cluster_version}")
+        is_old = cluster_version == 1
+        self.cli("propose", "counter", "pop")
+        self.assertEqual(self.first.moonkeeper("propose", "counter", "refuse").returncode, 0 if is_old else 1)
+        self.refusals += is_old
         for host in self.hosts.nodes:
+            outcomes = json.loads(checked(host.moonkeeper("query", "counter", "outcomes", "-o", "json")))
+            self.assertEqual(outcomes, ["second" if is_old else "first", self.refusals])
+
+    def restart(self, hosts, binary, writer, cluster_version):
+        for host in hosts:
             self.assertEqual(host.stop(), 0)
             host.start(binary=binary)
             self.hosts.wait_settled(TIMEOUT)
             wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
             wait_until(lambda n=writer.written: writer.written > n + 10, TIMEOUT, "writes to resume")
             self.assert_data_is_intact_and_work_runs()
+            self.assert_all_nodes_follow(cluster_version)
 
     def test_rolling_upgrade_and_downgrade_do_not_stall_writes(self):
         # With this timeout, a handover that waits for an election stands out even on a slow host.
@@ -135,9 +164,14 @@ class Upgrade(unittest.TestCase):
             config = pathlib.Path(host.config)
             config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
         writer = Writer(self.hosts)
-        self.restart_each_node(BINARY, writer)
+        self.assert_all_nodes_follow(1)
+        *others, last = self.hosts.nodes
+        self.restart(others, BINARY, writer, cluster_version=1)
+        # A downgrade is possible only until the last node has been upgraded.
+        self.restart([self.first], self.released, writer, cluster_version=1)
+        self.restart([self.first], BINARY, writer, cluster_version=1)
+        self.restart([last, self.first], BINARY, writer, cluster_version=2)
         self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
-        self.restart_each_node(self.released, writer)
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
         self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)

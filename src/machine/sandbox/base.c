@@ -64,6 +64,11 @@ lua_Integer machine_length(lua_State *L, int index)
     case LUA_TSTRING:
         return (lua_Integer)lua_rawlen(L, index);
     default:
+        if (st_push_contents(L, index)) {
+            lua_Integer length = machine_length(L, lua_gettop(L));
+            lua_pop(L, 1);
+            return length;
+        }
         if (st_is_proxy(L, index)) {
             return st_length(L, index);
         }
@@ -142,8 +147,7 @@ static size_t count_elements(lua_State *L, int table)
     return count;
 }
 
-/* Pushes an array of the table's keys in sorted order. */
-static void push_sorted_keys(lua_State *L, int table)
+void machine_sorted_keys_push(lua_State *L, int table)
 {
     size_t count = count_elements(L, table);
     machine_charge(L, 4 * count);
@@ -184,7 +188,7 @@ static int base_pairs(lua_State *L)
     lua_settop(L, 1);
     machine_contents_push(L, 1);
     lua_pushvalue(L, -1);
-    push_sorted_keys(L, lua_gettop(L) - 1);
+    machine_sorted_keys_push(L, lua_gettop(L) - 1);
     lua_remove(L, -2);
     lua_pushinteger(L, 0);
     lua_pushcclosure(L, next_sorted, 3);
@@ -199,7 +203,7 @@ static int base_pairs(lua_State *L)
 static bool is_fatal_error(lua_State *L)
 {
     struct machine_run *run = machine_current_run(L);
-    return run->meter.exhausted || run->out_of_memory;
+    return run->meter.exhausted || run->out_of_memory || run->is_inconsistent;
 }
 
 static int finish_call(lua_State *L, int status)
@@ -288,7 +292,7 @@ static int base_type(lua_State *L)
     return 1;
 }
 
-/* range(t, from, to?): iterates over an st table with from <= key < to. */
+/* range(t, from?, to?): iterates over the elements with from <= key < to. */
 static int mk_range(lua_State *L)
 {
     return st_range(L);

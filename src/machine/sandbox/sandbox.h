@@ -26,6 +26,10 @@ void machine_sandbox_open(lua_State *L);
 /* Returns the deterministic length used by `#` and the table library. [-0, +0, e] */
 lua_Integer machine_length(lua_State *L, int index);
 
+/* Pushes an array of the keys of the Lua table at the absolute index, in the order of pairs. [-0,
+ * +1, e] */
+void machine_sorted_keys_push(lua_State *L, int table);
+
 /* Each of these functions pushes a library. [-0, +1, m] */
 void machine_base_push(lua_State *L);
 void machine_string_push(lua_State *L);

@@ -40,6 +40,7 @@ static void on_node_info(struct node *n, raft_id from, struct bytes params)
         memcpy(o->client_address, client, sizeof client);
         memcpy(o->http_address, http, sizeof http);
         o->max_version = max_version;
+        node_request_round(n); /* The cluster version may now be raised. */
         reconcile_schedule(n);
     }
 }

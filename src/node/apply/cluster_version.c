@@ -1,11 +1,8 @@
 #include "node/apply/cluster_version.h"
 
-#include "base/assert.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
-
-enum { CHECK_INTERVAL_US = 5000000 };
 
 uint32_t cluster_version_supported(const struct node *n)
 {
@@ -27,16 +24,11 @@ uint32_t cluster_version_decode(const struct entry *e)
 
 void cluster_version_apply(struct node *n, const struct entry *e)
 {
-    static const uint8_t key[] = {MACHINES_KEY_SYSTEM, MACHINES_KEY_CLUSTER_VERSION};
     uint32_t version = cluster_version_decode(e);
     if (version <= n->cluster_version.current) {
         return;
     }
-    struct buffer value = {0};
-    write_u64(&value, version);
-    enum err err = state_set(n->state, bytes_of(key, sizeof key), buffer_bytes(&value));
-    ASSERT(err == ERR_OK);
-    buffer_close(&value);
+    machines_set_cluster_version(n->machines, version);
     n->cluster_version.current = version;
     log_info(n->ports.log, "cluster version upgraded", log_u64("version", version));
 }
@@ -56,27 +48,25 @@ static uint32_t max_common_version(struct node *n)
     return version;
 }
 
-void cluster_version_tick(struct node *n, uint64_t now_us)
+void cluster_version_round(struct node *n)
 {
-    if (now_us < cluster_version_deadline(n)) {
+    struct cluster_version *v = &n->cluster_version;
+    if (v->current >= cluster_version_supported(n) || !node_is_leader(n)) {
         return;
     }
-    n->cluster_version.check_us = now_us + CHECK_INTERVAL_US;
+    raft_term term = raft_current_term(n->raft);
     uint32_t version = max_common_version(n);
-    if (version <= n->cluster_version.current || n->apply.last_applied < n->commit_index) {
+    if (version <= v->current || (v->proposed_term == term && version <= v->proposed)) {
         return;
     }
+    /* A new leader may repeat an entry that it has not applied yet, which has no effect. */
     struct buffer payload = {0};
     write_u64(&payload, version);
     const struct entry e = {.kind = ENTRY_VERSION, .payload = buffer_bytes(&payload)};
     struct raft_pos at;
-    batch_propose_entry(n, &e, NULL, &at); /* Retried at the next check on failure. */
+    if (batch_propose_entry(n, &e, NULL, &at) == ERR_OK) {
+        v->proposed = version;
+        v->proposed_term = term;
+    }
     buffer_close(&payload);
-}
-
-uint64_t cluster_version_deadline(const struct node *n)
-{
-    return node_is_leader(n) && cluster_version_supported(n) > n->cluster_version.current
-               ? n->cluster_version.check_us
-               : UINT64_MAX;
 }

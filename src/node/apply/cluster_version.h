@@ -14,8 +14,9 @@
 #include "node/node.h"
 
 struct cluster_version {
-    uint32_t current; /* Version stored in the state. */
-    uint64_t check_us;
+    uint32_t current;  /* Version stored in the state. */
+    uint32_t proposed; /* Version that this node appended as the leader of proposed_term. */
+    raft_term proposed_term;
 };
 
 /* Returns the highest version that this binary supports. */
@@ -25,7 +26,8 @@ void cluster_version_reload(struct node *n);
 /* Returns the version in an ENTRY_VERSION, or 0 if the entry is malformed. */
 uint32_t cluster_version_decode(const struct entry *e);
 void cluster_version_apply(struct node *n, const struct entry *e);
-void cluster_version_tick(struct node *n, uint64_t now_us);
-uint64_t cluster_version_deadline(const struct node *n);
+/* On the leader, raises the version as soon as all members support a newer one. Call it before
+ * batch_round(), so that the first commands of a new cluster already follow the newest rules. */
+void cluster_version_round(struct node *n);
 
 #endif

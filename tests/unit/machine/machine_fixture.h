@@ -146,6 +146,7 @@ static inline struct host *host_new_limited(uint64_t instructions_max, size_t me
     if (h->machines == NULL) {
         fail_msg("%s", h->errmsg.text);
     }
+    machines_set_cluster_version(h->machines, MACHINES_CLUSTER_VERSION);
     h->L = new_argument_state();
     return h;
 }

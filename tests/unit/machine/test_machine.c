@@ -616,12 +616,13 @@ static void unserializable_result_is_an_ordinary_error(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "apply = { cycle = function() local t = { 1, 2 } t[3] = t return t end,"
-                 " gone = function(st) st.t = { 1 } local t = { 1, st.t } st.t = nil return t end,"
+                 " code = function(st) st.t = { 1, type } return st end,"
                  " long = function() local t = {} for i = 1, 1e6 do t[i] = {} end return t end,"
                  " mine = function(st) st.t = { { 1 } } local t = mk.copy(st.t) st.t = nil"
                  "  return { t, mk.copy(5) } end }");
-    static const char *const commands[][2] = {
-        {"cycle", "nested too deep"}, {"gone", ""}, {"long", "instruction limit"}};
+    static const char *const commands[][2] = {{"cycle", "nested too deep"},
+                                              {"code", "cannot encode a function"},
+                                              {"long", "instruction limit"}};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
         assert_rejected(h, "m", commands[i][0], "nil", ERR_REJECTED, commands[i][1]);
         assert_int_equal(h->result.size, 1);
@@ -645,7 +646,7 @@ static void arguments_are_plain_tables(void **ctx)
               " raise = function(st, a) error(a.e) end,"
               " sort = function(st, a) table.sort(a.l) return a.l[1] end,"
               " deep = function(st, a) local t = a.l for _ = 1, 22 do t = { t } end st.t = t end,"
-              " keep = function(st, a) st.a = a st.b = a.l return { st.a.l == st.b,"
+              " keep = function(st, a) st.a = a st.b = mk.copy(a.l) return { st.a.l == st.b,"
               "  mk.size(a.l) == mk.size(st.b), type(a.l), #st.a.l } end }");
     const char *list =
         "{ l = (function() local t = { n = { 1, 2 } } for i = 1, 300 do t[i] = 301 - "

@@ -1,5 +1,5 @@
 /* Compares `st` with a plain Lua table under random operations, and tests the intended
- * differences. */
+ * differences. test_st_tracked.c covers the behavior that is specific to tracked tables. */
 #include "machine_fixture.h"
 
 #include "base/rng.h"
@@ -55,6 +55,13 @@ static int set_up(void **ctx)
     struct host *h = host_new();
     install_ok(h, tree_machine);
     *ctx = h;
+    return 0;
+}
+
+static int set_up_views(void **ctx)
+{
+    set_up(ctx);
+    machines_set_cluster_version(((struct host *)*ctx)->machines, 1);
     return 0;
 }
 
@@ -156,6 +163,7 @@ static void same_commands_produce_same_state(void **ctx)
 {
     struct host *a = *ctx;
     struct host *b = host_new();
+    machines_set_cluster_version(b->machines, machines_cluster_version(a->state));
     install_ok(b, tree_machine);
     struct rng rng;
     struct buffer arguments = {0};
@@ -350,7 +358,8 @@ static void table_can_be_modified_during_iteration(void **ctx)
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
+#define VIEW_TEST(name) cmocka_unit_test_setup_teardown(name, set_up_views, tear_down)
+#define TEST(name)      cmocka_unit_test_setup_teardown(name, set_up, tear_down), VIEW_TEST(name)
     const struct CMUnitTest tests[] = {
         TEST(random_writes_match_plain_table),
         TEST(same_commands_produce_same_state),
@@ -358,9 +367,9 @@ int main(void)
         TEST(keys_are_iterated_in_order),
         TEST(range_is_half_open),
         TEST(length_is_the_contiguous_prefix),
-        TEST(tables_are_copied),
+        VIEW_TEST(tables_are_copied),
         TEST(emptied_array_remains_an_array),
-        TEST(unserializable_value_is_rejected_with_path),
+        VIEW_TEST(unserializable_value_is_rejected_with_path),
         TEST(table_can_be_modified_during_iteration),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

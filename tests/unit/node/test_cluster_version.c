@@ -31,6 +31,7 @@ static void version_is_raised_when_all_members_support_it(void **ctx)
     (void)ctx;
     struct cluster_options o = cluster_defaults(7);
     o.spares = 1;
+    o.max_cluster_version = 1;
     struct cluster *c = rig_start_with(&o);
     assert_int_equal(cluster_change(c, 0,
                                     (struct cluster_change){
@@ -65,10 +66,23 @@ static void version_is_raised_when_all_members_support_it(void **ctx)
     rig_end(c);
 }
 
+/* Otherwise the first commands of a new cluster would follow the rules of an earlier release. */
+static void new_cluster_starts_with_the_newest_version(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(8);
+    o.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    struct cluster *c = rig_start_with(&o);
+    assert_int_equal(rig_call(c, 0, "barrier", "[]").err, ERR_OK);
+    assert_int_equal(node_of(c, 0)->cluster_version.current, MACHINES_CLUSTER_VERSION);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
+        cmocka_unit_test(new_cluster_starts_with_the_newest_version),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
