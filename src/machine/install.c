@@ -7,6 +7,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "machine/internal.h"
+#include "machine/maintenance.h"
 
 enum {
     LOADED_UNITS_MAX = 10000000,        /* total for all state machines; about 200 MB */
@@ -67,6 +68,16 @@ static void discard(struct machines *m, struct machine *machine)
     machine_unload(m, machine);
 }
 
+void machine_uninstall(struct machines *m, struct machine *machine)
+{
+    struct buffer key = {0};
+    machine_source_key(&key, machine->info.name);
+    state_delete(m->state, buffer_bytes(&key));
+    buffer_close(&key);
+    list_remove(m, machine);
+    discard(m, machine);
+}
+
 /* ---- installing ---------------------------------------------------------------------------- */
 
 static struct st *new_st(struct machines *m, const char *name)
@@ -93,7 +104,8 @@ static enum err run_setup(lua_State *L, void *ctx)
         st_attach(L, s->machine->st);
     }
     int function = is_new ? s->machine->init_ref : s->machine->migrate_ref;
-    if (function == LUA_NOREF) {
+    /* A version that takes over a failed migration only continues its steps. */
+    if (function == LUA_NOREF || (!is_new && s->before->activity == MACHINE_MIGRATING)) {
         return ERR_OK;
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, function);
@@ -115,27 +127,22 @@ static enum err store_source(struct machines *m, const char *name, struct bytes 
     return e;
 }
 
-/* Stores the source and runs init or migrate in one transaction. */
+/* Stores the source and runs init, or migrate and the first migrate_step, in one transaction. */
 static enum err activate(struct machines *m, struct setup *s, struct bytes source,
                          struct errmsg *errmsg)
 {
     struct machine_call call = {
         .body = run_setup, .ctx = s, .instructions_max = SET_UP_INSTRUCTIONS_MAX, .errmsg = errmsg};
-    state_begin(m->state);
-    st_set_writable(s->machine->st, true);
+    machine_begin_changes(m, s->machine);
     enum err e = store_source(m, s->machine->info.name, source);
     if (e == ERR_OK) {
         e = machine_run(m, s->machine, &call);
     }
-    st_set_writable(s->machine->st, false);
-    if (e == ERR_OK) {
-        state_commit(m->state);
-    } else {
-        state_rollback(m->state);
+    if (e == ERR_OK && s->before != NULL && s->machine->migrate_step_ref != LUA_NOREF) {
+        e = maintenance_migrate(m, s->machine, s->before->info.version, errmsg);
     }
-    if (s->before != NULL || e == ERR_OK) { /* Otherwise st may not be attached. */
-        st_end_command(m->L, s->machine->st, e != ERR_OK);
-    }
+    machine_end_changes(m, s->machine, e);
+    maintenance_load(m, s->machine);
     return e == ERR_OK || e == ERR_IO ? e : ERR_REJECTED;
 }
 
@@ -192,12 +199,30 @@ static uint64_t loaded_units(const struct machines *m, const struct machine *exc
     return units;
 }
 
+/* Errors: BUSY, INVALID. */
+static enum err check_installable(struct machines *m, const struct machine *machine,
+                                  const struct machine *before, struct errmsg *errmsg)
+{
+    /* Release 0.2 rejects these fields as unknown, so all nodes must do so until they switch. */
+    if ((machine->migrate_step_ref != LUA_NOREF || machine->compatible_from != 0) &&
+        !machine_tracks_tables(m, machine)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "migrate_step and compatible_from are available only after all members "
+                          "have been upgraded to release 0.3");
+    }
+    if (before != NULL && before->activity == MACHINE_REMOVING) {
+        return maintenance_reject(before, errmsg);
+    }
+    bool is_upgrade = before != NULL && machine->info.version > before->info.version;
+    return is_upgrade ? maintenance_check_upgrade(m, before, machine, errmsg) : ERR_OK;
+}
+
 enum err machines_install(struct machines *m, const struct machine_position *at,
                           struct bytes source, struct machine_info *info, struct errmsg *errmsg)
 {
     ASSERT(!state_in_transaction(m->state));
     const struct machine *same = find_source(m, source);
-    if (same != NULL) {
+    if (same != NULL && same->activity != MACHINE_REMOVING) {
         if (info != NULL) {
             *info = same->info;
         }
@@ -215,6 +240,11 @@ enum err machines_install(struct machines *m, const struct machine_position *at,
         *info = machine->info;
     }
     struct machine *before = machine_find(m, bytes_of_string(machine->info.name));
+    e = check_installable(m, machine, before, errmsg);
+    if (e != ERR_OK) {
+        discard(m, machine);
+        return e;
+    }
     if (before != NULL && machine->info.version <= before->info.version) {
         bool older = machine->info.version < before->info.version;
         if (older && info != NULL) {
@@ -257,6 +287,7 @@ static enum err reload_one(struct machines *m, struct bytes name, struct bytes s
         machine->st = new_st(m, machine->info.name);
         struct machine_call call = {.body = attach, .ctx = machine->st, .errmsg = &reason};
         e = machine_call(m, &call);
+        maintenance_load(m, machine);
         list_add(m, machine);
     }
     if (e == ERR_OK) {

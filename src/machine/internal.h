@@ -13,6 +13,9 @@
 #include "machine/subscriptions/subscriptions.h"
 #include "state/state.h"
 
+/* See maintenance.h. The values are stored in the state. */
+enum machine_activity { MACHINE_READY, MACHINE_MIGRATING, MACHINE_REMOVING };
+
 /* An installed state machine. The *_ref fields are Lua registry references. */
 struct machine {
     struct machine_info info;
@@ -21,7 +24,10 @@ struct machine {
     int query_ref;
     int init_ref; /* functions, or LUA_NOREF */
     int migrate_ref;
+    int migrate_step_ref;
     int wake_ref;
+    uint64_t compatible_from; /* oldest version whose callers are supported, or 0 */
+    enum machine_activity activity;
     bool is_bundled;         /* has the name of a state machine that moonkeeper provides */
     bool is_builtin_kv;      /* machine/kv.h */
     bool precise_metering;   /* needs per-instruction metering; see cost.h */
@@ -86,6 +92,14 @@ void machine_call_function(lua_State *L, int arguments);
  * step has a budget of its own, of the same size. */
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call);
 
+/* Opens a transaction and makes st writable. */
+void machine_begin_changes(struct machines *m, const struct machine *machine);
+/* Commits that transaction if outcome is ERR_OK, and rolls it back otherwise. */
+void machine_end_changes(struct machines *m, const struct machine *machine, enum err outcome);
+/* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
+enum err machine_check_quota(const struct machines *m, const struct machine_quota *quota,
+                             uint64_t before_bytes, struct errmsg *errmsg);
+
 /* Runs a full collection if the heap has grown past the threshold. */
 void machine_collect(struct machines *m);
 
@@ -101,6 +115,9 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
                       struct errmsg *errmsg);
 /* Frees a state machine that is not in the list. Accepts NULL. */
 void machine_unload(struct machines *m, struct machine *machine);
+
+/* Deletes the source of an installed state machine from the state, and frees it. */
+void machine_uninstall(struct machines *m, struct machine *machine);
 
 /* Append a state machine's source key or data prefix to out. */
 void machine_source_key(struct buffer *out, const char *name);

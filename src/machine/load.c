@@ -91,10 +91,15 @@ static const struct part {
     int type;
     bool required;
 } parts[] = {
-    {"name", LUA_TSTRING, true},    {"version", LUA_TNUMBER, true},
-    {"init", LUA_TFUNCTION, false}, {"apply", LUA_TTABLE, true},
-    {"query", LUA_TTABLE, false},   {"migrate", LUA_TFUNCTION, false},
+    {"name", LUA_TSTRING, true},
+    {"version", LUA_TNUMBER, true},
+    {"init", LUA_TFUNCTION, false},
+    {"apply", LUA_TTABLE, true},
+    {"query", LUA_TTABLE, false},
+    {"migrate", LUA_TFUNCTION, false},
     {"wake", LUA_TFUNCTION, false},
+    {"migrate_step", LUA_TFUNCTION, false},
+    {"compatible_from", LUA_TNUMBER, false},
 };
 enum { PARTS_COUNT = sizeof parts / sizeof *parts };
 
@@ -118,7 +123,7 @@ static enum err reject_field(struct load_context *l, const char *name)
     }
     return err_format(l->errmsg, ERR_INVALID,
                       "unknown state machine field %s; expected name, version, init, apply, query, "
-                      "migrate or wake",
+                      "migrate, migrate_step, compatible_from or wake",
                       name);
 }
 
@@ -144,6 +149,19 @@ static enum err check_fields(lua_State *L, struct load_context *l)
         }
     }
     return unknown == NULL ? ERR_OK : reject_field(l, unknown);
+}
+
+static enum err read_compatible_from(lua_State *L, struct load_context *l)
+{
+    bool is_absent = lua_getfield(L, -1, "compatible_from") == LUA_TNIL;
+    lua_Integer version = lua_isinteger(L, -1) ? lua_tointeger(L, -1) : 0;
+    lua_pop(L, 1);
+    if (!is_absent && (version < 1 || (uint64_t)version > l->machine->info.version)) {
+        return err_format(l->errmsg, ERR_INVALID,
+                          "compatible_from must be an integer between 1 and the version");
+    }
+    l->machine->compatible_from = (uint64_t)version;
+    return ERR_OK;
 }
 
 /* Checks that the given field maps names to functions. */
@@ -194,6 +212,9 @@ static enum err load(lua_State *L, void *ctx)
     run_source(L, l, chunk_name);
     e = lua_istable(L, -1) ? check_fields(L, l) : ERR_INVALID;
     if (e == ERR_OK) {
+        e = read_compatible_from(L, l);
+    }
+    if (e == ERR_OK) {
         e = check_functions(L, l, "apply");
     }
     if (e == ERR_OK) {
@@ -209,6 +230,7 @@ static enum err load(lua_State *L, void *ctx)
     struct machine *machine = l->machine;
     machine->init_ref = ref_field(L, "init");
     machine->migrate_ref = ref_field(L, "migrate");
+    machine->migrate_step_ref = ref_field(L, "migrate_step");
     machine->wake_ref = ref_field(L, "wake");
     machine->apply_ref = ref_field(L, "apply");
     machine->query_ref = ref_field(L, "query");
@@ -229,6 +251,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         l.machine = NEW(struct machine);
         l.machine->init_ref = LUA_NOREF;
         l.machine->migrate_ref = LUA_NOREF;
+        l.machine->migrate_step_ref = LUA_NOREF;
         l.machine->wake_ref = LUA_NOREF;
         l.machine->apply_ref = LUA_NOREF;
         l.machine->query_ref = LUA_NOREF;
@@ -262,6 +285,7 @@ void machine_unload(struct machines *m, struct machine *machine)
     }
     luaL_unref(m->L, LUA_REGISTRYINDEX, machine->init_ref);
     luaL_unref(m->L, LUA_REGISTRYINDEX, machine->migrate_ref);
+    luaL_unref(m->L, LUA_REGISTRYINDEX, machine->migrate_step_ref);
     luaL_unref(m->L, LUA_REGISTRYINDEX, machine->wake_ref);
     luaL_unref(m->L, LUA_REGISTRYINDEX, machine->apply_ref);
     luaL_unref(m->L, LUA_REGISTRYINDEX, machine->query_ref);

@@ -7,7 +7,9 @@
 
 #include "base/assert.h"
 #include "lua/value.h"
+#include "machine/inspect.h"
 #include "machine/internal.h"
+#include "machine/maintenance.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -179,9 +181,8 @@ static bool try_fast_path(const struct invocation *in, const struct machine_comm
     return true;
 }
 
-/* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
-static enum err check_quota(const struct machines *m, const struct machine_quota *quota,
-                            uint64_t before_bytes, struct errmsg *errmsg)
+enum err machine_check_quota(const struct machines *m, const struct machine_quota *quota,
+                             uint64_t before_bytes, struct errmsg *errmsg)
 {
     uint64_t after_bytes = state_charged_bytes(m->state);
     if (quota == NULL || after_bytes <= before_bytes || m->run.quota_class == QUOTA_EXEMPT) {
@@ -207,7 +208,7 @@ static bool is_kv(const struct machine *machine)
 static enum err finish_command(const struct invocation *in, const struct machine_command *command,
                                uint64_t before_bytes)
 {
-    enum err e = check_quota(in->m, command->quota, before_bytes, in->errmsg);
+    enum err e = machine_check_quota(in->m, command->quota, before_bytes, in->errmsg);
     if (e != ERR_OK || !is_kv(in->machine)) {
         return e;
     }
@@ -216,6 +217,24 @@ static enum err finish_command(const struct invocation *in, const struct machine
                                                   in->m->run.quota_class != QUOTA_NORMAL,
                                               .before_bytes = before_bytes};
     return subscriptions_capture(&in->m->subscriptions, &write, in->errmsg);
+}
+
+void machine_begin_changes(struct machines *m, const struct machine *machine)
+{
+    m->run.quota_class = QUOTA_NORMAL;
+    st_set_writable(machine->st, true);
+    state_begin(m->state);
+}
+
+void machine_end_changes(struct machines *m, const struct machine *machine, enum err outcome)
+{
+    if (outcome == ERR_OK) {
+        state_commit(m->state);
+    } else {
+        state_rollback(m->state);
+    }
+    st_set_writable(machine->st, false);
+    st_end_command(m->L, machine->st, outcome != ERR_OK);
 }
 
 /* Runs a command in Lua, within a transaction. */
@@ -232,10 +251,8 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     m->run.admin = command->admin;
     in->functions_ref = in->machine->apply_ref;
     size_t start = in->result->size;
-    st_set_writable(in->machine->st, true);
-    m->run.quota_class = QUOTA_NORMAL;
     uint64_t before_bytes = state_charged_bytes(m->state);
-    state_begin(m->state);
+    machine_begin_changes(m, in->machine);
     enum err e = run(in);
     if (e == ERR_OK && finish_command(in, command, before_bytes) != ERR_OK) {
         e = ERR_QUOTA_EXCEEDED;
@@ -244,13 +261,7 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     }
     m->run.admin = (struct bytes){0};
     update_cost_estimate(in->machine, m->spent, in->argument_units);
-    if (e == ERR_OK) {
-        state_commit(m->state);
-    } else {
-        state_rollback(m->state);
-    }
-    st_set_writable(in->machine->st, false);
-    st_end_command(m->L, in->machine->st, e != ERR_OK);
+    machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {
         in->result->size = start;
     }
@@ -273,6 +284,14 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
     if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
+    if (maintenance_handles(m, in.machine, in.name)) {
+        m->spent = 0;
+        e = maintenance_apply(m, in.machine, in.name, command, errmsg);
+        if (e != ERR_IO) {
+            write_nil(result);
+        }
+        return e;
+    }
     const struct subscriptions_request request = {
         .name = in.name,
         .args = bytes_of(in.arguments.at, reader_left(&in.arguments)),
@@ -289,6 +308,12 @@ uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine)
 {
     const struct machine *found = machine_find(m, machine);
     return found != NULL ? found->estimated_cost : 0;
+}
+
+bool machines_is_in_maintenance(const struct machines *m, struct bytes machine)
+{
+    const struct machine *found = machine_find(m, machine);
+    return found != NULL && found->activity != MACHINE_READY;
 }
 
 const struct subscriptions *machines_subscriptions(const struct machines *m)
@@ -320,6 +345,14 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     const struct machine_kv_call fast_call = make_kv_call(&in, query->at.index);
     if (in.machine->is_builtin_kv && machine_kv_query(&m->kv, &fast_call, result)) {
         return ERR_OK;
+    }
+    if (inspect_handles(query->name) || in.machine->activity != MACHINE_READY) {
+        e = inspect_handles(query->name) ? inspect_query(m, in.machine, query, result, errmsg)
+                                         : maintenance_reject(in.machine, errmsg);
+        if (e != ERR_OK) {
+            write_nil(result);
+        }
+        return e;
     }
     const struct subscriptions_request request = {
         .is_query = true, .name = query->name, .args = query->args, .at = query->at};
@@ -370,6 +403,10 @@ bool machines_wake(struct machines *m, size_t i, const struct machine_position *
                    struct errmsg *errmsg)
 {
     errmsg->text[0] = '\0';
+    if (m->list[i]->activity != MACHINE_READY) {
+        *in_ms = maintenance_delay_ms(m, m->list[i], now->cluster_time_ms);
+        return true;
+    }
     if (m->list[i]->wake_ref == LUA_NOREF) {
         return false;
     }
@@ -405,10 +442,11 @@ void machines_write_list(const struct machines *m, struct buffer *out)
         const struct machine_info *info = &m->list[i]->info;
         char hash[17];
         snprintf(hash, sizeof hash, "%016" PRIx64, info->hash);
-        write_map(out, 3);
+        write_map(out, 3 + MAINTENANCE_FIELDS);
         write_text_field(out, "name", info->name);
         write_u64_field(out, "version", info->version);
         write_text_field(out, "hash", hash);
+        maintenance_write_fields(m, m->list[i], out);
     }
 }
 

@@ -39,8 +39,8 @@ struct state;
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
 #define MACHINES_CLUSTER_VERSION 2
-/* From this version (release 0.3), users' state machines see st as tracked tables (st.h) and can
- * fail with `return nil, err`. */
+/* From this version (release 0.3), users' state machines see st as tracked tables (st.h), can
+ * fail with `return nil, err`, and can be migrated in steps or removed (maintenance.h). */
 #define MACHINES_VERSION_PLAIN_TABLES 2
 uint32_t machines_cluster_version(const struct state *state);
 
@@ -100,7 +100,7 @@ struct machine_position {
  * lower version succeeds but has no effect. The source is stored in the state, so snapshots include
  * it. info, if not NULL, receives the name and version.
  * Errors: ERR_CONFLICT (same version, different source), ERR_INVALID (load failure), ERR_REJECTED
- * (init or migrate failed), ERR_IO (see above). */
+ * (init or migrate failed), ERR_BUSY (maintenance is in progress), ERR_IO (see above). */
 enum err machines_install(struct machines *m, const struct machine_position *at,
                           struct bytes source, struct machine_info *info, struct errmsg *errmsg);
 
@@ -150,6 +150,10 @@ uint64_t machines_last_cost(const struct machines *m);
  * not affect replicated state. */
 uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine);
 
+/* Returns true if the state machine is being migrated in steps or removed. Each "wake" command then
+ * performs one step, and other requests fail with BUSY. */
+bool machines_is_in_maintenance(const struct machines *m, struct bytes machine);
+
 /* Runs a read-only query with the same limit, result format and errors as machines_apply(). ERR_IO
  * fails only the query and is not fatal to the node. */
 enum err machines_query(struct machines *m, const struct machine_query *query,
@@ -168,7 +172,8 @@ struct bytes machines_protected_prefixes(struct machines *m);
 
 /* Gets the i-th installed state machine in name order. Returns false if i is out of range. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);
-/* Appends the installed state machines as [{name, version, hash}, ...]. */
+/* Appends the installed state machines as [{name, version, hash, state, error}, ...]. state is
+ * "ready", "migrating" or "removing", and error is nil unless a migration step has failed. */
 void machines_write_list(const struct machines *m, struct buffer *out);
 
 #endif

@@ -457,7 +457,7 @@ struct st *st_new(struct state *state, struct meter *meter, struct bytes prefix)
 
 void st_attach(lua_State *L, struct st *st)
 {
-    push_view(L, st, bytes_of(st->prefix, st->prefix_bytes), 0);
+    push_view(L, st, st_prefix(st), 0);
     st->root_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     lua_newtable(L);
     st->children_ref = luaL_ref(L, LUA_REGISTRYINDEX);
@@ -478,6 +478,21 @@ void st_free(struct st *st)
         buffer_close(&st->encoded);
         free(st);
     }
+}
+
+struct bytes st_prefix(const struct st *st)
+{
+    return bytes_of(st->prefix, st->prefix_bytes);
+}
+
+size_t st_delete_entries(struct st *st, size_t count_max)
+{
+    return st_tree_delete_entries(&st->tree, st_prefix(st), count_max);
+}
+
+void st_dump(struct st *st, struct bytes from, struct buffer *out)
+{
+    st_tree_dump(&st->tree, st_prefix(st), from, out);
 }
 
 void st_push_view(lua_State *L, const struct st *st)

@@ -45,6 +45,14 @@ void st_attach(lua_State *L, struct st *st);
 /* Unregisters st. Safe to call even if st_attach() failed or was never called. [-0, +0, -] */
 void st_detach(lua_State *L, struct st *st);
 
+/* Returns the prefix, which no element uses as its key. */
+struct bytes st_prefix(const struct st *st);
+/* Deletes up to count_max entries and returns their number. If any remain, they no longer form a
+ * tree, and commands must not access them. */
+size_t st_delete_entries(struct st *st, size_t count_max);
+/* Appends one page of entries; see st_tree_dump(). */
+void st_dump(struct st *st, struct bytes from, struct buffer *out);
+
 /* Pushes the root as a view. [-0, +1, -] */
 void st_push_view(lua_State *L, const struct st *st);
 /* Pushes the root as a tracked table, which is valid until st_flush() or st_end_command(). [-0, +1,

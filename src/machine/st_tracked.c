@@ -551,7 +551,7 @@ void tracked_open(lua_State *L)
 
 void st_push_tracked(lua_State *L, struct st *st)
 {
-    push_tracked(L, st, bytes_of(st->prefix, st->prefix_bytes));
+    push_tracked(L, st, st_prefix(st));
 }
 
 void tracked_end_command(lua_State *L, struct st *st)

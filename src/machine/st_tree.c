@@ -17,6 +17,7 @@ enum {
     COST_PER_STEP = 8, /* per cursor step */
     BYTES_PER_UNIT = 16,
     DELETE_BATCH_SIZE = 256,
+    DUMP_PAGE_BYTES = 256 * 1024,
     /* Expanding a table beyond either size takes more than half of a command's budget. */
     BULKY_VALUES = 32768,
     BULKY_BYTES = 4 * 1024 * 1024,
@@ -631,4 +632,66 @@ enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, 
         out->size = start;
     }
     return e;
+}
+
+/* ---- whole trees ----------------------------------------------------------------------------- */
+
+size_t st_tree_delete_entries(struct st_tree *t, struct bytes root, size_t count_max)
+{
+    buffer_clear(&t->path);
+    buffer_add_bytes(&t->path, root);
+    buffer_add_u8(&t->path, BEFORE_SUBTREE);
+    buffer_clear(&t->scratch);
+    buffer_add_bytes(&t->scratch, root);
+    buffer_add_u8(&t->scratch, BEYOND_SUBTREE);
+    const struct state_range range = {.lo = current_path(t), .hi = buffer_bytes(&t->scratch)};
+    return state_delete_range(t->state, range, count_max);
+}
+
+static void dump_entry(struct st_tree *t, const struct state_cursor *c, struct buffer *out)
+{
+    size_t ends[VALUE_DEPTH_MAX + 2];
+    size_t count = path_ends(t, c->key, ends);
+    write_array(out, 3);
+    write_array(out, (uint32_t)count);
+    for (size_t i = 0; i < count; i++) {
+        struct value_key key;
+        st_path_parse(bytes_of(c->key.data + ends[i], ends[i + 1] - ends[i]), &key, &t->scratch);
+        value_key_write(out, &key);
+    }
+    if (is_marker(c->value)) {
+        (c->value.data[1] == MARKER_EMPTY_ARRAY ? write_array : write_map)(out, 0);
+    } else {
+        write_raw(out, c->value);
+    }
+    write_bool(out, is_marker(c->value));
+}
+
+void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struct buffer *out)
+{
+    buffer_clear(&t->path);
+    buffer_add_bytes(&t->path, root);
+    buffer_add_bytes(&t->path, from);
+    if (from.size == 0) {
+        buffer_add_u8(&t->path, BEFORE_SUBTREE);
+    }
+    struct buffer entries = {0};
+    uint32_t count = 0;
+    struct state_cursor c;
+    bool more = state_seek(&c, t->state, current_path(t)) && begins_with(c.key, root);
+    /* A large entry gets a page of its own, so that no page is much larger than one entry. */
+    while (more && (count == 0 || entries.size + c.value.size < DUMP_PAGE_BYTES)) {
+        dump_entry(t, &c, &entries);
+        count++;
+        more = state_next(&c) && begins_with(c.key, root);
+    }
+    write_map(out, more ? 2 : 1);
+    write_text(out, "entries");
+    write_array(out, count);
+    buffer_add_bytes(out, buffer_bytes(&entries));
+    if (more) {
+        write_text(out, "next");
+        write_bin(out, bytes_of(c.key.data + root.size, c.key.size - root.size));
+    }
+    buffer_close(&entries);
 }

@@ -17,6 +17,7 @@ enum {
     FAILED_US = 10000000,         /* Retry interval after wake() fails. */
     RECORD_US = 60000000,         /* Idle time before cluster time is persisted. */
     THROTTLE_US = 10000,          /* Minimum pause after a wake-up, plus 1 µs per instruction. */
+    MAINTENANCE_SPEEDUP = 32,     /* Divides the pause per instruction after a maintenance step. */
     CONSECUTIVE_WAKES_MAX = 1000, /* Consecutive wake-ups before a warning. */
 };
 
@@ -109,6 +110,12 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
         return;
     }
     uint64_t now_us = node_now(n);
+    /* The state machine is unavailable until its maintenance ends, and status reports failures. */
+    if (machines_is_in_maintenance(n->machines, command->machine)) {
+        throttle->until_us =
+            now_us + THROTTLE_US + machines_last_cost(n->machines) / MAINTENANCE_SPEEDUP;
+        return;
+    }
     throttle->wakes = now_us < throttle->until_us + THROTTLE_US ? throttle->wakes + 1 : 0;
     if (throttle->wakes == CONSECUTIVE_WAKES_MAX) {
         log_warn(n->ports.log, "state machine requests wake-ups continuously; throttling",

@@ -54,6 +54,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     quota_check_health,
     check_apps,
     backlogs_check_health,
+    health_check_machines,
     script_leases_check_health,
 };
 

@@ -73,6 +73,7 @@ void health_check_links(struct node *n, struct problems *out);
 void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);
 void health_check_clock(struct node *n, struct problems *out);
+void health_check_machines(struct node *n, struct problems *out);
 
 /* ---- monitor.c ---- */
 

@@ -1,0 +1,118 @@
+#include "machine/inspect.h"
+
+#include <inttypes.h>
+#include <string.h>
+
+#include "machine/maintenance.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+struct comparison {
+    const struct machine *installed;
+    const struct machine *earlier;
+    struct errmsg incompatibility; /* empty if there is none */
+};
+
+/* Returns the smallest name that the first table of functions has and the second lacks, or NULL.
+ * The name is valid as long as the first table. */
+static const char *find_missing(lua_State *L, const int refs[2])
+{
+    const char *missing = NULL;
+    lua_settop(L, 0);
+    if (lua_rawgeti(L, LUA_REGISTRYINDEX, refs[0]) != LUA_TTABLE) {
+        return NULL;
+    }
+    lua_rawgeti(L, LUA_REGISTRYINDEX, refs[1]);
+    for (lua_pushnil(L); lua_next(L, 1); lua_settop(L, 3)) {
+        const char *name = lua_tostring(L, 3);
+        lua_pushvalue(L, 3);
+        bool exists = lua_istable(L, 2) && lua_rawget(L, 2) != LUA_TNIL;
+        /* Only the leader calls the wake command. */
+        if (!exists && strcmp(name, "wake") != 0 &&
+            (missing == NULL || strcmp(name, missing) < 0)) {
+            missing = name;
+        }
+    }
+    return missing;
+}
+
+static enum err compare(lua_State *L, void *ctx)
+{
+    struct comparison *c = ctx;
+    const char *command = find_missing(L, (int[]){c->earlier->apply_ref, c->installed->apply_ref});
+    const char *query = find_missing(L, (int[]){c->earlier->query_ref, c->installed->query_ref});
+    if (c->earlier->info.version < c->installed->compatible_from) {
+        err_format(&c->incompatibility, ERR_OK, "declares compatible_from = %" PRIu64,
+                   c->installed->compatible_from);
+    } else if (command != NULL || query != NULL) {
+        err_format(&c->incompatibility, ERR_OK, "has no %s \"%.64s\"",
+                   command != NULL ? "command" : "query", command != NULL ? command : query);
+    }
+    return ERR_OK;
+}
+
+static enum err compare_source(struct machines *m, struct bytes source, struct comparison *c,
+                               struct errmsg *errmsg)
+{
+    struct machine *earlier;
+    enum err e = machine_load(m, source, &earlier, errmsg);
+    if (e == ERR_OK && earlier->info.version < c->installed->info.version) {
+        c->earlier = earlier;
+        e = machine_call(m, &(struct machine_call){.body = compare, .ctx = c, .errmsg = errmsg});
+    }
+    machine_unload(m, earlier);
+    return e;
+}
+
+/* Returns a string argument, or empty bytes if it is absent. */
+static struct bytes string_argument(const struct machine_query *query, const char *name)
+{
+    struct reader r = reader_of(view_get(query->args, name));
+    return read_str_or_bin(&r, SIZE_MAX);
+}
+
+static enum err write_status(struct machines *m, const struct machine *machine, struct bytes source,
+                             struct buffer *result, struct errmsg *errmsg)
+{
+    struct comparison c = {.installed = machine};
+    enum err e = source.size > 0 ? compare_source(m, source, &c, errmsg) : ERR_OK;
+    if (e != ERR_OK) {
+        return e;
+    }
+    /* Reading the source makes an upgrade or removal wake a blocking query. */
+    struct buffer key = {0};
+    struct bytes stored;
+    machine_source_key(&key, machine->info.name);
+    state_get(m->state, buffer_bytes(&key), &stored);
+    buffer_close(&key);
+
+    bool is_incompatible = c.incompatibility.text[0] != '\0';
+    write_map(result, (is_incompatible ? 2 : 1) + MAINTENANCE_FIELDS);
+    write_u64_field(result, "version", machine->info.version);
+    maintenance_write_fields(m, machine, result);
+    if (is_incompatible) {
+        write_text_field(result, "incompatibility", c.incompatibility.text);
+    }
+    return ERR_OK;
+}
+
+bool inspect_handles(struct bytes name)
+{
+    return bytes_is(name, "mk.status") || bytes_is(name, "mk.dump");
+}
+
+enum err inspect_query(struct machines *m, const struct machine *machine,
+                       const struct machine_query *query, struct buffer *result,
+                       struct errmsg *errmsg)
+{
+    if (query->user.size > 0) {
+        return err_format(errmsg, ERR_DENIED,
+                          "inspecting a state machine requires the admin permission");
+    }
+    if (bytes_is(query->name, "mk.status")) {
+        return write_status(m, machine, string_argument(query, "source"), result, errmsg);
+    }
+    st_dump(machine->st, string_argument(query, "from"), result);
+    return ERR_OK;
+}

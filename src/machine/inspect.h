@@ -1,0 +1,20 @@
+/* Queries that the host answers on behalf of every state machine, even during maintenance. They
+ * require the admin permission. Private to src/machine.
+ *
+ *   mk.status {source?} -> {version, state, error, incompatibility}
+ *     Given the source of an earlier version, incompatibility explains why a caller that was
+ *     written for it cannot use the installed version. It is nil otherwise.
+ *   mk.dump {from?} -> {entries, next}
+ *     Returns one page of the data; see st_tree_dump(). */
+#ifndef MK_MACHINE_INSPECT_H
+#define MK_MACHINE_INSPECT_H
+
+#include "machine/internal.h"
+
+bool inspect_handles(struct bytes name);
+/* Appends the result, or nothing on failure. Errors: DENIED, and those of machine_load(). */
+enum err inspect_query(struct machines *m, const struct machine *machine,
+                       const struct machine_query *query, struct buffer *result,
+                       struct errmsg *errmsg);
+
+#endif
