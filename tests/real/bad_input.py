@@ -541,7 +541,7 @@ class Online(unittest.TestCase):
             self.call(CONFLICT, "machines", "load", path)
             write(2, "st.n = 0; return 0")
             self.call(OK, "machines", "load", path)
-            self.assertRegex(self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}$")
+            self.assertRegex(self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}  ready$")
             write(1, "st.n = 1")
             self.assertEqual(self.call(OK, "machines", "load", path).stdout,
                              "counter: version 2 is installed; ignoring older version 1\n")

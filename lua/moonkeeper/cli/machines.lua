@@ -1,15 +1,37 @@
--- moonkeeper machines: lists and installs replicated state machines.
+-- moonkeeper machines: lists, installs, dumps and removes replicated state machines.
 local cli = require "moonkeeper.cli"
+local dump = require "moonkeeper.cli.machines.dump"
+
+local POLL_MS = 100
 
 local function list()
-  cli.print_list(cli.call "machines", "MACHINE|>VERSION|SOURCE HASH", function(machine)
-    return { machine.name, machine.version, machine.hash }
+  cli.print_list(cli.call "machines", "MACHINE|>VERSION|SOURCE HASH|STATE", function(machine)
+    return { machine.name, machine.version, machine.hash, machine.state or "ready" }
   end)
+end
+
+-- Waits until a state machine is no longer in the given state. Exits if its migration fails.
+local function await_end_of(state, name)
+  local has_waited = false
+  while true do
+    local status, err = cli.request_machine("query", name, "mk.status")
+    if err and err.code == "not_found" or cli.check(status, err).state ~= state then return end
+    if type(status.error) == "string" then
+      cli.fail("rejected", ("state machine %s cannot migrate its data: %s"):format(name, status.error),
+        "moonkeeper status")
+    end
+    if not has_waited then
+      cli.note(("%s: %s; this continues if the command is interrupted"):format(name, state))
+    end
+    has_waited = true
+    cli.sleep(POLL_MS)
+  end
 end
 
 local function install(args)
   local source, name, version = cli.read_machine(args[1])
   local installed = cli.call("load", source, { timeout_ms = cli.timeout_ms() })
+  await_end_of("migrating", name)
   if cli.output ~= "table" then
     cli.print(installed)
   elseif installed.version > version then
@@ -19,8 +41,21 @@ local function install(args)
   end
 end
 
+local function remove(args)
+  local name = args[1]
+  cli.call_machine("query", name, "mk.status") -- Distinguishes the two causes of not_found.
+  local _, err = cli.request_machine("propose", name, "mk.remove")
+  if err and err.code == "not_found" then
+    cli.fail("rejected", ("cannot remove state machine %s: some members run release 0.2"):format(name),
+      "upgrading all members")
+  end
+  cli.check(true, err)
+  await_end_of("removing", name)
+  if cli.output == "table" then cli.printf("%s: removed", name) else cli.print { name = name } end
+end
+
 return {
-  synopsis = "machines list|load ...",
+  synopsis = "machines ACTION ...",
   about = "Manage the cluster's replicated state machines.",
   {
     name = "list", run = list,
@@ -31,6 +66,20 @@ return {
     name = "load", arguments = "FILE.sm.lua", min = 1, run = install,
     summary = "install or upgrade a state machine",
     about = "Install or upgrade a state machine on all nodes. Loading different source under the same "
-      .. "version fails with exit code 6. Loading an older version has no effect.",
+      .. "version fails with exit code 6. Loading an older version has no effect. The command waits "
+      .. "until the data has been migrated.",
+  },
+  {
+    name = "dump", arguments = "NAME", min = 1, run = dump, flags = { cli.READ_FLAG },
+    summary = "print the data of a state machine as JSON",
+    about = "Print the table st of a state machine as JSON. More than 256 KiB of data is read in several "
+      .. "requests, between which commands can change it; use moonkeeper backup for a consistent copy. "
+      .. "Requires the admin permission.",
+  },
+  {
+    name = "remove", arguments = "NAME", min = 1, run = remove,
+    summary = "delete a state machine and its data",
+    about = "Delete a state machine and all of its data on all nodes. Remove the apps that load it first, "
+      .. "because they install it again when they start. Requires the admin permission.",
   },
 }

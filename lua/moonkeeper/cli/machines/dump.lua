@@ -1,0 +1,56 @@
+-- moonkeeper machines dump. The data can exceed the limits of a single value, so tables that are stored as
+-- several entries are assembled and formatted here.
+local cli = require "moonkeeper.cli"
+
+-- Returns a table under assembly. `keys` is in key order. Each of the `elements` is either JSON text or
+-- another such table. `empty` is the JSON text to print if there are none.
+local function new_table(empty) return { keys = {}, elements = {}, empty = empty or "{}" } end
+
+local function put(parent, key, element)
+  if not parent.elements[key] then parent.keys[#parent.keys + 1] = key end
+  parent.elements[key] = element
+  return element
+end
+
+-- Adds an entry of the form described in src/machine/st_tree.h.
+local function add_entry(root, entry)
+  local keys, json, is_expanded = entry[1], cli.to_json(entry[2]), entry[3]
+  local parent = root
+  for i = 1, #keys - 1 do
+    local child = parent.elements[keys[i]]
+    -- A table is missing only if a command created it between two pages.
+    parent = type(child) == "table" and child or put(parent, keys[i], new_table())
+  end
+  put(parent, keys[#keys], is_expanded and new_table(json) or json)
+end
+
+local function is_list(keys)
+  for i, key in ipairs(keys) do
+    if key ~= i then return false end
+  end
+  return true
+end
+
+local function write_json(element, indent)
+  if type(element) == "string" then return io.write(element) end
+  if #element.keys == 0 then return io.write(element.empty) end
+  local has_keys, inner = not is_list(element.keys), indent .. "  "
+  io.write(has_keys and "{" or "[")
+  for i, key in ipairs(element.keys) do
+    io.write(i > 1 and ",\n" or "\n", inner)
+    if has_keys then io.write(cli.to_json(tostring(key)), ": ") end
+    write_json(element.elements[key], inner)
+  end
+  io.write("\n", indent, has_keys and "}" or "]")
+end
+
+return function(args, flags)
+  local root, from = new_table(), nil
+  repeat
+    local page = cli.call_machine("query", args[1], "mk.dump", { from = from }, { read = flags.read })
+    for _, entry in ipairs(cli.decode(page.entries)) do add_entry(root, entry) end
+    from = page.next
+  until not from
+  write_json(root, "")
+  io.write "\n"
+end
