@@ -3,6 +3,11 @@ local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
+local task = require "moonkeeper.task"
+
+local POLL_MS, RETRY_MS, WATCH_MS = 100, 1000, 600000
+local REMEDY = "Deploy a version of the app that matches the installed state machine, or load a higher "
+  .. "version of the state machine that supports this app"
 
 local sm = {}
 
@@ -22,6 +27,63 @@ function Machine:query(name, args, opts)
   return raft.query(self.name, name, args, opts)
 end
 
+-- Returns the status of an installed state machine (src/machine/inspect.h), or nil and an error.
+local function fetch_status(name, args, opts)
+  opts = opts or {}
+  opts.read = "local" -- The node has applied the entry that installed it.
+  return raft.query(name, "mk.status", args, opts)
+end
+
+-- Returns an error if the app, which was written for `source`, cannot use the installed version.
+local function check_compatible(name, source)
+  local status, err = fetch_status(name, { source = source })
+  if not status or not status.incompatibility then return err end
+  return core.error("conflict", ("the app cannot use the newer version %d of state machine %s, which %s")
+    :format(status.version, name, status.incompatibility))
+end
+
+-- Waits until the state machine has migrated its data. Returns an error if it fails to do so.
+local function await_migration(name, timeout_ms)
+  local deadline_ms = timeout_ms and core.now_ms() + timeout_ms
+  while true do
+    local status, err = fetch_status(name)
+    if not status or status.state == "ready" then return err end
+    if type(status.error) == "string" then
+      return core.error("rejected", ("state machine %s cannot migrate its data: %s")
+        :format(name, status.error))
+    end
+    if deadline_ms and core.now_ms() >= deadline_ms then
+      return core.error("timeout", ("state machine %s is still %s"):format(name, status.state))
+    end
+    task.sleep(POLL_MS)
+  end
+end
+
+-- The source that this app has last loaded, by state machine name.
+local sources = {}
+
+-- Reports a health problem while the app cannot use a state machine. Another version of the app can
+-- upgrade the state machine and then be rolled back, in which case this one never loads it again.
+local function monitor(name, version)
+  local key = "machine " .. name
+  while true do
+    local status, err = fetch_status(name, nil, { changed_from = version, timeout_ms = WATCH_MS })
+    if status then err = check_compatible(name, sources[name]) end
+    if not err then
+      core.health.clear(key)
+      version = status.version
+    elseif err.code == "conflict" then
+      core.health.report(key, { cause = err.message, remedy = REMEDY })
+      version = status.version
+    elseif err.code == "not_found" then
+      core.health.report(key, { cause = ("state machine %s has been removed"):format(name),
+        remedy = "Remove the app, or restart it to install an empty state machine" })
+      version = 0 -- Accept any version that is installed next.
+    end
+    if err then task.sleep(RETRY_MS) end
+  end
+end
+
 -- Installs a state machine on all nodes through the log. Loading is idempotent, so every node's
 -- script can call this function.
 function sm.load(file, opts)
@@ -31,6 +93,10 @@ function sm.load(file, opts)
   if not source then return nil, err end
   local loaded, load_err = core.request("load", source, opts or {})
   if not loaded then return nil, load_err end
+  err = check_compatible(loaded.name, source) or await_migration(loaded.name, opts and opts.timeout_ms)
+  if err then return nil, err end
+  if not sources[loaded.name] then core.spawn_shared(monitor, loaded.name, loaded.version) end
+  sources[loaded.name] = source
   return setmetatable({ name = loaded.name, version = loaded.version }, Machine)
 end
 

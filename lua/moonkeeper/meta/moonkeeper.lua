@@ -951,7 +951,7 @@ function mk.cluster.handle(topic, fn) end
 -- Handle to a replicated state machine.
 ---@class mk.Machine
 ---@field name string State machine name.
----@field version integer Loaded version.
+---@field version integer Version that was installed when `mk.sm.load` returned.
 local Machine = {}
 -- Calls `mk.raft.propose` for this state machine.
 ---@async
@@ -970,11 +970,12 @@ function Machine:query(name, args, opts) end
 
 mk.sm = {}
 -- Loads a state machine from a file and installs it on all nodes, unless it is already installed. A
--- relative path is resolved against the script's directory.
+-- relative path is resolved against the script's directory. Waits for a migration to end. Fails with
+-- `conflict` if a newer, incompatible version is installed.
 ---@async
 ---@param file string
 ---@param opts {timeout_ms: number?}?
----@return mk.Machine? machine, mk.Error? err not_found, rejected (invalid source or version), not_leader, timeout
+---@return mk.Machine? machine, mk.Error? err not_found, rejected (invalid source or version), conflict, busy, not_leader, timeout
 function mk.sm.load(file, opts) end
 
 -- Configuration -----------------------------------------------------------------------------------
