@@ -61,6 +61,11 @@ class Apps(unittest.TestCase):
         config = self.write("config.lua", f'return {{ name = {{ from_file = "{secret}" }} }}')
         self.assertIn("version 1 is deployed", self.deploy(self.script, "--config", config).stdout)
         self.expect_hello("hello swordfish")
+        shown = self.cli("apps", "show", "app").stdout
+        for text in (SERVER, "app/lib/greeting.lua", f'from_file = "{secret}"'):
+            self.assertIn(text, shown)
+        self.assertNotIn("swordfish", shown)
+        self.assertIn("is not stored", self.cli("apps", "show", "app", "2", code=1).stderr)
         backup = os.path.join(self.cluster.directory, "backup")
         self.cli("backup", backup)
         with open(backup, "rb") as f:
@@ -73,6 +78,8 @@ class Apps(unittest.TestCase):
         self.write("app/lib/greeting.lua", "return 'hi '")
         self.deploy(os.path.dirname(self.script))
         self.expect_hello("hi marlin")
+        first = json.loads(self.cli("apps", "show", "app", "1", "-o", "json").stdout)
+        self.assertEqual(first["files"]["app/lib/greeting.lua"], "return 'hello '")
         self.assertRegex(self.cli("apps", "list").stdout, r"app +n1 +deployed +2 +[0-9a-f]{8} +running")
         self.cli("apps", "rollback", "app")
         self.expect_hello("hello marlin")

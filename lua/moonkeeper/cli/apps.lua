@@ -47,6 +47,13 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "cluster keeps ten versions. Use -o json to include tracebacks.",
   },
   {
+    name = "show", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.show,
+    summary = "print the source and configuration of a version",
+    about = "Print the stored configuration and files of VERSION. The default is the current version or, if "
+      .. "there is none, the latest. References such as { from_env = ... } are not resolved. Requires the "
+      .. "admin permission.",
+  },
+  {
     name = "rollback", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.rollback,
     summary = "return to an earlier version",
     about = "Switch all nodes to VERSION at once, without a trial. The default is the version that the "

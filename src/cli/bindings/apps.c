@@ -48,7 +48,7 @@ static int core_lint_app(lua_State *L)
     return 1;
 }
 
-/* lint_machine(source) -> error message | nil */
+/* lint_machine(source) -> error message | nil, name, version */
 static int core_lint_machine(lua_State *L)
 {
     size_t size;
@@ -56,8 +56,14 @@ static int core_lint_machine(lua_State *L)
     struct machine_info info;
     struct errmsg errmsg = {""};
     enum err e = machines_lint(bytes_of(source, size), &info, &errmsg);
-    lua_pushstring(L, e != ERR_OK ? errmsg.text : NULL);
-    return 1;
+    if (e != ERR_OK) {
+        lua_pushstring(L, errmsg.text);
+        return 1;
+    }
+    lua_pushnil(L);
+    lua_pushstring(L, info.name);
+    lua_pushinteger(L, (lua_Integer)info.version);
+    return 3;
 }
 
 const luaL_Reg bindings_app_functions[] = {

@@ -3,6 +3,7 @@
 local bundle = require "moonkeeper.apps.bundle"
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
+local machines = require "moonkeeper.cli.apps.machines"
 local references = require "moonkeeper.apps.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
@@ -150,6 +151,7 @@ return function(args, flags)
   if version.failure then cli.note(version.failure) end
   inventory.await_version(name, current)
   if not current then versions.note_subscriptions(name) end
+  if current then machines.note_newer(history.current) end
   if version.failure then
     cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),

@@ -1,6 +1,8 @@
--- moonkeeper apps history, rollback and remove.
+-- moonkeeper apps history, show, rollback and remove.
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
+local machines = require "moonkeeper.cli.apps.machines"
+local show = require "moonkeeper.cli.apps.show"
 
 -- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
 local OUTAGE_MS, RETRY_MS = 60000, 200
@@ -60,14 +62,32 @@ local function finish(name, result, summary)
   if cli.output == "table" then cli.printf("%s: %s", name, summary) else cli.print(result) end
 end
 
-function versions.rollback(args)
+-- Returns the operands NAME and [VERSION].
+local function parse_operands(args)
   local name, number = args[1], args[2] and cli.integer(args[2])
   if args[2] and not number then
     cli.usage_error(('invalid VERSION "%s"; see moonkeeper apps history %s'):format(args[2], name))
   end
+  return name, number
+end
+
+function versions.show(args)
+  local name, number = parse_operands(args)
+  local app = cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
+  number = number or (app.current or app.versions[#app.versions]).version
+  for _, version in ipairs(app.versions) do
+    if version.version == number then return show(name, version) end
+  end
+  cli.fail("not_found", ('version %d of "%s" is not stored'):format(number, name),
+    "moonkeeper apps history " .. name)
+end
+
+function versions.rollback(args)
+  local name, number = parse_operands(args)
   local result = check(name, versions.request("propose", "rollback", { name = name, version = number }))
   if result.canceled then cli.note(name .. ": canceled the rollout of version " .. result.canceled) end
   if not result.version then versions.note_subscriptions(name) end
+  if result.version then machines.note_newer(cli.query("mk.apps", "history", { name = name }).current) end
   finish(name, result, result.version and "rolled back to version " .. result.version or "stopped")
 end
 

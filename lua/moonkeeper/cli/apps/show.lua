@@ -1,0 +1,51 @@
+-- Prints a stored version of an app. Only the nodes resolve references to secrets, so a bundle contains none
+-- of their values.
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+
+local function sorted_keys(map)
+  local keys = {}
+  for key in pairs(map) do keys[#keys + 1] = key end
+  table.sort(keys, function(a, b)
+    if type(a) ~= type(b) then return type(a) == "number" end
+    return a < b
+  end)
+  return keys
+end
+
+local function is_identifier(key)
+  return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil
+end
+
+-- Formats a value as a Lua expression, so that the output can be given to `apps deploy --config`.
+local function format_value(value, indent)
+  if value == mk.null then return "nil" end
+  if math.type(value) == "float" and tonumber(tostring(value)) == value then return tostring(value) end
+  if type(value) ~= "table" then return ("%q"):format(value) end
+  local lines, inner = {}, indent .. "  "
+  for i, key in ipairs(sorted_keys(value)) do
+    local label = ""
+    if is_identifier(key) then
+      label = key .. " = "
+    elseif key ~= i then
+      label = ("[%s] = "):format(format_value(key))
+    end
+    lines[i] = ("%s%s%s,\n"):format(inner, label, format_value(value[key], inner))
+  end
+  return #lines == 0 and "{}" or ("{\n%s%s}"):format(table.concat(lines), indent)
+end
+
+return function(name, version)
+  local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
+  local config = app.config or {}
+  if cli.output == "json" then
+    return cli.print { name = name, version = version.version, state = version.state, hash = version.hash,
+      main = app.path, files = app.files, config = config }
+  end
+  cli.printf("-- %s version %d (%s, %s), main script %s", name, version.version, version.hash,
+    version.state, app.path)
+  cli.printf("\n-- ==> configuration <==\nreturn %s", format_value(config, ""))
+  for _, path in ipairs(sorted_keys(app.files)) do
+    cli.printf("\n-- ==> %s <==\n%s", path, (app.files[path]:gsub("\n$", "")))
+  end
+end
