@@ -6,7 +6,8 @@ local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local subscription = require "moonkeeper.kv.subscription"
 
-local kv = { watch = require "moonkeeper.watch", subscribe = subscription.subscribe }
+local kv = { watch = require "moonkeeper.watch", subscribe = subscription.subscribe,
+  retry = subscription.retry }
 
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)

@@ -14,6 +14,7 @@ local leases = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
 local submit_event = require "moonkeeper.history.submit"
+local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
@@ -217,25 +218,24 @@ local function hold(self, lease, token)
     ("%s acquired the singleton %s"):format(self.node, self.name))
   self.current, lease.is_standby = held, false
   on_change(self)
-  local raised, traceback
-  local function save_traceback(err)
-    raised, traceback = err, debug.traceback(nil, 2)
-    return err
-  end
-  local returned, err, stop_error = pcall(lease.run, lease, task.scope, function()
-    local ok, fn_error = xpcall(self.fn, save_traceback, held)
-    if not ok then error(fn_error, 0) end
-    task.event():wait() -- Keeps the singleton function's processes and timers running.
+  local where, has_failed, failure = "singleton " .. self.name, false, nil
+  local returned, run_error, stop_error = pcall(lease.run, lease, function()
+    failure = select(2, supervise(where, function()
+      self.fn(held)
+      task.event():wait() -- Keeps the singleton function's processes and timers running.
+    end))
+    has_failed = true
   end)
   self.current = nil
-  record_release(self, lease, token, returned and lease:is_lost(),
-    returned and stop_error.message or tostring(err))
+  if not returned and not has_failed then has_failed, failure = true, run_error end
+  record_release(self, lease, token, not has_failed and lease:is_lost(),
+    has_failed and tostring(failure) or stop_error.message)
   core.check()
-  if returned then
-    core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })
+  if not returned then core.report_error(where, run_error) end
+  if has_failed then
+    back_off(self, failure, core.now_ms() - started_ms)
   else
-    core.report_error("singleton " .. self.name, err, err == raised and traceback or nil)
-    back_off(self, err, core.now_ms() - started_ms)
+    core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })
   end
   publish()
 end

@@ -34,7 +34,7 @@ end
 local Forwarder = {}
 Forwarder.__index = Forwarder
 
--- Raises an error after a temporary failure, which causes the subscription to retry the batch.
+-- Returns a description of a temporary failure, or nil.
 function Forwarder:send(event, lead)
   local wait_ms = self.resume_ms - mk.time.now_ms()
   if wait_ms > 0 then mk.task.sleep(wait_ms) end
@@ -43,7 +43,7 @@ function Forwarder:send(event, lead)
     self.dead_letters:add(event, reason, lead)
   elseif not accepted then
     self.resume_ms = mk.time.now_ms() + math.min(after_ms or 0, self.settings.give_up_ms)
-    error(("the receiver did not accept %s: %s"):format(event.id, reason), 0)
+    return ("the receiver did not accept %s: %s"):format(event.id, reason)
   end
 end
 
@@ -51,7 +51,8 @@ function Forwarder:deliver(changes, lead)
   local first = 1
   for i, change in ipairs(changes) do
     if change.last and change.index > self.sent_index then
-      self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
+      local failure = self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
+      if failure then return mk.kv.retry(failure) end
       self.sent_index = change.index
     end
     if change.last then first = i + 1 end
@@ -73,7 +74,7 @@ function forward.start(settings, dead_letters)
       sent_index = 0, -- When a batch is retried, entries up to this index are skipped.
       resume_ms = 0, -- end of the delay that the receiver requested with Retry-After
     }, Forwarder)
-    mk.kv.subscribe(rule.name, rule.prefix, function(...) forwarder:deliver(...) end, {
+    mk.kv.subscribe(rule.name, rule.prefix, function(...) return forwarder:deliver(...) end, {
       max_bytes = rule.max_bytes, on_full = rule.on_full,
       retry_ms = settings.retry_ms, retry_max_ms = settings.retry_max_ms,
     })

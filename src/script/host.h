@@ -94,6 +94,7 @@ struct app {
     uint32_t spare_tasks_count;
     uint32_t pooled; /* idle threads kept for reuse */
     uint64_t errors;
+    struct log_limit anonymous_errors; /* rate limit for errors in requests without a token */
     uint64_t tasks_killed;
     enum app_state state;
     char *failure;   /* APP_FAILED: the error */

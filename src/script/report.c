@@ -159,41 +159,72 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
     log_write(host->options.log, level, message, fields, fields_count);
 }
 
-void report_error(struct app *app, const struct task *task, const char *where, const char *message,
-                  const char *traceback, uint64_t count)
+struct uncaught {
+    const char *where;
+    const char *message;
+    const char *traceback; /* may be empty */
+    uint64_t count;
+    uint64_t suppressed; /* errors omitted from the log since the previous line */
+};
+
+static void log_uncaught(const struct app *app, const struct task *task, const struct uncaught *e)
 {
     const struct log *log = app->host->options.log;
-    if (app->uncaught.message == NULL) {
-        manager_notify(app->host);
+    if (log == NULL || log->level > LOG_LEVEL_ERROR) {
+        return;
     }
-    app_set_uncaught(app, message, traceback);
-    app->errors++;
-    app->last_error_us = host_now_us(app->host);
-    app->host->unpublished = true;
-    snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, message);
-    if (log != NULL && log->level <= LOG_LEVEL_ERROR) {
-        struct log_field fields[REPORT_FIELDS_MAX + 3];
-        size_t fields_count = report_fields(app, task, fields);
-        fields[fields_count++] = log_text("where", where);
-        fields[fields_count++] = log_text("err", message);
-        fields[fields_count++] = log_text("traceback", traceback != NULL ? traceback : "");
-        report_log(app, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
+    struct log_field fields[REPORT_FIELDS_MAX + 4];
+    size_t fields_count = report_fields(app, task, fields);
+    fields[fields_count++] = log_text("where", e->where);
+    fields[fields_count++] = log_text("err", e->message);
+    fields[fields_count++] = log_text("traceback", e->traceback);
+    if (e->suppressed > 0) {
+        fields[fields_count++] = log_u64("suppressed", e->suppressed);
     }
-    if (strncmp(where, "hook error/", strlen("hook error/")) == 0) {
+    report_log(app, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
+}
+
+static void emit_uncaught(const struct app *app, const struct uncaught *e)
+{
+    if (strncmp(e->where, "hook error/", strlen("hook error/")) == 0) {
         return; /* prevent an error hook from triggering itself */
     }
     struct buffer fields = {0};
     write_map(&fields, 5);
-    write_text(&fields, "app");
-    write_text(&fields, app->name);
-    write_text(&fields, "where");
-    write_text(&fields, where);
-    write_text(&fields, "message");
-    write_text(&fields, message);
-    write_text(&fields, "traceback");
-    write_text(&fields, traceback != NULL ? traceback : "");
-    write_text(&fields, "count");
-    write_u64(&fields, count);
+    write_text_field(&fields, "app", app->name);
+    write_text_field(&fields, "where", e->where);
+    write_text_field(&fields, "message", e->message);
+    write_text_field(&fields, "traceback", e->traceback);
+    write_u64_field(&fields, "count", e->count);
     hooks_emit(app->host, "error", buffer_bytes(&fields));
     buffer_close(&fields);
+}
+
+void report_error(struct app *app, const struct task *task, const char *where, const char *message,
+                  const char *traceback, uint64_t count)
+{
+    struct uncaught e = {.where = where,
+                         .message = message,
+                         .traceback = traceback != NULL ? traceback : "",
+                         .count = count};
+    uint64_t now_us = host_now_us(app->host);
+    app->errors++;
+    app->host->unpublished = true;
+    /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */
+    if (task != NULL && task->is_anonymous) {
+        if (log_limit_allows(&app->anonymous_errors, now_us)) {
+            e.suppressed = app->anonymous_errors.last_suppressed;
+            log_uncaught(app, task, &e);
+            emit_uncaught(app, &e);
+        }
+        return;
+    }
+    if (app->uncaught.message == NULL) {
+        manager_notify(app->host);
+    }
+    app_set_uncaught(app, message, traceback);
+    app->last_error_us = now_us;
+    snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, message);
+    log_uncaught(app, task, &e);
+    emit_uncaught(app, &e);
 }

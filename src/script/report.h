@@ -43,6 +43,7 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
                 const struct log_field *fields, size_t fields_count);
 
 /* Logs and counts an uncaught error, and emits an "error" event unless an error hook caused it.
+ * Unless the task is anonymous, the error also fails a trial and becomes a health problem.
  * task and traceback may be NULL. count is the number of errors so far from the same source. */
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,
                   const char *traceback, uint64_t count);

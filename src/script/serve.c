@@ -174,6 +174,7 @@ struct served *serve_request_new(struct script_host *host,
     s->user = slice_copy(user->name);
     s->user_id = share_id_of(user);
     s->user_added_ms = user->added_ms;
+    s->is_anonymous = user->name.size == 0 && !user->is_owner;
     s->permissions = slice_copy(user->permissions);
     s->has_tls = request->has_tls;
     s->chunk = request->chunk;
@@ -500,6 +501,7 @@ static int spawn_handler(lua_State *L)
                                    .owner = s};
     s->task = task_spawn(L, &spec, 1);
     s->task->is_call = true;
+    s->task->is_anonymous = s->is_anonymous;
     s->task->awaits_work = true;
     s->task->completes_early = true;
     if (s->route->as_user) {

@@ -42,6 +42,7 @@ struct served {
     share_id user_id;
     struct budget_account *account;
     struct share_claim heap_claim; /* in host->bodies */
+    bool is_anonymous;             /* the request has no valid token */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);

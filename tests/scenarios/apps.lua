@@ -154,13 +154,15 @@ t.describe("a rollback", function()
     { "load", "cannot start.*traceback.*app/lib/faults.lua" }, { "leader", "leader work failed.*traceback" },
     { "spin", "CPU time limit" }, { "on_reload", "task failed" },
     { "singleton", "singleton work failed.*traceback.*faults.lua" },
+    { "subscription", "handler failed.*traceback" }, { "slow_cleanup", "failed before the cleanup" },
   } do
     t.it("follows the fault " .. case[1], function()
       local c <close> = start { n = 3, limits = { script_budget_ms = 20 } }
       t.eq(deploy(c, { label = "one" }), 1)
       expect_failure(case[2], deploy(c, { label = "two", fault = case[1] }))
       expect_label(c, "one")
-      t.ok(case[1] == "leader" or #starts(c, "two") <= 1, "only the first node ran the version")
+      local needs_leader = case[1] == "leader" or case[1] == "subscription" or case[1] == "slow_cleanup"
+      t.ok(needs_leader or #starts(c, "two") <= 1, "only the first node ran the version")
     end)
   end
 

@@ -6,6 +6,7 @@
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
+local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
 local NAME_BYTES_MAX, PREFIX_BYTES_MAX = 48, 1024
@@ -29,6 +30,14 @@ local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that c
 
 -- Returns true if the current task is a subscription handler or one of its descendants.
 function subscription.is_in_handler() return next(delivering) and core.lookup_inherited(delivering) end
+
+local Retry = { __tostring = function(self) return self.reason end }
+
+-- Returns the value with which a handler asks for its batch to be delivered again.
+function subscription.retry(reason)
+  if reason == nil then error("retry(reason): reason is required", 2) end
+  return setmetatable({ reason = tostring(reason) }, Retry)
+end
 
 -- ---- events --------------------------------------------------------------------------------------
 
@@ -93,7 +102,7 @@ function Consumer:read_batch(limit)
 end
 
 function Consumer:call_handler(items)
-  if items[1] then self.handler(decode_batch(self.name, items), self.lead) end
+  if items[1] then return self.handler(decode_batch(self.name, items), self.lead) end
 end
 
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
@@ -103,12 +112,12 @@ function Consumer:deliver_batch()
   while true do
     local batch, err = self:read_batch(limit)
     if not batch then return nil, err end
-    local ok, failure = pcall(task.scope, self.call_handler, self, batch.items)
-    if ok then return batch end
-    core.check()
+    local ok, result = supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    if ok and getmetatable(result) ~= Retry then return batch end
+    local failure = tostring(result)
     core.log("warn", "subscription handler failed",
-      { subscription = self.name, err = tostring(failure), retry_in_ms = pause_ms })
-    self:report(tostring(failure), "Fix the handler or the service that it calls. The batch is retried.")
+      { subscription = self.name, err = failure, retry_in_ms = pause_ms })
+    self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
     task.sleep(pause_ms)
     limit, pause_ms = math.min(limit, #batch.items), math.min(2 * pause_ms, self.settings.retry_max_ms)
   end

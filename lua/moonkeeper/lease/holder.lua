@@ -86,6 +86,7 @@ local function start(lease, fn, ...)
   lease.work = core.spawn(work, lease, fn, ...)
   by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
   lease.releaser = core.spawn_daemon(release, lease)
+  core.set_owner(lease.work, false)
   core.set_urgent(lease.work, false)
   core.set_urgent(lease.releaser, true)
   running[lease.id], lease.outer = lease, core.lookup_inherited(by_task)
@@ -94,7 +95,7 @@ local function start(lease, fn, ...)
 end
 
 -- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
--- Propagates errors raised by fn.
+-- Propagates errors raised by fn and uncaught errors of the tasks that it started.
 function holder.run(lease, fn, ...)
   if lease.work then error("cannot run a second function under the same lease", 2) end
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
@@ -110,6 +111,7 @@ function holder.run(lease, fn, ...)
   core.wait_task(lease.releaser)
   local results = lease.results
   if not core.failed(lease.work) then return table.unpack(results, 2, results.n) end
+  if core.failed_by_descendant(lease.work) then error(work_error, 0) end
   if results and not results[1] then error(results[2], 0) end
   if lease.stop_error then return nil, lease.stop_error end
   error(work_error, 0)

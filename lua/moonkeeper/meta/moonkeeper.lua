@@ -563,6 +563,11 @@ function mk.kv.watch(prefix, opts) end
 ---@param opts mk.SubscribeOptions?
 ---@return mk.Hook? hook, mk.Error? err
 function mk.kv.subscribe(name, prefix, fn, opts) end
+-- Returns a value that a subscription handler can return to have its batch delivered again. Unlike
+-- an error, this does not fail the trial of a deployment.
+---@param reason any shown by `moonkeeper status`
+---@return table retry
+function mk.kv.retry(reason) end
 -- Runs a list of operations atomically. Each operation has an `op` field ("set", "create", "delete",
 -- "delete_range", "get", "list", "abort" or "txn") and the arguments of that operation. A
 -- transaction can modify each key only once. If a "list" exceeds 1,000 keys or 1 MiB, the

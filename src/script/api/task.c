@@ -421,6 +421,23 @@ static int core_failed(lua_State *L)
     return 1;
 }
 
+/* set_owner(task, is_scope): makes a task that has not started an owner (tasks/failure.h). If
+ * is_scope is true, the task also owns the timers that its descendants create. */
+static int core_set_owner(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    task->is_owner = true;
+    task->is_scope = lua_toboolean(L, 2);
+    return 0;
+}
+
+/* failed_by_descendant(task) -> true if the error of an owner was raised by another task */
+static int core_failed_by_descendant(lua_State *L)
+{
+    lua_pushboolean(L, check_task(L, 1)->failed_by_descendant);
+    return 1;
+}
+
 /* was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline */
 static int core_was_killed(lua_State *L)
 {
@@ -509,8 +526,10 @@ static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
     task->awaits_children = false;
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
-    lua_pushnil(L);
-    lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
+    if (task->fails_with_child) {
+        lua_pushnil(L);
+        lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
+    }
     return 1;
 }
 
@@ -609,6 +628,8 @@ void api_task_add(lua_State *L)
         {"set_expiry", core_set_expiry},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
+        {"set_owner", core_set_owner},
+        {"failed_by_descendant", core_failed_by_descendant},
         {"was_killed", core_was_killed},
         {"error", core_error},
         {"join_children", core_join_children},

@@ -147,6 +147,7 @@ static int start_run(lua_State *L)
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
     hook->call->is_scope = true;
+    hook->call->is_owner = true;
     return 0;
 }
 
@@ -197,7 +198,7 @@ void lead_on_finished(struct hook *hook, const struct task *task)
     if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
-               task->canceled == ERR_OK) {
+               (task->canceled == ERR_OK || task->failed_by_descendant)) {
         switch (lead->on_error) {
         case LEAD_RETRY:
             deadline_set(&host->deadlines, &lead->start, host_now_us(host) + lead->retry_us);

@@ -12,6 +12,7 @@
 #include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
+#include "script/tasks/failure.h"
 #include "script/thread.h"
 
 const char task_anchors_key;
@@ -178,6 +179,7 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
             }
             lua_settop(L, 2);
             task->failed = true;
+            failure_on_raise(L, task, 2);
         }
     }
     (void)ctx;
@@ -264,6 +266,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->account = spec->parent != NULL ? spec->parent->account : spec->account;
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
+        task->is_anonymous = spec->creator->is_anonymous;
         run_queue_set_urgent(task, spec->creator->is_urgent);
     }
     lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);

@@ -70,6 +70,7 @@ struct task {
     struct slice principal;
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct budget_account *account; /* that client's account, or NULL */
+    bool is_anonymous; /* serves a request without a token; inherited from the creator */
     struct task *parent;
     struct task_list children;
     bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */
@@ -77,6 +78,7 @@ struct task {
     bool is_call;    /* serves a request; drained before the app stops */
     bool is_daemon;  /* background service; canceled after regular tasks */
     bool fails_with_child; /* canceled when a child fails */
+    bool is_owner;         /* fails when any descendant has an uncaught error (failure.h) */
     bool awaits_children;  /* in an uncancelable wait for its children */
     bool is_work;          /* the parent waits for this task */
     bool awaits_work;      /* waits for work children before finishing */
@@ -134,8 +136,10 @@ struct task {
     uint32_t nest_count;
     uint32_t nest_capacity;
 
-    uint32_t arguments; /* argument count for the first resume */
-    bool failed;        /* function raised an error, stored as the result */
+    uint32_t arguments;        /* argument count for the first resume */
+    bool failed;               /* function raised an error, stored as the result */
+    bool error_is_propagated;  /* that error has been reported or passed to a scope */
+    bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */
     /* The task was passed to task_push(), so Lua may reference it or its user values. */
     bool is_referenced;
     bool reusable; /* thread finished cleanly and can be pooled */

@@ -13,64 +13,13 @@
 #include "script/manager.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
+#include "script/tasks/failure.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
 enum { POOL_MAX = 64, SPARE_TASKS_MAX = 8 };
 
 /* ---- completion ------------------------------------------------------------------------------ */
-
-static bool has_error_handler(const struct task *task)
-{
-    const struct task *joiner;
-    TAILQ_FOREACH (joiner, &task->joiners, join_link) {
-        if (joiner->handles_error) {
-            return true;
-        }
-    }
-    return false;
-}
-
-/* Records a main chunk failure. Returns true if a reload in progress will report it. */
-static bool record_main_failure(const struct task *task, const char *message, const char *traceback)
-{
-    if (task->kind == TASK_MAIN) {
-        app_mark_failed(task->app, message, traceback);
-    }
-    return task->kind == TASK_MAIN && task->app->phase == APP_STAGED;
-}
-
-/* Propagates a failure to the enclosing scope or a joining task, or else logs it. Expects the task
- * at stack index 2 and the error at index 3. */
-static void propagate_failure(lua_State *L, struct task *task)
-{
-    struct task *parent = task->parent;
-    if (parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK) {
-        if (task_push(L, parent)) {
-            lua_pushvalue(L, 3);
-            lua_setiuservalue(L, -2, TASK_UV_CHILD_ERROR);
-        }
-        task_cancel(parent, ERR_CANCELED, "a task in the scope failed",
-                    task_unwind_deadline(parent));
-    } else if (task->kind == TASK_EVAL || has_error_handler(task) ||
-               (task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded)) {
-        return;
-    } else if (task->outcome == TASK_WAS_KILLED) {
-        if (!record_main_failure(task, task->kill_reason, NULL)) {
-            dead_tasks_add(task, task->kill_reason);
-            report_error(task->app, task, task->where, task->kill_reason, NULL,
-                         task->app->errors + 1);
-        }
-    } else {
-        const char *message = report_text(L, 3);
-        lua_getiuservalue(L, 2, TASK_UV_TRACEBACK);
-        const char *traceback = lua_tostring(L, -1);
-        if (!record_main_failure(task, message, traceback)) {
-            dead_tasks_add(task, message);
-            report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
-        }
-    }
-}
 
 static int store_error(lua_State *L, struct task *task)
 {
@@ -89,8 +38,17 @@ static int store_error(lua_State *L, struct task *task)
     lua_pushvalue(L, 3);
     lua_setiuservalue(L, 2, TASK_UV_RESULT);
     if (task->outcome != TASK_WAS_CANCELED) {
-        propagate_failure(L, task);
+        failure_on_finish(L, task, 3);
     }
+    return 0;
+}
+
+/* Replaces the result of an owner with the error that failed it. Runs under app_protect(). */
+static int store_descendant_error(lua_State *L)
+{
+    task_push(L, lua_touserdata(L, 1));
+    lua_getiuservalue(L, 2, TASK_UV_CHILD_ERROR);
+    lua_setiuservalue(L, 2, TASK_UV_RESULT);
     return 0;
 }
 
@@ -248,8 +206,12 @@ static void finalize_task(struct task *task)
         }
     }
     bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
-    if (!kept && task->outcome != TASK_RETURNED) {
-        record_main_failure(task, "main chunk failed; not enough memory to report the error", NULL);
+    if (task->failed_by_descendant) {
+        task->outcome = TASK_FAILED;
+        app_protect(app, store_descendant_error, task);
+    }
+    if (task->kind == TASK_MAIN && !kept && task->outcome != TASK_RETURNED) {
+        app_mark_failed(app, "main chunk failed; not enough memory to report the error", NULL);
     } else if (task->kind == TASK_MAIN) {
         app_mark_started(app);
     }

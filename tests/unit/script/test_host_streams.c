@@ -1,4 +1,4 @@
-/* Tests streaming HTTP responses: flow control, disconnection and shutdown. */
+/* Tests streaming HTTP responses: errors, flow control, disconnection and shutdown. */
 #include "script/serve.h"
 
 #include "host_fixture.h"
@@ -40,6 +40,75 @@ static uint64_t open_stream(struct fixture *f, struct stream_reader *reader)
     assert_true(number > 0);
     settle(f);
     return number;
+}
+
+static void ignore_receive(void *ctx)
+{
+    (void)ctx;
+}
+
+static void request_as(struct fixture *f, const struct user *user, const char *path, bool is_grpc)
+{
+    struct stream_reader reader = {0};
+    const struct script_http_request request = {.method = is_grpc ? "GRPC" : "GET",
+                                                .path = path,
+                                                .query = "",
+                                                .remote = "",
+                                                .user = user,
+                                                .chunk = on_chunk,
+                                                .done = on_done,
+                                                .receive = is_grpc ? ignore_receive : NULL,
+                                                .ctx = &reader};
+    assert_true(script_host_http(f->host, &request) > 0);
+    run_for(f, 500);
+    assert_true(reader.done);
+}
+
+/* Returns true if the app has an error that would fail a trial or appear in the status. */
+static bool has_failure(struct fixture *f)
+{
+    struct problems problems = {0};
+    script_host_check_health(f->host, &problems);
+    bool has_problems = problems.count > 0;
+    problems_close(&problems);
+    return has_problems || TAILQ_FIRST(&f->host->apps)->uncaught.message != NULL;
+}
+
+static void errors_of_requests_without_a_token_are_only_logged(void **state)
+{
+    (void)state;
+    static const char *const paths[] = {"/raise", "/spin", "/memory", "/child", "/timer", "/defer"};
+    for (size_t i = 0; i < sizeof paths / sizeof *paths; i++) {
+        struct fixture f;
+        fixture_open(&f);
+        load(&f, "local mk = require 'moonkeeper'\n"
+                 "for name, fn in pairs {\n"
+                 "  raise = error, spin = function() while true do end end,\n"
+                 "  memory = function() local s = 'x' while true do s = s .. s end end,\n"
+                 "  child = function() mk.task.spawn(mk.task.spawn, error) end,\n"
+                 "  timer = function() mk.timer.after(1, error) end,\n"
+                 "  defer = function() mk.task.defer(error) error() end,\n"
+                 "} do\n"
+                 "  local function handler() fn() return {} end\n"
+                 "  mk.http.route('GET', '/' .. name, handler, { permission = 'public' })\n"
+                 "  require('moonkeeper.core').http_route('GRPC', '/' .. name, function()\n"
+                 "    fn() return 200, {}, ''\n"
+                 "  end, 1000, nil, 'public')\n"
+                 "end");
+        request_as(&f, &user_unauthenticated, paths[i], false);
+        assert_logged(&f, "script error");
+        clear_log(&f);
+        request_as(&f, &user_unauthenticated, paths[i], true);
+        request_as(&f, &user_anonymous, paths[i], false);
+        assert_not_logged(&f, "script error");
+        assert_false(has_failure(&f));
+        struct user named = user_anonymous;
+        named.name = bytes_of_string("alice");
+        request_as(&f, &named, paths[i], false);
+        assert_logged(&f, "script error");
+        assert_true(has_failure(&f));
+        fixture_close(&f);
+    }
 }
 
 static void send_blocks_when_window_is_full(void **state)
@@ -108,6 +177,7 @@ static void shutdown_marks_response_incomplete(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(errors_of_requests_without_a_token_are_only_logged),
         cmocka_unit_test(send_blocks_when_window_is_full),
         cmocka_unit_test(disconnect_cancels_task),
         cmocka_unit_test(shutdown_marks_response_incomplete),

@@ -13,6 +13,19 @@ end
 
 function faults.singleton() mk.singleton("work", function() error "singleton work failed" end) end
 
+function faults.subscription()
+  mk.kv.subscribe("faults", "faults/", function() error "handler failed" end)
+  mk.while_leader("writer", function() mk.kv.set("faults/key", 1) end)
+end
+
+-- The cleanup outlasts the trial.
+function faults.slow_cleanup()
+  mk.while_leader("work", function()
+    mk.task.defer(function() mk.task.sleep(4000) end)
+    error "failed before the cleanup"
+  end)
+end
+
 function faults.spin() mk.task.spawn(function() while true do end end) end
 
 -- Spawns a task that fails, and registers an on_reload callback that rejects every reload.

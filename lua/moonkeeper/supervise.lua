@@ -1,0 +1,34 @@
+-- Runs a callback of the script for library code that retries it after a failure.
+local core = require "moonkeeper.core"
+
+local function stop_children()
+  core.cancel_children("the work has ended")
+  core.join_children()
+end
+
+-- If the callback fails, its tasks end before its deferred functions release what those tasks use.
+local UNWIND = setmetatable({}, {
+  __close = function(_, err)
+    if err ~= nil then core.defer(stop_children) end
+  end,
+})
+
+local function run(fn, ...)
+  core.defer(stop_children) -- Other deferred functions may have spawned tasks.
+  local _ <close> = UNWIND
+  return fn(...)
+end
+
+--- Calls fn(...) in a new task, and waits until all tasks, timers and processes that it started have ended.
+--- An uncaught error in any of them is reported at once and stops the others.
+---@param where string Label for error reports.
+---@return boolean ok
+---@return any result The first result of fn, or the error.
+return function(where, fn, ...)
+  local owner = core.spawn_named(where, run, fn, ...)
+  core.set_owner(owner, true)
+  core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
+  local result, err = owner:join()
+  if core.failed(owner) then return false, err end
+  return true, result
+end

@@ -1,0 +1,26 @@
+/* What happens to the error of a failed task. The first rule that matches applies:
+ *
+ * 1. If the parent is an mk.task.scope, the scope is canceled and raises the error. This excludes
+ *    helper tasks that are being joined, such as a nested scope, whose caller raises the error.
+ * 2. If another task is joining the failed task, that task receives the error.
+ * 3. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
+ *    canceled and fails with the same error.
+ *
+ * An owner is the root task of leader-only work, of the work under a lease, or of a callback that
+ * the library retries. The creator of an owner applies an error policy when the owner has finished,
+ * so the failure of an owner does not spread to an enclosing owner. */
+#ifndef MK_SCRIPT_TASKS_FAILURE_H
+#define MK_SCRIPT_TASKS_FAILURE_H
+
+#include <lua.h>
+
+struct task;
+
+/* Applies the rules to the error at index, before the running task's cleanup can delay them.
+ * Stack: [-0, +0]. */
+void failure_on_raise(lua_State *L, struct task *task, int index);
+/* Applies the rules to the error at index for a task that has finished, unless failure_on_raise()
+ * has already passed on the error. Stack: [-0, +0]. Raises: out of memory. */
+void failure_on_finish(lua_State *L, struct task *task, int index);
+
+#endif
