@@ -34,24 +34,20 @@ local ERRORS_BY_CODE = {
   exists = { 9, "etcdserver: lease already exists" },
   denied = { 7, "etcdserver: permission denied" },
 }
--- These kv errors share a code and are distinguished by their message.
-local ERRORS_BY_MESSAGE = {
-  { "^cannot [%a ]+ revision .* compacted", 11, "etcdserver: mvcc: required revision has been compacted" },
-  { "^cannot [%a ]+ revision .* future", 11, "etcdserver: mvcc: required revision is a future revision" },
-  { "^cannot continue the range", 14, "etcdserver: request timed out" },
-  { "^lease not found", 5, "etcdserver: requested lease not found" },
-  { "^cannot keep the", 3, "etcdserver: key not found" },
-  { "^cannot modify key", 3, "etcdserver: duplicate key given in txn request" },
-  { "^a transaction can have at most %d+ operations", 3, "etcdserver: too many operations in txn request" },
+local ERRORS_BY_REASON = {
+  compacted = { 11, "etcdserver: mvcc: required revision has been compacted" },
+  future_revision = { 11, "etcdserver: mvcc: required revision is a future revision" },
+  cursor_closed = { 14, "etcdserver: request timed out" },
+  lease_not_found = { 5, "etcdserver: requested lease not found" },
+  key_not_found = { 3, "etcdserver: key not found" },
+  duplicate_key = { 3, "etcdserver: duplicate key given in txn request" },
+  too_many_operations = { 3, "etcdserver: too many operations in txn request" },
 }
 
 -- Raises the etcd equivalent of a moonkeeper error.
 function messages.raise(err)
-  local mapped = ERRORS_BY_CODE[err.code]
+  local mapped = ERRORS_BY_CODE[err.code] or ERRORS_BY_REASON[err.reason]
   if mapped then messages.fail(mapped[1], mapped[2]) end
-  for _, text in ipairs(ERRORS_BY_MESSAGE) do
-    if err.message:find(text[1]) then messages.fail(text[2], text[3]) end
-  end
   messages.fail(3, err.message)
 end
 

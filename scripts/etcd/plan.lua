@@ -163,8 +163,10 @@ local function convert_branch(self, requests)
     local op, err = messages.try(convert[kind], self, request)
     if err then
       if err.grpc_code ~= OUT_OF_RANGE and err.grpc_code ~= RESOURCE_EXHAUSTED then error(err, 0) end
-      table.insert(self.errors, err)
-      op = { op = "abort", message = "range error " .. #self.errors }
+      -- The error counts only if this branch runs. The message of the abort identifies it.
+      self.errors_count = self.errors_count + 1
+      op = { op = "abort", message = "range error " .. self.errors_count }
+      self.errors[op.message] = err
     end
     ops[#ops + 1] = op
   end
@@ -205,12 +207,12 @@ end
 -- Returns the response, or nil and the error of the kv transaction.
 local function try_execute(request, req, is_inline)
   local self <close> = setmetatable({ req = req, is_inline = is_inline, reads = {}, errors = {}, puts = {},
-    bytes = 0, changes = 0 }, Plan)
+    errors_count = 0, bytes = 0, changes = 0 }, Plan)
   local args = convert.txn(self, request)
   args.op = nil
   local result, err = (self.has_writes and mk.raft.propose or mk.raft.query)("kv", "txn", args)
   if not result then
-    local range_error = self.errors[tonumber(err.message:match "^range error (%d+)$" or 0)]
+    local range_error = self.errors[err.message]
     if range_error then error(range_error, 0) end
     for _, list in ipairs(req.lists) do list:clear() end
     return nil, err
@@ -223,7 +225,7 @@ local function try_execute(request, req, is_inline)
 end
 
 local function exceeds_machine_limits(err)
-  return err.code == "rejected" and (err.message:find "^invalid %a+ result" or err.message:find "instruction")
+  return err.reason == "invalid_result" or err.reason == "instruction_limit"
 end
 
 -- Executes a valid TxnRequest and returns its response. If the results of its single-key operations exceed

@@ -15,6 +15,7 @@
 #include "node/api/methods.h"
 #include "script/hooks/event_kinds.h"
 #include "wire/problem.h"
+#include "wire/reason.h"
 #include "wire/writer.h"
 
 /* ---- the topics ----------------------------------------------------------------------------- */
@@ -32,6 +33,13 @@ static void list_errors(struct topic_rows *rows)
 {
     for (unsigned i = ERR_OK + 1; i < ERR_COUNT; i++) {
         topic_row(rows, err_name((enum err)i), "", err_message((enum err)i));
+    }
+}
+
+static void list_reasons(struct topic_rows *rows)
+{
+    for (const struct reason *r = reasons; r->name != NULL; r++) {
+        topic_row(rows, r->name, err_name(r->code), r->help);
     }
 }
 
@@ -107,6 +115,7 @@ const struct topic topics[] = {
     {"config", "node settings and their defaults", list_config},
     {"hook-events", "hook events (* can be replayed)", list_events},
     {"errors", "error codes (err.code) for Lua and clients", list_errors},
+    {"error-reasons", "reasons (err.reason) that refine an error code in Lua", list_reasons},
     {"problems", "health problems and their remedies", list_problems},
     {"http", "HTTP endpoints", list_http},
     {"permissions", "user permissions", list_permissions},

@@ -7,6 +7,7 @@
 #include "script/debug/log_history.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
+#include "wire/reason.h"
 #include "wire/writer.h"
 
 #define ERROR_TYPE "moonkeeper.error"
@@ -20,11 +21,29 @@ static int error_tostring(lua_State *L)
     return 1;
 }
 
+/* Either operand may be the error. The other one follows the usual rules of concatenation. */
+static int error_concat(lua_State *L)
+{
+    for (int i = 1; i <= 2; i++) {
+        bool is_error = lua_getmetatable(L, i) && luaL_getmetatable(L, ERROR_TYPE) == LUA_TTABLE &&
+                        lua_rawequal(L, -1, -2);
+        if (is_error) {
+            report_text(L, i);
+            lua_replace(L, i);
+        }
+        lua_settop(L, 2);
+    }
+    lua_concat(L, 2);
+    return 1;
+}
+
 void report_open(lua_State *L)
 {
     luaL_newmetatable(L, ERROR_TYPE);
     lua_pushcfunction(L, error_tostring);
     lua_setfield(L, -2, "__tostring");
+    lua_pushcfunction(L, error_concat);
+    lua_setfield(L, -2, "__concat");
     lua_pushliteral(L, "moonkeeper error");
     lua_setfield(L, -2, "__metatable");
     lua_pop(L, 1);
@@ -38,6 +57,8 @@ void report_push(lua_State *L, enum err code, const char *message)
     lua_setfield(L, -2, "code");
     lua_pushstring(L, message != NULL && message[0] != 0 ? message : err_message(code));
     lua_setfield(L, -2, "message");
+    lua_pushstring(L, reason_of(code, message));
+    lua_setfield(L, -2, "reason");
     luaL_setmetatable(L, ERROR_TYPE);
 }
 

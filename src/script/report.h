@@ -13,7 +13,7 @@ struct task;
 /* Registers the error metatable. Call once per state. Stack: [-0, +0]. Raises: out of memory. */
 void report_open(lua_State *L);
 
-/* Pushes {code, message}, which prints as "code: message". A NULL or empty message selects the
+/* Pushes {code, message, reason?}, which prints as "code: message". A NULL or empty message selects the
  * default for the code. Stack: [-0, +1]. Raises: out of memory. */
 void report_push(lua_State *L, enum err code, const char *message);
 /* Pushes nil, err for an expected failure and returns 2. Stack: [-0, +2]. */

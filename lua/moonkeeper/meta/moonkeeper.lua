@@ -12,6 +12,8 @@ local mk = {}
 ---@class mk.Error
 ---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"quota_exceeded"|"stuck"|"io"|"canceled"|"invalid"
 ---@field message string
+---@field reason string? Distinguishes errors that share a code.
+---@operator concat(string): string
 
 -- Events ------------------------------------------------------------------------------------------
 

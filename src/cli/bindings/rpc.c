@@ -1,8 +1,9 @@
-/* RPC requests. A failed request returns nil and { method, code, message }. */
+/* RPC requests. A failed request returns nil and { method, code, message, reason? }. */
 #include "cli/bindings/bindings.h"
 #include "cli/client/client.h"
 #include "cli/client/credentials.h"
 #include "lua/value.h"
+#include "wire/reason.h"
 #include "wire/writer.h"
 
 /* Encodes the stack from index first to the top as an array. [-0, +1, e] */
@@ -32,6 +33,8 @@ static int push_error(lua_State *L, const char *method, enum err e, const struct
     bindings_set_text(L, "method", method);
     bindings_set_text(L, "code", err_name(e));
     bindings_set_text(L, "message", errmsg->text);
+    lua_pushstring(L, reason_of(e, errmsg->text));
+    lua_setfield(L, -2, "reason");
     return 2;
 }
 

@@ -8,6 +8,8 @@
 #include "script/report.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
+#include "wire/reader.h"
+#include "wire/view.h"
 
 static void submit_request(struct script_host *host, uint64_t id, const char *method,
                            struct buffer *params)
@@ -36,6 +38,20 @@ void request_send(struct script_host *host, const char *method, struct buffer *p
     submit_request(host, request_internal_id(host), method, params);
 }
 
+/* Pushes nil and the error of a reply. A state machine's error table arrives as the reply's result,
+ * and can name a reason. */
+static int push_failure(lua_State *L, const struct task *task)
+{
+    report_fail(L, task->reply_err, task->reply_message);
+    struct reader r = reader_of(view_get(slice_bytes(task->reply), "reason"));
+    struct bytes reason = read_str_or_bin(&r, SIZE_MAX);
+    if (r.err == ERR_OK) {
+        lua_pushlstring(L, (const char *)reason.data, reason.size);
+        lua_setfield(L, -2, "reason");
+    }
+    return 2;
+}
+
 int request_result(lua_State *L)
 {
     enum task_wake wake = task_wake_reason(L);
@@ -44,7 +60,7 @@ int request_result(lua_State *L)
         return report_fail(L, ERR_TIMEOUT, NULL);
     }
     if (task->reply_err != ERR_OK) {
-        return report_fail(L, task->reply_err, task->reply_message);
+        return push_failure(L, task);
     }
     if (task->reply.size == 0) {
         lua_pushnil(L);

@@ -30,7 +30,8 @@ end
 -- Like cli.check(), but also explains the error that occurs before the first deployment.
 local function check(name, result, err)
   if err and err.code == "not_found" then
-    local message = err.message:find "mk.apps" and ('app "%s" is not deployed'):format(name) or err.message
+    local message = err.message
+    if err.reason == "unknown_machine" then message = ('app "%s" is not deployed'):format(name) end
     cli.fail(err.code, message, "moonkeeper apps list")
   end
   return cli.check(result, err)

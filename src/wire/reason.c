@@ -1,0 +1,42 @@
+#include "wire/reason.h"
+
+#include <fnmatch.h>
+#include <stddef.h>
+
+/* The scenarios error_values.lua and fencing.lua provoke each of these errors. */
+const struct reason reasons[] = {
+    {"compacted", ERR_EXPIRED, "cannot * revision *: it has been compacted*",
+     "the revision is no longer retained"},
+    {"cursor_closed", ERR_EXPIRED, "cannot continue the range: *",
+     "a large range could not be read to its end; read it again"},
+    {"future_revision", ERR_INVALID, "cannot * revision *: it is a future revision*",
+     "the revision does not exist yet"},
+    {"lease_not_found", ERR_NOT_FOUND, "lease not found*", "the lease has ended or never existed"},
+    {"key_not_found", ERR_NOT_FOUND, "cannot keep the *: key not found",
+     "keep_value or keep_lease was used on a missing key"},
+    {"unknown_machine", ERR_NOT_FOUND, "unknown state machine *",
+     "the state machine is not installed"},
+    {"duplicate_key", ERR_REJECTED, "cannot modify key * twice in one transaction",
+     "a transaction modifies a key twice"},
+    {"too_many_operations", ERR_REJECTED, "a transaction can have at most * operations",
+     "a transaction has too many operations"},
+    {"instruction_limit", ERR_REJECTED, "*command exceeded the instruction limit*",
+     "a state machine exceeded its instruction limit"},
+    {"invalid_result", ERR_REJECTED, "invalid * result: *",
+     "the result of a state machine is too large or cannot be encoded"},
+    {"not_leader", ERR_FENCED, "stale fencing token: leadership has changed",
+     "the fence belongs to an earlier leadership"},
+    {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
+     "the fence belongs to a former holder of a lock or singleton"},
+    {NULL, ERR_OK, NULL, NULL},
+};
+
+const char *reason_of(enum err code, const char *message)
+{
+    for (const struct reason *r = reasons; message != NULL && r->name != NULL; r++) {
+        if (r->code == code && fnmatch(r->pattern, message, 0) == 0) {
+            return r->name;
+        }
+    }
+    return NULL;
+}

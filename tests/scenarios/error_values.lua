@@ -1,0 +1,54 @@
+-- The fields and operators of error values.
+local t = require "moonkeeper.test"
+
+local function it_returns(name, source, expected)
+  t.it(name, function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    t.eq(t.ok(c:wait_leader():eval(source)), expected)
+  end, { modes = { "sim" } })
+end
+
+t.describe("an error", function()
+  it_returns("can be concatenated on either side", [[
+    local _, err = mk.task.channel():recv(0)
+    return { "a " .. err, err .. " b", 1 .. err, err .. err, (pcall(function() return err .. {} end)) }
+  ]], {
+    "a timeout: timed out waiting for a value", "timeout: timed out waiting for a value b",
+    "1timeout: timed out waiting for a value", ("timeout: timed out waiting for a value"):rep(2), false,
+  })
+
+  it_returns("has a reason if its code is ambiguous", [[
+    local core, found = require "moonkeeper.core", {}
+    local function add(_, err) found[#found + 1] = err.code .. "/" .. tostring(err.reason) end
+    local set = { op = "set", key = "k", value = 1 }
+    local index = assert(mk.kv.set("a", 1)).index
+    assert(mk.raft.propose("kv", "compact", { revision = index }))
+    add(mk.kv.list("", { revision = 1 }))
+    add(mk.raft.propose("kv", "compact", { revision = 1 }))
+    add(mk.kv.list("", { revision = 1000 }))
+    add(mk.raft.propose("kv", "compact", { revision = 1000 }))
+    add(core.request("range_next", 12345, 0))
+    add(mk.kv.set("k", 1, { lease = 999 }))
+    add(mk.kv.set("k", 1, { keep_lease = true }))
+    add(mk.raft.query("missing", "get", {}))
+    add(mk.kv.txn { set, set })
+    local ops = {}
+    for i = 1, 200 do ops[i] = { op = "get", key = "k" } end
+    add(mk.kv.txn(ops))
+    add(mk.kv.set("k", 1, { if_version = 5 }))
+    return found
+  ]], {
+    "expired/compacted", "expired/compacted", "invalid/future_revision", "invalid/future_revision",
+    "expired/cursor_closed", "not_found/lease_not_found", "not_found/key_not_found",
+    "not_found/unknown_machine", "rejected/duplicate_key", "rejected/too_many_operations", "conflict/nil",
+  })
+
+  it_returns("carries the reason of a state machine", [[
+    local machine = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua")
+    local function reason(_, err) return err.reason end
+    return { reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:query "refuse"),
+      reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:propose "spin"),
+      reason(machine:propose "return_function") }
+  ]], { "sold_out", "sold_out", "sold_out", "instruction_limit", "invalid_result" })
+end)
