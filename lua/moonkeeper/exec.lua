@@ -214,7 +214,7 @@ local function start(argv, opts, output)
   local lease = core.lookup_inherited(leases_by_task)
   local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
   local handle, pid, is_owned = core.process_start(argv, {
-    env = opts.env,
+    env = lease and lease:environment(opts.env) or opts.env,
     cwd = opts.cwd,
     input = opts.stdin and true or false,
     stdout = output.stdout ~= "drop",
@@ -315,8 +315,8 @@ function exec.defer(argv, opts)
   if not lease then
     error("cannot defer the command: no lease is held. Call it inside mk.singleton or mk.lock.with", 2)
   end
-  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}), env = opts.env, cwd = opts.cwd,
-    timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
+  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}), env = lease:environment(opts.env),
+    cwd = opts.cwd, timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
   return true
 end
 

@@ -1,6 +1,7 @@
 -- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
+local fence = require "moonkeeper.fence"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
@@ -20,10 +21,10 @@ end
 local arguments = { if_version = "number", lease = true, previous = "boolean", keep_lease = "boolean",
   limit = "number", compare = "table", otherwise = "table", reserve = "boolean",
   revision = "number", after = "string", keys_only = "boolean" }
-local write_options = extend(options.propose, { fence = true, if_version = "number", previous = "boolean" })
+local write_options = extend(options.propose, { if_version = "number", previous = "boolean" })
 local set_options = extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
-local create_options = extend(options.propose, { fence = true, lease = true, reserve = "boolean" })
-local delete_range_options = extend(options.propose, { fence = true, previous = "boolean", limit = "number" })
+local create_options = extend(options.propose, { lease = true, reserve = "boolean" })
+local delete_range_options = extend(options.propose, { previous = "boolean", limit = "number" })
 local txn_options = extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
 local get_options = extend(options.query, { revision = "number" })
 local count_options = { timeout_ms = "number", index = "number", read = options.query.read,
@@ -34,14 +35,14 @@ local function check_key(key)
   if type(key) ~= "string" then error("key must be a string, got " .. type(key), 3) end
 end
 
--- Splits options into command arguments and proposal options. A numeric fence is a leadership token
--- and becomes a proposal option. A fence of the form {name, token} is passed to the state machine.
+-- Splits options into command arguments and proposal options. A fence of the form {name, token} is
+-- passed to the state machine. Other fences are proposal options.
 local function split_options(opts, args)
   local proposal = {}
   for name, value in pairs(opts or {}) do
     if name == "lease" then
       args[name] = type(value) == "table" and value.id or value
-    elseif arguments[name] or name == "fence" and type(value) == "table" then
+    elseif arguments[name] or name == "fence" and not args.ops and fence.is_named(value) then
       args[name] = value
     else
       proposal[name] = value
@@ -141,8 +142,8 @@ local function normalize_ops(ops)
     if type(op) ~= "table" then
       error(("txn: operation %d must be a table, got %s"):format(i, type(op)), 3)
     end
-    if type(op.fence) == "number" then
-      error("txn: a leadership token applies to the whole transaction: txn(ops, { fence = token })", 3)
+    if op.fence ~= nil and not fence.is_named(op.fence) then
+      error("txn: this fence applies to the whole transaction: txn(ops, { fence = token })", 3)
     end
     if type(op.lease) == "table" or op.op == "txn" then
       local copy = {}

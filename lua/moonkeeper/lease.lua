@@ -63,6 +63,14 @@ function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.tt
 -- Returns the process scopes of this lease and its enclosing leases, innermost first.
 function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
 
+-- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
+function Lease:environment(env)
+  if not self.token then return self.outer and self.outer:environment(env) or env end
+  local merged = { MOONKEEPER_FENCE = tostring(self.token) }
+  for name, value in pairs(env or {}) do merged[name] = value end
+  return merged
+end
+
 local function update_deadlines(self)
   local deadline_ms = self:deadline_ms()
   for _, process in ipairs(self.processes) do core.process_set_deadline(process.handle, deadline_ms) end

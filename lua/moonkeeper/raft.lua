@@ -1,5 +1,6 @@
 -- mk.raft: proposals, queries and leadership control.
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.fence"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local task = require "moonkeeper.task"
@@ -22,7 +23,7 @@ function raft.propose(sm, cmd, args, opts)
     error("propose(sm, cmd, args, opts): sm and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  return core.request("propose", sm, cmd, args, opts or {})
+  return core.request("propose", sm, cmd, args, opts and fence.resolve(opts) or {})
 end
 
 function raft.query(sm, name, args, opts)

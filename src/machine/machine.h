@@ -42,6 +42,8 @@ struct state;
 /* From this version (release 0.3), users' state machines see st as tracked tables (st.h), can
  * fail with `return nil, err`, and can be migrated in steps or removed (maintenance.h). */
 #define MACHINES_VERSION_PLAIN_TABLES 2
+/* From this version, a command can be fenced with the key of a lock holder (wire/entry.h). */
+#define MACHINES_VERSION_FENCE_KEY 2
 uint32_t machines_cluster_version(const struct state *state);
 
 /* A name must start with a lowercase letter and may contain only lowercase letters, digits, '_',

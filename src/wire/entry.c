@@ -90,20 +90,36 @@ const char *entry_kind_name(enum entry_kind kind)
     return "unknown";
 }
 
+/* Returns the number of elements in the array that wraps [cmd, args], or 0 if there is none. */
+static uint32_t count_origin_fields(const struct entry_origin *origin)
+{
+    if (origin->fence_key.size > 0) {
+        return 5;
+    }
+    if (origin->user.size > 0) {
+        return 4;
+    }
+    return origin->fence != 0 ? 2 : 0;
+}
+
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out)
 {
-    bool has_user = origin->user.size > 0;
-    if (has_user || origin->fence != 0) {
-        write_array(out, has_user ? 4 : 2);
+    uint32_t count = count_origin_fields(origin);
+    if (count > 0) {
+        write_array(out, count);
         write_u64(out, origin->fence);
     }
 }
 
 void entry_end_command(const struct entry_origin *origin, struct buffer *out)
 {
-    if (origin->user.size > 0) {
+    uint32_t count = count_origin_fields(origin);
+    if (count >= 4) {
         write_str(out, origin->user);
         write_bool(out, origin->is_admin);
+    }
+    if (count == 5) {
+        write_str(out, origin->fence_key);
     }
 }
 
@@ -112,14 +128,17 @@ struct bytes entry_command(struct bytes payload, struct entry_origin *out)
     *out = (struct entry_origin){0};
     struct reader r = reader_of(payload);
     uint32_t count = read_array(&r);
-    if ((count != 2 && count != 4) || reader_peek(&r) != WIRE_UINT) {
+    if ((count != 2 && count != 4 && count != 5) || reader_peek(&r) != WIRE_UINT) {
         return payload;
     }
     out->fence = read_u64(&r);
     struct bytes command = read_raw(&r);
-    if (count == 4) {
+    if (count >= 4) {
         out->user = read_str_or_bin(&r, SIZE_MAX);
         out->is_admin = read_bool(&r);
+    }
+    if (count == 5) {
+        out->fence_key = read_str_or_bin(&r, SIZE_MAX);
     }
     return command;
 }

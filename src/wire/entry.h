@@ -49,12 +49,15 @@ void entry_encode(const struct entry *e, struct buffer *out);
 enum err entry_decode(struct bytes body, struct entry *out);
 /* Context in which a command was proposed. */
 struct entry_origin {
-    uint64_t fence;    /* a fencing token; 0: none */
+    uint64_t fence; /* a fencing token; 0: none */
+    struct bytes
+        fence_key;     /* key that was created at index `fence`; empty for a leadership token */
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
     bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };
-/* These encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]] or
- * [fence, [cmd, args], user, is_admin]. The caller writes [cmd, args] between the two calls. */
+/* These encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]],
+ * [fence, [cmd, args], user, is_admin] or [fence, [cmd, args], user, is_admin, fence_key]. The
+ * caller writes [cmd, args] between the two calls. */
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out);
 void entry_end_command(const struct entry_origin *origin, struct buffer *out);
 /* Returns the [cmd, args] part of a payload and stores its origin in out. */

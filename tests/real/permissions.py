@@ -393,6 +393,8 @@ class Tokens(unittest.TestCase):
         self.assertTrue(self.is_denied(writer, "propose", "kv", "create", ticket))
         self.assertTrue(self.is_denied(writer, "propose", "kv", "set", {
             "key": "a/3", "value": 1, "fence": {"name": "a", "token": 1 << 40}}))
+        self.assertTrue(self.is_denied(writer, "propose", "kv", "set", {"key": "a/3", "value": 1},
+                                       {"fence": 1, "fence_key": "lock/a/1"}))
         writer.call("propose", "kv", "lease_revoke", {"id": lease})
 
     def test_idempotency_keys_are_per_user(self):

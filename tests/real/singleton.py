@@ -148,5 +148,38 @@ class Singleton(unittest.TestCase):
         self.expect_cleanup(node)
 
 
+FENCE_SCRIPT = """
+local mk = require "moonkeeper"
+local function record(name, holder)
+  local argv = { "sh", "-c", "echo $0 $(($MOONKEEPER_FENCE - $1)) >> journal", name, holder.token }
+  local opts = { cwd = mk.config.get "dir" }
+  mk.exec.run(argv, opts)
+  return argv, { cwd = opts.cwd, timeout_ms = 2000 }
+end
+mk.while_leader("w", function(lead)
+  record("leader", lead)
+  mk.lock.with("l", function(lock)
+    mk.exec.defer(record("lock", lock))
+    mk.lease.grant(10000):run(record, "lease", lock)
+  end)
+  mk.singleton("s", function(held) mk.task.spawn(record, "singleton", held) end)
+end)
+"""
+
+
+class Fence(unittest.TestCase):
+    def test_programs_receive_the_token_of_the_innermost_holder(self):
+        cluster = Cluster(BINARY, 1)
+        directory = pathlib.Path(cluster.directory)
+        (directory / "app.lua").write_text(FENCE_SCRIPT)
+        journal = directory / "journal"
+        journal.touch()
+        cluster.set_apps(f'{{ script = "{directory}/app.lua", config = {{ dir = "{directory}" }} }}')
+        with cluster:
+            wait_until(lambda: "singleton" in journal.read_text(), SECONDS, "the last program")
+            self.assertEqual(journal.read_text().splitlines()[:5],
+                             ["leader 0", "lock 0", "lease 0", "lock 0", "singleton 0"])
+
+
 if __name__ == "__main__":
     main()

@@ -302,7 +302,7 @@ function mk.time.cluster_time_ms() end
 ---@class mk.ProposeOptions
 ---@field timeout_ms number? Time limit for the request.
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
----@field fence integer? Leadership token. The command is rejected if the token is stale.
+---@field fence (mk.Lead|mk.Lock|mk.Held|integer)? Holder or its token. The command fails with `fenced` if the holder has been replaced.
 ---@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
 
 ---@class mk.QueryOptions
@@ -385,7 +385,7 @@ function mk.raft.snapshot(ms) end
 
 ---@class mk.KvDeleteOptions: mk.ProposeOptions
 ---@field if_version integer? Required current version. Use 0 to require that the key does not exist.
----@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
+---@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 ---@field previous boolean? Return the old record in `previous`.
 
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
@@ -396,10 +396,10 @@ function mk.raft.snapshot(ms) end
 ---@class mk.KvCreateOptions: mk.ProposeOptions
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
----@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
+---@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 
 ---@class mk.KvDeleteRangeOptions: mk.ProposeOptions
----@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
+---@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 ---@field limit integer? Maximum number of keys to delete. The result sets `more` if keys remain.
 ---@field previous boolean? Return the deleted records in `previous`.
 

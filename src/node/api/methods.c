@@ -6,6 +6,7 @@
 #include "auth/token.h"
 #include "base/alloc.h"
 #include "node/api/params.h"
+#include "node/apply/fence_check.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -51,8 +52,8 @@ static void reply_buffer(const struct call *c, struct buffer *result)
 }
 
 static const struct option_names propose_options = {
-    {"timeout_ms", "forward", "batchable", "fence", "id"},
-    "unknown option; valid options: timeout_ms, forward, batchable, fence and id"};
+    {"timeout_ms", "forward", "batchable", "fence", "fence_key", "id"},
+    "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and id"};
 static const struct option_names query_options = {
     {"timeout_ms", "read", "index", "changed_from"},
     "unknown option; valid options: timeout_ms, read, index and changed_from"};
@@ -151,7 +152,7 @@ static void call_hooks(const struct call *c, struct params *p)
 static void propose_as_read(const struct call *c, const struct machine_request *q,
                             const struct options *o)
 {
-    if (o->fenced) {
+    if (o->fenced || o->fence_key.size > 0) {
         reply_status(c, ERR_DENIED,
                      "cannot use the fence option: the user has no write permission");
         return;
@@ -191,9 +192,16 @@ static void call_propose(const struct call *c, struct params *p)
     struct buffer payload = {0};
     const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
     const struct entry_origin origin = {.fence = o.fence,
+                                        .fence_key = o.fence_key,
                                         .user = user->name,
                                         .is_admin =
                                             user_has_permission(user, "admin", (struct bytes){0})};
+    struct errmsg errmsg = {""};
+    enum err err = fence_check_proposal(c->n, &origin, c->caller->user, &errmsg);
+    if (err != ERR_OK) {
+        reply_status(c, err, errmsg.text);
+        return;
+    }
     entry_begin_command(&origin, &payload);
     write_array(&payload, 2);
     write_str(&payload, command);
@@ -751,6 +759,7 @@ static void call_events(const struct call *c, struct params *p)
 
 #define OPTIONS_OF_PROPOSE                                                          \
     "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
+    "fence_key (the lock ticket or singleton key that the token belongs to); "      \
     "id (idempotency key); batchable (allow a short delay for batching)"
 #define OPTIONS_OF_QUERY                                                     \
     "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \

@@ -98,6 +98,8 @@ static void parse_option(struct params *p, struct options *o, struct bytes key)
     } else if (bytes_is(key, "fence")) {
         o->fence = read_u64(&p->r);
         o->fenced = true;
+    } else if (bytes_is(key, "fence_key")) {
+        o->fence_key = read_str_or_bin(&p->r, SIZE_MAX);
     } else if (bytes_is(key, "id")) {
         parse_key(o, read_raw(&p->r));
     } else if (bytes_is(key, "read")) {
@@ -145,7 +147,8 @@ struct options params_options(struct params *p, const struct option_names *known
         if (p->r.err != ERR_OK && o.error == NULL) {
             o.error =
                 "an option has the wrong type: timeout_ms, fence, index and changed_from must be "
-                "integers, forward and batchable must be booleans, and read must be a string";
+                "integers, forward and batchable must be booleans, and read and fence_key must be "
+                "strings";
         }
     }
     return o;

@@ -27,7 +27,7 @@ bool params_end(struct params *p);
 
 /* Options accepted by a method. Unknown options are rejected to catch typos. */
 struct option_names {
-    const char *at[6]; /* NULL-terminated. */
+    const char *at[7]; /* NULL-terminated. */
     const char *rejection;
 };
 
@@ -37,6 +37,7 @@ struct options {
     bool batchable;
     bool fenced;
     uint64_t fence;
+    struct bytes fence_key;
     bool keyed;
     uint8_t key[ENTRY_SESSION_BYTES];
     enum read_level level;

@@ -5,6 +5,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "node/apply/fence_check.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -127,16 +128,18 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     };
     struct entry_origin origin;
     command.payload = entry_command(e->payload, &origin);
-    command.fence = origin.fence;
+    /* State machines rely on meta.fence being a leadership token. */
+    command.fence = origin.fence_key.size == 0 ? origin.fence : 0;
     command.user = origin.is_admin ? (struct bytes){0} : origin.user;
     command.admin = origin.is_admin ? origin.user : (struct bytes){0};
-    if (command.fence != 0 && command.fence != n->apply.fencing_token) {
-        return err_format(errmsg, ERR_FENCED, "stale fencing token: leadership has changed");
+    enum err err = fence_check(n, &origin, &command.at, errmsg);
+    if (err != ERR_OK) {
+        return err;
     }
     if (bytes_is(e->machine, PERMISSIONS_QUOTA_MACHINE)) {
         return quota_apply(n, command.payload, errmsg);
     }
-    enum err err = users_check_protected(n, &command, errmsg);
+    err = users_check_protected(n, &command, errmsg);
     if (err != ERR_OK) {
         return err;
     }

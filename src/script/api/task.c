@@ -455,6 +455,12 @@ static int core_error(lua_State *L)
     return 1;
 }
 
+/* usage_error(message): raises an error that is attributed to the calling line of the script */
+static int core_usage_error(lua_State *L)
+{
+    return report_usage_error(L, luaL_checkstring(L, 1));
+}
+
 /* Task:cancel(reason?) */
 static int task_cancel_method(lua_State *L)
 {
@@ -632,6 +638,7 @@ void api_task_add(lua_State *L)
         {"failed_by_descendant", core_failed_by_descendant},
         {"was_killed", core_was_killed},
         {"error", core_error},
+        {"usage_error", core_usage_error},
         {"join_children", core_join_children},
         {"cancel_children", core_cancel_children},
         {"defer", core_defer},

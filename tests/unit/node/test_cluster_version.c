@@ -78,11 +78,29 @@ static void new_cluster_starts_with_the_newest_version(void **ctx)
     rig_end(c);
 }
 
+/* An older member would read the entry as an unknown command, and its state would diverge. */
+static void fence_key_requires_a_cluster_that_understands_it(void **ctx)
+{
+    (void)ctx;
+    static const char set[] =
+        "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"fence\":1,\"fence_key\":\"lock/a\"}]";
+    struct cluster_options o = cluster_defaults(9);
+    o.max_cluster_version = MACHINES_VERSION_FENCE_KEY - 1;
+    struct cluster *c = rig_start_with(&o);
+    assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_VERSION);
+    for (uint32_t i = 0; i < 3; i++) {
+        restart_with_version(c, i, MACHINES_VERSION_FENCE_KEY);
+    }
+    assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_FENCED);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
+        cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,0 +1,83 @@
+#include "node/apply/fence_check.h"
+
+#include <string.h>
+
+#include "node/node_internal.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+#define HOLDER_PREFIX "lock/"
+enum { HOLDER_KEY_BYTES_MAX = 1024 };
+
+static void write_get_args(struct buffer *args, struct bytes key)
+{
+    write_map(args, 1);
+    write_text(args, "key");
+    write_str(args, key);
+}
+
+static enum err check_holder(struct node *n, const struct entry_origin *origin,
+                             const struct machine_position *at, struct errmsg *errmsg)
+{
+    struct buffer args = {0}, record = {0};
+    write_get_args(&args, origin->fence_key);
+    const struct machine_query query = {.machine = bytes_of_string("kv"),
+                                        .name = bytes_of_string("get"),
+                                        .args = buffer_bytes(&args),
+                                        .at = *at};
+    enum err e = machines_query(n->machines, &query, &record, errmsg);
+    bool holds = e == ERR_OK && view_u64(buffer_bytes(&record), "created") == origin->fence;
+    buffer_close(&args);
+    buffer_close(&record);
+    /* Only this node has run out of memory, so that error must not decide the outcome. */
+    if (holds || e == ERR_IO) {
+        return e;
+    }
+    return err_format(errmsg, ERR_FENCED,
+                      "stale fencing token: the lock or singleton is no longer held");
+}
+
+enum err fence_check(struct node *n, const struct entry_origin *origin,
+                     const struct machine_position *at, struct errmsg *errmsg)
+{
+    if (origin->fence_key.size > 0) {
+        return check_holder(n, origin, at, errmsg);
+    }
+    if (origin->fence != 0 && origin->fence != n->apply.fencing_token) {
+        return err_format(errmsg, ERR_FENCED, "stale fencing token: leadership has changed");
+    }
+    return ERR_OK;
+}
+
+enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
+                              const struct user *user, struct errmsg *errmsg)
+{
+    struct bytes key = origin->fence_key;
+    if (key.size == 0) {
+        return ERR_OK;
+    }
+    if (origin->fence == 0 || key.size > HOLDER_KEY_BYTES_MAX || key.size < strlen(HOLDER_PREFIX) ||
+        memcmp(key.data, HOLDER_PREFIX, strlen(HOLDER_PREFIX)) != 0) {
+        return err_format(errmsg, ERR_INVALID,
+                          "option fence_key must be a key under " HOLDER_PREFIX
+                          " and requires the option fence");
+    }
+    if (n->cluster_version.current < MACHINES_VERSION_FENCE_KEY) {
+        return err_format(errmsg, ERR_VERSION,
+                          "cannot use a lock or singleton as a fence: not all members run release "
+                          "0.3 or later. Finish the upgrade first");
+    }
+    if (user == NULL) {
+        return ERR_OK;
+    }
+    /* The outcome reveals whether the key exists. */
+    struct buffer args = {0};
+    write_get_args(&args, key);
+    const struct machine_request read = {.machine = bytes_of_string("kv"),
+                                         .name = bytes_of_string("get"),
+                                         .args = buffer_bytes(&args),
+                                         .is_query = true};
+    enum err e = users_authorize(n, user, &read, errmsg);
+    buffer_close(&args);
+    return e;
+}
