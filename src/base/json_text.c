@@ -63,7 +63,9 @@ static void add_escaped(struct buffer *out, uint8_t c)
         buffer_add_u8(out, '\\');
         buffer_add_u8(out, (uint8_t)shorts[c]);
     } else {
-        buffer_add_format(out, "\\u%04x", c);
+        static const char digits[] = "0123456789abcdef";
+        const char escape[] = {'\\', 'u', '0', '0', digits[c >> 4], digits[c & 0xf]};
+        buffer_add(out, escape, sizeof escape);
     }
 }
 
@@ -89,10 +91,9 @@ static size_t unescaped_prefix_size(struct bytes text, bool valid)
     return size;
 }
 
-void json_add_text(struct buffer *out, struct bytes text)
+void json_add_escaped(struct buffer *out, struct bytes text)
 {
     bool valid = text_is_utf8(text);
-    buffer_add_u8(out, '"');
     while (text.size > 0) {
         size_t size = unescaped_prefix_size(text, valid);
         if (size > 0) {
@@ -104,9 +105,15 @@ void json_add_text(struct buffer *out, struct bytes text)
             buffer_add(out, text.data, size);
         } else {
             size = 1;
-            buffer_add_format(out, "\\ufffd");
+            buffer_add_bytes(out, bytes_of_string("\\ufffd"));
         }
         text = bytes_of(text.data + size, text.size - size);
     }
+}
+
+void json_add_text(struct buffer *out, struct bytes text)
+{
+    buffer_add_u8(out, '"');
+    json_add_escaped(out, text);
     buffer_add_u8(out, '"');
 }

@@ -14,5 +14,7 @@ size_t text_utf8_sequence_size(struct bytes text);
 
 /* Appends text as a JSON string, replacing invalid UTF-8 with U+FFFD. */
 void json_add_text(struct buffer *out, struct bytes text);
+/* Like json_add_text(), but without the quotes. */
+void json_add_escaped(struct buffer *out, struct bytes text);
 
 #endif

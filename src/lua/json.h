@@ -3,7 +3,7 @@
  * Integers in the range of int64_t are exact; larger integers are decoded as floats. Floats keep
  * their type and value through a round trip (1.0 is written as 1.0). null maps to nil. The decoder
  * requires UTF-8 (RFC 8259), replaces an unpaired surrogate escape with U+FFFD, and rejects
- * duplicate keys and keys that contain a zero byte. */
+ * duplicate keys. */
 #ifndef MK_LUA_JSON_H
 #define MK_LUA_JSON_H
 
@@ -12,6 +12,8 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/json_text.h"
+#include "lua/meter.h"
+#include "wire/reader.h"
 
 enum {
     JSON_BYTES_MAX = 8 * 1024 * 1024,
@@ -22,6 +24,10 @@ enum {
 /* Parses one JSON value and appends it to out, which is unchanged on failure. Errors: INVALID,
  * TOO_LARGE, with the line and column in errmsg. */
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg);
+/* Like json_to_msgpack(), but charges the meter one unit for about 10 ns of parsing and of decoding
+ * the result into Lua. Returns TOO_LARGE if the meter is exhausted. */
+enum err json_to_msgpack_metered(struct bytes text, struct meter *meter, struct buffer *out,
+                                 struct errmsg *errmsg);
 
 struct json_style {
     unsigned indent; /* spaces per level; 0: compact */
@@ -35,5 +41,25 @@ struct json_style {
  * extensions. */
 enum err json_from_msgpack(struct bytes value, const struct json_style *style, struct buffer *out,
                            struct errmsg *errmsg);
+
+/* Performs json_from_msgpack() in steps. Zero-initialize it and set reader and style. */
+struct json_writer {
+    struct reader reader;
+    struct json_style style;
+
+    /* Private. */
+    struct json_level {
+        uint64_t written, count; /* Keys and values are counted separately. */
+        bool is_map;
+    } levels[READER_DEPTH_MAX];
+    unsigned depth;
+    struct bytes text; /* Unwritten part of the current string. */
+    bool is_base64;    /* That string is binary. */
+};
+
+/* Converts about input_bytes of the value, and sets *is_done after the last step. Errors: same as
+ * json_from_msgpack(), but out keeps the partial text. */
+enum err json_writer_step(struct json_writer *w, size_t input_bytes, struct buffer *out,
+                          bool *is_done, struct errmsg *errmsg);
 
 #endif

@@ -6,198 +6,217 @@
 
 #include "base/base64.h"
 #include "lua/json.h"
-#include "lua/value.h"
-#include "wire/reader.h"
 
-struct json_writer {
-    struct reader reader;
-    struct buffer *out;
-    unsigned indent;
-    bool lenient;
-    unsigned depth;
-    struct errmsg *errmsg;
-};
+/* Size of the parts in which a string is written. Base64 requires a multiple of 3. */
+enum { TEXT_PART_BYTES = 3 << 12 };
 
-static enum err write_value(struct json_writer *w);
-
-static enum err reject(struct json_writer *w, const char *what)
+static enum err reject(struct errmsg *errmsg, const char *what)
 {
-    return err_format(w->errmsg, ERR_INVALID, "JSON cannot represent %s", what);
+    return err_format(errmsg, ERR_INVALID, "JSON cannot represent %s", what);
 }
 
-static enum err malformed(struct json_writer *w)
+static enum err malformed(struct errmsg *errmsg)
 {
-    return err_format(w->errmsg, ERR_INVALID, "malformed MessagePack");
+    return err_format(errmsg, ERR_INVALID, "malformed MessagePack");
 }
 
-static void add_text(struct json_writer *w, const char *text)
+static void add_text(struct buffer *out, const char *text)
 {
-    buffer_add(w->out, text, strlen(text));
+    buffer_add(out, text, strlen(text));
 }
 
-static void new_line(struct json_writer *w)
+static void new_line(const struct json_writer *w, struct buffer *out)
 {
-    if (w->indent > 0) {
-        buffer_add_format(w->out, "\n%*s", (int)(w->indent * w->depth), "");
+    if (w->style.indent > 0) {
+        buffer_add_format(out, "\n%*s", (int)(w->style.indent * w->depth), "");
     }
 }
 
-static enum err write_string(struct json_writer *w, bool is_key)
+/* Writes the next part of the current string, and closes the string after the last part. */
+static void continue_string(struct json_writer *w, struct buffer *out)
 {
-    bool binary = reader_peek(&w->reader) == WIRE_BIN;
-    struct bytes text = read_str_or_bin(&w->reader, SIZE_MAX);
-    if (w->reader.err != ERR_OK) {
-        return malformed(w);
-    }
-    bool valid = text_is_utf8(text);
-    if (!valid && !w->lenient) {
-        return reject(w, "a string that is not UTF-8");
-    }
-    if (valid || !binary || is_key) {
-        json_add_text(w->out, text);
+    size_t size = w->text.size < TEXT_PART_BYTES ? w->text.size : TEXT_PART_BYTES;
+    if (w->is_base64) {
+        base64_add(out, bytes_of(w->text.data, size));
     } else {
-        buffer_add_format(w->out, "{\"base64\":\"");
-        base64_add(w->out, text);
-        buffer_add_format(w->out, "\"}");
+        /* Do not split a character, which has at most three continuation bytes. */
+        for (int i = 0; i < 3 && size < w->text.size && (w->text.data[size] & 0xc0) == 0x80; i++) {
+            size++;
+        }
+        json_add_escaped(out, bytes_of(w->text.data, size));
     }
+    w->text = size < w->text.size ? bytes_of(w->text.data + size, w->text.size - size)
+                                  : (struct bytes){0};
+    if (w->text.size == 0) {
+        add_text(out, w->is_base64 ? "\"}" : "\"");
+    }
+}
+
+static enum err begin_string(struct json_writer *w, bool is_key, struct buffer *out,
+                             struct errmsg *errmsg)
+{
+    bool is_binary = reader_peek(&w->reader) == WIRE_BIN;
+    w->text = read_str_or_bin(&w->reader, SIZE_MAX);
+    bool is_valid = w->text.size == 0 || text_is_utf8(w->text);
+    if (!is_valid && !w->style.lenient) {
+        return reject(errmsg, "a string that is not UTF-8");
+    }
+    w->is_base64 = !is_valid && is_binary && !is_key;
+    add_text(out, w->is_base64 ? "{\"base64\":\"" : "\"");
+    continue_string(w, out);
     return ERR_OK;
 }
 
-static enum err write_float(struct json_writer *w)
+static enum err write_float(struct json_writer *w, struct buffer *out, struct errmsg *errmsg)
 {
     double number = read_f64(&w->reader);
-    if (w->reader.err != ERR_OK) {
-        return malformed(w);
-    }
-    if (!isfinite(number) && w->lenient) {
-        add_text(w, "null");
-        return ERR_OK;
-    }
     if (!isfinite(number)) {
-        return reject(w, "NaN and infinities");
+        add_text(out, "null");
+        return w->style.lenient ? ERR_OK : reject(errmsg, "NaN and infinities");
     }
     char text[40];
     for (int digits = 15; digits <= 17; digits++) {
         snprintf(text, sizeof text, "%.*g", digits, number);
-        if (strtod(text, NULL) == number) {
+        if (digits == 17 || strtod(text, NULL) == number) {
             break;
         }
     }
-    add_text(w, text);
+    add_text(out, text);
     if (strpbrk(text, ".e") == NULL) {
-        add_text(w, ".0"); /* Ensure that the value parses back as a float. */
+        add_text(out, ".0"); /* Ensure that the value parses back as a float. */
     }
     return ERR_OK;
 }
 
-static enum err write_key(struct json_writer *w)
+static enum err write_key(struct json_writer *w, struct buffer *out, struct errmsg *errmsg)
 {
     enum wire_type type = reader_peek(&w->reader);
     if (type == WIRE_STR || type == WIRE_BIN) {
-        return write_string(w, true);
+        return begin_string(w, true, out, errmsg);
     }
-    if (!w->lenient) {
-        return reject(w, "non-string keys");
+    if (!w->style.lenient) {
+        return reject(errmsg, "non-string keys");
     }
-    struct bytes raw = read_raw(&w->reader);
     struct buffer text = {0};
-    struct json_writer key = {
-        .reader = reader_of(raw), .out = &text, .lenient = true, .errmsg = w->errmsg};
-    enum err e = w->reader.err != ERR_OK ? malformed(w) : write_value(&key);
-    json_add_text(w->out, buffer_bytes(&text));
+    enum err e = json_from_msgpack(read_raw(&w->reader), &(struct json_style){.lenient = true},
+                                   &text, errmsg);
+    json_add_text(out, buffer_bytes(&text));
     buffer_close(&text);
     return e;
 }
 
-/* Writes count array elements or map pairs. */
-static enum err write_elements(struct json_writer *w, uint32_t count, bool pairs)
+static enum err open_level(struct json_writer *w, struct buffer *out, struct errmsg *errmsg)
 {
-    if (w->depth >= READER_DEPTH_MAX) {
-        return reject(w, "values nested this deeply");
+    if (w->depth == READER_DEPTH_MAX) {
+        return reject(errmsg, "values nested this deeply");
     }
-    if (w->reader.err != ERR_OK) {
-        return malformed(w);
-    }
-    buffer_add_u8(w->out, pairs ? '{' : '[');
-    w->depth++;
-    for (uint32_t i = 0; i < count; i++) {
-        if (i > 0) {
-            buffer_add_u8(w->out, ',');
-        }
-        new_line(w);
-        if (pairs) {
-            enum err e = write_key(w);
-            if (e != ERR_OK) {
-                return e;
-            }
-            add_text(w, w->indent > 0 ? ": " : ":");
-        }
-        enum err e = write_value(w);
-        if (e != ERR_OK) {
-            return e;
-        }
-    }
-    w->depth--;
-    if (count > 0) {
-        new_line(w);
-    }
-    buffer_add_u8(w->out, pairs ? '}' : ']');
+    bool is_map = reader_peek(&w->reader) == WIRE_MAP;
+    uint64_t count = is_map ? 2 * (uint64_t)read_map(&w->reader) : read_array(&w->reader);
+    w->levels[w->depth++] = (struct json_level){.count = count, .is_map = is_map};
+    buffer_add_u8(out, is_map ? '{' : '[');
     return ERR_OK;
 }
 
-static enum err write_value(struct json_writer *w)
+static void close_level(struct json_writer *w, struct buffer *out)
+{
+    const struct json_level *level = &w->levels[--w->depth];
+    if (level->count > 0) {
+        new_line(w, out);
+    }
+    buffer_add_u8(out, level->is_map ? '}' : ']');
+}
+
+/* Writes a scalar, or the start of a string or container. */
+static enum err begin_value(struct json_writer *w, struct buffer *out, struct errmsg *errmsg)
 {
     switch (reader_peek(&w->reader)) {
     case WIRE_NIL:
         read_nil(&w->reader);
-        add_text(w, "null");
+        add_text(out, "null");
         return ERR_OK;
     case WIRE_BOOL:
-        add_text(w, read_bool(&w->reader) ? "true" : "false");
+        add_text(out, read_bool(&w->reader) ? "true" : "false");
         return ERR_OK;
     case WIRE_UINT:
-        buffer_add_format(w->out, "%llu", (unsigned long long)read_u64(&w->reader));
-        break;
+        buffer_add_format(out, "%llu", (unsigned long long)read_u64(&w->reader));
+        return ERR_OK;
     case WIRE_INT:
-        buffer_add_format(w->out, "%lld", (long long)read_i64(&w->reader));
-        break;
+        buffer_add_format(out, "%lld", (long long)read_i64(&w->reader));
+        return ERR_OK;
     case WIRE_FLOAT:
-        return write_float(w);
+        return write_float(w, out, errmsg);
     case WIRE_STR:
     case WIRE_BIN:
-        return write_string(w, false);
+        return begin_string(w, false, out, errmsg);
     case WIRE_ARRAY:
-        return write_elements(w, read_array(&w->reader), false);
     case WIRE_MAP:
-        return write_elements(w, read_map(&w->reader), true);
+        return open_level(w, out, errmsg);
     case WIRE_EXT:
-        if (!w->lenient) {
-            return reject(w, "MessagePack extensions");
-        }
         read_skip(&w->reader);
-        add_text(w, "null");
-        break;
+        add_text(out, "null");
+        return w->style.lenient ? ERR_OK : reject(errmsg, "MessagePack extensions");
     default:
-        return malformed(w);
+        return malformed(errmsg);
     }
-    return w->reader.err == ERR_OK ? ERR_OK : malformed(w);
+}
+
+/* Writes one token and the punctuation before it. */
+static enum err advance(struct json_writer *w, struct buffer *out, struct errmsg *errmsg)
+{
+    if (w->text.size > 0) {
+        continue_string(w, out);
+        return ERR_OK;
+    }
+    if (w->depth == 0) {
+        return begin_value(w, out, errmsg);
+    }
+    struct json_level *level = &w->levels[w->depth - 1];
+    if (level->written == level->count) {
+        close_level(w, out);
+        return ERR_OK;
+    }
+    uint64_t position = level->written++;
+    if (level->is_map && position % 2 == 1) {
+        add_text(out, w->style.indent > 0 ? ": " : ":");
+        return begin_value(w, out, errmsg);
+    }
+    if (position > 0) {
+        buffer_add_u8(out, ',');
+    }
+    new_line(w, out);
+    return level->is_map ? write_key(w, out, errmsg) : begin_value(w, out, errmsg);
+}
+
+static size_t unconverted_bytes(const struct json_writer *w)
+{
+    return reader_left(&w->reader) + w->text.size;
+}
+
+enum err json_writer_step(struct json_writer *w, size_t input_bytes, struct buffer *out,
+                          bool *is_done, struct errmsg *errmsg)
+{
+    size_t initial_bytes = unconverted_bytes(w);
+    do {
+        enum err e = advance(w, out, errmsg);
+        if (e != ERR_OK || w->reader.err != ERR_OK) {
+            return e != ERR_OK ? e : malformed(errmsg);
+        }
+        *is_done = w->depth == 0 && w->text.size == 0;
+    } while (!*is_done && initial_bytes - unconverted_bytes(w) < input_bytes);
+    if (*is_done && reader_end(&w->reader) != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID, "trailing bytes after the MessagePack value");
+    }
+    return ERR_OK;
 }
 
 enum err json_from_msgpack(struct bytes value, const struct json_style *style, struct buffer *out,
                            struct errmsg *errmsg)
 {
     size_t start = out->size;
-    struct json_writer w = {
-        .reader = reader_of(value),
-        .out = out,
-        .indent = style != NULL ? style->indent : 0,
-        .lenient = style != NULL && style->lenient,
-        .errmsg = errmsg,
-    };
-    enum err e = write_value(&w);
-    if (e == ERR_OK && reader_end(&w.reader) != ERR_OK) {
-        e = err_format(errmsg, ERR_INVALID, "trailing bytes after the MessagePack value");
-    }
+    struct json_writer w = {.reader = reader_of(value),
+                            .style = style != NULL ? *style : (struct json_style){0}};
+    bool is_done;
+    enum err e = json_writer_step(&w, SIZE_MAX, out, &is_done, errmsg);
     if (e != ERR_OK) {
         out->size = start;
     }

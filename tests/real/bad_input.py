@@ -246,7 +246,7 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
-        self.assert_fails(USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 1"])
+        self.assert_fails(USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 2"])
         self.assert_fails(USAGE)
 
     @unittest.skipIf(os.path.exists("/etc/moonkeeper/node.lua"), "would start the node installed on this host")

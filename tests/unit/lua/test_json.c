@@ -7,7 +7,9 @@
 #include <string.h>
 
 #include <cmocka.h>
+#include <jansson.h>
 
+#include "base/rng.h"
 #include "lua/json.h"
 #include "wire/writer.h"
 
@@ -102,7 +104,7 @@ static void errors_report_position(void **ctx)
     assert_rejected(bytes_of_string("{\"a\":1,\"a\":2}"), ERR_INVALID, "duplicate");
     assert_rejected(bytes_of_string("1e999"), ERR_INVALID, "overflow");
     assert_rejected(bytes_of_string("NaN"), ERR_INVALID, "line 1");
-    assert_rejected(bytes_of_string("\"\xff\""), ERR_INVALID, "decode byte 0xff");
+    assert_rejected(bytes_of_string("\"\xff\""), ERR_INVALID, "not valid UTF-8");
     assert_rejected(bytes_of_string("[[[[[[[[[[[[[[[[[[[[[[[[[\"x\"]]]]]]]]]]]]]]]]]]]]]]]]]"),
                     ERR_INVALID, "line 1, column 25: nested deeper than 24");
 }
@@ -192,6 +194,87 @@ static void display_mode_shows_unrepresentable_values(void **ctx)
     buffer_close(&text);
 }
 
+/* Jansson's errors for unpaired surrogates, large integers and keys with a zero byte are deliberate
+ * differences, so the tokens below cannot form them. */
+static void parser_agrees_with_jansson(void **ctx)
+{
+    (void)ctx;
+    static const char *const tokens[] = {"[",        "]",
+                                         "{",        "}",
+                                         ",",        ":",
+                                         "\"",       "\"a\"",
+                                         "\"b\":",   "\"a\":",
+                                         "{\"a\":",  "[1,",
+                                         "]}",       "0",
+                                         "12",       "-",
+                                         ".",        "e",
+                                         "E+",       "1.5",
+                                         "true",     "false",
+                                         "null",     " ",
+                                         "\n",       "\\",
+                                         "\\n",      "\\u20Ac",
+                                         "\\u1",     "x\\ud83d\\ude00",
+                                         "\xc3\xa6", "\xc3",
+                                         "\x01",     "1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1"};
+    struct rng rng;
+    rng_seed(&rng, 1);
+    struct buffer text = {0}, packed = {0}, again = {0};
+    unsigned accepted = 0;
+    for (int i = 0; i < 300000; i++) {
+        buffer_clear(&text);
+        buffer_clear(&packed);
+        buffer_clear(&again);
+        for (uint64_t left = rng_range(&rng, 1, 8); left > 0; left--) {
+            buffer_add_bytes(
+                &text, bytes_of_string(tokens[rng_range(&rng, 0, sizeof tokens / sizeof *tokens)]));
+        }
+        json_t *expected =
+            json_loads(buffer_text(&text), JSON_DECODE_ANY | JSON_REJECT_DUPLICATES, NULL);
+        enum err err = json_to_msgpack(buffer_bytes(&text), &packed, NULL);
+        if ((err == ERR_OK) != (expected != NULL)) {
+            fail_msg("the parsers disagree on %s", buffer_text(&text));
+        }
+        if (expected != NULL) {
+            assert_int_equal(json_from_msgpack(buffer_bytes(&packed), NULL, &again, NULL), ERR_OK);
+            json_t *actual = json_loads(buffer_text(&again), JSON_DECODE_ANY, NULL);
+            assert_true(json_equal(expected, actual));
+            json_decref(actual);
+            json_decref(expected);
+            accepted++;
+        }
+    }
+    assert_true(accepted > 5000);
+    buffer_close(&text);
+    buffer_close(&packed);
+    buffer_close(&again);
+}
+
+static void steps_are_bounded_and_do_not_split_characters(void **ctx)
+{
+    (void)ctx;
+    struct buffer text = {0}, packed = {0}, out = {0};
+    buffer_add_format(&text, "{\"long\":\"x");
+    for (int i = 0; i < 50000; i++) {
+        buffer_add_format(&text, "\U0001f600");
+    }
+    buffer_add_format(&text, "\",\"list\":[");
+    for (int i = 0; i < 70000; i++) {
+        buffer_add_format(&text, "%d,", i);
+    }
+    buffer_add_format(&text, "{}]}");
+    assert_int_equal(json_to_msgpack(buffer_bytes(&text), &packed, NULL), ERR_OK);
+    struct json_writer w = {.reader = reader_of(buffer_bytes(&packed))};
+    for (bool is_done = false; !is_done;) {
+        size_t before = out.size;
+        assert_int_equal(json_writer_step(&w, 1000, &out, &is_done, NULL), ERR_OK);
+        assert_in_range(out.size - before, 1, 20000);
+    }
+    assert_true(bytes_equal(buffer_bytes(&out), buffer_bytes(&text)));
+    buffer_close(&text);
+    buffer_close(&packed);
+    buffer_close(&out);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -203,6 +286,8 @@ int main(void)
         cmocka_unit_test(unrepresentable_values_are_rejected),
         cmocka_unit_test(display_mode_shows_unrepresentable_values),
         cmocka_unit_test(pretty_output_is_indented),
+        cmocka_unit_test(parser_agrees_with_jansson),
+        cmocka_unit_test(steps_are_bounded_and_do_not_split_characters),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
