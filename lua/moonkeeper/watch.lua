@@ -278,9 +278,10 @@ local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then watch.failure = err end
 end
 
--- Returns the event for a queued change, or fails the watch and returns nil.
+-- Returns the event for a queued change, or fails the watch and returns nil. The etcd script sets
+-- keeps_values_encoded, which is not part of the public API.
 local function decode(watch, queued_change)
-  local ok, change, err = pcall(core.decode_change, queued_change.encoded)
+  local ok, change, err = pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
   if not ok or not change then
     watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
     return nil

@@ -10,13 +10,18 @@ local HEADERS = { ["content-type"] = "application/json" }
 -- HTTP status for each gRPC code.
 local STATUS = { [3] = 400, [5] = 404, [7] = 403, [8] = 429, [9] = 412, [11] = 400, [12] = 501, [14] = 503 }
 
+-- These limits keep the conversion of a request well within the CPU budget of its task.
+local LIST_ELEMENTS_MAX = 4096 -- in all lists of a request
+local SEQUENCE_BYTES_MAX, SEQUENCE_REQUESTS_MAX = 64 << 10, 1024
+
 -- ---- requests ------------------------------------------------------------------------------------
 
 for _, fields in pairs(protobuf.types) do
   for _, field in ipairs(fields) do field.camel_case = field.name:gsub("_(%l)", string.upper) end
 end
 
--- For each kind of field, a function(value, field) that converts a JSON value.
+-- For each kind of field, a function(value, field, left) that converts a JSON value. `left.elements` is the
+-- number of list elements that the request may still contain.
 local read = {}
 
 function read.string(value)
@@ -29,7 +34,8 @@ function read.bytes(value)
 end
 
 function read.integer(value)
-  local number = type(value) == "string" and value:find "^%-?%d+$" and tonumber(value) or value
+  local is_decimal = type(value) == "string" and #value <= 64 and value:find "^%-?%d+$"
+  local number = is_decimal and tonumber(value) or value
   number = type(number) == "number" and math.tointeger(number)
   return number or messages.fail(3, "expected an integer")
 end
@@ -41,73 +47,48 @@ end
 
 function read.enum(value, field)
   if type(value) ~= "string" then return read.integer(value) end
-  return field.values[value] or messages.fail(3, ("unknown value %q for enum"):format(value))
+  return field.values[value] or messages.fail(3, "unknown value for enum " .. field.name)
 end
 
-local function read_list(values, field)
+local function read_list(values, field, left)
   if type(values) ~= "table" then messages.fail(3, "expected a list") end
+  left.elements = left.elements - #values
+  if left.elements < 0 then messages.raise { code = "too_large" } end
   local list = {}
-  for i, value in ipairs(values) do list[i] = read[field.kind](value, field) end
+  for i, value in ipairs(values) do list[i] = read[field.kind](value, field, left) end
   return list
 end
 
-local function read_message(object, type_name)
+local function read_message(object, type_name, left)
   if type(object) ~= "table" then messages.fail(3, "expected an object") end
   local message = {}
   for _, field in ipairs(protobuf.types[type_name]) do
     local value = object[field.name]
     if value == nil then value = object[field.camel_case] end
     if value ~= nil and value ~= mk.null then
-      message[field.name] = (field.repeated and read_list or read[field.kind])(value, field)
+      message[field.name] = (field.repeated and read_list or read[field.kind])(value, field, left)
     end
   end
   return message
 end
 
-function read.message(value, field) return read_message(value, field.type) end
+function read.message(value, field, left) return read_message(value, field.type, left) end
 
-local LARGE_BODY_BYTES, LONG_STRING_BYTES = 128 << 10, 1024
-
--- Replaces long strings in a JSON text with placeholders. The text must not contain escape sequences; each
--- placeholder contains one and therefore cannot match a real string. Returns the new text and a map from
--- placeholders to the original strings.
-local function extract_long_strings(text)
-  local parts, strings, copied, close = {}, {}, 1, 0
-  while close do
-    local open = text:find('"', close + 1, true)
-    close = open and text:find('"', open + 1, true)
-    if close and close - open > LONG_STRING_BYTES then
-      strings["\n" .. open] = text:sub(open + 1, close - 1)
-      parts[#parts + 1], copied = text:sub(copied, open) .. "\\n" .. open, close
-    end
-  end
-  return table.concat(parts) .. text:sub(copied), strings
-end
-
-local function restore_strings(value, strings)
-  if type(value) ~= "table" then return strings[value] or value end
-  for key, item in pairs(value) do value[key] = restore_strings(item, strings) end
-  return value
-end
-
--- Long strings bypass the JSON parser, because parsing the largest values would consume most of a task's CPU
--- budget.
 local function decode(type_name, text)
   if text == "" then return {} end
-  local is_large, strings = #text > LARGE_BODY_BYTES, nil
-  if is_large and not text:find("\\", 1, true) then text, strings = extract_long_strings(text) end
   local object, err = mk.json.decode(text)
-  if object == nil then messages.fail(3, err.message) end
-  if is_large then mk.task.checkpoint() end
-  return read_message(strings and restore_strings(object, strings) or object, type_name)
+  if object == nil then messages.raise(err) end
+  return read_message(object, type_name, { elements = LIST_ELEMENTS_MAX })
 end
 
 -- Decodes a sequence of objects. No valid string in a streaming request contains a brace.
 local function decode_sequence(type_name, text)
+  if #text > SEQUENCE_BYTES_MAX then messages.raise { code = "too_large" } end
   local requests, position = {}, 1
   repeat -- An unanchored search would take quadratic time on unbalanced input.
     local object, after = text:match("^%s*(%b{})%s*()", position)
     if not object then return { decode(type_name, text) } end
+    if #requests == SEQUENCE_REQUESTS_MAX then messages.raise { code = "too_large" } end
     requests[#requests + 1], position = decode(type_name, object), after
   until position > #text
   return requests
@@ -115,13 +96,19 @@ end
 
 -- ---- responses -----------------------------------------------------------------------------------
 
+-- An error message can quote a key that is not UTF-8, which mk.json.encode would reject.
+local function printable(message)
+  return utf8.len(message) and message or (message:gsub("[\128-\255]", "?"))
+end
+
 -- Returns an HTTP response with a plain table as its JSON body.
 function json.response(status, value)
   return { status = status, headers = HEADERS, body = mk.json.encode(value) }
 end
 
 local function stream_error(err)
-  local fields = { grpc_code = err.grpc_code, http_code = STATUS[err.grpc_code], message = err.message }
+  local fields = { grpc_code = err.grpc_code, http_code = STATUS[err.grpc_code],
+    message = printable(err.message) }
   return mk.json.encode { error = fields } .. "\n"
 end
 
@@ -168,8 +155,9 @@ function json.serve(method, req)
   local body, err = messages.try(build_body, method, req)
   if body then return { headers = HEADERS, body = body } end
   if err.grpc_code == 7 and not req.user then err = messages.NO_USER end
+  local message = printable(err.message)
   return json.response(STATUS[err.grpc_code] or 500,
-    { error = err.message, message = err.message, code = err.grpc_code })
+    { error = message, message = message, code = err.grpc_code })
 end
 
 return json

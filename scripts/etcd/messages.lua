@@ -54,15 +54,24 @@ end
 -- Returns the result of a request to the node, or raises its error.
 function messages.check(result, err) return result or messages.raise(err) end
 
-function messages.propose(command, args) return messages.check(mk.raft.propose("kv", command, args)) end
+-- Calls "propose" or "query" on the kv state machine. A stored value that is a table stays encoded, because
+-- its writer controls how expensive it is to decode; see messages.record.
+function messages.request(method, name, args, opts)
+  return core.request_records(method, "kv", name, args, opts or {})
+end
 
-function messages.query(name, args, opts) return messages.check(mk.raft.query("kv", name, args, opts)) end
+function messages.propose(command, args) return messages.check(messages.request("propose", command, args)) end
+
+function messages.query(name, args, opts)
+  return messages.check(messages.request("query", name, args, opts))
+end
 
 -- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
 -- verify the token.
 function messages.user_of(token)
   local name, err = mk.http.user_of(token)
-  if err and err.code ~= "denied" then messages.fail(14, err.message) end
+  local is_bad_token = err and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
+  if err and not is_bad_token then messages.fail(14, err.message) end
   return name
 end
 
@@ -84,10 +93,46 @@ function messages.header(index)
     raft_term = term }
 end
 
--- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON.
+-- A conversion that waits keeps its input in memory, so only this many let other requests run.
+local PAUSED_MAX = 8
+local PAUSE_INTERVAL_MS = 2
+local paused, next_pause_ms = 0, 0
+
+local PAUSE = setmetatable({}, { __close = function() paused = paused - 1 end })
+
+local function pause_if_due()
+  if mk.time.now_ms() < next_pause_ms then return end
+  if paused < PAUSED_MAX then
+    paused = paused + 1
+    local _ <close> = PAUSE
+    mk.task.checkpoint()
+  else
+    core.reset_budget()
+  end
+  next_pause_ms = mk.time.now_ms() + PAUSE_INTERVAL_MS
+end
+
+-- Converts any MessagePack value to JSON, approximating what JSON cannot represent. Yields as needed to stay
+-- within the CPU budget.
+function messages.to_json(encoded)
+  local step = core.json.converter(encoded, 0, true)
+  local text
+  repeat
+    pause_if_due()
+    text = step()
+  until text
+  return text
+end
+
+-- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. A table value has the form
+-- { MESSAGEPACK }.
 function messages.record(item, key)
   local value = item.value
-  if value ~= nil and type(value) ~= "string" then value = mk.json.encode(value) end
+  if type(value) == "table" then
+    value = messages.to_json(value[1])
+  elseif value ~= nil and type(value) ~= "string" then
+    value = messages.to_json(mk.msgpack.encode(value))
+  end
   return { key = key or item.key, value = value, create_revision = item.created,
     mod_revision = item.version, version = item.changes, lease = item.lease }
 end
@@ -112,7 +157,15 @@ local RECORD_KEYS = messages.record { key = "key", value = "value", created = "c
   version = "version", changes = "changes", lease = "lease" }
 
 -- Appends a packed page of kv records to a list of KeyValues. Non-string values become JSON.
-function messages.add_records(list, items) messages.check_buffered(list:add_packed(items, RECORD_KEYS)) end
+function messages.add_records(list, items)
+  local done, err = list:add_packed(items, RECORD_KEYS)
+  if not done and err.code == "invalid" then -- The page has a non-string value, and nothing was added.
+    local records = messages.check(core.decode_records(items))
+    for i, item in ipairs(records) do records[i] = messages.record(item) end
+    done, err = list:add(records)
+  end
+  messages.check_buffered(done, err)
+end
 
 messages.RESPONSE_BYTES_MAX = 128 << 20
 

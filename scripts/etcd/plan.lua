@@ -210,7 +210,7 @@ local function try_execute(request, req, is_inline)
     errors_count = 0, bytes = 0, changes = 0 }, Plan)
   local args = convert.txn(self, request)
   args.op = nil
-  local result, err = (self.has_writes and mk.raft.propose or mk.raft.query)("kv", "txn", args)
+  local result, err = messages.request(self.has_writes and "propose" or "query", "txn", args)
   if not result then
     local range_error = self.errors[err.message]
     if range_error then error(range_error, 0) end

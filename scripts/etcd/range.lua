@@ -1,5 +1,5 @@
 -- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The resulting
--- pages are passed to the codec without being decoded, so no Lua code runs for individual keys.
+-- pages are passed to the codec without being decoded, so no Lua code runs for string values.
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 

@@ -7,6 +7,7 @@ local range = require "etcd.range"
 local txn = {}
 
 local OPERATIONS_MAX = 128
+local ITEMS_MAX = 512 -- operations and comparisons in all branches; bounds the cost of validation
 local DEPTH_MAX = 10 -- maximum transaction nesting depth that kv arguments and results can represent
 
 -- ---- request validation -------------------------------------------------------------------------
@@ -20,11 +21,15 @@ local function check_put(request)
   end
 end
 
-local function check_txn(request, ops_left, depth)
+-- `seen.items` counts the operations and comparisons of the whole request.
+local function check_txn(request, ops_left, depth, seen)
   if depth > DEPTH_MAX then messages.fail(3, "cannot run the transaction: it is nested too deeply") end
   local compare, success, failure = request.compare or {}, request.success or {}, request.failure or {}
   local count = math.max(#compare, #success, #failure)
-  if count > ops_left then messages.fail(3, "etcdserver: too many operations in txn request") end
+  seen.items = seen.items + #compare + #success + #failure
+  if count > ops_left or seen.items > ITEMS_MAX then
+    messages.fail(3, "etcdserver: too many operations in txn request")
+  end
   for _, item in ipairs(compare) do range.check_key(item) end
   for _, ops in ipairs { success, failure } do
     for _, op in ipairs(ops) do
@@ -32,7 +37,7 @@ local function check_txn(request, ops_left, depth)
       if kind == "put" then
         check_put(nested)
       elseif kind == "txn" then
-        check_txn(nested, ops_left - count, depth + 1)
+        check_txn(nested, ops_left - count, depth + 1, seen)
       else
         range.check(nested)
       end
@@ -132,7 +137,7 @@ function txn.delete(request, req)
 end
 
 function txn.handle(request, req)
-  check_txn(request, OPERATIONS_MAX, 1)
+  check_txn(request, OPERATIONS_MAX, 1, { items = 0 })
   check_duplicates(request.success)
   check_duplicates(request.failure)
   return plan.execute(request, req)

@@ -158,7 +158,7 @@ end
 local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
-  watcher.changes = changes
+  watcher.changes, changes.keeps_values_encoded = changes, true
   while true do
     changes:wait()
     local is_intact, err = send_available(session, watcher)

@@ -210,6 +210,9 @@ enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
 /* Cost of unpacking, which grows the Lua table one element at a time and scans nested tables. */
 enum { UNITS_PER_ELEMENT = 3, UNITS_PER_PAIR = 12, SCANNED_VALUES_PER_UNIT = 2 };
 
+/* Estimated decoding times; see value_limits.work_units_max. */
+enum { WORK_TABLE = 20, WORK_ELEMENT = 3, WORK_PAIR = 30, WORK_STRING = 15 };
+
 struct decoder {
     lua_State *L;
     struct reader *r;
@@ -220,6 +223,9 @@ struct decoder {
     struct buffer *packing;
     struct meter *meter;
     uint64_t collisions;
+    uint64_t work_units;
+    uint64_t work_units_max;
+    bool keeps_values_encoded;
     bool is_canonical; /* the input has already been validated and canonicalized */
 };
 
@@ -237,6 +243,16 @@ static bool charge(struct decoder *d, size_t count, size_t each_bytes)
     /* This cannot overflow, because counts are bounded by the input size (see reader.h). */
     d->memory_bytes += count * each_bytes;
     if (d->memory_bytes > d->memory_bytes_max) {
+        reader_fail(d->r, ERR_TOO_LARGE);
+        return false;
+    }
+    return true;
+}
+
+static bool add_work(struct decoder *d, uint64_t units)
+{
+    d->work_units += units;
+    if (d->work_units_max != 0 && d->work_units > d->work_units_max) {
         reader_fail(d->r, ERR_TOO_LARGE);
         return false;
     }
@@ -261,7 +277,8 @@ static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth
 static bool read_elements(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_array(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT)) {
+    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT) ||
+        !add_work(d, WORK_TABLE + (uint64_t)count * WORK_ELEMENT)) {
         return false;
     }
     lua_createtable(d->L, (int)count, 0);
@@ -280,6 +297,25 @@ static bool charge_collisions(struct decoder *d, struct reader pairs, uint32_t c
     return spend(d, collisions / COLLISIONS_PER_UNIT);
 }
 
+static bool stays_encoded(const struct decoder *d, const struct value_key *key)
+{
+    return d->keeps_values_encoded && key->kind == VALUE_KEY_STRING &&
+           bytes_is(key->string, "value") &&
+           (reader_peek(d->r) == WIRE_ARRAY || reader_peek(d->r) == WIRE_MAP);
+}
+
+static bool read_encoded(struct decoder *d)
+{
+    struct bytes encoded = read_raw(d->r);
+    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, encoded.size, 1)) {
+        return false;
+    }
+    lua_createtable(d->L, 1, 0);
+    lua_pushlstring(d->L, (const char *)encoded.data, encoded.size);
+    lua_rawseti(d->L, -2, 1);
+    return true;
+}
+
 /* Reads pairs into the table on top of the stack. */
 static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
 {
@@ -295,7 +331,7 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
             return false;
         }
         value_key_push(d->L, &key);
-        if (!read_value(d, depth)) {
+        if (!(stays_encoded(d, &key) ? read_encoded(d) : read_value(d, depth))) {
             return false;
         }
         lua_rawset(d->L, -3);
@@ -306,7 +342,8 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
 static bool read_pairs(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_map(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR)) {
+    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR) ||
+        !add_work(d, WORK_TABLE + (uint64_t)count * WORK_PAIR)) {
         return false;
     }
     lua_createtable(d->L, 0, (int)count);
@@ -386,7 +423,7 @@ static bool read_value(struct decoder *d, uint32_t depth)
     case WIRE_STR:
     case WIRE_BIN: {
         struct bytes text = read_str_or_bin(r, SIZE_MAX);
-        if (!charge(d, 1, COST_STRING) || !charge(d, text.size, 1)) {
+        if (!charge(d, 1, COST_STRING) || !charge(d, text.size, 1) || !add_work(d, WORK_STRING)) {
             return false;
         }
         lua_pushlstring(L, (const char *)text.data, text.size);
@@ -421,6 +458,8 @@ static struct decoder make_decoder(lua_State *L, struct reader *r,
         .packed_bytes_min = limits->packed_bytes_min,
         .packing = limits->packing,
         .meter = limits->meter,
+        .work_units_max = limits->work_units_max,
+        .keeps_values_encoded = limits->keeps_values_encoded,
     };
 }
 
@@ -477,9 +516,9 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
         return err_format(errmsg, e, "truncated MessagePack value");
     }
     if (e == ERR_TOO_LARGE) {
-        return err_format(
-            errmsg, e,
-            "the MessagePack value needs too much memory or has too many colliding numeric keys");
+        return err_format(errmsg, e,
+                          "the MessagePack value needs too much memory or time, or has too many "
+                          "colliding numeric keys");
     }
     if (e != ERR_OK) {
         return err_format(errmsg, e,

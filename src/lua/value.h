@@ -114,6 +114,11 @@ struct value_limits {
     size_t packed_bytes_min;
     struct buffer *packing;
     struct meter *meter; /* charged for sorting, unpacking and colliding keys; may be NULL */
+    /* Limit on an estimate of the decoding time, in units of about 10 ns; 0: no limit. */
+    uint64_t work_units_max;
+    /* An array or map under the key "value" is not decoded. It is replaced with a table whose only
+     * element is its MessagePack encoding. */
+    bool keeps_values_encoded;
 };
 
 /* Pushes a packed table with a copy of canonical, an array or map nested levels deep. [-0, +1, m] */

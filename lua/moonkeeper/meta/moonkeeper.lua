@@ -1215,7 +1215,9 @@ mk.json = {}
 ---@param opts {indent: integer}?
 ---@return string
 function mk.json.encode(value, opts) end
--- Decodes JSON text.
+-- Decodes JSON text. Fails with `too_large` if decoding would take more than about a fifth of
+-- `limits.script_budget_ms`. By default, that allows about 7 MB of text, 200,000 numbers, 80,000
+-- strings or 30,000 object keys.
 ---@param text string
 ---@return any value, mk.Error? err
 function mk.json.decode(text) end
@@ -1225,7 +1227,7 @@ mk.msgpack = {}
 ---@param value any
 ---@return string
 function mk.msgpack.encode(value) end
--- Decodes a MessagePack value.
+-- Decodes a MessagePack value. Its time limit is the same as that of `mk.json.decode`.
 ---@param bytes string
 ---@return any value, mk.Error? err
 function mk.msgpack.decode(bytes) end

@@ -165,13 +165,14 @@ static int core_unwatch_prefix(lua_State *L)
     return 0;
 }
 
-/* decode_change(encoded) -> {index, key, after, before} | nil, err. Stack: [-0, +1 or +2]. */
+/* decode_change(encoded, keeps_values_encoded) -> {index, key, after, before} | nil, err. Stack: [-0, +1 or +2]. */
 static int core_decode_change(lua_State *L)
 {
     size_t size;
     const char *encoded = luaL_checklstring(L, 1, &size);
     const struct value_limits limits = {.memory_bytes_max =
-                                            thread_app(L)->memory.limit_bytes / MEMORY_SHARE};
+                                            thread_app(L)->memory.limit_bytes / MEMORY_SHARE,
+                                        .keeps_values_encoded = lua_toboolean(L, 2)};
     struct errmsg errmsg = {""};
     enum err e = value_decode(L, bytes_of(encoded, size), &limits, &errmsg);
     if (e == ERR_OK) {

@@ -1,33 +1,46 @@
-/* mk.json. */
+/* The C part of mk.json; see lua/moonkeeper/json.lua. */
 #include <lauxlib.h>
 
 #include "lua/json.h"
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/report.h"
+#include "script/sandbox/preempt.h"
 
-/* json.encode(value, {indent=0}?) -> text. Stack: [-n, +1]. Raises: unserializable value. */
-static int json_encode(lua_State *L)
+/* MessagePack bytes per step. A step takes about 3 ms in the worst case, which is 32-bit floats. */
+enum { STEP_BYTES = 8 << 10 };
+
+/* step() -> the text after the last step, otherwise nothing. Raises: unrepresentable value. */
+static int converter_step(lua_State *L)
 {
-    luaL_checkany(L, 1);
-    struct json_style style = {.indent = 0};
-    if (!lua_isnoneornil(L, 2)) {
-        luaL_checktype(L, 2, LUA_TTABLE);
-        lua_getfield(L, 2, "indent");
-        lua_Integer indent = luaL_optinteger(L, -1, 0);
-        luaL_argcheck(L, indent >= 0 && indent <= 8, 2, "indent must be between 0 and 8");
-        style.indent = (unsigned)indent;
-    }
+    struct json_writer *writer = lua_touserdata(L, lua_upvalueindex(2));
+    struct buffer *text = lua_touserdata(L, lua_upvalueindex(3));
     struct errmsg errmsg = {.text = ""};
-    struct buffer *value = value_buffer_push(L);
-    struct buffer *text = value_buffer_push(L);
-    if (value_encode(L, 1, VALUE_BYTES_MAX, value, &errmsg) != ERR_OK ||
-        json_from_msgpack(buffer_bytes(value), &style, text, &errmsg) != ERR_OK) {
+    bool is_done;
+    if (json_writer_step(writer, STEP_BYTES, text, &is_done, &errmsg) != ERR_OK) {
+        buffer_close(text);
         return luaL_error(L, "%s", errmsg.text);
+    }
+    if (!is_done) {
+        return 0;
     }
     lua_pushlstring(L, (const char *)text->data, text->size);
     buffer_close(text);
-    buffer_close(value);
+    return 1;
+}
+
+/* converter(msgpack, indent, is_lenient) -> step. Stack: [-3, +1]. */
+static int json_converter(lua_State *L)
+{
+    size_t size;
+    const char *value = luaL_checklstring(L, 1, &size);
+    const struct json_style style = {.indent = (unsigned)luaL_checkinteger(L, 2),
+                                     .lenient = lua_toboolean(L, 3)};
+    lua_settop(L, 1); /* The closure keeps the input alive. */
+    struct json_writer *writer = lua_newuserdatauv(L, sizeof *writer, 0);
+    *writer = (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style = style};
+    value_buffer_push(L);
+    lua_pushcclosure(L, converter_step, 3);
     return 1;
 }
 
@@ -38,7 +51,8 @@ static int json_decode(lua_State *L)
     const char *text = luaL_checklstring(L, 1, &size);
     struct errmsg errmsg = {.text = ""};
     struct buffer *value = value_buffer_push(L);
-    enum err e = json_to_msgpack(bytes_of(text, size), value, &errmsg);
+    struct meter meter = {.left = preempt_call_units(L)};
+    enum err e = json_to_msgpack_metered(bytes_of(text, size), &meter, value, &errmsg);
     if (e == ERR_OK) {
         e = value_decode(L, buffer_bytes(value), NULL, &errmsg);
     }
@@ -55,7 +69,7 @@ static int json_decode(lua_State *L)
 int api_json_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"encode", json_encode}, {"decode", json_decode}, {NULL, NULL}};
+        {"converter", json_converter}, {"decode", json_decode}, {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

@@ -32,8 +32,7 @@ static enum err write_params(lua_State *L, struct buffer *params, struct errmsg 
     return err;
 }
 
-/* request(method, ...) -> result | nil, err. Calls an RPC method on the local node. */
-static int core_request(lua_State *L)
+static int call_method(lua_State *L, bool keeps_values_encoded)
 {
     const char *method = luaL_checkstring(L, 1);
     task_require_waitable(L);
@@ -41,11 +40,24 @@ static int core_request(lua_State *L)
     struct errmsg errmsg = {0};
     enum err err = write_params(L, &params, &errmsg);
     if (err == ERR_OK) {
-        return request_wait(L, method, &params);
+        return keeps_values_encoded ? request_wait_records(L, method, &params)
+                                    : request_wait(L, method, &params);
     }
     buffer_close(&params);
     return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
                                 : report_usage_error(L, errmsg.text);
+}
+
+/* request(method, ...) -> result | nil, err. Calls an RPC method on the local node. */
+static int core_request(lua_State *L)
+{
+    return call_method(L, false);
+}
+
+/* request_records(method, ...): like request(), but decodes the result as decode_records() does. */
+static int core_request_records(lua_State *L)
+{
+    return call_method(L, true);
 }
 
 /* runs_as_user() -> true if the task's requests are checked against a user's permissions */
@@ -491,6 +503,8 @@ void api_node_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"request", core_request},
+        {"request_records", core_request_records},
+        {"decode_records", api_decode_records},
         {"runs_as_user", core_runs_as_user},
         {"notify", core_notify},
         {"users_generation", core_users_generation},

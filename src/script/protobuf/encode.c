@@ -5,7 +5,6 @@
 
 #include "base/base64.h"
 #include "base/json_text.h"
-#include "lua/json.h"
 #include "wire/reader.h"
 
 enum { VARINT_BYTES_MAX = 10 };
@@ -308,26 +307,19 @@ void protobuf_encode(lua_State *L, struct protobuf_encoder *e,
 /* ---- elements in MessagePack ----------------------------------------------------------------- */
 
 /* Adds a field from its MessagePack value, unless it has the default value. */
-static enum err add_packed_field(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
-                                 struct reader *r)
+static void add_packed_field(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
+                             struct reader *r)
 {
     struct scalar value = {0};
-    struct buffer json = {0};
-    enum err err = ERR_OK;
-    if (!is_text(field)) {
-        value.number = read_i64(r);
-    } else if (reader_peek(r) == WIRE_STR || reader_peek(r) == WIRE_BIN) {
+    if (is_text(field)) {
         value.text = read_str_or_bin(r, SIZE_MAX);
     } else {
-        err = json_from_msgpack(read_raw(r), &(struct json_style){.lenient = true}, &json, NULL);
-        value.text = buffer_bytes(&json);
+        value.number = read_i64(r);
     }
     if (value.number != 0 || value.text.size > 0) {
         add_json_name(e, field);
         add_scalar(e, field, value);
     }
-    buffer_close(&json);
-    return err;
 }
 
 /* Adds the fields in the order of the map, which both formats allow. */
@@ -341,8 +333,10 @@ static void add_packed_fields(struct protobuf_encoder *e, const ProtobufCMessage
         while (i < type->n_fields && !bytes_equal(key, keys[i])) {
             i++;
         }
-        if (i == type->n_fields || add_packed_field(e, &type->fields[i], r) != ERR_OK) {
+        if (i == type->n_fields) {
             reader_fail(r, ERR_INVALID);
+        } else {
+            add_packed_field(e, &type->fields[i], r);
         }
     }
     add_json(e, "}");

@@ -33,8 +33,8 @@ void protobuf_encode_elements(lua_State *L, struct protobuf_encoder *e,
 
 enum { PROTOBUF_PACKED_FIELDS_MAX = 8 };
 /* Like protobuf_encode_elements(), but reads a MessagePack array of maps, so that no Lua values are
- * created. The elements must have only scalar fields, and keys holds the map key of each. A value
- * of a bytes field that is not a string is converted to JSON text. Errors: INVALID. */
+ * created. The elements must have only scalar fields, and keys holds the map key of each. Errors:
+ * INVALID, for example if the value of a bytes field is not a string. */
 enum err protobuf_encode_packed(struct protobuf_encoder *e, const ProtobufCFieldDescriptor *field,
                                 struct bytes elements, const struct bytes *keys);
 

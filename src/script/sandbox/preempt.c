@@ -212,6 +212,17 @@ void preempt_check_budget(lua_State *L, uint64_t instructions)
     }
 }
 
+uint64_t preempt_call_units(lua_State *L)
+{
+    enum { UNITS_PER_US = 100, BUDGET_SHARE = 5, MANAGER_CALL_US = 1000000 };
+    const struct app *app = thread_app(L);
+    /* The manager has no budget, and must be able to decode any app that the cluster accepted. */
+    uint64_t call_us = app->kind == SCRIPT_APP_MANAGER
+                           ? MANAGER_CALL_US
+                           : app->host->options.limits.budget_us / BUDGET_SHARE;
+    return call_us * UNITS_PER_US;
+}
+
 void preempt_charge_error(struct task *task)
 {
     task->app->host->slice_instructions += INSTRUCTIONS_PER_ERROR;

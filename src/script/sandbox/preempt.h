@@ -34,6 +34,11 @@ uint64_t preempt_used_us(const struct task *task);
  * long-running C functions. `instructions` is the cost charged in simulation. Stack: [-0, +0]. */
 void preempt_check_budget(lua_State *L, uint64_t instructions);
 
+/* Returns the amount of work that one call of a C function may do, in units of about 10 ns. It is
+ * one fifth of the CPU budget, or 20 ms by default. A function that counts its work instead of
+ * measuring it accepts the same input on every host. Stack: [-0, +0]. */
+uint64_t preempt_call_units(lua_State *L);
+
 /* Charges a fixed instruction cost for a caught error, because stack unwinding takes time but
  * executes no instructions. */
 void preempt_charge_error(struct task *task);

@@ -5,12 +5,13 @@
 
 #include "lua/string_pattern.h"
 #include "script/host.h"
+#include "script/sandbox/preempt.h"
 #include "script/sandbox/sandbox.h"
 #include "script/thread.h"
 
-/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets roughly one CPU
- * budget, plus a few passes over the subject. */
-enum { STEPS_FAST_MAX = 1000000, STEPS_MAX = 20000000, STEPS_PER_BYTE = 4 };
+/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the time of one
+ * call, plus a few passes over the subject. */
+enum { STEPS_FAST_MAX = 1000000, STEPS_PER_UNIT = 2, STEPS_PER_BYTE = 4 };
 
 /* Estimates whether the standard matcher could be slow. Each repetition multiplies the cost by the
  * subject length, and each `?` doubles it. Escaped characters and sets are counted too; a false
@@ -44,7 +45,7 @@ static struct meter *reset_meter(lua_State *L)
 {
     struct meter *meter = &thread_app(L)->host->string_meter;
     size_t size = lua_type(L, 1) == LUA_TSTRING ? lua_rawlen(L, 1) : 0;
-    meter_fill(meter, STEPS_MAX + (uint64_t)size * STEPS_PER_BYTE);
+    meter_fill(meter, preempt_call_units(L) * STEPS_PER_UNIT + (uint64_t)size * STEPS_PER_BYTE);
     return meter;
 }
 

@@ -52,7 +52,7 @@ static int push_failure(lua_State *L, const struct task *task)
     return 2;
 }
 
-int request_result(lua_State *L)
+static int decode_result(lua_State *L, const struct value_limits *limits)
 {
     enum task_wake wake = task_wake_reason(L);
     struct task *task = thread_app(L)->host->current;
@@ -67,9 +67,21 @@ int request_result(lua_State *L)
         return 1;
     }
     struct errmsg errmsg = {0};
-    enum err err = value_decode(L, slice_bytes(task->reply), NULL, &errmsg);
+    enum err err = value_decode(L, slice_bytes(task->reply), limits, &errmsg);
     slice_close(&task->reply);
     return err == ERR_OK ? 1 : report_fail(L, err, errmsg.text);
+}
+
+int request_result(lua_State *L)
+{
+    return decode_result(L, NULL);
+}
+
+static int on_records(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    return decode_result(L, &(struct value_limits){.keeps_values_encoded = true});
 }
 
 static int on_reply(lua_State *L, int status, lua_KContext ctx)
@@ -101,6 +113,11 @@ int request_await(lua_State *L, uint64_t until_us, lua_KFunction k)
 int request_wait(lua_State *L, const char *method, struct buffer *params)
 {
     return request_wait_then(L, method, params, on_reply);
+}
+
+int request_wait_records(lua_State *L, const char *method, struct buffer *params)
+{
+    return request_wait_then(L, method, params, on_records);
 }
 
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k)

@@ -13,6 +13,8 @@ uint64_t request_internal_id(struct script_host *host);
  * result, or nil and an error. Consumes params. Call task_require_waitable() first, and do not call
  * anything that can raise an error in between. Use only as `return request_wait(...)`. */
 int request_wait(lua_State *L, const char *method, struct buffer *params);
+/* Like request_wait(), but see value_limits.keeps_values_encoded. */
+int request_wait_records(lua_State *L, const char *method, struct buffer *params);
 /* Like request_wait(), but continues in k, which finds the undecoded reply in the task. */
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);
 

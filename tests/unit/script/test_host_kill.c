@@ -306,6 +306,28 @@ static void load_accepts_strings_and_readers(void **state)
                   "all passed");
 }
 
+static void decoders_reject_expensive_input(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "local function code(decode, text) local _, err = decode(text) "
+             "return err and err.code or 'ok' end\n"
+             "local codes = {}\n"
+             "for _, n in ipairs { 1000, 800000 } do\n"
+             "  for _, item in ipairs { '0', '0.5', '\"a\"' } do\n"
+             "    codes[#codes + 1] = code(mk.json.decode, '[' .. item:rep(n, ',') .. ']')\n"
+             "  end\n"
+             "  local tables = ('>BI4'):pack(0xdd, n // 4) .. ('\\x90'):rep(n // 4)\n"
+             "  codes[#codes + 1] = code(mk.msgpack.decode, tables)\n"
+             "end\n"
+             "codes[#codes + 1] = code(mk.json.decode, '\"' .. ('x'):rep(4 << 20) .. '\"')\n"
+             "mk.log.info(table.concat(codes, ' '))\n");
+    assert_logged(&f, "ok ok ok ok too_large too_large too_large too_large ok");
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -327,6 +349,7 @@ int main(void)
         cmocka_unit_test(deep_recursion_raises_error),
         cmocka_unit_test(pathological_pattern_raises_error),
         cmocka_unit_test(pattern_semantics_are_independent_of_length),
+        cmocka_unit_test(decoders_reject_expensive_input),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,0 +1,20 @@
+-- mk.json. Encoding runs in short steps, between which the task can be preempted like any other Lua code.
+local core = require "moonkeeper.core"
+
+local json = { decode = core.json.decode }
+
+local INDENT_MAX = 8
+
+function json.encode(value, opts)
+  if opts ~= nil and type(opts) ~= "table" then error("options must be a table, got " .. type(opts), 2) end
+  local indent = math.tointeger(opts and opts.indent or 0)
+  if not indent or indent < 0 or indent > INDENT_MAX then
+    error("indent must be between 0 and " .. INDENT_MAX, 2)
+  end
+  local step = core.json.converter(core.msgpack.encode(value), indent, false)
+  local text
+  repeat text = step() until text
+  return text
+end
+
+return json
