@@ -76,6 +76,13 @@ size_t text_utf8_sequence_size(struct bytes text)
     return size <= text.size && text_is_utf8(bytes_of(text.data, size)) ? size : 0;
 }
 
+/* Returns true if a control character from U+0080 to U+009F starts at offset. */
+static bool is_c1_control(struct bytes text, size_t offset)
+{
+    return text.data[offset] == 0xc2 && offset + 1 < text.size &&
+           (text.data[offset + 1] & 0xe0) == 0x80;
+}
+
 /* Returns the length of the prefix that needs no escaping. valid indicates that text is known to be
  * UTF-8. */
 static size_t unescaped_prefix_size(struct bytes text, bool valid)
@@ -83,7 +90,8 @@ static size_t unescaped_prefix_size(struct bytes text, bool valid)
     size_t size = 0;
     while (size < text.size) {
         uint8_t c = text.data[size];
-        if (c < 0x20 || c == '"' || c == '\\' || c == 0x7f || (c >= 0x80 && !valid)) {
+        if (c < 0x20 || c == '"' || c == '\\' || c == 0x7f ||
+            (c >= 0x80 && (!valid || is_c1_control(text, size)))) {
             break;
         }
         size++;
@@ -101,6 +109,9 @@ void json_add_escaped(struct buffer *out, struct bytes text)
         } else if (text.data[0] < 0x80) {
             size = 1;
             add_escaped(out, text.data[0]);
+        } else if (is_c1_control(text, 0)) {
+            size = 2;
+            add_escaped(out, text.data[1]);
         } else if ((size = text_utf8_sequence_size(text)) > 0) {
             buffer_add(out, text.data, size);
         } else {
@@ -116,4 +127,37 @@ void json_add_text(struct buffer *out, struct bytes text)
     buffer_add_u8(out, '"');
     json_add_escaped(out, text);
     buffer_add_u8(out, '"');
+}
+
+static size_t printable_prefix_size(struct bytes text, enum text_layout layout)
+{
+    size_t at = 0;
+    while (at < text.size) {
+        uint8_t c = text.data[at];
+        bool is_layout = layout == TEXT_MULTILINE && (c == '\n' || c == '\t');
+        size_t size =
+            c < 0x80 ? 1 : text_utf8_sequence_size(bytes_of(text.data + at, text.size - at));
+        if (size == 0 || (c < ' ' && !is_layout) || c == 0x7f || is_c1_control(text, at)) {
+            break;
+        }
+        at += size;
+    }
+    return at;
+}
+
+bool text_is_printable(struct bytes text, enum text_layout layout)
+{
+    return printable_prefix_size(text, layout) == text.size;
+}
+
+void text_add_printable(struct buffer *out, struct bytes text, enum text_layout layout)
+{
+    while (text.size > 0) {
+        size_t size = printable_prefix_size(text, layout);
+        buffer_add(out, text.data, size);
+        if (size < text.size) {
+            buffer_add_format(out, "\\x%02x", text.data[size++]);
+        }
+        text = bytes_of(text.data + size, text.size - size);
+    }
 }

@@ -64,11 +64,11 @@ static bool is_bare(struct bytes text)
 {
     for (size_t i = 0; i < text.size; i++) {
         uint8_t c = text.data[i];
-        if (c <= ' ' || c == '"' || c == '=' || c == '\\' || c == 0x7f) {
+        if (c == ' ' || c == '"' || c == '=' || c == '\\') {
             return false;
         }
     }
-    return text.size > 0 && text_is_utf8(text);
+    return text.size > 0 && text_is_printable(text, TEXT_ONE_LINE);
 }
 
 static void add_text(struct buffer *line, struct bytes text, bool quoted)
@@ -147,12 +147,7 @@ static void format_logfmt(struct buffer *line, const struct log *log, enum log_l
 /* Appends a console message, escaping it only if it is unsafe for a terminal. */
 static void add_message(struct buffer *line, struct bytes message)
 {
-    bool plain = text_is_utf8(message);
-    for (size_t i = 0; plain && i < message.size; i++) {
-        uint8_t c = message.data[i];
-        plain = (c >= ' ' && c != 0x7f) || c == '\t' || c == '\n';
-    }
-    if (plain) {
+    if (text_is_printable(message, TEXT_MULTILINE)) {
         buffer_add_bytes(line, message);
     } else {
         json_add_text(line, message);

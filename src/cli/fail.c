@@ -55,10 +55,15 @@ int cli_fail(const struct cli *cli, enum err e, const char *errmsg, const char *
     }
     fflush(stdout);
     const char *red = cli->color_err ? "\033[31m" : "", *off = cli->color_err ? "\033[0m" : "";
-    fprintf(stderr, "%smoonkeeper %s:%s %s\n", red, cli->subcommand, off, errmsg);
+    struct buffer text = {0};
+    buffer_add_format(&text, "%smoonkeeper %s:%s ", red, cli->subcommand, off);
+    text_add_printable(&text, bytes_of_string(errmsg), TEXT_MULTILINE);
     if (hint != NULL) {
-        fprintf(stderr, "  try: %s\n", hint);
+        buffer_add_format(&text, "\n  try: ");
+        text_add_printable(&text, bytes_of_string(hint), TEXT_MULTILINE);
     }
+    fprintf(stderr, "%s\n", buffer_text(&text));
+    buffer_close(&text);
     return cli_exit_code(e);
 }
 

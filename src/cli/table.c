@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/json_text.h"
 
 enum { COLUMNS_MAX = 16 };
 
@@ -63,29 +64,16 @@ void table_free(struct table *t)
     free(t);
 }
 
-/* Escapes control characters as \xNN so that untrusted data cannot inject terminal sequences. */
-static void escape_control_chars(const char *text, char *out, size_t capacity)
-{
-    size_t size = 0;
-    for (; *text != 0 && size + 5 < capacity; text++) {
-        unsigned char c = (unsigned char)*text;
-        if (c < 0x20 || c == 0x7f) {
-            size += (size_t)snprintf(out + size, capacity - size, "\\x%02x", c);
-        } else {
-            out[size++] = *text;
-        }
-    }
-    out[size] = 0;
-}
-
 void table_cell(struct table *t, enum table_style style, const char *format, ...)
 {
-    char raw[512], text[sizeof raw * 4];
+    char raw[512];
     va_list args;
     va_start(args, format);
     vsnprintf(raw, sizeof raw, format, args);
     va_end(args);
-    escape_control_chars(raw, text, sizeof text);
+    struct buffer escaped = {0};
+    text_add_printable(&escaped, bytes_of_string(raw), TEXT_ONE_LINE);
+    const char *text = buffer_text(&escaped);
     if (t->cells_count == t->capacity) {
         t->capacity = t->capacity * 2 + 16;
         t->cells = alloc_resize(t->cells, t->capacity, sizeof *t->cells);
@@ -95,6 +83,7 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
         t->column[column].width = width;
     }
     t->cells[t->cells_count++] = (struct cell){.text = alloc_string(text), .style = style};
+    buffer_close(&escaped);
 }
 
 static void print_cell(const struct table *t, unsigned column, const char *text, const char *style,

@@ -555,6 +555,21 @@ class Online(unittest.TestCase):
             got = json.loads(self.call(OK, "-o", "json", "kv", "get", "stdin").stdout)
             self.assertEqual(got["value"], expected)
 
+    def test_stored_text_cannot_control_a_terminal(self):
+        hostile = "tty/\x1b]0;x\x07\r\x9b2J"
+        self.call(OK, "kv", "put", hostile, hostile)
+        for args in (["get", hostile], ["get", hostile, "-o", "json"], ["get", hostile + "missing"],
+                     ["list", "tty/"], ["list", "tty/", "-o", "simple"], ["list", "tty/", "-o", "json"]):
+            reader, terminal = os.openpty()
+            self.addCleanup(os.close, reader)
+            self.addCleanup(os.close, terminal)
+            subprocess.run([BINARY, "kv", *args, "-e", self.cluster.nodes[0].address()], stdout=terminal,
+                           stderr=terminal, env=environment({"NO_COLOR": "1"}))
+            shown = b""
+            while b"2J" not in shown:
+                shown += os.read(reader, 4096)
+            self.assertNotRegex(shown.decode(), "[\x1b\x07\x9b]|\r[^\n]", args)
+
     def test_binary_values_round_trip(self):
         for value in bytes(range(256)), b"text\n", b"":
             for flags in [], ["-o", "simple"]:

@@ -17,23 +17,12 @@ end
 
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
--- Escapes control characters and invalid UTF-8, which scripts can put into messages.
-local function escape(text)
-  local function hex(bytes) return (("\\x%02x"):rep(#bytes)):format(bytes:byte(1, -1)) end
-  return (text:gsub(utf8.len(text) and "%c" or "[%c\128-\255]", hex):gsub("\194[\128-\159]", hex))
-end
-
--- JSON permits unescaped C1 control characters, but terminals interpret them.
-local function to_json(event)
-  return (cli.to_json(event):gsub("\194([\128-\159])", function(c) return ("\\u%04x"):format(c:byte()) end))
-end
-
 local function print_event(event)
-  if cli.output == "json" then return cli.printf("%s", to_json(event)) end
+  if cli.output == "json" then return cli.printf("%s", cli.to_json(event)) end
   local repeated = event.count > 1
     and (" (the latest of %d similar events since %s)"):format(event.count, format_time(event.first_ms))
   local line = ("%s  %-8s  %-18s  %s%s"):format(format_time(event.time_ms), table.concat(event.nodes, ","),
-    event.kind, escape(event.message), repeated or "")
+    event.kind, cli.escape(event.message), repeated or "")
   if STYLES[event.severity] then cli.alert(STYLES[event.severity], "%s", line) else cli.printf("%s", line) end
 end
 

@@ -13,18 +13,31 @@ cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
 
 -- ---- output and errors ---------------------------------------------------------------------------
 
+-- Subcommands print text that other users control, so the standard functions are replaced with versions that
+-- escape control characters. cli.write_data prints data that must reach a pipe unchanged.
+function io.write(...) -- luacheck: ignore 122
+  return io.stdout:write(core.escape(table.concat { ... }, true))
+end
+
+function print(...) -- luacheck: ignore 121
+  local words = table.pack(...)
+  for i = 1, words.n do words[i] = tostring(words[i]) end
+  io.write(table.concat(words, "\t"), "\n"):flush()
+end
+
 -- Prints a formatted line to stdout.
 function cli.printf(format, ...) io.write(format:format(...), "\n") end
 
 -- Prints a formatted line to stdout in the style "warn" or "bad".
 function cli.alert(style, format, ...)
-  cli.printf(cli.color and COLORS[style] .. format .. "\27[0m" or format, ...)
+  local text = core.escape(format:format(...), true)
+  io.stdout:write(cli.color and COLORS[style] .. text .. "\27[0m" or text, "\n")
 end
 
 -- Prints a line to stderr.
 function cli.note(message)
   io.stdout:flush()
-  io.stderr:write(message, "\n")
+  io.stderr:write(core.escape(message, true), "\n")
 end
 
 -- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format

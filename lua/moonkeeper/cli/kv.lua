@@ -22,7 +22,8 @@ local function get(args, flags)
   if cli.output == "json" then return cli.print(record) end
   local value = record.value
   if type(value) ~= "string" then return cli.print(value) end
-  io.write(value, cli.is_terminal and cli.output == "table" and "\n" or "")
+  cli.write_data(value)
+  if cli.is_terminal and cli.output == "table" then io.write "\n" end
 end
 
 -- ---- put, del ------------------------------------------------------------------------------------
@@ -121,7 +122,7 @@ end
 
 local function print_keys(request, flags)
   request.keys_only = true
-  each_record(request, flags, function(item) io.write(item.key, "\n") end)
+  each_record(request, flags, function(item) cli.write_data(item.key .. "\n") end)
 end
 
 local function print_records(request, flags)

@@ -8,6 +8,7 @@
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
+#include "cli/output.h"
 #include "cli/utc.h"
 #include "daemon/addresses.h"
 #include "daemon/keys.h"
@@ -93,8 +94,9 @@ static void print_review(struct restore_review *review)
              "moonkeeper users refresh for update instructions");
     }
     if (review->jobs.size > 0) {
-        printf("cron jobs that may repeat runs made after the backup: %s\n",
-               buffer_text(&review->jobs));
+        printf("cron jobs that may repeat runs made after the backup: ");
+        output_text(stdout, buffer_bytes(&review->jobs));
+        putchar('\n');
     }
     if (review->tasks_count > 0) {
         printf("unfinished tasks that may run again: %" PRIu64 "\n", review->tasks_count);

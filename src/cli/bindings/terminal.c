@@ -1,9 +1,11 @@
 /* Output, error reporting and the parsing of argument values. */
 #include <string.h>
 
+#include "base/json_text.h"
 #include "base/nearest.h"
 #include "cli/bindings/bindings.h"
 #include "cli/client/client.h"
+#include "cli/output.h"
 #include "cli/table.h"
 #include "lua/value.h"
 #include "wire/fence.h"
@@ -15,6 +17,32 @@ static int core_print(lua_State *L)
 {
     int exit_code = client_print(bindings_cli(L), buffer_bytes(bindings_encode(L, 1)));
     return exit_code == EXIT_OK ? 0 : bindings_exit(L, exit_code);
+}
+
+static struct bytes check_text(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    return bytes_of(text, size);
+}
+
+/* write_data(bytes): writes to stdout, escaping control characters only for a terminal. */
+static int core_write_data(lua_State *L)
+{
+    output_data(stdout, check_text(L));
+    return 0;
+}
+
+/* escape(text, is_multiline?) -> text with \xNN in place of control characters and invalid UTF-8 */
+static int core_escape(lua_State *L)
+{
+    struct bytes text = check_text(L);
+    enum text_layout layout = lua_toboolean(L, 2) ? TEXT_MULTILINE : TEXT_ONE_LINE;
+    struct buffer *escaped = value_buffer_push(L);
+    text_add_printable(escaped, text, layout);
+    lua_pushstring(L, buffer_text(escaped));
+    buffer_close(escaped);
+    return 1;
 }
 
 static enum table_style parse_style(const char *name)
@@ -174,6 +202,7 @@ static int core_read_argument(lua_State *L)
 const luaL_Reg bindings_terminal_functions[] = {
     {"address_error", core_address_error},
     {"duration", core_duration},
+    {"escape", core_escape},
     {"exit", core_exit},
     {"integer", core_integer},
     {"nearest", core_nearest},
@@ -184,5 +213,6 @@ const luaL_Reg bindings_terminal_functions[] = {
     {"subcommands", core_subcommands},
     {"table", core_table},
     {"usage_error", core_usage_error},
+    {"write_data", core_write_data},
     {NULL, NULL},
 };

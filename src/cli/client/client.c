@@ -9,6 +9,7 @@
 #include "base/min.h"
 #include "cli/client/credentials.h"
 #include "cli/client/retry.h"
+#include "cli/output.h"
 #include "lua/json.h"
 #include "net/address.h"
 #include "net/rpc/client.h"
@@ -287,7 +288,7 @@ int client_print(const struct cli *cli, struct bytes value)
     enum wire_type type = reader_peek(&r);
     if (cli->output != OUTPUT_JSON && (type == WIRE_STR || type == WIRE_BIN)) {
         struct bytes text = read_str_or_bin(&r, value.size);
-        fwrite(text.data, 1, text.size, stdout);
+        output_data(stdout, text);
         fputc('\n', stdout);
         return EXIT_OK;
     }

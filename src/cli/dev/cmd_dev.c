@@ -9,6 +9,7 @@
 #include "cli/dev/log_line.h"
 #include "cli/dev/script_watch.h"
 #include "cli/interrupt.h"
+#include "cli/output.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
 #include "os/loop.h"
@@ -40,7 +41,9 @@ static void on_line(void *ctx, unsigned node, const char *text)
     if (line != NULL) {
         log_line_print(line, id, color, NULL, stdout);
     } else {
-        printf("%s%s%s %s\n", color != NULL ? color : "", id, color != NULL ? "\033[0m" : "", text);
+        printf("%s%s%s ", color != NULL ? color : "", id, color != NULL ? "\033[0m" : "");
+        output_text(stdout, bytes_of_string(text));
+        putchar('\n');
     }
     log_line_free(line);
 }

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "cli/output.h"
 
 struct log_line {
     json_t *object;
@@ -50,24 +51,17 @@ static void print_value(const json_t *value, FILE *out)
 {
     const char *text = json_string_value(value);
     if (text != NULL && is_plain(text)) {
-        fputs(text, out);
-    } else {
-        json_dumpf(value, out, JSON_ENCODE_ANY | JSON_COMPACT);
+        output_text(out, bytes_of_string(text));
+        return;
     }
+    char *json = json_dumps(value, JSON_ENCODE_ANY | JSON_COMPACT);
+    output_text(out, bytes_of_string(json != NULL ? json : "?"));
+    free(json);
 }
 
-/* Prints the message verbatim, or JSON-escaped if it contains control characters. */
 static void print_message(const json_t *message, FILE *out)
 {
-    const char *text = json_string_value(message), *c = text;
-    while ((unsigned char)*c >= ' ' || *c == '\t' || *c == '\n') {
-        c++;
-    }
-    if ((size_t)(c - text) == json_string_length(message)) {
-        fputs(text, out);
-    } else {
-        json_dumpf(message, out, JSON_ENCODE_ANY);
-    }
+    output_text(out, bytes_of(json_string_value(message), json_string_length(message)));
 }
 
 static bool is_one_of(const char *key, const char *const *names)
@@ -85,7 +79,9 @@ static void print_traceback(const char *text, const char *dim, const char *off, 
         size_t size = strcspn(text, "\n");
         const char *call = text + strspn(text, "\t");
         if (*text == '\t' && strncmp(call, "[C]: in ?", 9) != 0) {
-            fprintf(out, "%s    %.*s%s\n", dim, (int)(size - (size_t)(call - text)), call, off);
+            fprintf(out, "%s    ", dim);
+            output_text(out, bytes_of(call, size - (size_t)(call - text)));
+            fprintf(out, "%s\n", off);
         }
         text += size + (text[size] == '\n');
     }
@@ -112,7 +108,9 @@ void log_line_print(const struct log_line *line, const char *node, const char *n
     json_object_foreach(line->object, key, value)
     {
         if (!is_one_of(key, own) && !is_one_of(key, omitted)) {
-            fprintf(out, " %s%s=%s", dim, key, off);
+            fprintf(out, " %s", dim);
+            output_text(out, bytes_of_string(key));
+            fprintf(out, "=%s", off);
             print_value(value, out);
         }
     }

@@ -11,6 +11,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "base/json_text.h"
 #include "base/log.h"
 #include "base/queue.h"
 #include "base/rng.h"
@@ -231,9 +232,26 @@ static void log_lines_are_valid_for_arbitrary_bytes(void **context)
     buffer_close(&out);
 }
 
+static void control_characters_are_escaped(void **context)
+{
+    (void)context;
+    const struct bytes text = bytes_of_string("\xc2\xa0\n\x1b\x7f\xc2\x9b\x9b");
+    struct buffer out = {0};
+    text_add_printable(&out, text, TEXT_ONE_LINE);
+    assert_string_equal(buffer_text(&out), "\xc2\xa0\\x0a\\x1b\\x7f\\xc2\\x9b\\x9b");
+    buffer_clear(&out);
+    text_add_printable(&out, text, TEXT_MULTILINE);
+    assert_string_equal(buffer_text(&out), "\xc2\xa0\n\\x1b\\x7f\\xc2\\x9b\\x9b");
+    buffer_clear(&out);
+    json_add_text(&out, text);
+    assert_string_equal(buffer_text(&out), "\"\xc2\xa0\\n\\u001b\\u007f\\u009b\\ufffd\"");
+    buffer_close(&out);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(control_characters_are_escaped),
         cmocka_unit_test(error_names_round_trip),
         cmocka_unit_test(long_error_message_is_truncated),
         cmocka_unit_test(slices_keep_their_blob_alive),
