@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests `moonkeeper events` on a cluster with TLS and tokens. See also scenarios/event_history.lua."""
+import glob
 import json
 import os
 import subprocess
@@ -40,6 +41,9 @@ class EventHistory(unittest.TestCase):
         self.assertEqual(self.events("--since", "2999-01-01 00:00"), [])
         for since in "yesterday", "10", "2026-13-01":
             self.assertEqual(self.run_events("--since", since).returncode, 2, since)
+
+        saved = wait_until(lambda: glob.glob(other.data + "/files/.mk-history"), TIMEOUT, "the file")
+        self.assertEqual(os.stat(saved[0]).st_mode & 0o777, 0o600)
 
         path = os.path.join(cluster.directory, "followed")
         with open(path, "w") as out:

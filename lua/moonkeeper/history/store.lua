@@ -39,7 +39,8 @@ end
 
 local function save()
   unsaved:clear()
-  local saved, err = core.fs.write(FILE, core.msgpack.encode { format = FORMAT, records = journal:list() })
+  local saved, err = core.fs.write(FILE, core.msgpack.encode { format = FORMAT, records = journal:list() },
+    { mode = "0600" })
   host.set_problem("history_not_saved", "", err and "cannot save the event history: " .. tostring(err))
   if not saved then unsaved:set() end
   return saved
