@@ -129,9 +129,17 @@ class Floods(unittest.TestCase):
             with self.assertRaisesRegex(h2.GrpcError, "limit is 8192"):
                 self.connect(token).call("Authenticate", name="x" * 9000)
 
-    def test_pings_do_not_replace_authentication(self):
-        client = self.connect(None)
-        wait_until(lambda: self.flood(client, [PING]), 60, "a disconnect")
+    def test_pings_and_calls_do_not_replace_authentication(self):
+        pinging, calling = self.connect(None), self.connect(None)
+        numbers = itertools.count(101, 2)
+
+        def is_caller_disconnected():
+            number = next(numbers)
+            block = h2.header_block(METHODS["MemberList"][0], {})
+            return self.flood(calling, [h2.frame(h2.HEADERS, h2.END_HEADERS, number, block),
+                                        h2.frame(h2.DATA, 1, number, h2.prefixed(b""))])
+
+        wait_until(lambda: self.flood(pinging, [PING]) & is_caller_disconnected(), 60, "both disconnects")
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@
 
 enum {
     SWEEP_US = 1000000,
+    GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US,
     READ_AHEAD_BYTES = 32 << 10, /* request headers and one TLS record */
     ARRIVALS_MAX = 32,           /* accepts per loop round; evhttp has no limit of its own */
 };
@@ -58,8 +59,9 @@ struct connection {
     enum http_protocol protocol;
     /* HTTP/2 only. */
     struct grpc_socket *grpc;
-    struct grpc_usage usage; /* latest report */
-    uint64_t buffering_us;   /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
+    uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
+    struct grpc_usage usage;    /* latest report */
+    uint64_t buffering_us;      /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
 };
 
 struct http_streams {
@@ -165,6 +167,7 @@ static void revalidate_users(struct http_streams *set)
             set_user(s, SHARE_UNAUTHENTICATED);
             s->revoked = has_calls(s);
             s->since_us = now_us(set);
+            s->token_deadline_us = s->since_us + GRPC_TOKEN_TIMEOUT_US;
         }
     }
 }
@@ -174,6 +177,10 @@ static void revalidate_users(struct http_streams *set)
 static bool missed_authentication_deadline(struct connection *s, uint64_t now)
 {
     char byte;
+    /* An HTTP/2 client can always have a call open, so no activity extends this deadline. */
+    if (s->user == SHARE_UNAUTHENTICATED && s->grpc != NULL && now > s->token_deadline_us) {
+        return true;
+    }
     if (s->user != SHARE_UNAUTHENTICATED || (has_calls(s) && !s->revoked)) {
         return false;
     }
@@ -393,6 +400,7 @@ static void detect_protocol(struct connection *s, struct evbuffer *in)
     }
     evbuffer_drain(in, preface.offset);
     s->progress_us = s->since_us;
+    s->token_deadline_us = now_us(s->set) + GRPC_TOKEN_TIMEOUT_US;
     s->grpc = grpc_socket_new(&(struct grpc_socket_options){
         .loop = s->set->loop,
         .bev = s->bev,
