@@ -159,7 +159,10 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
     memcpy(event.exit_proof.secret, secret, 16);
     hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
-    script_leases_on_proof(n, event.exit_proof.secret);
+    const struct peer_link *link = peers_find(n, peer);
+    bool is_verified = link != NULL && memcmp(link->incarnation, event.exit_proof.incarnation.hash,
+                                              sizeof link->incarnation) == 0;
+    script_leases_on_proof(n, event.exit_proof.secret, is_verified);
 }
 
 /* Handles a Raft frame. Returns false if its values are implausible. */

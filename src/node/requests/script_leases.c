@@ -28,21 +28,32 @@ static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_
 
 /* ---- release -------------------------------------------------------------------------------- */
 
-void script_leases_on_proof(struct node *n, const uint8_t secret[16])
+/* Orders the slots by how little is lost when they are reused. */
+static bool is_less_valuable(const struct release_proof *a, const struct release_proof *b)
+{
+    return a->is_verified != b->is_verified ? b->is_verified : a->until_us < b->until_us;
+}
+
+void script_leases_on_proof(struct node *n, const uint8_t secret[16], bool is_verified)
 {
     struct script_leases *s = &n->script_leases;
-    struct release_proof fresh = {.n = n, .until_us = node_now(n) + RETENTION_US}, *oldest = NULL;
+    uint64_t now_us = node_now(n);
+    struct release_proof fresh = {.n = n, .until_us = now_us + RETENTION_US}, *victim = NULL;
     hash_secret(secret, fresh.hash);
+    fresh.is_verified = is_verified || machine_kv_has_bound_lease(n->state, fresh.hash);
     for (struct release_proof *p = s->proofs; p < s->proofs + GUARDIAN_SECRETS_MAX; p++) {
+        p->is_verified = p->is_verified && now_us < p->until_us;
         if (strcmp(p->hash, fresh.hash) == 0) {
+            p->is_verified = p->is_verified || fresh.is_verified;
             return;
         }
-        if (p->retry_us != UINT64_MAX && (oldest == NULL || p->until_us < oldest->until_us)) {
-            oldest = p;
+        if (p->retry_us != UINT64_MAX && (victim == NULL || is_less_valuable(p, victim))) {
+            victim = p;
         }
     }
-    if (oldest != NULL) { /* Otherwise the leases expire normally. */
-        *oldest = fresh;
+    /* If no slot can be reused, the leases expire normally. */
+    if (victim != NULL && (fresh.is_verified || !victim->is_verified)) {
+        *victim = fresh;
         s->until_us = fresh.until_us;
         node_request_round(n);
     }
@@ -62,6 +73,7 @@ static void propose_revocation(struct node *n, struct release_proof *p)
     write_map(&payload, 1);
     write_text_field(&payload, "proof", p->hash);
     p->retry_us = UINT64_MAX;
+    p->is_verified = true;
     proposals_add(n, &(struct proposal){.kind = ENTRY_COMMAND,
                                         .machine = bytes_of_string("kv"),
                                         .payload = buffer_bytes(&payload),
@@ -79,7 +91,7 @@ static void read_guardian_proofs(struct node *n)
         *seen = count - GUARDIAN_SECRETS_MAX;
     }
     for (; *seen != count; ++*seen) {
-        script_leases_on_proof(n, n->ports.page->revealed[*seen % GUARDIAN_SECRETS_MAX]);
+        script_leases_on_proof(n, n->ports.page->revealed[*seen % GUARDIAN_SECRETS_MAX], true);
     }
 }
 

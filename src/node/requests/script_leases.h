@@ -18,6 +18,7 @@ struct release_proof {
     uint64_t until_us; /* End of the retention period. */
     /* Earliest time to propose again, or UINT64_MAX while a proposal is pending. */
     uint64_t retry_us;
+    bool is_verified; /* The secret is known not to be forged. */
 };
 
 struct script_leases {
@@ -26,8 +27,10 @@ struct script_leases {
     uint32_t revealed_seen; /* Position in the guardian page's ring. */
 };
 
-/* Records a secret that a guardian has revealed. */
-void script_leases_on_proof(struct node *n, const uint8_t secret[16]);
+/* Records a secret that a guardian has revealed. is_verified tells that the caller knows it to be
+ * genuine; a secret to which a lease is bound also counts as verified. Anyone can send forged
+ * secrets, so an unverified one never displaces a verified one. */
+void script_leases_on_proof(struct node *n, const uint8_t secret[16], bool is_verified);
 /* Proposes the revocation of leases that are bound to a recorded secret. */
 void script_leases_round(struct node *n);
 /* Reports the recent failure of a cleanup command that outlived the previous node process. */
