@@ -1,4 +1,4 @@
-/* Log rate limiter. Prevents malicious or faulty peers from filling the disk. */
+/* Log rate limiter. Prevents malicious or faulty peers and clients from filling the disk. */
 #ifndef MK_BASE_LOG_LIMIT_H
 #define MK_BASE_LOG_LIMIT_H
 
@@ -10,20 +10,31 @@ enum { LOG_LIMIT_US = 10000000 };
 /* A zero-initialized limiter allows the next line. */
 struct log_limit {
     uint64_t until_us;
+    uint32_t allowed;         /* Lines allowed in the period that ends at until_us. */
     uint64_t suppressed;      /* Lines suppressed since the last allowed line. */
     uint64_t last_suppressed; /* Suppressed count to report in the current line. */
 };
 
-static inline bool log_limit_allows(struct log_limit *q, uint64_t now_us)
+/* Allows up to lines_max lines in each period of LOG_LIMIT_US. */
+static inline bool log_limit_allows_burst(struct log_limit *q, uint64_t now_us, uint32_t lines_max)
 {
-    if (now_us < q->until_us) {
+    if (now_us >= q->until_us) {
+        q->until_us = now_us + LOG_LIMIT_US;
+        q->allowed = 0;
+    }
+    if (q->allowed >= lines_max) {
         q->suppressed++;
         return false;
     }
+    q->allowed++;
     q->last_suppressed = q->suppressed;
     q->suppressed = 0;
-    q->until_us = now_us + LOG_LIMIT_US;
     return true;
+}
+
+static inline bool log_limit_allows(struct log_limit *q, uint64_t now_us)
+{
+    return log_limit_allows_burst(q, now_us, 1);
 }
 
 #endif

@@ -12,6 +12,8 @@
 
 #define ERROR_TYPE "moonkeeper.error"
 
+enum { ERROR_LINES_MAX = 20 }; /* Per app and period; see log_limit.h. */
+
 static int error_tostring(lua_State *L)
 {
     if (!lua_istable(L, 1)) {
@@ -205,6 +207,15 @@ static void log_uncaught(const struct app *app, const struct task *task, const s
     report_log(app, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
 }
 
+/* A user can make a faulty handler fail with every request. */
+static void log_uncaught_limited(struct app *app, const struct task *task, struct uncaught e)
+{
+    if (log_limit_allows_burst(&app->error_lines, host_now_us(app->host), ERROR_LINES_MAX)) {
+        e.suppressed = app->error_lines.last_suppressed;
+        log_uncaught(app, task, &e);
+    }
+}
+
 static void emit_uncaught(const struct app *app, const struct uncaught *e)
 {
     if (strncmp(e->where, "hook error/", strlen("hook error/")) == 0) {
@@ -246,6 +257,6 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     app_set_uncaught(app, message, traceback);
     app->last_error_us = now_us;
     snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, message);
-    log_uncaught(app, task, &e);
+    log_uncaught_limited(app, task, e);
     emit_uncaught(app, &e);
 }

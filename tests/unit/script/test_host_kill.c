@@ -328,6 +328,21 @@ static void decoders_reject_expensive_input(void **state)
     fixture_close(&f);
 }
 
+static void repeated_errors_are_rate_limited_in_the_log(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "for i = 1, 100 do mk.task.spawn(error, 'failure ' .. i .. '.') end\n"
+             "mk.timer.after(11000, function() error 'later' end)\n");
+    run_for(&f, 12000);
+    assert_logged(&f, "failure 20.");
+    assert_not_logged(&f, "failure 21.");
+    assert_logged(&f, "suppressed=80");
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -350,6 +365,7 @@ int main(void)
         cmocka_unit_test(pathological_pattern_raises_error),
         cmocka_unit_test(pattern_semantics_are_independent_of_length),
         cmocka_unit_test(decoders_reject_expensive_input),
+        cmocka_unit_test(repeated_errors_are_rate_limited_in_the_log),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
