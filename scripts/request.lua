@@ -28,7 +28,9 @@ local function error_response(status, code, message)
   return json_response(status, { error = { code = code, message = message } })
 end
 
+-- `a` is a stored value, which another user may have replaced with anything.
 local function is_same(a, b)
+  if type(a.query) ~= "table" then return false end
   for name, text in pairs(a.query) do
     if b.query[name] ~= text then return false end
   end
@@ -75,6 +77,8 @@ local function handle_request(req)
     return error_response(409, err.code, "another request was stored under this idempotency-key")
   elseif err.code == "quota_exceeded" then
     return error_response(507, err.code, err.message)
+  elseif err.code == "invalid" then
+    return error_response(400, err.code, err.message)
   elseif err.code == "rejected" or err.code == "too_large" then
     return error_response(err.code == "rejected" and 422 or 413, err.code, err.message)
   end
@@ -90,12 +94,12 @@ for _, method in ipairs(settings.methods) do
 end
 
 -- Returns delete operations for all stored requests, oldest first, and the number of requests in
--- excess of `keep`. Reads in pages because bodies can be large. A failed read is retried on the
--- next pass.
+-- excess of `keep`. A failed read is retried on the next pass.
 local function plan_trim()
   local ops, after = {}, nil
   repeat
-    local page = mk.raft.query("kv", "list", { prefix = STORED, after = after, limit = 1000 })
+    local page = mk.raft.query("kv", "list",
+      { prefix = STORED, after = after, limit = 1000, keys_only = true })
     if not page then return ops, 0 end
     for _, item in ipairs(page.items) do ops[#ops + 1] = { op = "delete", key = item.key } end
     after = page.next ~= mk.null and page.next or nil

@@ -11,7 +11,13 @@ local function describe_change(change)
     version = change.version, error = change.err and tostring(change.err) }
   if not utf8.len(change.key) then fields.key, fields.key_base64 = nil, mk.base64.encode(change.key) end
   if not pcall(mk.json.encode, { { fields } }) then -- same nesting depth as in the request body
-    fields.value, fields.value_msgpack = nil, mk.base64.encode(mk.msgpack.encode(change.value))
+    local is_encoded, result = pcall(mk.msgpack.encode, change.value)
+    fields.value = nil
+    if is_encoded then
+      fields.value_msgpack = mk.base64.encode(result)
+    else
+      fields.error = "cannot encode the value: it is too large"
+    end
   end
   return fields
 end
