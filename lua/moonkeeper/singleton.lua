@@ -140,7 +140,7 @@ local function run_check(self)
     core.set_expiry(check, 0)
     return "the health check timed out"
   end
-  if not returned then return "the health check raised an error: " .. tostring(result) end
+  if not returned then return "the health check raised an error: " .. core.public_error("check", result) end
   return not result and tostring(reason or "the health check failed") or nil
 end
 
@@ -181,13 +181,13 @@ end
 
 local function is_stopped(self) return self.stopped or holder.is_app_stopping() end
 
-local function back_off(self, err, ran_ms)
+local function back_off(self, err, reason, ran_ms)
   if ran_ms >= BACKOFF_MAX_MS then self.backoff_ms = BACKOFF_MIN_MS end
   local key = "singleton_error/" .. self.name
-  self.failure = "it raised an error: " .. tostring(err)
+  self.failure = "it raised an error: " .. reason
   core.log("error", "singleton failed", { singleton = self.name, err = err, retry_in_ms = self.backoff_ms })
   core.health.report(key, { severity = "warning",
-    cause = ("singleton %s raised an error: %s"):format(self.name, tostring(err)) })
+    cause = ("singleton %s raised an error: %s"):format(self.name, reason) })
   publish()
   wait_until(self, is_stopped, self.backoff_ms)
   self.failure, self.backoff_ms = nil, math.min(2 * self.backoff_ms, BACKOFF_MAX_MS)
@@ -230,12 +230,12 @@ local function hold(self, lease, token)
   end)
   self.current = nil
   if not returned and not has_failed then has_failed, failure = true, run_error end
-  record_release(self, lease, token, not has_failed and lease:is_lost(),
-    has_failed and tostring(failure) or stop_error.message)
+  local reason = has_failed and core.public_error(where, failure) or stop_error.message
+  record_release(self, lease, token, not has_failed and lease:is_lost(), reason)
   core.check()
   if not returned then core.report_error(where, run_error) end
   if has_failed then
-    back_off(self, failure, core.now_ms() - started_ms)
+    back_off(self, failure, reason, core.now_ms() - started_ms)
   else
     core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })
   end

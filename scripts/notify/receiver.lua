@@ -1,4 +1,5 @@
 -- Delivery of an event to a webhook or a program.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local receiver = {}
@@ -30,7 +31,8 @@ function receiver.send(settings, event, token)
     for name, value in pairs(settings.headers or {}) do headers[name] = value end
     local resp, err = mk.http.post(settings.url,
       { body = body, headers = headers, timeout_ms = settings.timeout_ms })
-    if not resp then return false, tostring(err) end
+    -- The reason is stored in the outbox, and the error can quote a URL that is secret.
+    if not resp then return false, core.public_error("webhook", err) end
     local is_permanent = resp.status // 100 == 4 and not TEMPORARY[resp.status] and not resp.retry_after_ms
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end

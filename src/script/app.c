@@ -158,6 +158,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     sources_init(&app->sources, spec);
     app->kind = spec->kind;
     app->version = spec->version;
+    app_add_secrets(app, spec->secrets);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
                                                                : host->options.limits.memory_bytes);
     app->memory.fail_after = host->fail_after;
@@ -216,12 +217,32 @@ void app_mark_started(struct app *app)
     }
 }
 
+void app_add_secrets(struct app *app, const char *secrets)
+{
+    if (secrets == NULL) {
+        return;
+    }
+    struct buffer text = {0};
+    buffer_add_format(&text,
+                      "error text withheld (see moonkeeper apps logs %s) because it may contain %s",
+                      app->name, secrets);
+    free(app->withheld_error);
+    app->withheld_error = alloc_string(buffer_text(&text));
+    buffer_close(&text);
+}
+
+const char *app_public_error(const struct app *app, const char *message)
+{
+    return app->withheld_error != NULL ? app->withheld_error : message;
+}
+
 void app_mark_failed(struct app *app, const char *failure, const char *traceback)
 {
     if (app->state != APP_FAILED) {
         set_state(app, APP_FAILED);
-        app->failure = alloc_string(failure);
-        app->traceback = traceback != NULL ? alloc_string(traceback) : NULL;
+        app->failure = alloc_string(app_public_error(app, failure));
+        bool keeps_traceback = traceback != NULL && app->withheld_error == NULL;
+        app->traceback = keeps_traceback ? alloc_string(traceback) : NULL;
     }
 }
 
@@ -289,6 +310,7 @@ void app_free(struct app *app)
     slice_close(&app->singletons);
     free(app->traceback);
     free(app->reload_error);
+    free(app->withheld_error);
     dead_tasks_close(app);
     problems_close(&app->reports);
     free(app);

@@ -14,6 +14,12 @@ void app_mark_started(struct app *app);
 void app_mark_failed(struct app *app, const char *failure, const char *traceback);
 /* Replaces app->uncaught with copies of the arguments, which may be NULL. */
 void app_set_uncaught(struct app *app, const char *message, const char *traceback);
+/* Records that the app has access to the secrets described by script_app.secrets. NULL has no
+ * effect, because an app can remember a value that is no longer in its configuration. */
+void app_add_secrets(struct app *app, const char *secrets);
+/* Returns the text to store or publish for an error that the app's code produced. A script can
+ * transform a secret in any way, so the whole text is replaced if the app has one. */
+const char *app_public_error(const struct app *app, const char *message);
 /* Returns a hash of the app's configuration and of all source that it has loaded so far. */
 uint64_t app_content_hash(const struct app *app);
 /* Returns the version to show in the status. A local app has only a hash, which excludes modules

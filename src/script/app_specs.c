@@ -27,6 +27,7 @@ void app_specs_init(struct app_specs *specs, const struct script_app *apps, uint
         app->name = copy_optional_string(app->name);
         app->path = copy_optional_string(app->path);
         app->source = copy_optional_string(app->source);
+        app->secrets = copy_optional_string(app->secrets);
         app->lua_path = copy_optional_string(app->lua_path);
         app->lua_path_extra = copy_optional_string(app->lua_path_extra);
         app->lua_cpath = copy_optional_string(app->lua_cpath);
@@ -42,6 +43,7 @@ void app_specs_close(struct app_specs *specs)
         free((char *)app->name);
         free((char *)app->path);
         free((char *)app->source);
+        free((char *)app->secrets);
         free((char *)app->lua_path);
         free((char *)app->lua_path_extra);
         free((char *)app->lua_cpath);

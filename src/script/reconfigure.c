@@ -16,7 +16,8 @@ static int read_outcome(lua_State *L)
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_RESULT);
     if (task->outcome == TASK_FAILED) {
-        err_format(r->errmsg, ERR_REJECTED, "%s", report_text(L, -1));
+        err_format(r->errmsg, ERR_REJECTED, "%s",
+                   report_withhold(r->app, task->where, report_text(L, -1), NULL));
         r->outcome = RECONFIGURE_REJECTED;
     } else if (task->outcome == TASK_RETURNED && lua_istable(L, -1)) {
         lua_rawgeti(L, -1, 1);

@@ -132,6 +132,9 @@ static void wake_hooks(struct app *app)
 
 static void start_main_chunk(struct handover *h)
 {
+    if (h->saved.size > 0 && h->old->withheld_error != NULL && h->staged->withheld_error == NULL) {
+        app_add_secrets(h->staged, "a secret in mk.saved");
+    }
     struct task *task;
     TAILQ_FOREACH (task, &h->staged->tasks, app_link) {
         if (task->kind == TASK_MAIN) {
@@ -163,7 +166,7 @@ static int encode_saved(lua_State *L)
                                                        : save_args->task->kill_reason);
     } else if (save_args->task->outcome == TASK_FAILED) {
         err_format(&h->errmsg, ERR_REJECTED, "mk.on_reload callback failed: %s",
-                   report_text(L, -1));
+                   report_withhold(h->old, "mk.on_reload", report_text(L, -1), NULL));
     } else {
         struct errmsg errmsg = {0};
         if (lua_istable(L, -1)) {
@@ -173,7 +176,7 @@ static int encode_saved(lua_State *L)
         }
         if (value_encode(L, lua_gettop(L), VALUE_BYTES_MAX, &h->saved, &errmsg) != ERR_OK) {
             err_format(&h->errmsg, ERR_INVALID, "cannot serialize the mk.on_reload result: %s",
-                       errmsg.text);
+                       report_withhold(h->old, "mk.on_reload", errmsg.text, NULL));
         }
     }
     return 0;
@@ -633,9 +636,11 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
                !sources_are_current(&h->old->sources, spec)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
+        app_add_secrets(h->old, spec->secrets);
         keep_generation(h, "unchanged");
     } else {
         h->phase = PHASE_RECONFIGURE;
+        app_add_secrets(h->old, spec->secrets);
         h->reconfiguration =
             (struct reconfiguration){.app = h->old, .config = spec->config, .errmsg = &h->errmsg};
         reconfigure_start(&h->reconfiguration);

@@ -232,6 +232,18 @@ static void emit_uncaught(const struct app *app, const struct uncaught *e)
     buffer_close(&fields);
 }
 
+const char *report_withhold(struct app *app, const char *where, const char *message,
+                            const char *traceback)
+{
+    if (app->withheld_error != NULL) {
+        log_uncaught_limited(app, NULL,
+                             (struct uncaught){.where = where,
+                                               .message = message,
+                                               .traceback = traceback != NULL ? traceback : ""});
+    }
+    return app_public_error(app, message);
+}
+
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,
                   const char *traceback, uint64_t count)
 {
@@ -239,6 +251,12 @@ void report_error(struct app *app, const struct task *task, const char *where, c
                          .message = message,
                          .traceback = traceback != NULL ? traceback : "",
                          .count = count};
+    /* Everything except the log can reach the Raft log or a user who is not an administrator. */
+    struct uncaught public = e;
+    if (app->withheld_error != NULL) {
+        public.message = app->withheld_error;
+        public.traceback = "";
+    }
     uint64_t now_us = host_now_us(app->host);
     app->errors++;
     app->host->unpublished = true;
@@ -247,16 +265,16 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         if (log_limit_allows(&app->anonymous_errors, now_us)) {
             e.suppressed = app->anonymous_errors.last_suppressed;
             log_uncaught(app, task, &e);
-            emit_uncaught(app, &e);
+            emit_uncaught(app, &public);
         }
         return;
     }
     if (app->uncaught.message == NULL) {
         manager_notify(app->host);
     }
-    app_set_uncaught(app, message, traceback);
+    app_set_uncaught(app, public.message, public.traceback);
     app->last_error_us = now_us;
-    snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, message);
+    snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);
     log_uncaught_limited(app, task, e);
-    emit_uncaught(app, &e);
+    emit_uncaught(app, &public);
 }

@@ -42,6 +42,11 @@ size_t report_fields(const struct app *app, const struct task *task,
 void report_log(const struct app *app, enum log_level level, struct bytes message,
                 const struct log_field *fields, size_t fields_count);
 
+/* Returns app_public_error() for an error that is not passed to report_error(). If the text is
+ * withheld, logs it, so that administrators can still read it. traceback may be NULL. */
+const char *report_withhold(struct app *app, const char *where, const char *message,
+                            const char *traceback);
+
 /* Logs and counts an uncaught error, and emits an "error" event unless an error hook caused it.
  * Unless the task is anonymous, the error also fails a trial and becomes a health problem.
  * task and traceback may be NULL. count is the number of errors so far from the same source. */

@@ -176,10 +176,13 @@ struct script_app {
     /* Optional MessagePack map from paths to source text. It takes precedence over the file
      * system. */
     struct bytes files;
-    const char *path;     /* script file, relative to the working directory, or "bundled:NAME" */
-    const char *source;   /* optional source text; path is then used only in messages */
-    struct bytes config;  /* MessagePack map: mk.config; empty for none */
-    const char *lua_path; /* package.path; NULL to search the script's directory */
+    const char *path;    /* script file, relative to the working directory, or "bundled:NAME" */
+    const char *source;  /* optional source text; path is then used only in messages */
+    struct bytes config; /* MessagePack map: mk.config; empty for none */
+    /* Describes the settings that hold secrets, or is NULL if there are none. The text of the app's
+     * errors then appears only in the log; see app_public_error(). */
+    const char *secrets;
+    const char *lua_path;       /* package.path; NULL to search the script's directory */
     const char *lua_path_extra; /* appended to lua_path; may be NULL */
     const char *lua_cpath;      /* package.cpath; NULL: no C modules. Ignored in simulation */
 };

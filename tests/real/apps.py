@@ -125,15 +125,30 @@ class Apps(unittest.TestCase):
         self.start()
         secret = '{ from_file = "%s" }' % self.write("secret", "sword(fish%\n")
         config = self.write("config.lua", f"return {{ name = {secret} }}")
-        self.write("app/init.lua", SERVER + "error('cannot greet ' .. mk.config.get 'name')")
-        self.assertIn("cannot greet <config.name>", self.deploy(self.script, "--config", config, code=1).stderr)
+        self.write("app/init.lua", SERVER + "error('cannot greet ' .. mk.config.get('name'):upper())")
+        self.assertIn("may contain <config.name>", self.deploy(self.script, "--config", config, code=1).stderr)
+        self.assertIn("cannot greet SWORD(FISH", self.cli("apps", "logs", "app").stdout)
         self.assertIn("app: no version has passed its trial", self.cli("apps", "list").stdout)
         jobs = self.write("jobs.lua",
                           f'return {{ jobs = {{ {{ name = "j", schedule = "@daily", argv = {{ "true", {secret} }} }} }} }}')
         self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")
         wait_until(lambda: "@daily" in self.cli("kv", "list", "cron/jobs/", "-o", "json").stdout, TIMEOUT, "the job")
+        self.write("app/init.lua", """local mk = require "moonkeeper"
+            local function fail() error(mk.config.get("name"):upper()) end
+            mk.singleton("one", fail)
+            mk.task.spawn(function() repeat mk.task.sleep(20) until mk.kv.get "go" fail() end)""")
+        self.deploy(self.script, "--config", config)
+        self.cli("kv", "put", "go", "1")
+
+        def shown():
+            return "".join(moonkeeper(*command, "-o", "json", env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout
+                           for command in (["status"], ["events"], ["hooks"], ["apps", "history", "app"]))
+
+        wait_until(lambda: all(text in shown() for text in ("script_error", "task_died", "singleton_released")),
+                   TIMEOUT, "the errors to be reported")
+        self.assertNotIn("SWORD", shown())
         log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())
-        self.assertEqual((b"cannot greet" in log, b"sword(fish" in log), (True, False))
+        self.assertEqual((b"withheld" in log, b"sword(fish" in log.lower()), (True, False))
 
     def test_restored_cluster_runs_the_app_and_keeps_its_subscription(self):
         self.create(n=1)

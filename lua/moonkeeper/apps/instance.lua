@@ -8,13 +8,12 @@ local references = require "moonkeeper.apps.references"
 --   loaded_id  ID of the version that was last loaded successfully
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
---   values     the reference values resolved by the last load attempt; see references.resolve()
 --   has_tried  true after the first attempt to load an accepted version
 --   restarts   the node's forced-reload count at the last successful load
 local Instance = {}
 Instance.__index = Instance
 
-function Instance.new(name) return setmetatable({ name = name, values = {} }, Instance) end
+function Instance.new(name) return setmetatable({ name = name }, Instance) end
 
 --- Returns the result of host.app() if a version of the app is loaded, or nil.
 function Instance:app()
@@ -27,16 +26,13 @@ function Instance:has_started() return self.has_tried or self.loaded_id or not h
 
 local function build_spec(version, encoded)
   local bundle = assert(core.msgpack.decode(encoded))
-  local config, values = references.resolve(bundle.config, core.fs.read)
+  local config, secrets = references.resolve(bundle.config, core.fs.read)
   return {
     kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
     files = core.msgpack.encode(bundle.files), lint = version.state == "trial",
-    config = core.msgpack.encode(config),
-  }, values
+    config = core.msgpack.encode(config), secrets = secrets,
+  }
 end
-
---- Redacts the resolved values of configuration references in a message about the last loaded version.
-function Instance:redact(message) return references.redact(message, self.values) end
 
 --- Loads an app version. If loading fails, the previous version keeps running.
 ---@param version table Version record from the mk.apps state machine.
@@ -51,9 +47,8 @@ function Instance:load(version, restart)
   local encoded = not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
-  local ok, spec, values = pcall(build_spec, version, encoded)
+  local ok, spec = pcall(build_spec, version, encoded)
   if not ok then return false, tostring(spec) end
-  self.values = values
   spec.restart = restart or self.restarts ~= state.restarts
   local loaded, failure = host.load(self.name, spec)
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end

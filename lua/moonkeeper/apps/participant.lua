@@ -11,8 +11,7 @@ local REPORTS_PER_TIMEOUT, REASON_BYTES_MAX = 5, 8000
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
 
--- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, reason } for the latest
--- rollout.
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure } for the latest rollout.
 local Participant = {}
 Participant.__index = Participant
 
@@ -91,10 +90,7 @@ end
 
 -- Rejects the candidate version. The accepted version is restored even if the cluster cannot be reached.
 function Participant:reject(app)
-  -- The reason is written to the Raft log, so it must be redacted. It is redacted only once, because
-  -- converge() later resolves the configuration references for a different version.
-  self.trial.reason = self.trial.reason or ("%s: %s"):format(NODE, self.instance:redact(self.trial.failure))
-  local reason = self.trial.reason
+  local reason = ("%s: %s"):format(NODE, self.trial.failure)
   if #reason > REASON_BYTES_MAX then
     reason = reason:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
   end

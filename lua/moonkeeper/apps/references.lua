@@ -5,8 +5,6 @@ local names = require "moonkeeper.names"
 local FIELDS = {
   from_file = "string", from_env = "string", default = true, type = { "string", "number", "boolean" },
 }
--- Shorter values are not redacted, because they would match line numbers and parts of words.
-local REDACTED_BYTES_MIN = 4
 local BOOLEANS = { ["true"] = true, ["false"] = false }
 local CONVERTERS = { string = tostring, number = tonumber, boolean = function(s) return BOOLEANS[s] end }
 
@@ -59,7 +57,7 @@ end
 --- value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@return table config
----@return table<string, string> paths Maps each string that was read to its setting path.
+---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file)
   local paths = {}
   replace(config, "config", function(reference, path)
@@ -70,27 +68,11 @@ function references.resolve(config, read_file)
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
-    paths[text] = path
+    paths[#paths + 1] = "<" .. path .. ">"
     return value
   end)
-  return config, paths
-end
-
---- Replaces each resolved value in a message with the corresponding setting path, such as <config.token>.
----@param paths table<string, string> The second result of resolve().
-function references.redact(message, paths)
-  local values = {}
-  for value in pairs(paths) do values[#values + 1] = #value >= REDACTED_BYTES_MIN and value or nil end
-  table.sort(values, function(a, b) return #a > #b end) -- One value may be a substring of another.
-  for _, value in ipairs(values) do
-    local parts, from = {}, 1
-    for first, last in function() return message:find(value, from, true) end do
-      parts[#parts + 1], from = message:sub(from, first - 1), last + 1
-    end
-    parts[#parts + 1] = message:sub(from)
-    message = table.concat(parts, "<" .. paths[value] .. ">")
-  end
-  return message
+  table.sort(paths)
+  return config, paths[1] and table.concat(paths, ", ")
 end
 
 return references

@@ -117,7 +117,8 @@ function Consumer:deliver_batch()
     local failure = tostring(result)
     core.log("warn", "subscription handler failed",
       { subscription = self.name, err = failure, retry_in_ms = pause_ms })
-    self:report(failure, "Fix the handler or the service that it calls. The batch is retried.")
+    self:report(ok and failure or core.public_error("subscription " .. self.name, failure),
+      "Fix the handler or the service that it calls. The batch is retried.")
     task.sleep(pause_ms)
     limit, pause_ms = math.min(limit, #batch.items), math.min(2 * pause_ms, self.settings.retry_max_ms)
   end

@@ -8,11 +8,16 @@ local task = require "moonkeeper.task"
 
 local cleanup = {}
 
-local function problem_key(command) return ("cleanup/" .. table.concat(command.argv, " ")):sub(1, 255) end
+-- Health problems are visible to observers, and arguments may be secret.
+local function describe(command)
+  return core.has_secrets() and command.argv[1] or table.concat(command.argv, " ")
+end
+
+local function problem_key(command) return ("cleanup/" .. describe(command)):sub(1, 255) end
 
 local function report_failure(command, cause)
   core.health.report(problem_key(command), {
-    cause = ("cleanup command `%s` failed: %s"):format(table.concat(command.argv, " "), cause),
+    cause = ("cleanup command `%s` failed: %s"):format(describe(command), cause),
     remedy = "Fix the command and clean up manually; the lease expires even if cleanup fails",
   })
 end

@@ -467,6 +467,23 @@ static int core_log(lua_State *L)
     return 0;
 }
 
+/* has_secrets() -> true if the app's configuration contains a resolved reference */
+static int core_has_secrets(lua_State *L)
+{
+    lua_pushboolean(L, thread_app(L)->withheld_error != NULL);
+    return 1;
+}
+
+/* public_error(where, err) -> the text that library code may store or publish for an error. See
+ * report_withhold(). */
+static int core_public_error(lua_State *L)
+{
+    const char *where = luaL_checkstring(L, 1);
+    luaL_checkany(L, 2);
+    lua_pushstring(L, report_withhold(thread_app(L), where, luaL_tolstring(L, 2, NULL), NULL));
+    return 1;
+}
+
 /* report_error(where, err, traceback?): reports a script's error as uncaught. For library code that
  * catches the errors of a callback in order to retry it. */
 static int core_report_error(lua_State *L)
@@ -525,6 +542,8 @@ void api_node_add(lua_State *L)
         {"saved", core_saved},
         {"log", core_log},
         {"report_error", core_report_error},
+        {"has_secrets", core_has_secrets},
+        {"public_error", core_public_error},
         {"array", core_array},
         {NULL, NULL},
     };

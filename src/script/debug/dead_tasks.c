@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/text.h"
+#include "script/app.h"
 
 /* Further errors are still counted by the script_error problem. */
 enum { DEAD_TASKS_MAX = 16 };
@@ -66,7 +67,7 @@ void dead_tasks_add(const struct task *task, const char *message)
     struct dead_task *dead = &app->dead_tasks[app->dead_tasks_count++];
     *dead = (struct dead_task){
         .id = task->id, .ancestor_id = get_parent_id(task), .origin = task->origin};
-    text_copy(dead->message, sizeof dead->message, message);
+    text_copy(dead->message, sizeof dead->message, app_public_error(app, message));
 }
 
 void dead_tasks_on_spawn(const struct task *task)

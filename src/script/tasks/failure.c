@@ -64,6 +64,8 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     if (task->kind != TASK_MAIN || task->app->phase != APP_STAGED) {
         dead_tasks_add(task, message);
         report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
+    } else {
+        report_withhold(task->app, task->where, message, traceback);
     }
     lua_settop(L, top);
 }
