@@ -183,8 +183,8 @@ static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation
     }
     m->from = peer;
     m->to = n->id;
-    if (m->type == RAFT_MESSAGE_APPEND && m->append.count > 0 && disk_full_locally(n)) {
-        return true; /* Drop entries while the disk is full. The leader retransmits them. */
+    if (m->type == RAFT_MESSAGE_APPEND && !disk_full_allows_append(n, &m->append)) {
+        return true; /* The leader retransmits the entries. */
     }
     if (m->type == RAFT_MESSAGE_VOTE && m->vote.exit_proof.node_id != 0) {
         hash_exit_proof(&m->vote.exit_proof);

@@ -34,6 +34,17 @@ bool node_disk_is_full(const struct node *n)
     return disk_full_locally(n);
 }
 
+bool disk_full_allows_append(const struct node *n, const struct raft_append *append)
+{
+    if (append->count == 0 || !disk_full_locally(n)) {
+        return true;
+    }
+    /* A new leader's no-op may use the reserved space. Until it commits, a restarted node cannot
+     * apply its log, and therefore cannot save the snapshot that would free the disk. */
+    bool is_first_of_term = append->count == 1 && append->entries[0].term > append->prev.term;
+    return is_first_of_term && store_probe_error(n->store) == NULL;
+}
+
 raft_index disk_full_last_index(struct node *n)
 {
     raft_status(n->raft, &n->status);

@@ -30,6 +30,8 @@ const char *disk_full_reason(const struct node *n);
 /* Returns true if the local log cannot grow. Requests that depend on new entries must be rejected
  * so that clients try another node. */
 bool disk_full_locally(const struct node *n);
+/* Returns false if a follower must drop the message because its log cannot grow. */
+bool disk_full_allows_append(const struct node *n, const struct raft_append *append);
 /* Returns the last index that can be applied without more disk space. */
 raft_index disk_full_last_index(struct node *n);
 /* Records a peer's disk status. */

@@ -407,9 +407,27 @@ static void cluster_recovers_from_disks_filled_by_the_log(void **ctx)
     rig_end(c);
 }
 
+static void new_leader_commits_its_no_op_on_full_disks(void **ctx)
+{
+    (void)ctx;
+    uint32_t leader;
+    struct cluster *c = start(&leader);
+    write_until_all_are_full(c);
+    leader = cluster_leader(c);
+    raft_term term = cluster_term(c);
+    cluster_isolate(c, leader);
+    assert_true(cluster_run(c, 5 * SECOND));
+    struct node *follower = node_of(c, (leader + 1) % 3);
+    assert_true(raft_current_term(follower->raft) > term);
+    assert_int_equal(raft_term_at(follower->raft, follower->apply.last_applied),
+                     raft_current_term(follower->raft));
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(new_leader_commits_its_no_op_on_full_disks),
         cmocka_unit_test(retained_log_is_bounded_in_bytes),
         cmocka_unit_test(log_is_compacted_before_the_disk_is_full),
         cmocka_unit_test(cluster_recovers_from_disks_filled_by_the_log),
