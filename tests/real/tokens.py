@@ -72,6 +72,14 @@ class Rotation(TokenTest):
         self.cli("users", "add", "app", "--observe")
         self.assertFalse(self.can_log_in(third) or self.can_log_in(fourth))
 
+    def test_lock_passes_its_token_to_the_command(self):
+        token = self.cli("users", "add", "app", "--lock", "l")
+        show = "lock", "l", "--", "sh", "-c", "echo $MOONKEEPER_TOKEN$MOONKEEPER_TOKEN_FILE"
+        self.assertEqual(self.cli(*show, token=token), token)
+        self.write_token(token)
+        done = moonkeeper("--token-file", self.token_file, *show)
+        self.assertEqual((done.returncode, done.stdout), (0, self.token_file + "\n"), done.stderr)
+
     def test_running_commands_reread_the_token_file(self):
         self.write_token(self.cli("users", "add", "app", "--lock", "l"))
         holder = self.start("lock", "l", "--ttl", "6s", "--", "sh", "-c", "echo held; read line")
