@@ -7,12 +7,16 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "machine/run.h"
-#include "machine/sandbox/freeze.h"
 #include "machine/st_path.h"
 #include "machine/st_proxy.h"
 #include "wire/extent.h"
 
-enum { CHILD_CACHE_MAX = 64 };
+enum {
+    /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
+    COST_PER_ACCESS = 16,
+    COST_PER_STEP = 32,
+    CHILD_CACHE_MAX = 64,
+};
 
 const char st_proxy_type;
 
@@ -156,7 +160,7 @@ static int proxy_index(lua_State *L)
 {
     struct proxy *p = check_proxy(L, 1);
     struct st *st = p->st;
-    machine_charge(L, ST_COST_PER_ACCESS);
+    machine_charge(L, COST_PER_ACCESS);
     struct value_key key;
     if (!value_key_get(L, 2, &key)) {
         lua_pushnil(L);
@@ -318,7 +322,7 @@ static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
     }
     struct value_key key;
     struct st_node node;
-    machine_charge(L, ST_COST_PER_STEP);
+    machine_charge(L, COST_PER_STEP);
     bool more = st_tree_next(&p->st->tree, &p->place, from, &key, &node);
     machine_charge(L, 0);
     if (!more) {
@@ -396,10 +400,8 @@ int st_range(lua_State *L)
 {
     bool is_tracking = machine_current_run(L)->tracks_tables;
     if (is_tracking && lua_istable(L, 1)) {
-        machine_contents_push(L, 1);
-        tracked_wrap(L, -1);
+        tracked_wrap(L, 1);
         lua_replace(L, 1);
-        lua_pop(L, 1);
     }
     check_proxy(L, 1);
     lua_settop(L, 3);

@@ -6,12 +6,6 @@
 #include "machine/st.h"
 #include "machine/st_tree.h"
 
-enum {
-    /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
-    ST_COST_PER_ACCESS = 16,
-    ST_COST_PER_STEP = 32,
-};
-
 struct st {
     struct st_tree tree;
     bool writable;
@@ -67,7 +61,8 @@ enum err proxy_write_stored(struct value_writer *w, const struct proxy *p);
 void tracked_open(lua_State *L);
 /* Releases the tables that the last command assigned. [-0, +0, -] */
 void tracked_end_command(lua_State *L, struct st *st);
-/* Pushes a detached table whose contents are the Lua table at index. [-0, +1, m] */
+/* Pushes a detached table whose contents are the Lua table at index, which may be frozen. [-0, +1,
+ * m] */
 void tracked_wrap(lua_State *L, int index);
 /* Pushes t[key], given the node that the state holds for it. t is the attached table at index 1,
  * and key is on top of the stack. [-0, +1, e] */

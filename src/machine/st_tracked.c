@@ -21,6 +21,7 @@
 #include "base/pair_map.h"
 #include "machine/packed.h"
 #include "machine/run.h"
+#include "machine/sandbox/freeze.h"
 #include "machine/sandbox/sandbox.h"
 #include "machine/st_inline.h"
 #include "machine/st_path.h"
@@ -36,7 +37,9 @@ enum {
     USER_VALUES = SORTED_KEYS,
 };
 
-enum { COST_PER_SLOT = 4 };
+/* A lookup costs a little less than through a view, which offsets the larger proxies. Commands thus
+ * remain within their budget when the cluster version changes. */
+enum { COST_PER_SLOT = 2, COST_PER_LOOKUP = 8 };
 
 /* Registry keys of the metatable, and of the running command's assignments of tables. The latter is
  * a list that alternates between an attached table and a key. */
@@ -217,6 +220,8 @@ bool tracked_push_next(lua_State *L, struct st_lower_bound from)
     int contents = top + 1;
     int keys = top + 2;
     st_push_contents(L, 1);
+    machine_contents_push(L, contents);
+    lua_replace(L, contents);
     /* The keys are missing in later steps if the table was detached during the iteration. */
     bool is_first_step = from.key == NULL || from.inclusive;
     if (lua_getiuservalue(L, 1, SORTED_KEYS) == LUA_TNIL || is_first_step) {
@@ -272,13 +277,13 @@ static int tracked_index(lua_State *L)
     machine_charge(L, COST_PER_SLOT);
     if (st_push_contents(L, 1)) {
         lua_pushvalue(L, 2);
-        lua_rawget(L, -2);
+        lua_gettable(L, -2);
         return 1;
     }
     if (push_slot(L, 1, 2)) {
         return 1;
     }
-    machine_charge(L, ST_COST_PER_ACCESS - COST_PER_SLOT);
+    machine_charge(L, COST_PER_LOOKUP);
     struct value_key key;
     if (!value_key_get(L, 2, &key)) {
         lua_pushnil(L);

@@ -173,6 +173,11 @@ static const char *const bodies[][2] = {
     {"size_of_emptied",
      "local t = {} for i = 1, 100000 do t[i] = i end for i = 1, 100000 do t[i] = nil end "
      "while true do mk.size(t) end"},
+    {"st_assign_table", "local t = {} while true do st.a = t st.a = {} end"},
+    {"st_size_of_assigned", "for i = 1, 9000 do st[i] = {} end while true do mk.size(st) end"},
+    {"st_range_of_assigned", "st.t = {} for i = 1, 20000 do st.t[-i] = i end "
+                             "while true do for _ in mk.range(st.t) do break end end"},
+    {"st_long_key", "local k = ('k'):rep(4000) while true do st[k] = {} st[k] = nil end"},
     {"random", "while true do meta.random() end"},
 };
 

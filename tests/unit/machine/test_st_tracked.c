@@ -168,9 +168,11 @@ static void constants_are_stored_as_copies(void **ctx)
     install_ok(h, "local EMPTY = { tags = {} } return { name = 'm', version = 1, apply = {"
                   "  reset = function(st) st.a, st.b = EMPTY, EMPTY end,"
                   "  early = function(st) st.a = EMPTY st.a.n = 1 end,"
+                  "  range = function() local f, t, k = mk.range(EMPTY) t[f(t, k)] = 1 end,"
                   "  later = function(st) st.a.n = 1 return st end } }");
     assert_applies(h, "m", "reset", "nil", "nil");
     assert_rejected(h, "m", "early", "nil", ERR_REJECTED, "read-only");
+    assert_rejected(h, "m", "range", "nil", ERR_REJECTED, "read-only");
     assert_applies(h, "m", "later", "nil", "{a={n=1,tags={}},b={tags={}}}");
 }
 
