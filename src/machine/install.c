@@ -10,8 +10,9 @@
 #include "machine/maintenance.h"
 
 enum {
-    LOADED_UNITS_MAX = 10000000,        /* total for all state machines; about 200 MB */
-    SET_UP_INSTRUCTIONS_MAX = 10000000, /* runs once per version and may scan all data */
+    LOADED_UNITS_MAX = 10000000,                /* total for all state machines; about 200 MB */
+    SET_UP_INSTRUCTIONS_MAX = 10000000,         /* runs once per version and may scan all data */
+    TRACKED_SET_UP_INSTRUCTIONS_MAX = 30000000, /* see machine_tracks_tables() */
 };
 
 void machine_source_key(struct buffer *out, const char *name)
@@ -131,8 +132,12 @@ static enum err store_source(struct machines *m, const char *name, struct bytes 
 static enum err activate(struct machines *m, struct setup *s, struct bytes source,
                          struct errmsg *errmsg)
 {
-    struct machine_call call = {
-        .body = run_setup, .ctx = s, .instructions_max = SET_UP_INSTRUCTIONS_MAX, .errmsg = errmsg};
+    struct machine_call call = {.body = run_setup,
+                                .ctx = s,
+                                .instructions_max = machine_tracks_tables(m, s->machine)
+                                                        ? TRACKED_SET_UP_INSTRUCTIONS_MAX
+                                                        : SET_UP_INSTRUCTIONS_MAX,
+                                .errmsg = errmsg};
     machine_begin_changes(m, s->machine);
     enum err e = store_source(m, s->machine->info.name, source);
     if (e == ERR_OK) {

@@ -88,6 +88,18 @@ static void every_record_is_migrated_once(void **ctx)
     assert_applies(h, "m", "f", "nil", "1");
 }
 
+static void migrate_can_rebuild_a_table_of_moderate_size(void **ctx)
+{
+    struct host *h = *ctx;
+    fill(h, 70000);
+    install_ok(h, "return { name = 'm', version = 2, migrate = function(st)"
+                  "  local old = st.users st.users = {}"
+                  "  for key, user in pairs(old) do st.users[key] = { id = user.n } end "
+                  "end, apply = { bump = function(st, key)"
+                  "  st.users[key].id = st.users[key].id + 1 return st.users[key] end } }");
+    assert_applies(h, "m", "bump", "'user70000'", "{id=70001}");
+}
+
 static void failure_of_the_first_step_rejects_the_upgrade(void **ctx)
 {
     struct host *h = *ctx;
@@ -202,6 +214,7 @@ int main(void)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
         TEST(every_record_is_migrated_once),
+        TEST(migrate_can_rebuild_a_table_of_moderate_size),
         TEST(failure_of_the_first_step_rejects_the_upgrade),
         TEST(corrected_version_continues_a_failed_migration),
         TEST(migration_waits_for_the_quota),
