@@ -69,6 +69,13 @@ enum app_phase {
     APP_STAGED,   /* new generation; only the main chunk and tasks it awaits run */
 };
 
+/* The part that the running generation had in a failed reload. */
+enum app_reload_role {
+    RELOAD_ROLE_NONE,
+    RELOAD_ROLE_CAUSE, /* its mk.on_reload callback failed */
+    RELOAD_ROLE_INPUT, /* it rejected the new configuration, or passed mk.saved to the new main chunk */
+};
+
 struct app {
     struct script_host *host;
     char *name;
@@ -115,6 +122,7 @@ struct app {
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
     char *reload_error;                              /* error from the last reload, or NULL */
+    enum app_reload_role reload_role;                /* in the app manager's last load */
     uint64_t serial;                                 /* unique in this host */
     uint64_t load_seq;                               /* last event sequence number at load time */
     uint32_t unnamed_election_hooks[ELECTION_STEPS]; /* see struct election_hook */

@@ -52,8 +52,9 @@ struct handover {
     struct buffer saved;
     struct reconfiguration reconfiguration;
     bool failed;
-    const char *outcome; /* set in PHASE_DONE; see struct script_reload */
-    uint32_t generation; /* active generation in PHASE_DONE, or 0 */
+    enum app_reload_role old_role; /* applies if the reload fails now */
+    const char *outcome;           /* set in PHASE_DONE; see struct script_reload */
+    uint32_t generation;           /* active generation in PHASE_DONE, or 0 */
     struct errmsg errmsg;
 };
 
@@ -64,7 +65,8 @@ struct reload *reload_new(const struct script_reload *spec)
     struct reload *r = NEW(struct reload);
     r->done = spec->done;
     r->ctx = spec->ctx;
-    r->force = spec->force;
+    r->force = spec->force || spec->fresh;
+    r->fresh = spec->fresh;
     r->suspend = spec->suspend;
     r->only = spec->only != NULL ? alloc_string(spec->only) : NULL;
     app_specs_init(&r->apps, spec->apps, spec->apps_count);
@@ -202,6 +204,7 @@ static void on_save_finished(struct task *task)
     if (h->errmsg.text[0] != 0) {
         enter_phase(h, PHASE_FAILED);
     } else {
+        h->old_role = RELOAD_ROLE_INPUT;
         start_main_chunk(h);
     }
 }
@@ -211,9 +214,10 @@ static int start_save(lua_State *L)
 {
     struct handover *h = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
-    if (!api_push_on_reload(L)) {
+    if (h->host->reload->fresh || !api_push_on_reload(L)) {
         return 0;
     }
+    h->old_role = RELOAD_ROLE_CAUSE;
     enter_timed_phase(h, PHASE_SAVE, SAVE_US);
     const struct task_spec spec = {
         .kind = TASK_EVAL, .where = "on_reload", .on_finish = on_save_finished, .owner = h};
@@ -444,6 +448,7 @@ static void resume_old_generation(struct handover *h, const char *traceback)
     }
     free(*reason);
     *reason = alloc_string(h->errmsg.text);
+    old->reload_role = h->old_role;
     old->phase = APP_LIVE;
     wake_hooks(old);
     serve_dispatch_deferred(h->host);
@@ -510,6 +515,7 @@ static void reconfigure_step(struct handover *h)
     if (h->reconfiguration.outcome == RECONFIGURE_APPLIED) {
         finish_reconfiguration(h);
     } else if (h->reconfiguration.outcome == RECONFIGURE_REJECTED) {
+        h->old_role = RELOAD_ROLE_INPUT;
         enter_phase(h, PHASE_FAILED);
     } else if (h->reconfiguration.outcome == RECONFIGURE_RESTART) {
         compile(h);

@@ -26,8 +26,9 @@ struct handover;
 
 struct reload {
     struct app_specs apps;
-    char *only; /* these three fields are described in struct script_reload */
+    char *only; /* these four fields are described in struct script_reload */
     bool force;
+    bool fresh;
     bool suspend;
     struct handover *handovers; /* allocated when the reload starts */
     uint32_t handovers_count;

@@ -223,6 +223,7 @@ struct script_reload {
     const char *only; /* if not NULL, the name of the only app to reload or stop */
     bool suspend;     /* also stop deployed apps, and start none until the next reload */
     bool force;       /* restart apps even if their code is unchanged */
+    bool fresh;       /* like force, but also skip mk.on_reload, so that mk.saved is nil */
     /* Called once on the script thread when the reload completes. results is a borrowed MessagePack
      * array of {app, generation, outcome, error}, where outcome is:
      *   reloaded, started (added) or stopped (removed)

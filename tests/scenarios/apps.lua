@@ -138,6 +138,28 @@ t.describe("a deployment", function()
     expect_label(c, "two")
   end)
 
+  for _, faults in ipairs { { "handover" }, { "saves", "rejects_saved" }, { "rejects_changes" } } do
+    t.it("reaches a node that missed it and whose version has the fault " .. faults[1], function()
+      local c <close> = start()
+      t.eq(deploy(c, { label = "one", fault = faults[1] }), 1)
+      local away = follower(c)
+      c:isolate(away.id)
+      c:run_for(5000)
+      t.ok(c:deploy("app", "tests/scenarios/scripts/election_recorder.lua", { trial_ms = 0 }))
+      t.ok(deploy(c, { label = "two", fault = faults[2] }))
+      t.eq(label_of(away), "one")
+      c:heal()
+      expect_label(c, "two")
+    end)
+  end
+
+  t.it("fails its trial if it cannot use the state of its predecessor", function()
+    local c <close> = start { n = 1 }
+    t.eq(deploy(c, { label = "one", fault = "saves" }), 1)
+    expect_failure("cannot read the saved state", deploy(c, { label = "two", fault = "rejects_saved" }))
+    expect_label(c, "one")
+  end)
+
   t.it("is rejected on a node that has a local app of the same name", function()
     local c <close> = start { n = 1, scripts = local_app({ label = "local" }).scripts }
     expect_failure("same name", deploy(c, { label = "one" }))

@@ -34,12 +34,8 @@ local function build_spec(version, encoded)
   }
 end
 
---- Loads an app version. If loading fails, the previous version keeps running.
----@param version table Version record from the mk.apps state machine.
----@param restart? boolean Start a new generation even if the source is unchanged.
----@return boolean loaded
----@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
-function Instance:load(version, restart)
+-- Makes one attempt to load a version. Returns the results of host.load().
+function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
   end
@@ -49,25 +45,41 @@ function Instance:load(version, restart)
   if not encoded then return false end
   local ok, spec = pcall(build_spec, version, encoded)
   if not ok then return false, tostring(spec) end
-  spec.restart = restart or self.restarts ~= state.restarts
-  local loaded, failure = host.load(self.name, spec)
+  spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
+  local loaded, failure, role = host.load(self.name, spec)
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
-  return loaded, failure
+  return loaded, failure, role
 end
 
 function Instance:unload()
   if self:app() and host.load(self.name, nil) then self.loaded_id = nil end
 end
 
--- Loads an accepted version. If a regular reload fails during a rollback, for example because of an error in
--- an mk.on_reload callback, the outgoing version is stopped and the load is retried.
-function Instance:load_accepted(version)
-  local app = self:app()
-  local is_rollback = app and self.loaded_id and self.loaded_id > version.id
-  local loaded, failure = self:load(version, is_rollback and app.last_error ~= nil and not app.reload_failed)
-  if not (failure and is_rollback) then return loaded, failure end
-  self:unload()
-  return self:load(version)
+--- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The outgoing
+--- version cannot prevent this. If loading fails anyway, the outgoing version keeps running, unless it is
+--- being rolled back.
+---@param version table Version record from the mk.apps state machine.
+---@return boolean loaded
+---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
+function Instance:load(version)
+  local app, outgoing_id = self:app(), self.loaded_id
+  local is_rollback = app and outgoing_id and outgoing_id > version.id
+  local has_failed = is_rollback and app.last_error ~= nil and not app.reload_failed
+  local loaded, failure, role = self:try_load(version, { restart = has_failed })
+  if not failure then return loaded end
+  -- No trial has exercised the outgoing version's mk.on_reload callback. An accepted version has passed its
+  -- trial, but perhaps as the successor of another version, whose mk.saved had a different form.
+  local is_untested_successor = version.state ~= "trial" and outgoing_id ~= version.id
+  if is_rollback then
+    self:unload()
+  elseif role == "cause" or role == "input" and is_untested_successor then
+    core.log("warn", "starting the new version without the state of the old one",
+      { name = self.name, err = failure })
+  else
+    return false, failure
+  end
+  loaded, failure = self:try_load(version, { fresh = true })
+  return loaded, failure
 end
 
 function Instance:set_failure(version, failure)
@@ -93,28 +105,17 @@ function Instance:converge(version)
     return self:set_failure(nil)
   end
   if self.retry:remaining_ms() > 0 then return self.retry:remaining_ms() end
-  local loaded, failure = self:load_accepted(version)
+  local loaded, failure = self:load(version)
   if not loaded and not failure then return loop.RETRY_MS end
   self.has_tried = true
   self:set_failure(version, failure)
   return self.retry:postpone()
 end
 
-local function is_handover_failure(failure)
-  return failure:find "^mk%.on_reload callback" or failure:find "^cannot serialize the mk%.on_reload result"
-end
-
 --- Like load(), but for a version that is in its trial period. A later call to converge() restores the
 --- accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
-  local loaded, failure = self:load(version)
-  if not (failure and is_handover_failure(failure)) then return loaded, failure end
-  -- The running version's trial did not exercise its mk.on_reload callback, so a failure in that callback
-  -- must not prevent later versions from being deployed.
-  core.log("warn", "starting the new version without the state of the old one",
-    { name = self.name, err = failure })
-  self:unload()
   return self:load(version)
 end
 

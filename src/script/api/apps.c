@@ -1,7 +1,8 @@
 /* moonkeeper.apps.host: primitives that only the app manager can load (script/manager.h).
  *
- * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart}.
- * Its fields correspond to struct script_app; files and config are MessagePack strings. */
+ * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart,
+ * fresh}. Its fields correspond to struct script_app and struct script_reload;
+ * files and config are MessagePack strings. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -207,11 +208,13 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
     }
     const struct app *app = app_find(get_host(L), lua_tostring(L, 1));
     push_error(L, error, app != NULL ? app->uncaught.traceback : NULL);
-    return 2;
+    static const char *const roles[] = {"none", "cause", "input"};
+    lua_pushstring(L, roles[app != NULL ? app->reload_role : RELOAD_ROLE_NONE]);
+    return 3;
 }
 
-/* load(name, spec) -> true | false, failure?. Reloads one app, or stops a deployed app if spec is
- * nil. A result of false without a failure means that the host is busy; the manager is notified
+/* load(name, spec) -> true | false, failure?, role?. Reloads one app, or stops a deployed app if
+ * spec is nil. role names an enum app_reload_role. A result of false without a failure means that the host is busy; the manager is notified
  * when it can retry. */
 static int host_load(lua_State *L)
 {
@@ -221,6 +224,8 @@ static int host_load(lua_State *L)
         .apps = &spec, .only = spec.name, .done = on_reload_done, .ctx = host};
     if (!lua_isnoneornil(L, 2)) {
         read_spec(L, &spec, &reload.force);
+        lua_getfield(L, 2, "fresh");
+        reload.fresh = lua_toboolean(L, -1);
         reload.apps_count = 1;
     }
     task_require_waitable(L);
@@ -231,6 +236,7 @@ static int host_load(lua_State *L)
     }
     if (old != NULL) {
         app_set_uncaught(old, NULL, NULL);
+        old->reload_role = RELOAD_ROLE_NONE;
     }
     host->manager->load_request = request_begin(L);
     host->reload = reload_new(&reload); /* reload_step() starts the reload outside this task. */

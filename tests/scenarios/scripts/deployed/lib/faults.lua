@@ -36,6 +36,12 @@ end
 
 function faults.handover() mk.on_reload(function() error "cannot save the state" end) end
 
+function faults.saves() mk.on_reload(function() return "an old format" end) end
+
+function faults.rejects_saved() assert(mk.saved == nil, "cannot read the saved state") end
+
+function faults.rejects_changes() mk.config.on_change(function() error "cannot apply the change" end) end
+
 function faults.needs_file() assert(mk.fs.read "ready") end
 
 return faults
