@@ -13,7 +13,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import Cluster, raise_file_limit, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 
 LOST = 7
@@ -207,6 +207,16 @@ time.sleep(1000)""")
         process.send_signal(signal.SIGTERM)
         self.assertEqual(process.wait(20), 3)
         self.assertFalse(self.has("a"))
+
+    def test_idle_connections_do_not_block_the_proxy(self):
+        raise_file_limit()
+        self.run_service("crowded", """
+import socket
+host, port = os.environ["MOONKEEPER_HTTP"].split(":")
+idle = [socket.create_connection((host, int(port))) for _ in range(2000)]
+put("served")
+time.sleep(600)""")
+        wait_until(lambda: self.has("served"), 30, "a request behind the idle connections")
 
     def test_proxy_fails_over_when_a_node_crashes(self):
         process, _, urls = self.run_service("a", """

@@ -13,6 +13,7 @@
 
 #include "base/alloc.h"
 #include "cli/client/retry.h"
+#include "net/peer_user.h"
 #include "net/socket.h"
 #include "net/stream.h"
 #include "raft/raft.h"
@@ -34,6 +35,8 @@ enum {
     RETRY_BYTES_MAX = 64 * 1024, /* maximum size of a retryable request */
 };
 
+#define UNKNOWN_USER ((uid_t)-1)
+
 /* A member's HTTP endpoint. */
 struct target {
     char address[ADDRESS_TEXT_MAX];
@@ -53,6 +56,8 @@ struct upstream {
 struct pair {
     LIST_ENTRY(pair) link;
     int client;
+    uid_t user;         /* of the client, or UNKNOWN_USER */
+    uint64_t active_us; /* time of the client's last input, or 0 if it has sent nothing */
     struct upstream node;
     unsigned attempts;
     enum http_protocol protocol;
@@ -445,6 +450,7 @@ static bool read_client(struct run_proxy *r, struct pair *p)
 {
     uint8_t data[READ_BYTES];
     ssize_t got = read(p->client, data, sizeof data);
+    p->active_us = r->now_us;
     return !is_eof_or_error(got) && (got < 0 || add_input(r, p, bytes_of(data, (size_t)got)));
 }
 
@@ -529,6 +535,40 @@ static bool handle_pair(struct run_proxy *r, struct pair *p, const struct pollfd
     return (p->down.size == 0 || write_client(p)) && (!p->ended || p->down.size > 0);
 }
 
+static unsigned count_pairs_of(const struct run_proxy *r, uid_t user)
+{
+    unsigned count = 0;
+    const struct pair *p;
+    LIST_FOREACH (p, &r->pairs, link) {
+        count += p->user == user;
+    }
+    return count;
+}
+
+/* Chooses the connection to close to make room for a new one.
+ *
+ * Any local user can connect, and the proxy cannot tell whether a client has a valid token. It
+ * therefore takes a connection from the user who has the most, and prefers the one that has been
+ * idle the longest. */
+static struct pair *find_pair_to_evict(const struct run_proxy *r)
+{
+    struct pair *p, *found = NULL;
+    unsigned count = 0, found_count = 0;
+    uid_t counted_user = UNKNOWN_USER;
+    LIST_FOREACH (p, &r->pairs, link) { /* newest first */
+        if (count == 0 || p->user != counted_user) {
+            counted_user = p->user;
+            count = count_pairs_of(r, p->user);
+        }
+        if (found == NULL || count > found_count ||
+            (count == found_count && p->active_us <= found->active_us)) {
+            found = p;
+            found_count = count;
+        }
+    }
+    return found;
+}
+
 static void accept_one(struct run_proxy *r)
 {
     int fd = accept4(r->listener, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
@@ -538,7 +578,13 @@ static void accept_one(struct run_proxy *r)
     struct pair *p = NEW(struct pair);
     p->client = fd;
     p->node.stream.fd = -1;
+    if (!peer_user(fd, &p->user)) {
+        p->user = UNKNOWN_USER;
+    }
     socket_set_no_delay(fd);
+    if (r->count == PAIRS_MAX) {
+        close_pair(r, find_pair_to_evict(r));
+    }
     LIST_INSERT_HEAD(&r->pairs, p, link);
     r->count++;
     if (!dial_next(r, p)) {
@@ -559,7 +605,7 @@ static nfds_t prepare_poll(struct run_proxy *r, struct pollfd *fds)
 {
     const struct pair *p;
     nfds_t count = 0;
-    fds[count++] = (struct pollfd){.fd = r->count < PAIRS_MAX ? r->listener : -1, .events = POLLIN};
+    fds[count++] = (struct pollfd){.fd = r->listener, .events = POLLIN};
     fds[count++] = (struct pollfd){.fd = r->wake_fd, .events = POLLIN};
     for (unsigned i = 0; i < r->nodes_count; i++) {
         const struct upstream *l = &r->nodes[i].upstream;
