@@ -242,7 +242,8 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
                                                           .scripts = h->scripts,
                                                           .fs = h->fs,
                                                           .log = h->log,
-                                                          .clients = h->clients},
+                                                          .clients = h->clients,
+                                                          .budget = h->budget},
                          &page);
     http_reply(call, 200, "text/plain; version=0.0.4; charset=utf-8", buffer_bytes(&page.out));
     buffer_close(&page.out);
@@ -584,6 +585,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     h->log = o->log;
     h->scheme = o->tls != NULL ? "https" : "http";
     h->clients = o->clients;
+    h->budget = o->budget;
     h->access = o->access;
     h->names = collect_host_names(o);
     const struct http_server_options options = {.listen = *o->listen,

@@ -17,6 +17,7 @@ struct daemon_http {
     struct posix_fs *fs;
     const struct log *log;
     const struct rpc_server *clients;
+    const struct budget *budget;
     struct daemon_events *events;
     struct daemon_changes *changes;
     struct converter *converter;

@@ -15,6 +15,7 @@ struct daemon_metrics_sources {
     struct posix_fs *fs;
     const struct log *log;
     const struct rpc_server *clients;
+    const struct budget *budget;
 };
 
 void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct metrics *page);

@@ -154,6 +154,11 @@ class Node:
         finally:
             connection.close()
 
+    def peak_mib(self):
+        """Returns the highest resident memory of the node process so far."""
+        with open(f"/proc/{self.node_pid()}/status") as f:
+            return next(int(line.split()[1]) for line in f if line.startswith("VmHWM")) >> 10
+
     def private_kib(self):
         """Private memory of the node and its guardian."""
         total = 0

@@ -1,0 +1,114 @@
+#!/usr/bin/env python3
+"""A user who does not read its replies stays within its memory budget and delays no other user."""
+import base64
+import contextlib
+import json
+import os
+import select
+import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import raise_file_limit, wait_until  # noqa: E402
+from command import main  # noqa: E402
+from etcd_grpc import EtcdClient  # noqa: E402
+from msgpack_rpc import RpcError  # noqa: E402
+from secured import TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
+
+BUDGET_MIB, SCRIPT_MIB = 32, 16
+LIMITS = f"limits = {{ client_bytes = {BUDGET_MIB} << 20, script_memory_bytes = {SCRIPT_MIB} << 20 }},"
+# The allowance is for connections, the copies of one reply, and the allocator.
+GROWTH_MAX_MIB = BUDGET_MIB + SCRIPT_MIB + 64
+MEGABYTE = "x" * 1000000
+DELETED_KEYS = 4
+
+
+class ClientMemory(unittest.TestCase):
+    def setUp(self):
+        raise_file_limit()
+        self.node = self.enterContext(secured_cluster(LIMITS, n=1)).wait_leader()
+        self.token = users(self.node, "add", "greedy", "--write", "app/")
+        self.other_token = users(self.node, "add", "other", "--write", "svc/")
+        self.observer = users(self.node, "add", "observer", "--observe")
+        self.client, self.other = self.keep(rpc(self.node, self.token)), self.keep(rpc(self.node, self.other_token))
+        for i in range(DELETED_KEYS):
+            self.client.call("propose", "kv", "set", {"key": f"app/old/{i}", "value": MEGABYTE})
+        self.deletion = self.client.call("propose", "kv", "delete_range", {"prefix": "app/old/"})["index"]
+        self.other.call("propose", "kv", "set", {"key": "svc/large", "value": MEGABYTE})
+        self.lease = self.other.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]
+        self.before_mib = self.node.peak_mib()
+
+    def keep(self, connection):
+        return self.enterContext(contextlib.closing(connection))
+
+    def used_mib(self):
+        metrics = request(self.node, "GET", "/metrics", token=self.observer)[1].decode()
+        return next(float(line.split()[1]) for line in metrics.splitlines()
+                    if line.startswith("moonkeeper_client_memory_bytes")) / (1 << 20)
+
+    def await_spent_budget(self):
+        wait_until(lambda: self.used_mib() >= BUDGET_MIB / 3, TIMEOUT, "the user to use up its budget")
+
+    def assert_other_user_is_served(self):
+        self.other.call("propose", "kv", "lease_keep", {"id": self.lease})
+        self.assertEqual(self.other.call("query", "kv", "get", {"key": "svc/large"})["value"], MEGABYTE)
+        self.assertEqual(request(self.node, "GET", "/kv/svc/large", token=self.other_token)[0], 200)
+        etcd = self.keep(EtcdClient(self.node.http, self.other_token, tls=True))
+        self.assertEqual(etcd.call("Range", key=b"svc/large")["kvs"][0]["value"], MEGABYTE.encode())
+        self.assertLess(self.node.peak_mib() - self.before_mib, GROWTH_MAX_MIB)
+
+    def test_unread_rpc_replies(self):
+        for _ in range(60):
+            self.keep(rpc(self.node, self.token)).send("changes", "app/", self.deletion, 60000)
+        self.await_spent_budget()
+        self.assert_other_user_is_served()
+        self.client.call("propose", "kv", "set", {"key": "app/small", "value": 1})
+
+    def test_unread_change_streams(self):
+        for _ in range(60):
+            self.keep(https(self.node)).request("GET", f"/changes?prefix=app/&from={self.deletion}",
+                                                headers=bearer(self.token))
+        self.await_spent_budget()
+        self.assert_other_user_is_served()
+
+    def test_unread_etcd_watches_at_a_past_revision(self):
+        etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, window=1000))
+        watch = {"key": b"app/", "range_end": b"app0", "start_revision": self.deletion, "prev_kv": True}
+        for _ in range(100):
+            etcd.open("Watch").send(create_request=watch)
+        self.await_spent_budget()
+        self.assert_other_user_is_served()
+
+    def test_large_requests_wait_outside_the_heap_of_the_script(self):
+        def put(token, key):
+            body = {"key": base64.b64encode(key).decode(), "value": base64.b64encode(MEGABYTE.encode()).decode()}
+            return request(self.node, "POST", "/v3/kv/put", json.dumps(body), token)[0]
+        with ThreadPoolExecutor(16) as pool:
+            flood = [pool.submit(put, self.token, b"app/k") for _ in range(48)]
+            self.assertEqual([put(self.other_token, b"svc/k") for _ in range(5)], [200] * 5)
+        statuses = {call.result() for call in flood if not call.exception()}
+        self.assertIn(200, statuses)
+        self.assertLessEqual(statuses, {200, 429, 503})
+
+    def test_deferred_reads_complete_once_the_user_reads_again(self):
+        clients = [self.keep(rpc(self.node, self.token)) for _ in range(8)]
+        calls = {client.sock: (client, client.send("changes", "app/", self.deletion, 60000)) for client in clients}
+        self.await_spent_budget()
+        while calls:
+            ready = select.select(list(calls), [], [], TIMEOUT)[0]
+            self.assertTrue(ready, "a deferred read did not resume")
+            for client, sent in map(calls.pop, ready):
+                self.assertEqual(len(client.wait(sent)["changes"]), DELETED_KEYS)
+        wait_until(lambda: self.used_mib() < 1, TIMEOUT, "the memory to be released")
+
+    def test_a_read_that_times_out_waiting_for_memory_names_the_setting(self):
+        for _ in range(8):
+            self.keep(rpc(self.node, self.token)).send("changes", "app/", self.deletion, 60000)
+        self.await_spent_budget()
+        with self.assertRaisesRegex(RpcError, "limits.client_bytes"):
+            self.client.call("changes", "app/", self.deletion, 100)
+
+
+if __name__ == "__main__":
+    main()
