@@ -39,8 +39,10 @@ bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, stru
     }
     struct share *share;
     HASH_FIND_BYHASHVALUE(hh, pool->shares, &user, sizeof user, (unsigned)user, share);
-    if (pool->used + amount > pool->capacity - pool->capacity / RESERVE_DIVISOR ||
-        (share != NULL && share->used >= pool->capacity - pool->used)) {
+    const uint64_t held = share != NULL ? share->used : 0;
+    const uint64_t usable = pool->capacity - pool->capacity / RESERVE_DIVISOR;
+    if (pool->used + amount > usable || held >= pool->capacity - pool->used ||
+        held >= 2 * (usable - pool->used)) {
         return false;
     }
     if (share == NULL) {

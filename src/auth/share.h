@@ -1,8 +1,10 @@
 /* Divides a node-local resource, such as connections or pending requests, among users.
  *
- * A user may acquire more only while holding less than what remains free. One user alone therefore
- * gets half of the capacity, the next one a quarter, and so on. The last eighth is reserved for
- * callers that are exempt from these limits. All unauthenticated clients count as one user.
+ * The last eighth of the capacity is reserved for callers that are exempt from these limits. A user
+ * may acquire more only while holding less than what remains free, and less than twice what remains
+ * free outside the reserve. One user alone therefore gets half of the capacity and the next one a
+ * quarter. Each further user gets two thirds of what is left, so something remains for the next.
+ * All unauthenticated clients count as one user.
  *
  * Exempt callers are not counted; the owner of the resource enforces its overall limit. */
 #ifndef MK_PERMISSIONS_SHARE_H

@@ -10,10 +10,10 @@
 
 enum { CAPACITY = 64, FIRST_USER = 100 };
 
-static void each_user_gets_half_of_the_rest_and_a_reserve_remains(void **ctx)
+static void each_user_leaves_room_for_the_next_and_a_reserve_remains(void **ctx)
 {
     (void)ctx;
-    static const size_t expected[] = {32, 16, 8, 0};
+    static const size_t expected[] = {32, 16, 6, 2};
     struct share_pool pool = {.capacity = CAPACITY};
     struct share_claim claims[CAPACITY] = {0};
     size_t count = 0;
@@ -49,7 +49,7 @@ static void only_ordinary_users_and_unauthenticated_clients_are_limited(void **c
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(each_user_gets_half_of_the_rest_and_a_reserve_remains),
+        cmocka_unit_test(each_user_leaves_room_for_the_next_and_a_reserve_remains),
         cmocka_unit_test(only_ordinary_users_and_unauthenticated_clients_are_limited),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
