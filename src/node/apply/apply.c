@@ -5,6 +5,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/apply/fence_check.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
@@ -13,6 +14,7 @@
 
 enum {
     SLICE_US = 1000,
+    SLICE_US_MAX = 25000,
     READ_BYTES_MAX = 1 << 20,
     RESULT_BYTES_REUSED = 128, /* A cached result's buffer is reused up to this size. */
 };
@@ -385,13 +387,21 @@ static bool fetch_entry(struct node *n, raft_index index, raft_term *term, struc
     return false;
 }
 
+/* Every write and linearizable read waits for the backlog, so the backlog gets as much time as all
+ * other work in the previous round. Otherwise, expensive queries could starve it. */
+static uint64_t choose_slice_us(const struct apply *a, uint64_t now_us)
+{
+    uint64_t other_work_us = a->interrupted_us != 0 ? now_us - a->interrupted_us : 0;
+    return min_u64(max_u64(other_work_us, SLICE_US), SLICE_US_MAX);
+}
+
 bool apply_slice(struct node *n)
 {
     struct apply *a = &n->apply;
     if (a->last_applied >= n->commit_index || a->failed || node_is_installing_snapshot(n)) {
         return false;
     }
-    uint64_t start_us = node_now(n);
+    const uint64_t start_us = node_now(n), slice_us = choose_slice_us(a, start_us);
     bool stopped = false;
     guardian_page_set_work(n, a->last_applied + 1);
     while (a->last_applied < n->commit_index && !a->failed) {
@@ -427,13 +437,16 @@ bool apply_slice(struct node *n)
         if (n->stuck.at == pos.index) {
             stuck_clear(n);
         }
-        if (node_now(n) - start_us > SLICE_US) {
+        if (node_now(n) - start_us > slice_us) {
             break;
         }
     }
     sessions_flush(&n->sessions);
     guardian_page_set_work(n, GUARDIAN_WORK_NONE);
-    n->snapshot_take.apply_us += node_now(n) - start_us;
+    const uint64_t end_us = node_now(n);
+    n->snapshot_take.apply_us += end_us - start_us;
     n->view_stale = true;
-    return a->last_applied < n->commit_index && !a->reading && !a->failed && !stopped;
+    bool has_more = a->last_applied < n->commit_index && !a->reading && !a->failed && !stopped;
+    a->interrupted_us = has_more ? end_us : 0;
+    return has_more;
 }

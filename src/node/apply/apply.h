@@ -26,8 +26,9 @@ struct apply {
     raft_index fencing_token; /* Index of the latest no-op, which is the current fencing token. */
     int64_t cluster_time_ms;  /* Timestamps of the last applied entry. */
     int64_t wall_ms;
-    bool reading; /* waiting for entries from disk */
-    bool failed;  /* No more entries are applied because of a fatal error. */
+    uint64_t interrupted_us; /* End of the last slice if it left entries to apply; otherwise 0. */
+    bool reading;            /* waiting for entries from disk */
+    bool failed;             /* No more entries are applied because of a fatal error. */
     struct store_read read;
     struct buffer result; /* scratch */
     /* Ring of RECENT_RESULTS slots; allocated only for commit hooks. */
