@@ -460,6 +460,7 @@ void node_round_end(struct node *n)
     /* Replicate before writing locally; followers are on the critical path. */
     store_cork(n->store, true);
     cluster_version_round(n);
+    proposals_admit_waiting(n);
     batch_round(n);
     change_round(n);
     roster_round(n);

@@ -112,6 +112,17 @@ class UserIsolation(unittest.TestCase):
         followers[0].start()
         self.assertEqual(list(map(outcome, clients, requests)), ["ok"] * (PENDING // 2) + ["busy", "ok", "ok"])
 
+    def test_a_backlog_of_commands_does_not_delay_another_user(self):
+        self.start(n=3)
+        greedy, other = self.login(self.user), self.login(self.other)
+        followers = self.stop_followers()
+        backlog = [self.propose(greedy, "set", key="a/1", value="x" * 1500000) for _ in range(6)]
+        late = self.propose(other, "set", key="a/2", value=1)
+        followers[0].start()
+        indexes = [greedy.wait(request, TIMEOUT)["index"] for request in backlog]
+        self.assertEqual(indexes, sorted(indexes))
+        self.assertLess(other.wait(late, TIMEOUT)["index"], indexes[2])
+
     def test_a_user_gets_half_of_the_http_connections(self):
         self.start()
         tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]

@@ -214,6 +214,7 @@ static void call_propose(const struct call *c, struct params *p)
                                            .machine = machine,
                                            .payload = buffer_bytes(&payload),
                                            .user = c->caller->user,
+                                           .request = &q,
                                            .account = c->caller->account,
                                            .key = o.keyed ? o.key : NULL,
                                            .timeout_us = o.timeout_us,

@@ -85,6 +85,10 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
     p->count--;
+    if (send_window_has_backlog(x)) {
+        node_request_round(n);
+    }
+    send_window_leave(&p->windows, x);
     share_release(&x->bytes_claim);
     share_release(&x->instructions_claim);
     p->bytes -= x->content.size;
@@ -105,8 +109,10 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
 
 void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply)
 {
-    list_remove(&n->proposals, x);
-    table_remove(&n->proposals, x);
+    if (!x->slot.is_waiting) {
+        list_remove(&n->proposals, x);
+        table_remove(&n->proposals, x);
+    }
     while (x != NULL) {
         struct pending *next = x->next_same_key;
         complete_call(n, x, reply);
@@ -179,17 +185,15 @@ void pending_reply_error(struct node *n, struct pending *x, enum err err)
     pending_reply(n, x, &(struct node_reply){.err = err});
 }
 
-bool pending_register_key(struct proposals *p, struct pending *x, const uint8_t *key)
+bool pending_register_key(struct proposals *p, struct pending *x)
 {
-    memcpy(x->session, key, sizeof x->session);
-    x->keyed = true;
-    struct pending *first = pending_find(p, key, 0);
+    struct pending *first = pending_find(p, x->session, 0);
     if (first != NULL) {
         chain_insert(first, x);
         return false;
     }
     struct keyed_pending *k = NEW(struct keyed_pending);
-    memcpy(k->key, key, sizeof k->key);
+    memcpy(k->key, x->session, sizeof k->key);
     k->first = x;
     HASH_ADD(hh, p->keyed, key, ENTRY_SESSION_BYTES, k);
     return true;

@@ -1,6 +1,6 @@
 /* Proposal lifecycle.
  *
- * A command is first queued and then sent, which means appended locally or forwarded to the leader.
+ * A command waits for its window (send_windows.h), is queued, and is then sent, which means appended locally or forwarded to the leader.
  * It completes when its entry is applied on this node. Sent commands are retransmitted after a
  * leader change or reconnection, and sessions ensure that they take effect only once. */
 #include <stdio.h>
@@ -30,6 +30,7 @@ static uint64_t base_resend_timeout_us(const struct node *n)
 
 void proposals_init(struct node *n)
 {
+    TAILQ_INIT(&n->proposals.windows);
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
     STAILQ_INIT(&n->proposals.forwarded);
@@ -39,11 +40,20 @@ void proposals_init(struct node *n)
     n->proposals.resend_timeout_us = base_resend_timeout_us(n);
 }
 
+static struct pending *find_oldest(const struct proposals *p)
+{
+    if (!TAILQ_EMPTY(&p->sent)) {
+        return TAILQ_FIRST(&p->sent);
+    }
+    return TAILQ_EMPTY(&p->queued) ? send_windows_find_waiting(&p->windows)
+                                   : TAILQ_FIRST(&p->queued);
+}
+
 void proposals_fail_all(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
-    while ((x = TAILQ_FIRST(&p->sent)) != NULL || (x = TAILQ_FIRST(&p->queued)) != NULL) {
+    while ((x = find_oldest(p)) != NULL) {
         pending_reply_error(n, x, x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN);
     }
 }
@@ -52,7 +62,7 @@ void proposals_on_stuck(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
-    while ((x = TAILQ_FIRST(&p->sent)) != NULL || (x = TAILQ_FIRST(&p->queued)) != NULL) {
+    while ((x = find_oldest(p)) != NULL) {
         pending_reply(n, x,
                       &(struct node_reply){.err = x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_STUCK,
                                            .message = n->stuck.text});
@@ -95,16 +105,15 @@ static void reject_proposal(struct node *n, const struct proposal *q, enum err e
 static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
 {
     const struct proposals *p = &n->proposals;
-    return instructions > LONG_INSTRUCTIONS &&
-           p->instructions - p->instructions_pool.used > PENDING_INSTRUCTIONS_MAX;
+    return instructions > LONG_INSTRUCTIONS && p->instructions > PENDING_INSTRUCTIONS_MAX;
 }
 
 /* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
  * the number of commands and their total size. */
-static bool charge(struct node *n, const struct proposal *q, struct pending *x)
+static bool charge(struct node *n, const struct proposal *q, share_id user, uint64_t instructions,
+                   struct pending *x)
 {
     struct proposals *p = &n->proposals;
-    share_id user = share_id_of(q->user);
     x->charge.account = q->account;
     if (user == SHARE_EXEMPT) {
         return true;
@@ -113,8 +122,8 @@ static bool charge(struct node *n, const struct proposal *q, struct pending *x)
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
     if (x->content.size <= budget_room(q->account) &&
         share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
-        (x->instructions <= LONG_INSTRUCTIONS ||
-         share_acquire(&p->instructions_pool, user, x->instructions, &x->instructions_claim))) {
+        (instructions <= LONG_INSTRUCTIONS ||
+         share_acquire(&p->instructions_pool, user, instructions, &x->instructions_claim))) {
         budget_charge_set(&x->charge, q->account, sizeof *x + x->content.size);
         return true;
     }
@@ -132,6 +141,10 @@ static struct pending *pending_new(const struct proposal *q)
     if (q->payload.size > 0) {
         memcpy(content->data + q->machine.size, q->payload.data, q->payload.size);
     }
+    if (q->key != NULL) {
+        memcpy(x->session, q->key, sizeof x->session);
+        x->keyed = true;
+    }
     x->kind = q->kind;
     x->content = slice_of_take(content);
     x->batchable = q->batchable;
@@ -139,6 +152,24 @@ static struct pending *pending_new(const struct proposal *q)
     x->reply = q->reply;
     x->ctx = q->ctx;
     return x;
+}
+
+static void queue_command(struct node *n, struct pending *x)
+{
+    struct proposals *p = &n->proposals;
+    if (x->keyed) {
+        if (!pending_register_key(p, x)) {
+            return;
+        }
+    } else {
+        local_session_ensure(n);
+        pending_assign_seq(p, x);
+    }
+    TAILQ_INSERT_TAIL(&p->queued, x, link);
+    if (x->batchable && p->delay_until_us == 0) {
+        p->delay_until_us = node_now(n) + BATCH_DELAY_US;
+    }
+    node_request_round(n);
 }
 
 void proposals_add(struct node *n, const struct proposal *q)
@@ -171,38 +202,41 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_proposal(n, q, ERR_STUCK);
         return;
     }
-    uint64_t instructions = machines_estimated_cost(n->machines, q->machine);
-    if (exceeds_cost_limit(n, instructions)) {
+    /* The estimate for kv averages over all users, so one of them could raise it for everybody.
+     * Their windows limit the kv commands instead. */
+    uint64_t instructions =
+        bytes_is(q->machine, "kv") ? 0 : machines_estimated_cost(n->machines, q->machine);
+    share_id user = share_id_of(q->user);
+    if (user == SHARE_EXEMPT && exceeds_cost_limit(n, instructions)) {
         reject_with_message(
             n, q, ERR_BUSY,
             "too many expensive commands are pending for this state machine; retry shortly");
         return;
     }
     struct pending *x = pending_new(q);
-    x->instructions = instructions;
-    if (!charge(n, q, x)) {
+    x->instructions = user == SHARE_EXEMPT ? instructions : 0;
+    if (!charge(n, q, user, instructions, x)) {
         reject_with_message(n, q, ERR_BUSY, SHARE_EXCEEDED("pending commands"));
         slice_close(&x->content);
         free(x);
         return;
     }
-    p->instructions += instructions;
+    p->instructions += x->instructions;
     p->count++;
     p->bytes += x->content.size;
     wheel_set(&p->deadlines, &x->deadline, node_now(n) + q->timeout_us);
-    if (q->key != NULL) {
-        if (!pending_register_key(p, x, q->key)) {
-            return;
-        }
-    } else {
-        local_session_ensure(n);
-        pending_assign_seq(p, x);
+    if (user == SHARE_EXEMPT ||
+        send_window_enter(&p->windows, user, send_window_weigh(q->request, x->content.size), x)) {
+        queue_command(n, x);
     }
-    TAILQ_INSERT_TAIL(&p->queued, x, link);
-    if (q->batchable && p->delay_until_us == 0) {
-        p->delay_until_us = node_now(n) + BATCH_DELAY_US;
+}
+
+void proposals_admit_waiting(struct node *n)
+{
+    struct pending *x;
+    while ((x = send_windows_admit(&n->proposals.windows)) != NULL) {
+        queue_command(n, x);
     }
-    node_request_round(n);
 }
 
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
@@ -484,6 +518,10 @@ void proposals_tick(struct node *n, uint64_t now_us)
     struct wheel_timer *t;
     while ((t = wheel_pop_expired(&p->deadlines, now_us)) != NULL) {
         struct pending *x = pending_from_timer(t);
+        if (x->slot.is_waiting) {
+            pending_reply_error(n, x, timeout_error(n, x));
+            continue;
+        }
         const struct pending *first = pending_find(p, x->session, x->seq);
         pending_expire(n, x, timeout_error(n, first));
     }

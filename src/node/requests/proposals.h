@@ -9,13 +9,14 @@
 #include "auth/share.h"
 #include "base/wheel.h"
 #include "node/node.h"
+#include "node/requests/send_windows.h"
 #include "node/requests/sessions.h"
 #include "wire/entry.h"
 #include "wire/membership.h"
 
 /* Locally submitted command awaiting its result. */
 struct pending {
-    TAILQ_ENTRY(pending) link; /* Link in the queued or sent list. */
+    TAILQ_ENTRY(pending) link; /* Link in the queued or sent list, or in a window. */
     /* Other calls with the same idempotency key. Only the first call is on a list. */
     struct pending *next_same_key, *previous_same_key;
     enum entry_kind kind;
@@ -26,10 +27,11 @@ struct pending {
     uint64_t seq;
     struct slice content; /* State machine name followed by the payload. */
     size_t machine_size;
-    uint64_t instructions; /* Estimated cost. */
+    uint64_t instructions; /* Estimated cost, if the caller is exempt from per-user limits. */
     /* This proposal's claims on the pools in struct proposals. */
     struct share_claim bytes_claim, instructions_claim;
     struct budget_charge charge;
+    struct window_slot slot;
     struct wheel_timer deadline;
     uint64_t sent_us;
     uint32_t sends;        /* If 0, the command cannot have committed. */
@@ -73,13 +75,14 @@ struct proposals {
     size_t ring_capacity;
     uint64_t ring_low;
     struct keyed_pending *keyed;
+    struct send_windows windows;
     struct pending_list queued; /* Waiting to be sent. */
     uint64_t delay_until_us;    /* End of the delay for batchable commands, or 0. */
     struct pending_list sent;   /* Appended or forwarded, oldest first. */
     struct wheel deadlines;
     uint32_t count;                      /* Number of pending calls. */
     uint64_t bytes;                      /* Total content size. */
-    uint64_t instructions;               /* Total estimated cost. */
+    uint64_t instructions;               /* Sum of pending.instructions. */
     struct share_pool bytes_pool;        /* Users' commands, weighted by size. */
     struct share_pool instructions_pool; /* Users' long-running commands. */
     STAILQ_HEAD(, forwarded) forwarded;
@@ -98,9 +101,10 @@ struct proposal {
     enum entry_kind kind;
     struct bytes machine;
     struct bytes payload;
-    const struct user *user;        /* User whose limits apply, or NULL. */
-    struct budget_account *account; /* See struct node_caller. */
-    const uint8_t *key;             /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
+    const struct user *user;               /* User whose limits apply, or NULL. */
+    const struct machine_request *request; /* The decoded command; required if user is set. */
+    struct budget_account *account;        /* See struct node_caller. */
+    const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
     bool forward;
     bool batchable; /* May be delayed to share a disk write. */
@@ -112,6 +116,8 @@ void proposals_close(struct node *n);
 /* Fails all pending commands at shutdown. */
 void proposals_fail_all(struct node *n);
 void proposals_add(struct node *n, const struct proposal *p);
+/* Queues the commands that now fit into their users' windows. */
+void proposals_admit_waiting(struct node *n);
 /* Queues an encoded entry on the leader. from is the forwarding node; if it is this node,
  * rejections are not reported. */
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body);
@@ -135,8 +141,8 @@ uint64_t proposals_deadline(const struct node *n);
 /* pending.c */
 /* Assigns the session's next sequence number to x. */
 void pending_assign_seq(struct proposals *p, struct pending *x);
-/* Registers x under an idempotency key. Returns false if it was attached to an existing call. */
-bool pending_register_key(struct proposals *p, struct pending *x, const uint8_t *key);
+/* Registers x under its idempotency key. Returns false if it was attached to an existing call. */
+bool pending_register_key(struct proposals *p, struct pending *x);
 /* Returns the pending command, or NULL. */
 struct pending *pending_find(struct proposals *p, const uint8_t *session, uint64_t seq);
 /* Completes and frees x and all calls that share its key. */
