@@ -16,8 +16,8 @@ ENDLESS_QUERY = ["kv", "get", {"key": "app/x"}, {"read": "local", "index": 1 << 
 
 
 @contextlib.contextmanager
-def secured_cluster(extra="", **options):
-    with Cluster(BINARY, extra=SETTINGS + extra, apps='{ script = "bundled:etcd" }', **options) as cluster:
+def secured_cluster(extra="", apps="", **options):
+    with Cluster(BINARY, extra=SETTINGS + extra, apps='{ script = "bundled:etcd" }, ' + apps, **options) as cluster:
         cluster.wait_settled()
         wait_until(lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
                    TIMEOUT, "all nodes to be ready")

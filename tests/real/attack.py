@@ -1,29 +1,45 @@
 #!/usr/bin/env python3
-"""A read-only user and an unauthenticated client attack the leader and a follower. There must be no
-election, and every request of an administrator must succeed.
+"""A read-only user, a user with one write prefix and an unauthenticated client attack every listener of the
+leader and a follower. There must be no election, restart or lost singleton, and memory and disk usage must stay
+within the documented limits. Every request of an administrator and of a fourth user must succeed.
 
 MK_ATTACK_SECONDS sets the duration (default: 5)."""
 import base64
 import collections
 import contextlib
+import functools
 import http.client
 import json
 import multiprocessing
 import os
+import pathlib
 import socket
 import ssl
 import sys
+import tempfile
 import threading
 import time
 import unittest
+import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import raise_file_limit  # noqa: E402
+from cluster import raise_file_limit, wait_until  # noqa: E402
 from command import main  # noqa: E402
+from etcd_grpc import EtcdClient  # noqa: E402
+from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 5))
+MEMORY_MAX_MIB = 3 * 64 + 280 + 64  # See "State quota" in conf/README.md. The last term is for bundled:etcd.
+DISK_MAX_MIB = 1024  # See "Disk usage".
+LEASE_SECONDS = 10
+MEGABYTE = "x" * 1000000
+SINGLETON = """
+local mk = require "moonkeeper"
+mk.singleton("work", function(held) assert(mk.kv.set("holder", held.token)) end)
+"""
 
 
 def etcd_key(key):
@@ -57,6 +73,15 @@ def over_http(token, path, body=None):
     return attack
 
 
+def over_grpc(token, method, count, **message):
+    def attack(node):
+        client = EtcdClient(node.http, token, tls=True, window=100, timeout=TIMEOUT)
+        for _ in range(count):
+            client.open(method).send(end=method != "Watch", **message)
+        return client
+    return attack
+
+
 def over_tcp(port, data):
     def attack(node):
         connection = socket.create_connection(("127.0.0.1", getattr(node, port)), TIMEOUT)
@@ -66,8 +91,12 @@ def over_tcp(port, data):
     return attack
 
 
-def attacks(token):
-    """Returns pairs of an attack and the number of its connections to keep open."""
+# These functions return pairs of an attack and the number of its connections to keep open.
+
+def reader_attacks(token, deletion):
+    """`deletion` is the revision of a large entry in the history."""
+    old_changes = {"key": b"app/", "range_end": b"app0", "start_revision": deletion, "prev_kv": True}
+    blocking = {"changed_from": 0, "read": "local", "timeout_ms": 600000}
     listing = {"prefix": "app/key/", "limit": 1000}
     wide = json.dumps({"machine": "kv", "query": "get", "args": {str(i): 1 for i in range(300000)}})
     return [
@@ -79,15 +108,43 @@ def attacks(token):
         (over_http(token, "/query", wide), 10),
         (over_http(token, "/kv/app/numbers"), 50),
         (over_http(token, "/changes?prefix=app/&from=1"), 200),
-        (over_http(token, "/v3/watch", json.dumps({"create_request": etcd_key(b"app/probe")})), 1100),
+        (over_http(token, "/v3/watch", json.dumps({"create_request": etcd_key(b"app/probe/n1")})), 1100),
         (over_http(token, "/v3/kv/range", json.dumps(etcd_key(b"app/numbers"))), 50),
         (over_http(token, "/v3/lease/keepalive", "{" * 20000), 50),
+        (over_rpc(token, "query", ["kv", "txn", {"ops": [{"op": "list", **listing, "limit": 1}]}, blocking], 2000), 5),
+        (over_rpc(token, "changes", ["app/", deletion, 60000], 10), 50),
+        (over_grpc(token, "Watch", 100, create_request=old_changes), 10),
+        (over_grpc(token, "Range", 50, key=b"app/", range_end=b"app0"), 10),
+    ]
+
+
+def writer_attacks(token):
+    def put(i):
+        return {"op": "set", "key": f"tenant/many/{i}".ljust(1000, "k"), "value": ""}
+    large = {**etcd_key(b"tenant/etcd"), "value": base64.b64encode(MEGABYTE.encode()).decode()}
+    return [
+        (over_rpc(token, "propose", ["kv", "set", {"key": "tenant/large", "value": MEGABYTE}], 10), 5),
+        (over_rpc(token, "propose", ["kv", "txn", {"ops": [put(i) for i in range(100)]}], 10), 5),
+        (over_rpc(token, "propose", ["kv", "delete_range", {"prefix": "tenant/many/"}]), 5),
+        (over_rpc(token, "propose", ["kv", "txn", {"ops": [put(0), {"op": "get", "key": "tenant/large"}]}], 100), 10),
+        (over_rpc(token, "propose", ["kv", "lease_grant", {"ttl_ms": 1000}], 500), 5),
+        (over_http(token, "/changes?prefix=tenant/"), 300),
+        (over_http(token, "/v3/kv/put", json.dumps(large)), 30),
+        (over_grpc(token, "Put", 5, key=b"tenant/grpc", value=MEGABYTE.encode()), 5),
+        (over_grpc(token, "Watch", 100, create_request={"key": b"tenant/", "range_end": b"tenant0"}), 10),
+    ]
+
+
+def anonymous_attacks():
+    return [
         (over_rpc(None, "members_join", [None] * 500000), 20),
         (over_rpc(None, "login", ["guess"], 5000), 100),
         (over_http(None, "/v3/lease/keepalive", "{" * 8000), 300),
         (over_http(None, "/v3/kv/put", " " * 4000000), 100),
         (over_tcp("client", client_hello()), 1100),
         (over_tcp("http", client_hello()), 1100),
+        (over_tcp("peer", client_hello()), 300),
+        (over_grpc(None, "Authenticate", 200, name="x", password="y" * 7000), 50),
     ]
 
 
@@ -95,14 +152,15 @@ def repeat(attack, keep, node, started):
     connections = collections.deque()
     started.wait()
     while True:
-        with contextlib.suppress(OSError, RpcError, http.client.HTTPException):
+        with contextlib.suppress(OSError, RpcError, GrpcError, http.client.HTTPException):
             connections.append(attack(node))
         if len(connections) > keep:
             connections.popleft().close()
 
 
 def run_attacks(plan, started):
-    os.nice(5)  # A real attacker does not compete with the nodes for processors.
+    warnings.simplefilter("ignore", ResourceWarning)  # A failed attack abandons its socket.
+    os.nice(10)  # A real attacker does not compete with the nodes for processors.
     threads = [threading.Thread(target=repeat, args=(*step, started)) for step in plan]
     for thread in threads:
         thread.start()
@@ -111,57 +169,124 @@ def run_attacks(plan, started):
 
 
 @contextlib.contextmanager
-def under_attack(nodes, token):
+def under_attack(nodes, attackers):
+    """Runs each list of attacks in its own process."""
     context = multiprocessing.get_context("fork")
-    plan = [(attack, keep, node) for attack, keep in attacks(token) for node in nodes]
-    started = context.Barrier(len(plan) + 1)
-    attacker = context.Process(target=run_attacks, args=(plan, started))
-    attacker.start()
+    plans = [[(attack, keep, node) for attack, keep in attacks for node in nodes] for attacks in attackers]
+    started = context.Barrier(sum(map(len, plans)) + 1)
+    processes = [context.Process(target=run_attacks, args=(plan, started)) for plan in plans]
+    for process in processes:
+        process.start()
     try:
         started.wait(TIMEOUT)
         yield
     finally:
-        attacker.kill()
-        attacker.join()
+        for process in processes:
+            process.kill()
+            process.join()
+
+
+def disk_mib(node):
+    total = 0
+    for path in pathlib.Path(node.data).rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # The node deletes segments at any time.
+            total += path.stat().st_blocks * 512
+    return total >> 20
+
+
+class Bystander:
+    """A user who keeps a lease alive and stores values, without retries. Each method has its own connection."""
+    def __init__(self, node, token):
+        self.node, self.token = node, token
+        self.native, self.etcd = rpc(node, token), EtcdClient(node.http, token, tls=True)
+        self.lease = self.etcd.call("LeaseGrant", TTL=LEASE_SECONDS)["ID"]
+
+    def close(self):
+        self.native.close()
+        self.etcd.close()
+
+    def renew(self):
+        renewal = self.native.call("propose", "kv", "lease_keep", {"id": self.lease}, timeout=TIMEOUT)
+        assert not renewal["ended"], "the lease has expired"
+
+    def work(self):
+        key, value = f"svc/{self.node.name}", os.urandom(10000).hex().encode()
+        assert self.etcd.call("LeaseKeepAlive", ID=self.lease).get("TTL") == LEASE_SECONDS, "the lease has expired"
+        self.etcd.call("Put", key=key.encode(), value=value, lease=self.lease)
+        assert self.etcd.call("Range", key=key.encode())["kvs"][0]["value"] == value
+        status, body = request(self.node, "GET", f"/kv/{key}", token=self.token)
+        assert status == 200, body
+
+
+def repeat_concurrently(actions, seconds):
+    """Repeats each action in its own thread, ten times per second at most."""
+    end = time.monotonic() + seconds
+
+    def run(action):
+        while time.monotonic() < end:
+            action()
+            time.sleep(0.1)
+    with ThreadPoolExecutor(len(actions)) as pool:
+        list(pool.map(run, actions))  # Raises the first failure.
 
 
 class Attack(unittest.TestCase):
     def populate(self, node, token):
+        """Returns the revision of a large deletion."""
         with contextlib.closing(rpc(node, token)) as client:
             values = {"app/numbers": [i / 7 for i in range(50000)], **{f"app/key/{i}": i for i in range(1000)}}
             for sent in [client.send("propose", "kv", "set", {"key": k, "value": v}) for k, v in values.items()]:
                 client.wait(sent, TIMEOUT)
+            for i in range(6):
+                client.call("propose", "kv", "set", {"key": f"app/old/{i}", "value": MEGABYTE})
+            return client.call("propose", "kv", "delete_range", {"prefix": "app/old/"})["index"]
 
-    def administer(self, node, token, value):
+    def administer(self, node, token):
         """Writes and reads through every interface, on new connections and without retries."""
+        key, value = f"app/probe/{node.name}", time.time_ns()
         with contextlib.closing(rpc(node, token)) as client:
-            client.call("propose", "kv", "set", {"key": "app/probe", "value": value}, timeout=TIMEOUT)
-            self.assertEqual(client.call("query", "kv", "get", {"key": "app/probe"}, timeout=TIMEOUT)["value"], value)
+            client.call("propose", "kv", "set", {"key": key, "value": value}, timeout=TIMEOUT)
+            self.assertEqual(client.call("query", "kv", "get", {"key": key}, timeout=TIMEOUT)["value"], value)
         for call in (("PUT", "/kv/probe", "x" * 20000), ("GET", "/kv/probe", None), ("GET", "/status", None),
                      ("POST", "/v3/kv/put", json.dumps(etcd_key(b"probe")))):
             status, body = request(node, *call, token)
             self.assertEqual(status, 200, body)
 
-    def test_no_election_occurs_and_an_administrator_is_served(self):
+    def test_attackers_disturb_neither_the_cluster_nor_other_users(self):
         raise_file_limit()
-        with secured_cluster() as cluster:
-            leader = cluster.wait_settled()
-            admin = users(leader, "add", "boss", "--admin")
-            reader = users(leader, "add", "reader", "--read", "app/")
-            self.populate(leader, admin)
-            leader = cluster.wait_settled()
-            targets = [leader, next(node for node in cluster.nodes if node is not leader)]
+        script = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
+        script.write(SINGLETON)
+        script.flush()
+        cluster = self.enterContext(secured_cluster(apps=f'{{ name = "work", script = "{script.name}" }}'))
+        leader = cluster.wait_settled()
+        admin = users(leader, "add", "boss", "--admin")
+        reader = users(leader, "add", "reader", "--read", "app/")
+        writer = users(leader, "add", "writer", "--write", "tenant/")
+        service = users(leader, "add", "service", "--write", "svc/")
+        attackers = [reader_attacks(reader, self.populate(leader, admin)), writer_attacks(writer), anonymous_attacks()]
+        leader = cluster.wait_settled()
+        targets = [leader, next(node for node in cluster.nodes if node is not leader)]
 
-            def terms_and_pids():
-                return [(node.status(TIMEOUT)["term"], node.node_pid()) for node in cluster.nodes]
-            before, rounds = terms_and_pids(), 0
-            with under_attack(targets, reader):
-                end = time.monotonic() + SECONDS
-                while time.monotonic() < end:
-                    rounds += 1
-                    self.administer(targets[rounds % 2], admin, rounds)
-                print(f"{rounds} rounds of requests; the leader uses {leader.private_kib() // 1024} MiB")
-            self.assertEqual(terms_and_pids(), before)
+        def singleton_token():
+            with contextlib.closing(rpc(leader, admin)) as client:
+                return client.call("query", "kv", "get", {"key": "holder"}, timeout=TIMEOUT).get("value")
+
+        def terms_and_pids():
+            return [(node.status(TIMEOUT)["term"], node.node_pid()) for node in cluster.nodes]
+        wait_until(singleton_token, TIMEOUT, "a node to acquire the singleton")
+        before, disk_samples_mib = (singleton_token(), terms_and_pids()), []
+        actions = [lambda: disk_samples_mib.extend(map(disk_mib, cluster.nodes))]
+        for node in targets:
+            bystander = self.enterContext(contextlib.closing(Bystander(node, service)))
+            actions += [bystander.renew, bystander.work, functools.partial(self.administer, node, admin)]
+        with under_attack(targets, attackers):
+            repeat_concurrently(actions, SECONDS)
+        disk_peak_mib = max(disk_samples_mib)
+        memory_peak_mib = max(node.peak_mib() for node in cluster.nodes)
+        print(f"at most {memory_peak_mib} MiB of memory and {disk_peak_mib} MiB of disk")
+        self.assertEqual((singleton_token(), terms_and_pids()), before)
+        self.assertLess(memory_peak_mib, MEMORY_MAX_MIB)
+        self.assertLess(disk_peak_mib, DISK_MAX_MIB)
 
 
 if __name__ == "__main__":
