@@ -3,9 +3,12 @@
 
 An ordinary user sends each request to a single node. Prints the median and maximum in
 milliseconds, and the outcome. Requests that exceed a limit are expected to be rejected.
+With --watchers, other users first register that many blocked reads, and the cost of a small
+write is compared with its cost before.
 
-    tests/bench/request_cost.py build/moonkeeper [--repeat 3] [--gateway]"""
+    tests/bench/request_cost.py build/moonkeeper [--repeat 3] [--gateway] [--watchers 50000]"""
 import argparse
+import ctypes
 import itertools
 import os
 import random
@@ -14,12 +17,14 @@ import statistics
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
-from msgpack_rpc import RpcError  # noqa: E402
-from secured import SETTINGS, rpc, users  # noqa: E402
+from cluster import Cluster, raise_file_limit  # noqa: E402
+from msgpack_rpc import RpcError, pack  # noqa: E402
+from secured import SETTINGS, bearer, https, rpc, users  # noqa: E402
 
 ZEROS = [0] * 149000
 MEGABYTE = "x" * 1000000
+SMALL_KEY, SMALL_WRITES = "app/small", 3000
+CALLS_PER_CONNECTION, STREAMS = 2000, 500
 
 
 class Bench:
@@ -56,6 +61,51 @@ class Bench:
                 outcome = error.code
             times.append(self.cpu_ms() - before)
         print(f"{label:36}{statistics.median(times):7.1f}{max(times):7.1f}  {outcome}", flush=True)
+
+
+def find_colliding_keys(count):
+    """Returns keys that release 0.2.0 put into the same bucket as SMALL_KEY."""
+    xxh3 = ctypes.CDLL("libxxhash.so.0").XXH3_64bits
+    xxh3.restype, xxh3.argtypes = ctypes.c_uint64, (ctypes.c_char_p, ctypes.c_size_t)
+
+    def bucket(key):
+        path = b"\1kv\0\4keys\0\1\4" + key.encode() + b"\0\1"
+        return xxh3(path, len(path)) % 1024
+    keys, wanted = (f"app/idle/{i}" for i in itertools.count()), bucket(SMALL_KEY)
+    return list(itertools.islice((key for key in keys if bucket(key) == wanted), count))
+
+
+def register_watchers(node, count):
+    """Blocks reads that the benchmark's writes do not satisfy. Returns their connections."""
+    blocking = {"changed_from": 0, "read": "local", "timeout_ms": 600000}
+    start, keys = node.status()["last_applied"] + 1, find_colliding_keys(100)
+    kinds = [
+        lambda i: ["query", ["kv", "get", {"key": keys[i % len(keys)]}, blocking]],
+        lambda i: ["query", ["kv", "list", {"prefix": f"app/idle/{i}", "limit": 1}, blocking]],
+        lambda i: ["changes", ["app/idle/".ljust(10 + i % 200, "x"), start, 600000]],
+    ]
+    tokens = [users(node, "add", f"watcher{i}", "--read", "app/") for i in range(3)]
+    connections = []
+    for number, first in enumerate(range(0, count, CALLS_PER_CONNECTION)):
+        client = rpc(node, tokens[number % len(tokens)])
+        calls = range(first, min(first + CALLS_PER_CONNECTION, count))
+        client.sock.sendall(b"".join(pack([0, 1 << 30, *kinds[i % len(kinds)](i)]) for i in calls))
+        client.call("query", "kv", "get", {"key": SMALL_KEY}, {"timeout_ms": 60000}, timeout=60)  # Runs after them.
+        assert not client.replies, f"a watcher was rejected: {client.replies}"
+        connections.append(client)
+    for i in range(STREAMS):
+        connections.append(https(node))
+        connections[-1].request("GET", "/changes?prefix=" + "app/idle/".ljust(10 + i, "x"), headers=bearer(tokens[0]))
+        connections.append(connections[-1].getresponse())
+    return connections
+
+
+def measure_small_writes(bench):
+    """Returns the CPU time per write, including all work that the write causes."""
+    before = bench.cpu_ms()
+    for i in range(SMALL_WRITES):
+        bench.client.call("propose", "kv", "set", {"key": SMALL_KEY, "value": i})
+    return (bench.cpu_ms() - before) / SMALL_WRITES
 
 
 def unsorted_map(count):
@@ -115,10 +165,19 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--gateway", action="store_true", help="also run the etcd gateway script")
+    parser.add_argument("--watchers", type=int, default=0, help="number of blocked reads to register")
     args = parser.parse_args()
+    raise_file_limit()
     apps = '{ script = "bundled:etcd" }' if args.gateway else ""
-    with Cluster(os.path.abspath(args.binary), n=1, extra=SETTINGS, apps=apps) as cluster:
-        bench = Bench(cluster.wait_leader(), args.repeat)
+    with Cluster(os.path.abspath(args.binary), n=1, extra=SETTINGS + "limits = { pending = 131072 },", apps=apps) as cluster:
+        node = cluster.wait_leader()
+        bench = Bench(node, args.repeat)
+        if args.watchers:
+            alone_ms = measure_small_writes(bench)
+            bench.watchers = register_watchers(node, args.watchers)
+            watched_ms = measure_small_writes(bench)
+            print(f"small write: {alone_ms:.3f} ms alone, {watched_ms:.3f} ms with watchers "
+                  f"({watched_ms / alone_ms:.2f} times)")
         for label, value in large_values().items():
             measure_value(bench, label, value)
         measure_ranges(bench)

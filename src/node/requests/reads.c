@@ -21,8 +21,8 @@ enum {
     PAUSE_US_MAX = 100000,
     /* A lane that has spent WASTED_US_MAX on reads that blocked again pauses for a multiple of that
      * time. */
-    WASTED_US_MAX = 100,
-    WASTED_PAUSE_FACTOR = 20,
+    WASTED_US_MAX = 250,
+    WASTED_PAUSE_FACTOR = 50,
     BUDGET_POLL_US = 5000,      /* Other threads release memory too, so there is no notification. */
     QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
     /* Shared by all users. Limits the cost of sorting the indexed queue. */
