@@ -1,5 +1,6 @@
 -- mk.http: HTTP client and server routes.
 local core = require "moonkeeper.core"
+local json = require "moonkeeper.json"
 local names = require "moonkeeper.names"
 
 local http = {}
@@ -11,12 +12,38 @@ local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true
   OPTIONS = true, PATCH = true, GRPC = true }
 
 local options = { method = "string", url = "string", headers = "table", body = "string",
-  timeout_ms = "number", max_body = "number" }
+  json = true, query = "table", timeout_ms = "number", max_body = "number" }
 
 local function check_options(opts, level)
   if type(opts) ~= "table" then error("options must be a table, got " .. type(opts), level + 1) end
   names.check_options(opts, options, level + 1)
   if not opts.url then error("url is missing", level + 1) end
+  if opts.body and opts.json ~= nil then error("body and json are mutually exclusive", level + 1) end
+end
+
+local function url_encode(text)
+  return (text:gsub("[^%w._~-]", function(byte) return ("%%%02X"):format(byte:byte()) end))
+end
+
+-- Appends parameters to a URL, sorted by name. A list value produces one parameter per element.
+local function add_query(url, query)
+  local given, parameters = {}, {}
+  for name in pairs(query) do
+    if type(name) ~= "string" then core.usage_error "query: names must be strings" end
+    given[#given + 1] = name
+  end
+  table.sort(given)
+  for _, name in ipairs(given) do
+    for _, value in ipairs(type(query[name]) == "table" and query[name] or { query[name] }) do
+      if type(value) ~= "string" and type(value) ~= "number" and type(value) ~= "boolean" then
+        core.usage_error(("query: the value of %s must be a string, got %s"):format(name, type(value)))
+      end
+      parameters[#parameters + 1] = url_encode(name) .. "=" .. url_encode(tostring(value))
+    end
+  end
+  if #parameters == 0 then return url end
+  local base, fragment = url:match "^([^#]*)(.*)$"
+  return base .. (base:find("?", 1, true) and "&" or "?") .. table.concat(parameters, "&") .. fragment
 end
 
 -- Flattens a header table into a list of alternating names and values. A list value produces one
@@ -84,7 +111,15 @@ end
 
 local function request(opts, method)
   check_options(opts, 3)
-  local res, err = core.http_request(method, opts.url, flatten_headers(opts.headers, 3), opts.body or "",
+  local url = opts.query and add_query(opts.url, opts.query) or opts.url
+  local fields, body = flatten_headers(opts.headers, 3), opts.body or ""
+  if opts.json ~= nil then
+    body = json.encode(opts.json)
+    if not index_headers(fields)["content-type"] then
+      table.move({ "content-type", "application/json" }, 1, 2, #fields + 1, fields)
+    end
+  end
+  local res, err = core.http_request(method, url, fields, body,
     math.ceil(opts.timeout_ms or TIMEOUT_MS), opts.max_body or BODY_MAX)
   if not res then return nil, err end
   local headers = index_headers(res[2])

@@ -20,7 +20,7 @@ local task = require "moonkeeper.task"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
-local RETRY_MS, WATCH_MS, CONFIRM_MS = 100, 30000, 1000
+local RETRY_MS, WATCH_MS, CONFIRM_MS, RESIGN_MS = 100, 30000, 1000, 1000
 -- A problem is reported if the singleton has had no holder for this period plus the time required for health
 -- checks.
 local NO_HOLDER_MS = 3000
@@ -171,6 +171,16 @@ function Held:valid() return self.lease:valid() end
 
 function Held:remaining_ms() return self.lease:remaining_ms() end
 
+-- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
+function Held:resign(pause_ms)
+  pause_ms = pause_ms or RESIGN_MS
+  if math.type(pause_ms) ~= "integer" or pause_ms < 0 then
+    error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
+  end
+  self.pause_ms = pause_ms
+  holder.stop(self.lease, core.error("canceled", "the holder resigned"))
+end
+
 -- Waits until condition(self) is true. `ms` is an optional timeout.
 local function wait_until(self, condition, ms)
   local until_ms = core.until_ms(ms)
@@ -240,6 +250,7 @@ local function hold(self, lease, token)
     core.log("info", "singleton released", { singleton = self.name, reason = stop_error.message })
   end
   publish()
+  if held.pause_ms then wait_until(self, is_stopped, held.pause_ms) end
 end
 
 -- ---- acquisition ---------------------------------------------------------------------------------

@@ -72,20 +72,24 @@ function task.with_timeout(ms, fn, ...)
 end
 
 -- Calls fn(item, index) for each item, at most `limit` at a time, and returns the results in order.
--- The first error cancels the remaining calls and is propagated.
+-- If calls return nil and an error, a second table holds those errors. The first raised error cancels the
+-- remaining calls and is propagated.
 function task.map(list, limit, fn)
   if type(limit) ~= "number" or limit < 1 then error("map(list, limit, fn): limit must be at least 1", 2) end
-  local results, next_index, count = {}, 1, #list
+  local results, errors, next_index, count = {}, {}, 1, #list
   local function worker()
     while next_index <= count do
       local index = next_index
       next_index = index + 1
-      results[index] = fn(list[index], index)
+      local result, err = fn(list[index], index)
+      results[index] = result
+      if result == nil then errors[index] = err end
     end
   end
   task.scope(function()
     for _ = 1, math.min(limit, count) do core.spawn(worker) end
   end)
+  if next(errors) then return results, errors end
   return results
 end
 

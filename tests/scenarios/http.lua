@@ -30,6 +30,20 @@ t.describe("a request", function()
     t.eq(c:http_requests "http://hook.example/other", {})
   end)
 
+  t.it("encodes the options json and query", function(mode)
+    local c <close> = t.cluster { n = 1, mode = mode }
+    c:http_server("http://hook.example/", {})
+    c:start()
+    local node = c:wait_leader()
+    node:eval(REQUEST, HOOK, { method = "POST", json = { a = 1 }, query = { q = "a b&é", n = { 1, 2 } } })
+    node:eval(REQUEST, HOOK .. "?a=1",
+      { method = "PUT", json = false, query = { b = false }, headers = { ["Content-Type"] = "text/x" } })
+    local seen = {}
+    for i, r in ipairs(c:http_requests()) do seen[i] = { r.url, r.body, r.headers["content-type"] } end
+    t.eq(seen, { { HOOK .. "?n=1&n=2&q=a%20b%26%C3%A9", '{"a":1}', "application/json" },
+      { HOOK .. "?a=1&b=false", "false", "text/x" } })
+  end)
+
   t.it("fails promptly with a descriptive error", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:http_server(HOOK, { status = { 500, 200 }, latency_ms = 1 })

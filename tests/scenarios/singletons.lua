@@ -293,3 +293,26 @@ t.describe("early release", function()
       end, SEEDS)
   end
 end)
+
+t.it("a holder that resigns hands over without an error, and competes again later", function()
+  local c <close> = t.cluster { n = 2 }
+  c:start()
+  c:wait_leader()
+  for id = 1, 2 do
+    t.ok(c:node(id):eval [[
+      mk.singleton("s", function(held) current = held mk.emit "test.acquired" end, { prefer = { "n1" } })
+      return true
+    ]])
+  end
+  local function holders()
+    local ids = {}
+    for i, event in ipairs(c:events { name = "test.acquired" }) do ids[i] = event.node end
+    return ids
+  end
+  c:run_for(3000)
+  c:node(1):eval "current:resign(5000)"
+  c:run_for(4000)
+  t.eq(holders(), { 1, 2 })
+  c:run_for(3000)
+  t.eq(holders(), { 1, 2, 1 })
+end, { modes = { "sim" }, seeds = 3 })

@@ -209,12 +209,13 @@ function mk.task.scope(fn, ...) end
 ---@param fn async fun(...)
 function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
+-- If any call returns nil and an error, its result is nil and `errors` maps its index to the error.
 ---@async
 ---@generic T, R
 ---@param list T[]
 ---@param limit integer maximum number of concurrent calls
 ---@param fn async fun(item: T, index: integer): R
----@return R[] results
+---@return R[] results, table<integer, any>? errors
 function mk.task.map(list, limit, fn) end
 -- Creates an event for synchronizing tasks.
 ---@return mk.TaskEvent
@@ -303,6 +304,7 @@ function mk.time.cluster_time_ms() end
 ---@field timeout_ms number? Time limit for the request.
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
 ---@field fence (mk.Lead|mk.Lock|mk.Held|integer)? Holder or its token. The command fails with `fenced` if the holder has been replaced.
+---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
 
 ---@class mk.QueryOptions
@@ -486,6 +488,7 @@ function Watch:close() end
 mk.kv = {}
 -- Returns the value, version and full record of a key, or nil if the key does not exist. A failed
 -- read returns nil and an error, so check the second result before treating nil as a missing key.
+-- A stored value can be false, so compare it with nil.
 ---@async
 ---@param key string
 ---@param opts mk.KvReadOptions?
@@ -704,6 +707,10 @@ function Held:valid() end
 -- reserved for cleanup commands.
 ---@return integer
 function Held:remaining_ms() end
+-- Releases the singleton gracefully, without reporting an error. The call returns at once, and the
+-- singleton's function is then canceled.
+---@param pause_ms integer? time before this node competes again; defaults to 1000
+function Held:resign(pause_ms) end
 
 ---@class mk.Singleton
 local Singleton = {}
@@ -813,6 +820,8 @@ function mk.exec.spawn(argv, opts) end
 ---@class mk.HttpOptions
 ---@field headers table<string, string|number|(string|number)[]>? Request headers. A list value repeats the header.
 ---@field body string? Request body.
+---@field json any Value to send as a JSON body, with the content type application/json.
+---@field query table<string, string|number|boolean|(string|number)[]>? Parameters to encode and append to the URL.
 ---@field timeout_ms number? Time limit for the entire request. Default: 10000.
 ---@field max_body integer? Maximum response body size in bytes. Default: 1 MiB.
 
@@ -1237,7 +1246,7 @@ mk.base64 = {}
 ---@param bytes string
 ---@return string
 function mk.base64.encode(bytes) end
--- Decodes base64 text.
+-- Decodes base64 text in the standard or URL alphabet. Padding is optional, and line breaks are ignored.
 ---@param text string
 ---@return string? bytes, mk.Error? err
 function mk.base64.decode(text) end

@@ -255,6 +255,17 @@ static void map_preserves_order_and_limits_concurrency(void **state)
         100, "51 12 43 24 35 most 2", "bad item");
 }
 
+static void map_returns_the_errors_of_failed_calls(void **state)
+{
+    (void)state;
+    EXPECT("local r, errors = task.map({1, 2, 3}, 2, function(x)\n"
+           "  if x == 2 then return nil, 'refused' end return x, 'extra'\n"
+           "end)\n"
+           "log(('%s %s %s %s'):format(r[1], r[3], errors[1], errors[2]))\n"
+           "log('count ' .. select('#', task.map({1}, 1, tostring)))",
+           10, "1 3 nil refused", "count 1");
+}
+
 static void events_and_channels_wake_waiters(void **state)
 {
     (void)state;
@@ -596,6 +607,7 @@ int main(void)
         cmocka_unit_test(with_timeout_waits_for_cleanup),
         cmocka_unit_test(with_timeout_bounds_cleanup_time),
         cmocka_unit_test(map_preserves_order_and_limits_concurrency),
+        cmocka_unit_test(map_returns_the_errors_of_failed_calls),
         cmocka_unit_test(events_and_channels_wake_waiters),
         cmocka_unit_test(preemption_loses_no_wakeup),
         cmocka_unit_test(canceled_waiter_consumes_no_wakeup),
