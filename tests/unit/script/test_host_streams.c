@@ -174,10 +174,69 @@ static void shutdown_marks_response_incomplete(void **state)
     assert_true(r.done && !r.is_whole);
 }
 
+/* Submits a request for /b from an ordinary user. reader must outlive the host. */
+static void submit_as(struct fixture *f, const char *name, struct bytes body,
+                      struct stream_reader *reader)
+{
+    const struct user user = {.name = bytes_of_string(name),
+                              .permissions = user_anonymous.permissions};
+    const struct script_http_request request = {.method = "POST",
+                                                .path = "/b",
+                                                .query = "",
+                                                .remote = "",
+                                                .body = body,
+                                                .user = &user,
+                                                .done = on_done,
+                                                .ctx = reader};
+    assert_true(script_host_http(f->host, &request) > 0);
+    settle(f);
+}
+
+static void handlers_of_one_user_get_half_of_the_requests_to_the_node(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct stream_reader readers[6] = {0};
+    fixture_init(&f);
+    struct script_options options = fixture_options(&f);
+    options.limits.requests_max = 8;
+    f.host = script_host_new(&options);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "mk.http.route('POST', '/b', function() mk.raft.barrier() return {} end)");
+    for (int i = 0; i < 6; i++) {
+        submit_as(&f, i < 5 ? "greedy" : "other", (struct bytes){0}, &readers[i]);
+        assert_int_equal(readers[i].done, i == 4); /* Only a rejected barrier returns. */
+    }
+    fixture_close(&f);
+}
+
+static void large_bodies_wait_until_earlier_requests_of_their_user_finish(void **state)
+{
+    (void)state;
+    static const uint8_t body[2 << 20]; /* A user may have two of these in the default heap. */
+    struct fixture f;
+    struct stream_reader readers[4] = {0};
+    fixture_open(&f);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "mk.http.route('POST', '/b', function() mk.task.sleep(100) return {} end)");
+    for (int i = 0; i < 4; i++) {
+        submit_as(&f, i < 3 ? "greedy" : "other", bytes_of(body, sizeof body), &readers[i]);
+    }
+    run_for(&f, 150);
+    for (int i = 0; i < 4; i++) {
+        assert_int_equal(readers[i].done, i != 2);
+    }
+    run_for(&f, 100);
+    assert_true(readers[2].done);
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(errors_of_requests_without_a_token_are_only_logged),
+        cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),
+        cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
         cmocka_unit_test(send_blocks_when_window_is_full),
         cmocka_unit_test(disconnect_cancels_task),
         cmocka_unit_test(shutdown_marks_response_incomplete),
