@@ -16,6 +16,11 @@ local function is_list(t)
 end
 local function L(v) return type(v) == "table" and is_list(v) and v or {} end
 local function id(v) return type(v) == "table" and math.type(v.id) and v.id or 0 end
+local function keys(t)
+  local list = {}
+  for key in pairs(t) do list[#list + 1] = key end
+  return list
+end
 local function by_id(a, b) return id(a) < id(b) end
 local function has_distinct_ids(list)
   local seen = {}
@@ -66,6 +71,7 @@ local GRAMMAR = {
     "for k, v in pairs(T(st[$key1])) do st[$key1] = nil; T(v).c = k; note(k) end",
     "for k, v in mk.range($table, $key, $key) do note(k); note(id(v)) end",
     "for k, v in mk.range($table) do note(k); T(v).b = $scalar end",
+    "do local t = T(st[$key1]); st[$key1] = nil; note(keys(t)); t[$key] = 1; note(keys(t)) end",
     "for i, v in ipairs($table) do T(v).c = i end",
     "table.insert($list, $new)", "table.insert($list, 1, $new)", "$var = table.remove($list)",
     "do local l = $list; if #l > 0 then $var = table.remove(l, 1) end end",

@@ -183,7 +183,8 @@ static void bulky_table_remains_cheap_to_update(void **ctx)
     install_m(h, "init = function(st)"
                  "  st.db = { counts = {} }"
                  "  for i = 1, 70000 do st.db.counts[2 * i] = i end "
-                 "end, apply = { add = function(st) st.db.counts[4] = st.db.counts[4] + 1 end }");
+                 "end, apply = { add = function(st) st.db = st.db or {}"
+                 "  st.db.counts[4] = st.db.counts[4] + 1 end }");
     assert_applies(h, "m", "add", "nil", "nil");
     assert_true(machines_last_cost(h->machines) < 1000);
 }
