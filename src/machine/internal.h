@@ -87,9 +87,9 @@ void machine_push_st(lua_State *L, const struct machine *machine);
 /* Calls a state machine's function and leaves its result. With tracked tables, `return nil, err`
  * raises err. [-(arguments + 1), +1, e] */
 void machine_call_function(lua_State *L, int arguments);
-/* Like machine_call(), for a body that calls a function of the machine. Sets the fields of call that
- * depend on the machine, and afterward writes the tables that the function assigned to st. That
- * step has a budget of its own, of the same size. */
+/* Like machine_call(), for a body that calls a function of the machine. Sets the fields of call
+ * that depend on the machine, and afterward writes the tables that the function assigned to st.
+ * That step has a budget of its own, of the same size. */
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call);
 
 /* Opens a transaction and makes st writable. */

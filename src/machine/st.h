@@ -60,8 +60,8 @@ void st_push_view(lua_State *L, const struct st *st);
 void st_push_tracked(lua_State *L, struct st *st);
 /* Returns true if the command has assigned tables that st_flush() must write before a commit. */
 bool st_needs_flush(const struct st *st);
-/* Writes those tables. Raises an error if one cannot be encoded or is stored in two places. [-0, +0,
- * e] */
+/* Writes those tables. Raises an error if one cannot be encoded or is stored in two places.
+ * [-0, +0, e] */
 void st_flush(lua_State *L, struct st *st);
 /* Enables or disables writes. A new st is read-only. */
 void st_set_writable(struct st *st, bool writable);

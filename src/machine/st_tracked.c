@@ -479,7 +479,7 @@ static int raise_unwritable(lua_State *L, const struct proxy *p, const struct va
     return luaL_error(L, "%s (at st%s%s)", w->errmsg->text, buffer_text(place), w->where);
 }
 
-/* Writes the occupant of a slot, if there still is one. The table and key are at indexes 3 and 4. */
+/* Writes the occupant of a slot, if it still has one. The table and key are at indexes 3 and 4. */
 static void flush_slot(lua_State *L, struct pair_map *written)
 {
     struct proxy *p = lua_touserdata(L, 3);

@@ -26,7 +26,7 @@ local mk = {}
 ---@class mk.CommitEvent: mk.Event
 ---@field index integer Log index of the entry.
 ---@field entry_term integer Term of the entry.
----@field kind "command"|"config"|"noop"|"machine"|"session" Entry type.
+---@field kind "command"|"config"|"noop"|"machine"|"session"|"time"|"skip"|"version" Entry type.
 ---@field sm string? Target state machine.
 ---@field cmd string? Command name.
 ---@field args any Command arguments.
