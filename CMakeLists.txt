@@ -43,6 +43,13 @@ if(MK_SANITIZE MATCHES thread)
     add_library(tsan_longjmp OBJECT tests/lib/tsan_longjmp.c)
     link_libraries($<TARGET_OBJECTS:tsan_longjmp>)
 endif()
+# Hardening is configured here, so that it applies to every way of building. _FORTIFY_SOURCE requires
+# optimization, hides accesses from the sanitizers, and may already be defined by the toolchain.
+set(hardening_options -fstack-protector-strong)
+if(NOT MK_SANITIZE AND NOT CMAKE_BUILD_TYPE STREQUAL "Debug")
+    list(APPEND hardening_options -U_FORTIFY_SOURCE -D_FORTIFY_SOURCE=2)
+endif()
+add_link_options(LINKER:-z,relro,-z,now)
 include_directories(${CMAKE_SOURCE_DIR}/src)
 
 find_package(Threads REQUIRED)
@@ -78,6 +85,7 @@ function(mk_library name)
         return()
     endif()
     add_library(mk_${name} STATIC ${sources})
+    target_compile_options(mk_${name} PRIVATE ${hardening_options})
     target_link_libraries(mk_${name} PUBLIC ${ARGN})
 endfunction()
 
@@ -115,9 +123,11 @@ mk_embed(mk_daemon dashboard_files ${CMAKE_SOURCE_DIR}/src/daemon/dashboard ${da
 file(GLOB_RECURSE cli_sources CONFIGURE_DEPENDS src/cli/*.c)
 list(FILTER cli_sources EXCLUDE REGEX "/main\\.c$")
 add_library(mk_cli STATIC ${cli_sources})
+target_compile_options(mk_cli PRIVATE ${hardening_options})
 target_link_libraries(mk_cli PUBLIC mk_backup mk_daemon mk_guardian mk_scenario mk_sim mk_node mk_net mk_script mk_store
                                     mk_state PkgConfig::JANSSON)
 add_executable(moonkeeper src/cli/main.c)
+target_compile_options(moonkeeper PRIVATE ${hardening_options})
 target_link_libraries(moonkeeper PRIVATE mk_cli)
 set_target_properties(moonkeeper PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
 
