@@ -39,7 +39,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"backup", "backup FILE|DIRECTORY", "save the cluster state to a file", cmd_backup},
     {"restore", "restore FILE", "create a cluster from a backup", cmd_restore},
     {"recover", "recover [DIR]", "recover from permanent quorum loss", cmd_recover},
-    {"machines", "machines ACTION ...", "list, install, dump or remove state machines", cmd_lua},
+    {"machines", "machines list|load|dump|remove ...", "manage state machines", cmd_lua},
     {"tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
     {"cron", "cron list|history|run|simulate ...", "manage scheduled jobs", cmd_lua},
     {"lint", "lint FILE.lua ...", "check scripts and state machines", cmd_lint},

@@ -115,7 +115,7 @@ const struct topic topics[] = {
     {"config", "node settings and their defaults", list_config},
     {"hook-events", "hook events (* can be replayed)", list_events},
     {"errors", "error codes (err.code) for Lua and clients", list_errors},
-    {"error-reasons", "reasons (err.reason) that refine an error code in Lua", list_reasons},
+    {"error-reasons", "values of err.reason in Lua", list_reasons},
     {"problems", "health problems and their remedies", list_problems},
     {"http", "HTTP endpoints", list_http},
     {"permissions", "user permissions", list_permissions},

@@ -363,7 +363,7 @@ class Offline(unittest.TestCase):
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout
         for line, expected in (("moonkeeper sta", "start status"), ("moonkeeper kv p", "put"),
-                               ("moonkeeper dev --no", "--nodes"), ("moonkeeper machines ", "list load")):
+                               ("moonkeeper dev --no", "--nodes"), ("moonkeeper machines l", "list load")):
             words = line.split(" ")
             done = subprocess.run(["bash", "-c", f'{script}\nCOMP_WORDS=({line.strip()}); COMP_CWORD={len(words) - 1}; '
                                    f'_moonkeeper "{BINARY}"; echo "${{COMPREPLY[*]}}"'],
