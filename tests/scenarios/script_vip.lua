@@ -262,3 +262,12 @@ t.describe("vip", function()
     t.ok(net:find(A, 1))
   end)
 end)
+
+t.it("an address stays assigned during the long computations of another app", function()
+  local net <close>, c = start { check = { argv = { "probe" } } }
+  local hog = { script = "tests/scenarios/scripts/hog.lua", config = {} }
+  t.ok(c:reload(1, { scripts = { "bundled:vip", hog } }))
+  c:run_for(20000)
+  t.ok(net:find(A, 1))
+  t.eq(net:count_periods(A), 1)
+end, OPTIONS)
