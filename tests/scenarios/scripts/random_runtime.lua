@@ -40,7 +40,7 @@ end
 local function within(at, more)
   local function join(list, item) return not item and list or list == "-" and item or list .. "," .. item end
   return { locks = join(at.locks, more.lock), blocks = join(at.blocks, more.block),
-    scope = more.scope or at.scope, lead = more.lead or at.lead }
+    scope = more.scope or at.scope, lead = more.lead or at.lead, lead_at = at.lead_at }
 end
 
 -- One blocking call of each kind.
