@@ -485,6 +485,9 @@ function Watch:wait()
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end
 
+-- Returns true while the watch holds unread changes from the history.
+function Watch:has_batch() return self.history ~= nil end
+
 -- Returns the first index whose changes the reader may not have received, or nil if it is unknown.
 local function first_unread_index(watch)
   if not is_following(watch) then return nil end

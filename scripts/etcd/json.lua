@@ -12,7 +12,7 @@ local STATUS = { [3] = 400, [5] = 404, [7] = 403, [8] = 429, [9] = 412, [11] = 4
 
 -- These limits keep the conversion of a request well within the CPU budget of its task.
 local LIST_ELEMENTS_MAX = 4096 -- in all lists of a request
-local SEQUENCE_BYTES_MAX, SEQUENCE_REQUESTS_MAX = 64 << 10, 1024
+local SEQUENCE_BYTES_MAX, SEQUENCE_REQUESTS_MAX = 64 << 10, 128
 
 -- ---- requests ------------------------------------------------------------------------------------
 
@@ -81,17 +81,29 @@ local function decode(type_name, text)
   return read_message(object, type_name, { elements = LIST_ELEMENTS_MAX })
 end
 
--- Decodes a sequence of objects. No valid string in a streaming request contains a brace.
-local function decode_sequence(type_name, text)
-  if #text > SEQUENCE_BYTES_MAX then messages.raise { code = "too_large" } end
-  local requests, position = {}, 1
-  repeat -- An unanchored search would take quadratic time on unbalanced input.
+-- Returns an iterator that decodes a sequence of objects. No valid string in a streaming request contains a
+-- brace.
+local function iterate_sequence(type_name, text)
+  local position = 1
+  return function()
+    if not position then return nil end
+    -- An unanchored search would take quadratic time on unbalanced input.
     local object, after = text:match("^%s*(%b{})%s*()", position)
-    if not object then return { decode(type_name, text) } end
-    if #requests == SEQUENCE_REQUESTS_MAX then messages.raise { code = "too_large" } end
-    requests[#requests + 1], position = decode(type_name, object), after
-  until position > #text
-  return requests
+    if not object then object, after = text:sub(position), #text + 1 end
+    position = after <= #text and after or nil
+    return decode(type_name, object)
+  end
+end
+
+-- Raises an error unless every request is valid. The requests are decoded again when they are needed, because
+-- their tables can be many times as large as the text.
+local function check_sequence(type_name, text)
+  if #text > SEQUENCE_BYTES_MAX then messages.raise { code = "too_large" } end
+  local count = 0
+  for _ in iterate_sequence(type_name, text) do
+    count = count + 1
+    if count > SEQUENCE_REQUESTS_MAX then messages.raise { code = "too_large" } end
+  end
 end
 
 -- ---- responses -----------------------------------------------------------------------------------
@@ -117,23 +129,19 @@ local function frame_result() return '{"result":', "}\n" end
 local function frame_plain() return "", "" end
 
 -- Processes all requests before sending the response, so that an error can determine the HTTP status.
-local function answer_each(method, requests, req)
+local function answer_each(method, req)
   local lines = {}
-  for i, request in ipairs(requests) do
-    lines[i] = transport.encode(req, method.output, method.each(request, req), frame_result)
+  for request in iterate_sequence(method.input, req.body) do
+    lines[#lines + 1] = transport.encode(req, method.output, method.each(request, req), frame_result)
   end
   return table.concat(lines)
 end
 
-local function open_stream(method, requests, req)
+local function open_stream(method, req)
   transport.check_stream_request(req.body)
-  method.check(requests[1])
+  method.check(iterate_sequence(method.input, req.body)())
   return function(send)
-    local position = 0
-    local function receive()
-      position = position + 1
-      return requests[position]
-    end
+    local receive = iterate_sequence(method.input, req.body)
     local err = transport.run_stream(method, req, receive, send, frame_result)
     if err then send(stream_error(err)) end
   end
@@ -142,8 +150,8 @@ end
 local function build_body(method, req)
   transport.admit(method, req)
   if not method.unary then
-    local requests = decode_sequence(method.input, req.body)
-    return (method.each and answer_each or open_stream)(method, requests, req)
+    check_sequence(method.input, req.body)
+    return (method.each and answer_each or open_stream)(method, req)
   end
   return transport.call(method, req, decode, frame_plain)
 end

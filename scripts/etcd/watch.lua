@@ -125,11 +125,14 @@ local function can_batch(session, watcher, events, revision)
 end
 
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
+--
+-- A turn does not end within a batch from the history. Otherwise, the batches of waiting watches could use up
+-- the user's memory, and the holder of the lock would wait for memory that only they can release.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
-  local latest
-  for _ = 1, REVISIONS_PER_TURN do
+  local latest, count = nil, 0
+  while count < REVISIONS_PER_TURN or watcher.changes:has_batch() do
     local complete_bytes = #events
     local revision, err = add_revision(session, watcher, events)
     if not revision then
@@ -139,7 +142,7 @@ local function send_available(session, watcher)
       return err and err.code == "timeout" and is_complete, err
     end
     if not can_batch(session, watcher, events, revision) then flush(session, watcher, events, revision) end
-    latest = revision
+    latest, count = revision, count + 1
   end
   flush(session, watcher, events, latest)
   return true
@@ -236,6 +239,16 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
+-- Replaces the list of filters, which can be long, with the set of excluded event types.
+local function reduce_filters(request)
+  local excluded = {}
+  for _, filter in ipairs(request.filters or {}) do
+    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then excluded[filter] = true end
+  end
+  request.filters = nil
+  return excluded
+end
+
 -- Checks that the user may read the range. Returns the node's current revision.
 local function authorize(request)
   if (request.key or "") == "" then request.key = "\0" end -- same as etcd
@@ -256,16 +269,13 @@ local function choose_id(session, requested)
 end
 
 local function new_watcher(session, request)
-  local now, start, excluded = authorize(request), request.start_revision or 0, {}
+  local excluded = reduce_filters(request) -- before the first wait
+  local now, start = authorize(request), request.start_revision or 0
   if not range.is_single(request) and request.range_end ~= "\0" and request.key >= request.range_end then
     messages.fail(3, "mvcc: watcher range is empty")
   end
   local compacted = start ~= 0 and range.compact_revision() or 0
   capacity.check(session.stream.req.user)
-  for _, filter in ipairs(request.filters or {}) do
-    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then excluded[filter] = true end
-  end
-  request.filters = nil
   return { id = choose_id(session, request.watch_id or 0), request = request, excluded = excluded,
     created = now, compacted = compacted, next_revision = start > 0 and start or now + 1, is_quiet = true }
 end
@@ -299,7 +309,9 @@ end
 
 --- Validates the first request of a stream, so that the JSON gateway can report an error as an HTTP status.
 function watch.check(request)
-  authorize(request.create_request or messages.fail(3, "expected a create_request"))
+  local create_request = request.create_request or messages.fail(3, "expected a create_request")
+  reduce_filters(create_request)
+  authorize(create_request)
 end
 
 --- Handles the requests of a stream. The stream's watches stay active after the last request.

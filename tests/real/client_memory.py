@@ -80,6 +80,29 @@ class ClientMemory(unittest.TestCase):
         self.await_spent_budget()
         self.assert_other_user_is_served()
 
+    def test_streams_do_not_retain_decoded_requests(self):
+        create = {"create_request": {"key": base64.b64encode(b"app/x").decode()}}
+        padding = {"create_request": {"key": base64.b64encode(b"denied").decode(), "filters": [0] * 1800}}
+        body = json.dumps(create) + json.dumps(padding, separators=(",", ":"))
+        for _ in range(400):
+            connection = self.keep(https(self.node))
+            connection.request("POST", "/v3/watch", body, bearer(self.token))
+            self.assertEqual(self.keep(connection.getresponse()).status, 200)
+        self.assert_other_user_is_served()
+
+    def test_watches_on_one_stream_hold_one_batch_at_a_time(self):
+        watches, revisions = 100, 100
+        indexes = [self.client.call("propose", "kv", "set", {"key": "app/k", "value": "x" * 1000})["index"]
+                   for _ in range(revisions)]
+        stream = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT)).open("Watch")
+        for _ in range(watches):
+            stream.send(create_request={"key": b"app/k", "start_revision": indexes[0]})
+        events = 0
+        for goal in (watches * revisions // 4, watches * revisions):
+            while events < goal:
+                events += len(stream.receive().get("events", []))
+            self.assertLess(self.used_mib(), 2)
+
     def test_large_requests_wait_outside_the_heap_of_the_script(self):
         def put(token, key):
             body = {"key": base64.b64encode(key).decode(), "value": base64.b64encode(MEGABYTE.encode()).decode()}
