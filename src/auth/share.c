@@ -31,14 +31,26 @@ share_id share_id_of(const struct user *user)
     return XXH3_64bits(user->name.data, user->name.size) | UINT64_C(1) << 63;
 }
 
+static struct share *find_share(const struct share_pool *pool, share_id user)
+{
+    struct share *share;
+    HASH_FIND_BYHASHVALUE(hh, pool->shares, &user, sizeof user, (unsigned)user, share);
+    return share;
+}
+
+uint64_t share_held(const struct share_pool *pool, share_id user)
+{
+    const struct share *share = find_share(pool, user);
+    return share != NULL ? share->used : 0;
+}
+
 bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, struct share_claim *out)
 {
     ASSERT(out->share == NULL);
     if (user == SHARE_EXEMPT || amount == 0) {
         return true;
     }
-    struct share *share;
-    HASH_FIND_BYHASHVALUE(hh, pool->shares, &user, sizeof user, (unsigned)user, share);
+    struct share *share = find_share(pool, user);
     const uint64_t held = share != NULL ? share->used : 0;
     const uint64_t usable = pool->capacity - pool->capacity / RESERVE_DIVISOR;
     if (pool->used + amount > usable || held >= pool->capacity - pool->used ||

@@ -42,6 +42,8 @@ struct share_claim {
 /* Fills the empty claim *out. Returns false and leaves it empty if the user is at its limit. */
 bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount,
                    struct share_claim *out);
+/* Returns the sum of the user's claims. */
+uint64_t share_held(const struct share_pool *pool, share_id user);
 /* Releases the claim. Does nothing if the claim is empty. */
 void share_release(struct share_claim *claim);
 

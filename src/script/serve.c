@@ -8,15 +8,14 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/json_text.h"
-#include "base/min.h"
 #include "script/api/api.h"
 #include "script/manager.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"
 
-/* Request bodies may take this fraction of the memory limit of an app. */
-enum { BODIES_MEMORY_DIVISOR = 8 };
+/* One user's request bodies may take this fraction of an app's memory limit, plus one body. */
+enum { BODIES_MEMORY_DIVISOR = 16 };
 enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 /* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
 enum { DISCONNECT_GRACE_US = 10000000 };
@@ -255,14 +254,19 @@ static void close_stream(struct served *s)
     wake_all(&s->receivers);
 }
 
-static void finish_request(struct served *s)
+static void release_heap(struct served *s)
 {
-    close_stream(s);
-    deadline_clear(&s->host->deadlines, &s->timeout);
     if (s->heap_claim.amount > 0 && !STAILQ_EMPTY(&s->host->deferred_http)) {
         deadline_set(&s->host->deadlines, &s->host->dispatch_retry, host_now_us(s->host));
     }
     share_release(&s->heap_claim);
+}
+
+static void finish_request(struct served *s)
+{
+    close_stream(s);
+    deadline_clear(&s->host->deadlines, &s->timeout);
+    release_heap(s);
     LIST_REMOVE(s, link);
     free_request(s);
 }
@@ -360,6 +364,7 @@ struct served *serve_stream(struct task *task, int status, struct bytes fields)
     s->streaming = true;
     HASH_ADD(hh, s->host->streams, id, sizeof s->id, s);
     deadline_clear(&s->host->deadlines, &s->timeout);
+    release_heap(s); /* A stream has no timeout, so it must not keep other requests waiting. */
     task->is_call = false; /* reloads must not wait for unbounded streams */
     inbox_release_http_slot(&s->host->inbox);
     write_http_reply(&out, &(struct http_reply){.status = status, .fields = fields});
@@ -526,17 +531,31 @@ static bool is_starting(const struct script_host *host)
  * therefore stays outside the heap until its user's earlier requests have finished. */
 static bool claim_heap(struct script_host *host, struct served *s)
 {
-    uint64_t bytes = s->body.size > BUDGET_SMALL_BYTES ? s->body.size : 0;
-    /* The largest weight leaves room for other users, however small the heap is. */
-    uint64_t weight = min_u64(bytes, host->bodies.capacity / 4);
-    return share_acquire(&host->bodies, s->user_id, weight, &s->heap_claim);
+    const uint64_t bytes_max = host->options.limits.memory_bytes / BODIES_MEMORY_DIVISOR;
+    if (s->body.size <= BUDGET_SMALL_BYTES ||
+        (share_held(&host->bodies, s->user_id) < bytes_max &&
+         share_acquire(&host->bodies, s->user_id, s->body.size, &s->heap_claim))) {
+        return true;
+    }
+    s->deferred_us = s->deferred_us != 0 ? s->deferred_us : host_now_us(host);
+    return false;
+}
+
+/* A deferred request is checked whenever a claim is released, and the timeouts of the routes ensure
+ * that this happens. */
+static bool has_waited_too_long(const struct served *s)
+{
+    return s->route != NULL && s->deferred_us != 0 &&
+           host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
 }
 
 static void dispatch_request(struct script_host *host, struct served *s)
 {
     bool path_known;
     s->route = find_route(host, s, &path_known);
-    if (s->route != NULL && (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
+    const bool is_overdue = has_waited_too_long(s);
+    if (s->route != NULL && !is_overdue &&
+        (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
         STAILQ_INSERT_TAIL(&host->deferred_http, s, waiting);
         return;
     }
@@ -554,6 +573,8 @@ static void dispatch_request(struct script_host *host, struct served *s)
     } else if (s->route == NULL) {
         const char *message = host->options.no_route_message;
         send_error(s, 404, "not_found", message != NULL ? message : "no such path");
+    } else if (is_overdue) {
+        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("large requests to scripts"));
     } else if (violates_origin_policy(s->route, s)) {
         send_error(s, 403, "invalid", "cross-origin requests are not allowed");
     } else {
@@ -595,7 +616,7 @@ static void on_dispatch_retry(struct deadline *d)
 void serve_init(struct script_host *host)
 {
     STAILQ_INIT(&host->deferred_http);
-    host->bodies.capacity = host->options.limits.memory_bytes / BODIES_MEMORY_DIVISOR;
+    host->bodies.capacity = UINT32_MAX; /* Only the limit per user in claim_heap() matters. */
     host->dispatch_retry.fire = on_dispatch_retry;
 }
 

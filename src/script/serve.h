@@ -42,7 +42,8 @@ struct served {
     share_id user_id;
     struct budget_account *account;
     struct share_claim heap_claim; /* in host->bodies */
-    bool is_anonymous;             /* the request has no valid token */
+    uint64_t deferred_us; /* time at which the request began to wait for that claim, or 0 */
+    bool is_anonymous;    /* the request has no valid token */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);

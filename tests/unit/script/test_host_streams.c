@@ -231,12 +231,31 @@ static void large_bodies_wait_until_earlier_requests_of_their_user_finish(void *
     fixture_close(&f);
 }
 
+static void body_that_waits_longer_than_the_route_timeout_is_rejected(void **state)
+{
+    (void)state;
+    static const uint8_t body[4 << 20];
+    struct fixture f;
+    struct stream_reader readers[4] = {0};
+    fixture_open(&f);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "mk.http.route('POST', '/b', function() mk.task.sleep(100) return {} end,\n"
+             "  { timeout_ms = 150 })");
+    for (int i = 0; i < 4; i++) {
+        submit_as(&f, "greedy", bytes_of(body, sizeof body), &readers[i]);
+    }
+    run_for(&f, 250); /* The last two requests would take until 400 ms. */
+    assert_true(readers[2].done && readers[3].done);
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(errors_of_requests_without_a_token_are_only_logged),
         cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),
         cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
+        cmocka_unit_test(body_that_waits_longer_than_the_route_timeout_is_rejected),
         cmocka_unit_test(send_blocks_when_window_is_full),
         cmocka_unit_test(disconnect_cancels_task),
         cmocka_unit_test(shutdown_marks_response_incomplete),
