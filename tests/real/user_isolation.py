@@ -123,6 +123,14 @@ class UserIsolation(unittest.TestCase):
         self.assertEqual(indexes, sorted(indexes))
         self.assertLess(other.wait(late, TIMEOUT)["index"], indexes[2])
 
+    def test_a_short_timeout_does_not_reopen_the_window(self):
+        self.start(n=3)
+        client = self.login(self.user)
+        self.stop_followers()
+        calls = [("propose", "kv", "set", {"key": "a/1", "value": "x" * 1500000}, {"timeout_ms": 20})] * 3
+        outcomes = [outcome(client, client.send(*call)) for call in calls]
+        self.assertIn(outcomes[2], ("timeout", "not_leader"), outcomes)  # It was never sent.
+
     def test_a_user_gets_half_of_the_http_connections(self):
         self.start()
         tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]

@@ -19,6 +19,7 @@ enum {
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
     BATCH_DELAY_US = 1000000,
+    ABANDONED_US = 5000000, /* See expire_command(). */
 };
 
 /* Returns the initial retransmission timeout, which covers a round trip, two disk writes and an
@@ -225,7 +226,8 @@ void proposals_add(struct node *n, const struct proposal *q)
     p->count++;
     p->bytes += x->content.size;
     wheel_set(&p->deadlines, &x->deadline, node_now(n) + q->timeout_us);
-    if (user == SHARE_EXEMPT ||
+    /* A retry joins the original command, so it adds nothing to the log. */
+    if (user == SHARE_EXEMPT || (x->keyed && pending_find(p, x->session, 0) != NULL) ||
         send_window_enter(&p->windows, user, send_window_weigh(q->request, x->content.size), x)) {
         queue_command(n, x);
     }
@@ -509,6 +511,25 @@ static struct pending *pending_from_timer(struct wheel_timer *deadline)
     return (struct pending *)((char *)deadline - offsetof(struct pending, deadline));
 }
 
+static void expire_command(struct node *n, struct pending *x, uint64_t now_us)
+{
+    struct proposals *p = &n->proposals;
+    if (x->slot.is_waiting) {
+        pending_reply_error(n, x, timeout_error(n, x));
+        return;
+    }
+    const enum err err = timeout_error(n, pending_find(p, x->session, x->seq));
+    if (x->slot.window != NULL && x->sends > 0 && x->reply != NULL) {
+        /* The entry still has to be applied, so the command stays in its window without a caller.
+         * Otherwise, a short timeout would let a user send any amount of work. */
+        node_reply(n, x->reply, x->ctx, &(struct node_reply){.err = err});
+        x->reply = NULL;
+        wheel_set(&p->deadlines, &x->deadline, now_us + ABANDONED_US);
+    } else {
+        pending_expire(n, x, err);
+    }
+}
+
 void proposals_tick(struct node *n, uint64_t now_us)
 {
     struct proposals *p = &n->proposals;
@@ -517,13 +538,7 @@ void proposals_tick(struct node *n, uint64_t now_us)
     }
     struct wheel_timer *t;
     while ((t = wheel_pop_expired(&p->deadlines, now_us)) != NULL) {
-        struct pending *x = pending_from_timer(t);
-        if (x->slot.is_waiting) {
-            pending_reply_error(n, x, timeout_error(n, x));
-            continue;
-        }
-        const struct pending *first = pending_find(p, x->session, x->seq);
-        pending_expire(n, x, timeout_error(n, first));
+        expire_command(n, pending_from_timer(t), now_us);
     }
     /* On a congested link, overdue commands may not even have left this node. */
     if (!node_is_leader(n) && !transport_is_congested(n->ports.transport, n->leader)) {
