@@ -41,8 +41,8 @@ struct pending_read *read_queue_first(const struct read_queue *queue);
 
 /* Each user has separate lanes, so that a pause of one does not delay the reads in another. */
 enum read_lane_kind {
-    READ_LANE_NEW,
-    READ_LANE_WOKEN,       /* blocked reads that a write may have affected */
+    READ_LANE_NEW,         /* includes blocked reads that were woken for the first time */
+    READ_LANE_WOKEN_AGAIN, /* blocked reads that an earlier write has woken in vain */
     READ_LANE_OVER_BUDGET, /* reads whose results did not fit into the user's memory budget */
 };
 

@@ -240,7 +240,9 @@ static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struc
     uint64_t end_us = 0;
     struct pending_read *x;
     while ((x = take(n)) != NULL) {
-        read_lanes_add(&n->reads, x->user, READ_LANE_WOKEN, x);
+        /* A read usually completes when it is woken, and must not wait behind those that do not. */
+        read_lanes_add(&n->reads, x->user, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW, x);
+        x->was_woken = true;
         uint64_t now_us = node_now(n);
         end_us = end_us != 0 ? end_us : now_us + SLICE_US;
         if (now_us > end_us) {
@@ -514,7 +516,7 @@ static void serve_lane(struct node *n, struct read_lane *lane)
         return;
     }
     serve_or_hold(n, x);
-    if (lane->kind != READ_LANE_WOKEN) {
+    if (lane->kind != READ_LANE_WOKEN_AGAIN) {
         return;
     }
     const uint64_t now_us = node_now(n);

@@ -39,6 +39,7 @@ struct pending_read {
     bool long_poll;          /* READ_CHANGES: block until a change exists. */
     bool watched_only;       /* See struct read_request. */
     uint64_t recorded_bytes; /* kv_history.recorded_bytes when the read arrived. */
+    bool was_woken;          /* Has run again after it blocked. */
     bool was_held;           /* Was delayed by the caller's backpressure. */
     struct kv_range_read range;
     struct node_caller caller;
