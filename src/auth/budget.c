@@ -63,7 +63,7 @@ struct budget_account *budget_account(struct budget *b, share_id user)
     if (a == NULL) {
         a = NEW(struct budget_account);
         a->user = user;
-        a->capacity_bytes = b->capacity_bytes;
+        a->capacity_bytes = b->capacity_bytes * (user == SHARE_EXEMPT ? 2 : 1);
         a->total_bytes = user == SHARE_EXEMPT ? &b->exempt_bytes : &b->users_bytes;
         HASH_ADD_BYHASHVALUE(hh, b->accounts, user, sizeof user, (unsigned)user, a);
     }
@@ -102,6 +102,11 @@ size_t budget_headroom(const struct budget_account *a)
 size_t budget_room(const struct budget_account *a)
 {
     return budget_is_spent(a) ? BUDGET_SMALL_BYTES : budget_headroom(a);
+}
+
+bool budget_admits(const struct budget_account *a, size_t bytes)
+{
+    return !budget_is_exceeded(a) && bytes <= budget_room(a);
 }
 
 bool budget_is_spent(const struct budget_account *a)

@@ -8,7 +8,8 @@
  *
  * A single user can therefore use half of the capacity, or two thirds for one large response.
  * Clients that are exempt from per-user limits (share.h) share one account. That account has a
- * capacity of its own, so other users cannot lock out an administrator.
+ * capacity of its own, so other users cannot lock out an administrator. It is twice as large, so
+ * that the largest response of one client does not make the others wait.
  *
  * Functions that take an account are thread-safe. They accept NULL, which is an account without
  * limits for the node's own work. */
@@ -22,13 +23,14 @@
 #include "auth/share.h"
 #include "base/bytes.h"
 
-/* A message of this size is always allowed, so that a lease can be renewed whatever else its user
- * is doing. The limits on connections and pending requests bound the number of such messages. */
+/* A message of this size is allowed above the soft limit, so that a user who is being slowed down
+ * can still renew its leases. The limits on connections and pending requests bound the number of such messages. */
 enum { BUDGET_SMALL_BYTES = 4 << 10 };
 
 /* Message for ERR_BUSY. */
-#define BUDGET_EXCEEDED                                                                            \
-    "cannot serve the request: this user's requests and unread replies use too much memory. Retry " \
+#define BUDGET_EXCEEDED                                                                       \
+    "cannot serve the request: this user's requests and unread replies use too much memory. " \
+    "Retry "                                                                                  \
     "later, or raise limits.client_bytes."
 
 struct budget;
@@ -50,6 +52,9 @@ size_t budget_headroom(const struct budget_account *a);
 /* Returns the size of the largest reply that may be produced now. This is the headroom, or
  * BUDGET_SMALL_BYTES if the account has reached its soft limit. */
 size_t budget_room(const struct budget_account *a);
+/* Returns true if a request of this size may be queued. Evicting connections does not free a queued
+ * request, so even a small one is refused above the hard limit. */
+bool budget_admits(const struct budget_account *a, size_t bytes);
 /* Returns true if the account has reached its soft limit. */
 bool budget_is_spent(const struct budget_account *a);
 /* Returns true if the account is above its hard limit. */

@@ -14,7 +14,7 @@ from command import BINARY, failure, main  # noqa: E402
 
 CONNECTIONS_MAX = 2048  # from server.h
 LARGE = 900_000
-BUDGET_BYTES = 48 << 20
+BUDGET_BYTES = 32 << 20  # Clients that need no token get twice as much.
 HELD_MAX_KIB = 96 << 10  # The budget, one response with its copies, and allocator overhead.
 TIMEOUT = 20
 

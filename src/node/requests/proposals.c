@@ -121,7 +121,7 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, uint
     }
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
-    if (x->content.size <= budget_room(q->account) &&
+    if (budget_admits(q->account, x->content.size) &&
         share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
         (instructions <= LONG_INSTRUCTIONS ||
          share_acquire(&p->instructions_pool, user, instructions, &x->instructions_claim))) {

@@ -144,7 +144,7 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     if (x->user == SHARE_EXEMPT) {
         return true;
     }
-    if (q->query.size <= budget_room(q->caller.account) &&
+    if (budget_admits(q->caller.account, q->query.size) &&
         share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
         (q->index <= node_last_pos(n).index + 1 ||
          share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
@@ -490,12 +490,6 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
-static bool has_room(const struct pending_read *x)
-{
-    const struct budget_account *account = x->caller.account;
-    return !budget_is_exceeded(account) && x->wanted_bytes <= budget_room(account);
-}
-
 /* Serves the first read of a lane.
  *
  * A query that reads a range is woken by every write, and so is a poll whose prefix is too long for
@@ -507,7 +501,7 @@ static void serve_lane(struct node *n, struct read_lane *lane)
     const uint32_t count = r->count;
     const uint64_t start_us = node_now(n);
     struct pending_read *x = read_queue_first(&lane->ready);
-    if (lane->kind == READ_LANE_OVER_BUDGET && !has_room(x)) {
+    if (lane->kind == READ_LANE_OVER_BUDGET && !budget_admits(x->caller.account, x->wanted_bytes)) {
         if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
             complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
         } else {

@@ -39,8 +39,10 @@ static void one_user_waits_at_half_and_is_evicted_at_two_thirds(void **state)
 
     budget_charge_set(&held, a, 64 * MIB);
     assert_false(budget_requires_eviction(a, 0));
+    assert_true(budget_admits(a, BUDGET_SMALL_BYTES));
     budget_charge_set(&held, a, 64 * MIB + 1);
     assert_true(budget_requires_eviction(a, 0));
+    assert_false(budget_admits(a, 1));
     assert_int_equal(budget_headroom(a), BUDGET_SMALL_BYTES);
     budget_charge_set(&held, NULL, 0);
 }
@@ -64,8 +66,8 @@ static void users_and_administrators_do_not_affect_each_other(void **state)
     struct budget_account *admin = budget_account(*state, SHARE_EXEMPT);
     struct budget_charge held = {0};
     budget_charge_set(&held, user, CAPACITY);
-    assert_int_equal(budget_room(admin), 64 * MIB);
-    budget_charge_set(&held, admin, 48 * MIB);
+    assert_int_equal(budget_room(admin), 128 * MIB);
+    budget_charge_set(&held, admin, 96 * MIB);
     assert_int_equal(budget_room(user), 64 * MIB);
     assert_true(budget_requires_eviction(admin, SECOND));
     budget_charge_set(&held, NULL, 0);

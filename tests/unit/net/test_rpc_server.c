@@ -62,7 +62,7 @@ static void open_server(struct rpc_server_options options)
 
 static void open_server_with_budget(size_t capacity_bytes)
 {
-    budget = budget_new(capacity_bytes);
+    budget = budget_new(capacity_bytes / 2); /* Clients without a token get twice the setting. */
     open_server((struct rpc_server_options){.budget = budget});
 }
 
