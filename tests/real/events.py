@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Checks the order, count and fields of hook events during failovers against lua/REFERENCE.md."""
+"""Checks the order, count and fields of hook events during failovers against their declarations."""
 import json
 import os
+import pathlib
+import re
 import sys
 import unittest
 
@@ -11,29 +13,23 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 
+META = pathlib.Path(__file__).resolve().parents[2] / "lua" / "moonkeeper" / "meta"
+DECLARATIONS = (META / "moonkeeper.lua").read_text() + (META / "events.lua").read_text()
+CLASSES = dict(re.findall(r'@overload fun\(event: "(\w+)".*?ev: ([\w.]+)', DECLARATIONS))
+TYPES = {"string": str, "integer": int, "boolean": bool, "string[]": list}
+EXPECTED = {"leader_elected", "leader_ready", "leader_lost", "term_change", "role_change", "step_down",
+            "election_started", "commit", "shutdown"}
+
 # The log file spans restarts, so each process logs "run" after it registers its hooks.
 SCRIPT = """
 local mk = require "moonkeeper"
-for _, name in ipairs { "leader_elected", "leader_ready", "leader_lost", "term_change", "role_change",
-    "step_down", "election_started", "commit", "shutdown" } do
+for name in ("%s"):gmatch "%%S+" do
   mk.on(name, function(ev) mk.log.info("event", { text = mk.json.encode(ev) }) end,
     -- The first election and commits may precede the registration of the hooks.
     { replay = name == "leader_elected", from_index = name == "commit" and 1 or nil })
 end
 mk.log.info("run")
-"""
-FIELDS = {
-    "leader_elected": {"leader_id": str, "addr": str, "is_self": bool},
-    "leader_ready": {"index": int, "token": int},
-    "leader_lost": {"last_leader_id": str, "reason": str},
-    "term_change": {"old_term": int},
-    "role_change": {"from": str, "to": str, "reason": str},
-    "step_down": {"reason": str, "cause": str},
-    "election_started": {"attempt": int, "prevote": bool, "votes_needed": int},
-    "commit": {"index": int, "entry_term": int, "kind": str, "size": int, "id": str},
-    "shutdown": {"deadline_ms": int},
-}
-COMMON = {"name": str, "seq": int, "time_ms": int, "term": int}
+""" % " ".join(CLASSES)
 ROLES = {"follower", "pre_candidate", "candidate", "leader"}
 WRITES = 30
 
@@ -47,6 +43,12 @@ def runs(node):
         elif line.get("msg") == "event":
             out[-1].append(json.loads(line["text"]))
     return out
+
+
+def declared_fields(name):
+    """Returns the Lua type of each field that a class declares."""
+    body = re.search(rf"@class {name}\b.*\n((?:---@field .*\n)+)", DECLARATIONS)[1]
+    return dict(re.findall(r"@field (\w+) (\S+)", body))
 
 
 def named(run, name):
@@ -129,13 +131,17 @@ class Failover(unittest.TestCase):
         for name, run in self.all_runs():
             for ev in run:
                 seen.add(ev["name"])
-                for field, kind in {**COMMON, **FIELDS[ev["name"]]}.items():
-                    self.assertIs(type(ev.get(field)), kind, f"{field} of {ev} on {name}")
-        self.assertEqual(seen, set(FIELDS))
+                fields = declared_fields("mk.Event") | declared_fields(CLASSES[ev["name"]])
+                self.assertLessEqual(ev.keys(), fields.keys(), name)
+                for field, kind in fields.items():
+                    if kind != "any" and (field in ev or not kind.endswith("?")):
+                        expected = str if kind.startswith('"') else TYPES[kind.rstrip("?")]
+                        self.assertIs(type(ev.get(field)), expected, f"{field} of {ev} on {name}")
+        self.assertLessEqual(EXPECTED, seen)
 
     def test_events_are_ordered_and_unique(self):
         for node, run in self.all_runs():
-            for name in FIELDS:
+            for name in EXPECTED:
                 seqs = [ev["seq"] for ev in named(run, name)]
                 self.assertEqual(seqs, sorted(set(seqs)), f"{name} on {node}")
 

@@ -1,6 +1,7 @@
 ---@meta moonkeeper
 -- Type declarations of `require "moonkeeper"` for the Lua language server and lua/REFERENCE.md.
--- Nodes never load this file. A test compares it with the registered API.
+-- Nodes never load this file. A test compares it with the registered API. `./do reference` derives
+-- lint/signatures.lua from it, and rewrites the @overload lines.
 --
 -- Times are in milliseconds. Functions marked @async can yield and must be called from a task.
 -- Hooks, timers and the main chunk all run in tasks. Operational failures return nil and an error.
@@ -15,6 +16,12 @@ local mk = {}
 ---@field reason string? Distinguishes errors that share a code.
 ---@operator concat(string): string
 
+-- No value has this type, so the language server reports every option that is not declared.
+---@class mk.UnknownOption
+
+---@class mk.Options
+---@field [string] mk.UnknownOption
+
 -- Events ------------------------------------------------------------------------------------------
 
 ---@class mk.Event
@@ -27,6 +34,8 @@ local mk = {}
 ---@field index integer Log index of the entry.
 ---@field entry_term integer Term of the entry.
 ---@field kind "command"|"config"|"noop"|"machine"|"session"|"time"|"skip"|"version" Entry type.
+---@field cluster_time_ms integer Cluster time recorded in the entry.
+---@field wall_ms integer Unix time in milliseconds that the leader recorded in the entry.
 ---@field sm string? Target state machine.
 ---@field cmd string? Command name.
 ---@field args any Command arguments.
@@ -37,7 +46,7 @@ local mk = {}
 ---@field applied boolean? Whether the command took effect, available only for recent entries.
 ---@field err string? Error code of a rejected command, available only for recent entries.
 
----@class mk.HookOptions
+---@class mk.HookOptions: mk.Options
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
 ---@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
 ---@field sm string? Call a commit hook only for commands sent to this state machine.
@@ -72,13 +81,34 @@ function Hook:disable() end
 ---@return mk.HookStats
 function Hook:stats() end
 
----@alias mk.EventName "leader_elected"|"leader_ready"|"leader_lost"|"term_change"|"role_change"|"step_down"|"election_started"|"quorum_lost"|"quorum_regained"|"commit"|"gap"|"member_added"|"member_removed"|"member_promoted"|"node_online"|"node_offline"|"snapshot"|"message"|"config_change"|"reload"|"shutdown"|"error"|string
-
 -- Registers fn as a hook for an event.
 ---@param event mk.EventName names of custom events must contain a dot
 ---@param fn async fun(ev: table)
 ---@param opts mk.HookOptions?
 ---@return mk.Hook
+---@overload fun(event: "leader_elected", fn: (async fun(ev: mk.LeaderElectedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "leader_ready", fn: (async fun(ev: mk.LeaderReadyEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "leader_lost", fn: (async fun(ev: mk.LeaderLostEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "term_change", fn: (async fun(ev: mk.TermChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "role_change", fn: (async fun(ev: mk.RoleChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "step_down", fn: (async fun(ev: mk.StepDownEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "election_started", fn: (async fun(ev: mk.ElectionStartedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "gap", fn: (async fun(ev: mk.GapEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "member_removed", fn: (async fun(ev: mk.MemberRemovedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "message", fn: (async fun(ev: mk.MessageEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "reload", fn: (async fun(ev: mk.ReloadEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(event: "error", fn: (async fun(ev: mk.ErrorEvent)), opts: mk.HookOptions?): mk.Hook
 function mk.on(event, fn, opts) end
 
 -- Returns the application's hooks in call order, optionally filtered by event.
@@ -118,6 +148,29 @@ function Lead:spawn(fn, ...) end
 ---@param fn async fun(ev: table)
 ---@param opts mk.HookOptions?
 ---@return mk.Hook hook
+---@overload fun(self: mk.Lead, event: "leader_elected", fn: (async fun(ev: mk.LeaderElectedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "leader_ready", fn: (async fun(ev: mk.LeaderReadyEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "leader_lost", fn: (async fun(ev: mk.LeaderLostEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "term_change", fn: (async fun(ev: mk.TermChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "role_change", fn: (async fun(ev: mk.RoleChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "step_down", fn: (async fun(ev: mk.StepDownEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "election_started", fn: (async fun(ev: mk.ElectionStartedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "gap", fn: (async fun(ev: mk.GapEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "member_removed", fn: (async fun(ev: mk.MemberRemovedEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "message", fn: (async fun(ev: mk.MessageEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "reload", fn: (async fun(ev: mk.ReloadEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent)), opts: mk.HookOptions?): mk.Hook
+---@overload fun(self: mk.Lead, event: "error", fn: (async fun(ev: mk.ErrorEvent)), opts: mk.HookOptions?): mk.Hook
 function Lead:on(event, fn, opts) end
 -- Starts a periodic timer that is canceled when the leadership ends.
 ---@param ms number
@@ -125,7 +178,7 @@ function Lead:on(event, fn, opts) end
 ---@return mk.Timer timer
 function Lead:every(ms, fn) end
 
----@class mk.LeadOptions
+---@class mk.LeadOptions: mk.Options
 ---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
 ---@field settle_ms number? Delay between `leader_ready` and the start of the work. Default: 0.
 ---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 60 s.
@@ -176,6 +229,7 @@ function Channel:send(value) end
 ---@return any value, mk.Error? err
 function Channel:recv(ms) end
 
+---@class mk.task
 mk.task = {}
 -- Runs fn in a child of the current task. A task finishes only after its children do, and cancels
 -- them if it fails or is canceled. Tasks spawned by the main chunk belong to the application.
@@ -230,6 +284,7 @@ local Timer = {}
 -- Stops the timer.
 function Timer:cancel() end
 
+---@class mk.timer
 mk.timer = {}
 -- Calls fn every ms milliseconds. Calls never overlap.
 ---@param ms number
@@ -249,10 +304,11 @@ local Schedule = {}
 ---@return integer? wall_ms, mk.Error? err
 function Schedule:next(after_ms) end
 
----@class mk.CronOptions
+---@class mk.CronOptions: mk.Options
 ---@field tz string? IANA time zone name, or "local" for the node's time zone. Default: "UTC".
 
 -- Five fields (minute hour day-of-month month day-of-week), or @hourly, @daily, @weekly, @monthly, @yearly.
+---@class mk.cron
 mk.cron = {}
 -- Parses a cron expression. On failure, the error identifies the invalid field.
 ---@param spec string
@@ -266,6 +322,7 @@ function mk.cron.parse(spec, opts) end
 ---@return integer? wall_ms, mk.Error? err
 function mk.cron.next(spec, after_ms, opts) end
 
+---@class mk.time
 mk.time = {}
 -- Returns monotonic time, for measuring intervals.
 ---@return integer ms
@@ -300,17 +357,18 @@ function mk.time.cluster_time_ms() end
 ---@field quorum integer Number of voters that form a majority.
 ---@field peers mk.Peer[] All members, including this node.
 
----@class mk.ProposeOptions
+---@class mk.ProposeOptions: mk.Options
 ---@field timeout_ms number? Time limit for the request.
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
 ---@field fence (mk.Lead|mk.Lock|mk.Held|integer)? Holder or its token. The command fails with `fenced` if the holder has been replaced.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
 
----@class mk.QueryOptions
+---@class mk.QueryOptions: mk.Options
 ---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
 ---@field timeout_ms number? Time limit for the request.
 
+---@class mk.raft
 mk.raft = {}
 -- Returns this node's current view of the cluster.
 ---@return mk.Status
@@ -462,7 +520,7 @@ function Watch:progress() end
 -- Closes the watch.
 function Watch:close() end
 
----@class mk.WatchOptions
+---@class mk.WatchOptions: mk.Options
 ---@field initial boolean? Start with a "set" event for each existing key, followed by "synced".
 ---@field from integer? First log index to deliver. If that index has been compacted, the watch reports a "gap".
 
@@ -478,13 +536,14 @@ function Watch:close() end
 ---@field err mk.Error? Set instead of `value` if decoding would use over a quarter of the script's memory.
 ---@field count integer? Number of dropped changes ("gap").
 
----@class mk.SubscribeOptions
+---@class mk.SubscribeOptions: mk.Options
 ---@field batch integer? Maximum number of changes per call, up to 1000. A larger transaction forms its own batch. Default: 100.
 ---@field max_bytes integer? Size limit of the backlog. Default: 16 MiB.
 ---@field on_full "reject"|"drop"|nil If the backlog is full, fail writes or report a gap. Default: "reject".
 ---@field retry_ms integer? Delay before the first retry, which doubles after each failure. Default: 100.
 ---@field retry_max_ms integer? Maximum retry delay. Default: 30000.
 
+---@class mk.kv
 mk.kv = {}
 -- Returns the value, version and full record of a key, or nil if the key does not exist. A failed
 -- read returns nil and an error, so check the second result before treating nil as a missing key.
@@ -628,6 +687,7 @@ function Lease:revoke() end
 ---@field grace_ms integer? Time allowed for the `lease:run` function to stop after it is canceled.
 ---@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
 
+---@class mk.lease
 mk.lease = {}
 -- Creates a lease that is renewed for as long as the current task runs.
 ---@async
@@ -663,10 +723,11 @@ function Lock:remaining_ms() end
 ---@return boolean? done, mk.Error? err
 function Lock:release() end
 
----@class mk.LockOptions
+---@class mk.LockOptions: mk.Options
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
+---@class mk.lock
 mk.lock = {}
 -- Acquires a lock, waiting until it is available.
 ---@async
@@ -685,7 +746,7 @@ function mk.lock.with(name, opts, fn) end
 
 -- Singletons --------------------------------------------------------------------------------------
 
----@class mk.SingletonOptions
+---@class mk.SingletonOptions: mk.Options
 ---@field check (async fun(): any, any)? Health check. False, nil, an error or a timeout counts as a failure. A second result describes the failure.
 ---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
 ---@field rise integer? Consecutive successes required to become healthy, even at startup. Default: 2.
@@ -735,7 +796,7 @@ function mk.singleton(name, fn, opts) end
 
 -- Programs ----------------------------------------------------------------------------------------
 
----@class mk.ExecOptions
+---@class mk.ExecOptions: mk.Options
 ---@field env table<string, string>? Variables added to the node's environment.
 ---@field cwd string? Working directory.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
@@ -794,6 +855,7 @@ function Process:close_stdin() end
 ---@return string? line, mk.Error? err
 function Process:read_line(ms) end
 
+---@class mk.exec
 mk.exec = {}
 -- Runs a program to completion. Returns nil and an error if it cannot be started.
 ---@async
@@ -805,7 +867,7 @@ function mk.exec.run(argv, opts) end
 -- `lease:run`. Raises an error on failure. `timeout_ms` limits each attempt and defaults to 200.
 ---@async
 ---@param argv string[]
----@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?}?
+---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, [string]: mk.UnknownOption}?
 ---@return true
 function mk.exec.defer(argv, opts) end
 -- Starts a program. The process is stopped when the calling task finishes.
@@ -817,7 +879,7 @@ function mk.exec.spawn(argv, opts) end
 
 -- HTTP --------------------------------------------------------------------------------------------
 
----@class mk.HttpOptions
+---@class mk.HttpOptions: mk.Options
 ---@field headers table<string, string|number|(string|number)[]>? Request headers. A list value repeats the header.
 ---@field body string? Request body.
 ---@field json any Value to send as a JSON body, with the content type application/json.
@@ -835,6 +897,7 @@ function mk.exec.spawn(argv, opts) end
 ---@field body string Response body.
 ---@field retry_after_ms integer? Delay requested by the Retry-After header.
 
+---@class mk.http
 mk.http = {}
 -- Sends an HTTP request and returns the response, regardless of its status. Errors: `unreachable`,
 -- `timeout`, `too_large`, `invalid` (malformed URL), `io`, `busy`.
@@ -873,7 +936,7 @@ function mk.http.post(url, opts) end
 ---@field body string|(async fun(send: (async fun(chunk: string): true?, mk.Error?), receive: async fun(): string?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task. In a gRPC call, `receive` waits for the next message and returns nil after the last one.
 ---@field trailers table<string, string|number>? Status of a streaming gRPC call, read when `body` returns.
 
----@class mk.RouteOptions
+---@class mk.RouteOptions: mk.Options
 ---@field timeout_ms number? Time limit for starting the response. On timeout, the client receives status 504. Default: 30000.
 ---@field cross_origin boolean? Allow (true) or reject (false) cross-origin browser requests. Default: allow GET and HEAD.
 ---@field permission string? Required permission, such as "observe" or "write a/", or "public" for none. Default: "route PATH".
@@ -902,6 +965,7 @@ function mk.http.user_of(token) end
 
 -- Membership and messaging ------------------------------------------------------------------------
 
+---@class mk.cluster
 mk.cluster = {}
 ---@class mk.Member
 ---@field id string Node ID.
@@ -984,13 +1048,14 @@ function Machine:propose(cmd, args, opts) end
 ---@return any result, mk.Error? err
 function Machine:query(name, args, opts) end
 
+---@class mk.sm
 mk.sm = {}
 -- Loads a state machine from a file and installs it on all nodes, unless it is already installed. A
 -- relative path is resolved against the script's directory. Waits for a migration to end. Fails with
 -- `conflict` if a newer, incompatible version is installed.
 ---@async
 ---@param file string
----@param opts {timeout_ms: number?}?
+---@param opts {timeout_ms: number?, [string]: mk.UnknownOption}?
 ---@return mk.Machine? machine, mk.Error? err not_found, rejected (invalid source or version), conflict, busy, not_leader, timeout
 function mk.sm.load(file, opts) end
 
@@ -1010,6 +1075,7 @@ function mk.sm.load(file, opts) end
 ---@field format ("name"|"environment")? A string of letters, digits, `_`, `-` and `.`, or a map of environment variables.
 ---@field check (fun(value: any, path: string): string?)? Custom validator that returns an error message or nil.
 
+---@class mk.config
 mk.config = {}
 -- Returns an application setting, or the default if it is not set.
 ---@param path string dotted path, such as "webhook.url"
@@ -1027,7 +1093,7 @@ function mk.config.declare(schema) end
 ---@param fn fun(new: table, old: table): boolean?
 function mk.config.on_change(fn) end
 
----@class mk.ReconcileActions
+---@class mk.ReconcileActions: mk.Options
 ---@field key string? field that identifies an entry (default: "name")
 ---@field start fun(entry: table): any starts an entry and returns its instance
 ---@field stop fun(instance: any, is_removed: boolean) stops the instance of a removed or changed entry; it may yield
@@ -1042,6 +1108,7 @@ function mk.config.reconcile(setting, actions) end
 
 -- Files -------------------------------------------------------------------------------------------
 
+---@class mk.fs
 mk.fs = {}
 -- Reads an entire file.
 ---@async
@@ -1054,13 +1121,14 @@ function mk.fs.read(path) end
 ---@async
 ---@param path string
 ---@param data string
----@param opts { mode: string? }?
+---@param opts { mode: string?, [string]: mk.UnknownOption }?
 ---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
 function mk.fs.write(path, data, opts) end
 
 -- Logging and metrics -----------------------------------------------------------------------------
 
 -- Writes to the node's log. Messages are tagged with the application name.
+---@class mk.log
 mk.log = {}
 -- Logs a message at debug level.
 ---@param message any
@@ -1111,31 +1179,33 @@ function Histogram:observe(n) end
 -- Stops exporting the series.
 function Histogram:remove() end
 
+---@class mk.metrics
 mk.metrics = {}
 -- Returns the counter with this name and labels, creating it if necessary.
 ---@param name string letters, digits and underscores, ending in `_total`
 ---@param labels table<string, string|number|boolean>? at most 8
----@param opts {help: string?}?
+---@param opts {help: string?, [string]: mk.UnknownOption}?
 ---@return mk.Counter
 function mk.metrics.counter(name, labels, opts) end
 -- Returns the gauge with this name and labels, creating it if necessary.
 ---@param name string
 ---@param labels table<string, string|number|boolean>?
----@param opts {help: string?}?
+---@param opts {help: string?, [string]: mk.UnknownOption}?
 ---@return mk.Gauge
 function mk.metrics.gauge(name, labels, opts) end
 -- Returns the histogram with this name and labels, creating it if necessary.
 ---@param name string should end in `_seconds` for durations
 ---@param labels table<string, string|number|boolean>?
----@param opts {help: string?, buckets: number[]?}? `buckets` lists ascending upper bounds (default: 0.005 to 10)
+---@param opts {help: string?, buckets: number[]?, [string]: mk.UnknownOption}? `buckets` lists ascending upper bounds (default: 0.005 to 10)
 ---@return mk.Histogram
 function mk.metrics.histogram(name, labels, opts) end
 
 -- Health ------------------------------------------------------------------------------------------
 
+---@class mk.health
 mk.health = {}
 
----@class mk.HealthReport
+---@class mk.HealthReport: mk.Options
 ---@field severity "warning"|"error"? an error (the default) makes `moonkeeper status` exit with status 1
 ---@field cause string description of what is wrong, shortened to 1 KiB
 ---@field remedy string? action that the operator should take
@@ -1161,7 +1231,7 @@ function Monitor:wake() end
 -- the previous problems. Problems that the function no longer returns are cleared. A problem with the
 -- additional field `after_ms` is checked every second and reported only after it has persisted for that long.
 ---@param check fun(): table<string, table>?
----@param opts { interval_ms: number?, prefix: string? }?
+---@param opts { interval_ms: number?, prefix: string?, [string]: mk.UnknownOption }?
 ---@return mk.Monitor
 function mk.health.monitor(check, opts) end
 
@@ -1176,6 +1246,7 @@ function mk.health.monitor(check, opts) end
 ---@return mk.HealthStatus? status, mk.Error? err
 function mk.health.status() end
 
+---@class mk.history
 mk.history = {}
 
 --- Adds an event to the cluster's [event history](../conf/README.md#event-history) without waiting.
@@ -1184,7 +1255,7 @@ mk.history = {}
 --- An app can record 200 events per second on each node; further events are dropped.
 ---@param kind string snake_case name of at most 32 bytes
 ---@param message string only the first line is kept, shortened to 400 bytes
----@param opts { subject: string?, severity: "info"|"warning"|"error"|nil }?
+---@param opts { subject: string?, severity: "info"|"warning"|"error"|nil, [string]: mk.UnknownOption }?
 function mk.history.record(kind, message, opts) end
 
 -- Reloading scripts -------------------------------------------------------------------------------
@@ -1218,10 +1289,11 @@ function mk.shutdown() end
 
 -- Data encoding -----------------------------------------------------------------------------------
 
+---@class mk.json
 mk.json = {}
 -- Encodes a value as JSON. `opts.indent` enables pretty-printing with that many spaces per level.
 ---@param value any
----@param opts {indent: integer}?
+---@param opts {indent: integer, [string]: mk.UnknownOption}?
 ---@return string
 function mk.json.encode(value, opts) end
 -- Decodes JSON text. Fails with `too_large` if decoding would take more than about a fifth of
@@ -1231,6 +1303,7 @@ function mk.json.encode(value, opts) end
 ---@return any value, mk.Error? err
 function mk.json.decode(text) end
 
+---@class mk.msgpack
 mk.msgpack = {}
 -- Encodes a value as MessagePack.
 ---@param value any
@@ -1241,6 +1314,7 @@ function mk.msgpack.encode(value) end
 ---@return any value, mk.Error? err
 function mk.msgpack.decode(bytes) end
 
+---@class mk.base64
 mk.base64 = {}
 -- Encodes bytes as base64.
 ---@param bytes string

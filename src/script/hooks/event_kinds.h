@@ -16,8 +16,10 @@ enum event_state {
 struct event_kind {
     const char *name;
     enum event_state state;
-    const char *fields; /* in addition to name, seq, time_ms and term */
-    const char *when;   /* description for help and reference */
+    /* Fields in addition to name, seq, time_ms and term, as "name: Lua type, ...". `./do reference`
+     * generates their declarations. Types are omitted if the class is declared by hand. */
+    const char *fields;
+    const char *when; /* description for help and reference */
 };
 
 enum { EVENT_KINDS_MAX = 64 };
