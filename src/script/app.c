@@ -52,17 +52,25 @@ struct open_args {
     enum err err;
 };
 
+/* list_files() -> map from path to text of the files that the app has read so far */
+static int list_files(lua_State *L)
+{
+    sources_push(L, &thread_app(L)->sources);
+    return 1;
+}
+
 /* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
- * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +3]. */
-static int wrap_with_lint(lua_State *L)
+ * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +4]. */
+static int wrap_with_lint(lua_State *L, bool is_strict)
 {
     static const char chunk_name[] = "@moonkeeper/lint.lua";
     if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
         return lua_error(L);
     }
     lua_insert(L, -2);
-    sources_push(L, &thread_app(L)->sources);
-    return 2;
+    lua_pushcfunction(L, list_files);
+    lua_pushboolean(L, is_strict);
+    return 3;
 }
 
 /* Compiles the script and spawns the main task. On a load error, sets err and raises the
@@ -83,7 +91,7 @@ static int compile(lua_State *L, struct open_args *open_args)
         return lua_error(L);
     }
     struct task_spec task = {.kind = TASK_MAIN, .where = "main chunk"};
-    task_spawn(L, &task, should_lint ? wrap_with_lint(L) : 0);
+    task_spawn(L, &task, should_lint ? wrap_with_lint(L, spec->lint_strictly) : 0);
     return 0;
 }
 

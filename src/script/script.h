@@ -173,6 +173,8 @@ struct script_app {
     enum script_app_kind kind;
     struct script_version version; /* zero unless the app is deployed */
     bool lint; /* fail before the main chunk runs if a static check finds an error */
+    /* With lint: also reject mistakes that a node tolerates until their code runs. */
+    bool lint_strictly;
     /* Optional MessagePack map from paths to source text. It takes precedence over the file
      * system. */
     struct bytes files;

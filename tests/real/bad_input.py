@@ -73,6 +73,19 @@ class Start(unittest.TestCase):
         wait_until(ready, 10, "ready")
         return process
 
+    def test_node_tolerates_misspellings_that_release_0_2_tolerated(self):
+        script = os.path.join(self.directory, "a.lua")
+        with open(script, "w") as f:
+            f.write("""local mk = require "moonkeeper"
+                local kv = mk.kv
+                local function unused() kv.lst() mk.on("comit", print, { onse = true }) end
+                mk.log.info "main chunk ran" """)
+        config = self.config(apps=f'{{ {{ script = "{script}" }} }}')
+        self.assertEqual(moonkeeper("lint", "-c", config).returncode, ERROR)
+        self.start_node(config)
+        with open(os.path.join(self.directory, "log")) as log:
+            wait_until(lambda: any("main chunk ran" in line for line in log), 10, "the main chunk")
+
     def stop_node(self, process):
         process.terminate()
         self.assertEqual(process.wait(20), OK)
@@ -316,6 +329,51 @@ class Offline(unittest.TestCase):
             lint(USAGE, needs_settings.replace("mk.no_such()", ""), "config: unknown key 'ulr'",
                  "config: url is missing", flags=["-c", config])
         self.assert_fails(USAGE, "lint", messages=["lint -c FILE"])
+
+    def lint_function(self, body, module=""):
+        """Lints a script whose third line is in a function that is never called."""
+        with tempfile.TemporaryDirectory() as directory:
+            for name, text in (("a.lua", f"require 'm' local function unused(x)\n{body}\nend"), ("m.lua", module)):
+                with open(os.path.join(directory, name), "w") as f:
+                    f.write('local mk = require "moonkeeper"\n' + text)
+            return moonkeeper("lint", os.path.join(directory, "a.lua"))
+
+    def test_lint_finds_misspellings_in_code_that_does_not_run(self):
+        for body, hint in [
+            ("mk.on('leader_redy', print)", "leader_ready"),
+            ("mk.on('commit', print, { onse = true })", "once"),
+            ("local kv = mk.kv; kv.lst 'a'", "mk.kv.list"),
+            ("local set = require('moonkeeper').kv.set; set('a', f(1, 2), { ['if_verson'] = 1 })", "if_version"),
+            ("local opts = { timeout = 1 }; mk.exec.run({ 'a' }, opts)", "timeout_ms"),
+            ("mk.http.request { url = 'a', header = {} }", "headers"),
+            ("mk.kv.get('a', { read = 'locl' })", "local"),
+            ("mk.while_leader('a', function(lead) lead:on('comit', print) end)", "commit"),
+            ("mk.singleton('a', function(held) while held:vaid() do end end)", "valid"),
+            ("local m <const> = assert(mk.sm.load 'a'); m:query('a', {}, { reed = x })", "read"),
+            ("pcall(function() mk.kv.delete('a', { fense = x }) end)", "fence"),
+            ("for mk in x do end repeat local mk until mk.a; x = 0x1p-1 .. '\\'' .. [=[]]]=] .. mk.inf()", "mk.info"),
+        ]:
+            with self.subTest(body):
+                done = self.lint_function(body)
+                self.assertEqual(done.returncode, ERROR)
+                self.assertRegex(done.stderr, rf"a\.lua:3: .*did you mean '{hint}'\?")
+        done = self.lint_function("", module="return function() mk.on('comit', print) end")
+        self.assertIn("m.lua:2: unknown event 'comit'", done.stderr)
+
+    def test_lint_accepts_code_that_resembles_a_misspelling(self):
+        for body in [
+            "mk.on('my.event', print) mk.on('leader_' .. x, print) mk.on('comm\\105t', print)",
+            "mk.kv.set('a', { any = 1 }, { fence = { name = 'a', token = 1 } }) mk.kv.get('a', { index = 1 })",
+            "local function f(mk) return mk.other end",
+            "local kv = mk.kv; for _ = 1, 2 do if x then kv.other() end kv, x = x, kv end",
+            "local opts = { mine = 1 }; opts.mine = nil; mk.kv.get('a', opts)",
+            "local lock = mk.lock.acquire 'a'; function lock:mine() end lock:mine()",
+            "mk.while_leader('a', function(lead) local lead = x; lead:other() end)",
+            "pcall(mk.on, 'future', print) pcall(function() mk.kv.get('a', { future = 1 }) end)",
+        ]:
+            with self.subTest(body):
+                done = self.lint_function(body)
+                self.assertEqual(done.returncode, OK, done.stderr)
 
     def test_lint_accepts_configuration_without_node_identity(self):
         with tempfile.TemporaryDirectory() as directory:

@@ -232,7 +232,7 @@ static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
 static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
-    int exit_code = check_apps(s->cli, s->config_path, &s->config, &notes);
+    int exit_code = check_apps(s->cli, s->config_path, &s->config, false, &notes);
     if (exit_code == EXIT_OK) {
         printf("%s: ok (node %s of cluster %s)\n"
                "%s",

@@ -38,7 +38,8 @@ static int core_lint_app(lua_State *L)
                              .kind = SCRIPT_APP_DEPLOYED,
                              .path = luaL_checkstring(L, 2),
                              .source = runs ? NULL : "",
-                             .lint = true};
+                             .lint = true,
+                             .lint_strictly = true};
     app.files = buffer_bytes(bindings_encode(L, 3));
     app.config = runs ? buffer_bytes(bindings_encode(L, 4)) : (struct bytes){0};
     struct script_check_result checked;

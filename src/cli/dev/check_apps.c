@@ -78,7 +78,7 @@ enum err check_app(const struct script_app *app, struct script_check_result *out
     return dry_run(app, &(struct script_node){0}, &(struct script_limits){0}, out);
 }
 
-int check_apps(const struct cli *cli, const char *path, const struct config *config,
+int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes)
 {
     const struct script_node node = {
@@ -91,7 +91,8 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
                                         .path = app->script,
                                         .config = buffer_bytes(&app->config),
                                         .lua_path_extra = app->lua_path,
-                                        .lint = true};
+                                        .lint = true,
+                                        .lint_strictly = is_strict};
         struct script_check_result checked;
         enum err e = dry_run(&spec, &node, &limits, &checked);
         if (e == ERR_OK) {
@@ -137,8 +138,8 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
     }
     e = e != ERR_OK ? e : fill_placeholders(&config, &errmsg);
     e = e != ERR_OK ? e : config_check(&config, &errmsg);
-    int exit_code =
-        e == ERR_OK ? check_apps(cli, path, &config, notes) : cli_fail(cli, e, errmsg.text, NULL);
+    int exit_code = e == ERR_OK ? check_apps(cli, path, &config, true, notes)
+                                : cli_fail(cli, e, errmsg.text, NULL);
     config_close(&config);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
@@ -151,7 +152,7 @@ enum err check_script(const char *path, struct buffer *notes, struct errmsg *err
     }
     char name[SCRIPT_NAME_MAX];
     script_default_name(path, name);
-    const struct script_app app = {.name = name, .path = path, .lint = true};
+    const struct script_app app = {.name = name, .path = path, .lint = true, .lint_strictly = true};
     struct script_check_result checked;
     e = check_app(&app, &checked);
     if (e != ERR_OK && checked.config_incomplete) {

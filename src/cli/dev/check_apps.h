@@ -12,8 +12,8 @@ enum err check_app(const struct script_app *app, struct script_check_result *out
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each
  * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and
- * EXIT_ERROR for script errors. */
-int check_apps(const struct cli *cli, const char *path, const struct config *config,
+ * EXIT_ERROR for script errors. is_strict sets script_app.lint_strictly. */
+int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes);
 
 /* Loads and validates a configuration file, then calls check_apps(). The cluster, id, peer and

@@ -83,6 +83,8 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
             "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
             "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
             "scripts have no settings or lua_path; resulting errors are reported as notes.\n\n"
+            "Misspelled functions, methods, events and options are also found in code that does\n"
+            "not run, such as hooks.\n\n"
             "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"
             "To find misspelled variables:\n"
             "luacheck --config lua/moonkeeper.luacheckrc FILE.lua",
