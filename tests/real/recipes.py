@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the examples in lua/RECIPES.md and compares their output. "..." matches any text.
+"""Runs the examples in lua/TUTORIAL.md and lua/RECIPES.md in order and compares their output. "..."
+matches any text. A script that is passed to `moonkeeper dev` is also tested as a deployed app.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
+import contextlib
 import os
 import re
 import shutil
@@ -15,8 +17,15 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 
-READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history)\b")
-PAGE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lua", "RECIPES.md")
+READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|show)\b")
+FAILURE = re.compile(r"^moonkeeper [a-z ]+: ", re.MULTILINE)
+DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)
+PAGES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lua")
+
+
+def read_page(name):
+    with open(os.path.join(PAGES, name)) as f:
+        return f.read()
 
 
 def pattern(expected):
@@ -24,8 +33,8 @@ def pattern(expected):
 
 
 class Recipe:
-    def __init__(self, text):
-        self.title, self.text = text.split("\n", 1)
+    def __init__(self, text, deploys):
+        self.text, self.deploys = text, deploys
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.cluster = None
         self.port = free_port_base()
@@ -33,17 +42,45 @@ class Recipe:
                                         "PATH": self.directory + ":" + os.environ["PATH"]})
         os.symlink(BINARY, os.path.join(self.directory, "moonkeeper"))
 
-    def close(self):
+    def stop(self):
         if self.cluster:
             self.cluster.send_signal(signal.SIGINT)
             self.cluster.wait(30)
+
+    def close(self):
+        self.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def start(self, command):
+    def write(self, name, text):
+        with open(os.path.join(self.directory, name), "w") as f:
+            f.write(text)
+
+    def read(self, name):
+        with open(os.path.join(self.directory, name)) as f:
+            return f.read()
+
+    def start(self, command, expected):
+        """Replaces the cluster with the one that a `moonkeeper dev` command starts."""
+        self.stop()
+        arguments = command.split()[2:]
+        if self.deploys:
+            command = "moonkeeper dev"
         with open(os.path.join(self.directory, "output"), "wb") as output:
             self.cluster = subprocess.Popen(f"exec {command} --port {self.port}", shell=True, cwd=self.directory,
                                             env=self.environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         wait_until(lambda: self.call("moonkeeper status").returncode == 0, 30, "three nodes")
+        if self.deploys and arguments:
+            self.deploy(arguments[-1], is_node_config=arguments[0] == "-c")
+        wait_until(lambda: pattern(expected).match(self.read("output")), 30, f"the output {expected}")
+
+    def deploy(self, file, is_node_config):
+        name, source = file.removesuffix(".lua"), file
+        if is_node_config:
+            text = self.read(file)
+            name = re.search(r'script = "bundled:(\w+)"', text)[1]
+            self.write("app_config.lua", f"return (function() {text} end)().apps[1].config")
+            source = f"bundled:{name} --config app_config.lua"
+        self.expect(f"moonkeeper apps deploy {name} {source} --trial 0", "...version 1 is deployed")
 
     def call(self, command):
         return subprocess.run(command, shell=True, cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL,
@@ -51,11 +88,12 @@ class Recipe:
 
     def expect(self, command, expected):
         last = None
+        code = 1 if FAILURE.search(expected) else 0
 
         def is_final():
             nonlocal last
             last = self.call(command)
-            return last.returncode == 0 and (matches() or not READS.search(command))
+            return last.returncode == code and (matches() or not READS.search(command))
 
         def matches():
             return pattern(expected).fullmatch(last.stdout.strip())
@@ -63,33 +101,37 @@ class Recipe:
             wait_until(is_final, 30, "the expected output")
         except AssertionError:
             pass
-        if last.returncode != 0 or not matches():
+        if last.returncode != code or not matches():
             raise AssertionError(f"{command} printed\n{last.stdout}\nnot\n{expected}")
 
     def run(self):
         for text, name in re.findall(r"```lua\n(-- (\S+\.lua)\n.*?)```", self.text, re.DOTALL):
-            with open(os.path.join(self.directory, name), "w") as f:
-                f.write(text)
+            self.write(name, text)
         for session in re.findall(r"```console\n(.*?)```", self.text, re.DOTALL):
             for command, expected in re.findall(r"^\$ ([^\n]*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE):
                 if command.startswith("moonkeeper dev"):
-                    self.start(command)
+                    self.start(command, expected.strip())
                 else:
                     self.expect(command, expected.strip())
 
 
 class Recipes(unittest.TestCase):
+    def check(self, text, deploys):
+        with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(Recipe(text, deploys)) as recipe:
+            recipe.run()
+
     def test_recipes_produce_the_documented_output(self):
-        with open(PAGE) as f:
-            recipes = f.read().split("\n## ")[1:]
+        recipes = read_page("RECIPES.md").split("\n## ")[1:]
         self.assertGreaterEqual(len(recipes), 8)
         for text in recipes:
-            recipe = Recipe(text)
-            with self.subTest(recipe.title):
-                try:
-                    recipe.run()
-                finally:
-                    recipe.close()
+            self.check(text, deploys=False)
+            if DEV_WITH_APP.search(text):
+                self.check(text, deploys=True)
+
+    def test_tutorial_produces_the_documented_output(self):
+        text = read_page("TUTORIAL.md")
+        self.assertGreaterEqual(len(DEV_WITH_APP.findall(text)), 3)
+        self.check(text, deploys=True)
 
 
 if __name__ == "__main__":
