@@ -73,6 +73,13 @@ class Start(unittest.TestCase):
         wait_until(ready, 10, "ready")
         return process
 
+    def test_node_rejects_a_misspelled_function_in_code_that_does_not_run(self):
+        script = os.path.join(self.directory, "a.lua")
+        with open(script, "w") as f:
+            f.write('local mk = require "moonkeeper"\nlocal function unused() mk.kv.lst() end')
+        self.assert_fails(ERROR, "a.lua:2: unknown field mk.kv.lst", flags=["--check"],
+                          config=self.config(apps=f'{{ {{ script = "{script}" }} }}'))
+
     def test_node_tolerates_misspellings_that_release_0_2_tolerated(self):
         script = os.path.join(self.directory, "a.lua")
         with open(script, "w") as f:
