@@ -287,6 +287,37 @@ static const uint8_t *match_rest(struct matcher *m, size_t i, const uint8_t *at)
     return end;
 }
 
+/* Returns the item that must match the next byte if matching continues at item i. Returns NULL if
+ * there is no such item or if the pattern does not skip. */
+static const struct pattern_item *required_byte(const struct pattern *p, size_t i)
+{
+    for (; p->skips && i < p->items_count; i++) {
+        const struct pattern_item *item = &p->items[i];
+        if (item->kind == PATTERN_BYTE && (item->repeat == 0 || item->repeat == '+')) {
+            return item;
+        }
+        if (item->kind != PATTERN_OPEN && item->kind != PATTERN_CLOSE &&
+            item->kind != PATTERN_POSITION) {
+            break;
+        }
+    }
+    return NULL;
+}
+
+/* Returns the first position at which required matches or over does not. over may be NULL, which
+ * matches any byte. */
+static const uint8_t *skip_to(struct matcher *m, const struct pattern_item *required,
+                              const struct pattern_item *over, const uint8_t *from)
+{
+    const uint8_t *at = from;
+    while (required != NULL && at < m->end && !set_has(required->set, *at) &&
+           (over == NULL || set_has(over->set, *at))) {
+        at++;
+    }
+    meter_spend(m->meter, (uint64_t)(at - from) / 4);
+    return at;
+}
+
 /* Tries the longest repetition first, then backtracks. */
 static const uint8_t *match_greedy(struct matcher *m, size_t i, const uint8_t *at)
 {
@@ -309,7 +340,10 @@ static const uint8_t *match_greedy(struct matcher *m, size_t i, const uint8_t *a
 
 static const uint8_t *match_lazy(struct matcher *m, size_t i, const uint8_t *at)
 {
+    const struct pattern_item *required = required_byte(m->p, i + 1);
     for (;;) {
+        at = skip_to(m, required, &m->p->items[i], at);
+        ASSERT(at != NULL); /* Otherwise an empty match would look like a failure. */
         const uint8_t *end = match_rest(m, i, at);
         if (end != NULL || is_aborted(m) || !byte_matches(m, &m->p->items[i], at)) {
             return end;
@@ -430,7 +464,9 @@ bool pattern_search(const struct pattern *p, struct bytes subject, const uint8_t
     const uint8_t *end = subject.data + subject.size;
     struct matcher m = {.p = p, .begin = subject.data, .end = end, .meter = meter, .out = out};
     out->fault = NULL;
+    const struct pattern_item *required = p->anchored ? NULL : required_byte(p, 0);
     for (const uint8_t *at = from; at <= end && !is_aborted(&m); at++) {
+        at = skip_to(&m, required, NULL, at);
         m.depth = 1;
         out->start = at;
         out->end = match_items(&m, 0, at);

@@ -35,7 +35,10 @@ struct pattern_item {
 };
 
 struct pattern {
-    bool anchored;       /* begins with ^ */
+    bool anchored; /* begins with ^ */
+    /* Skip the positions at which the next byte cannot match, at a fraction of the normal cost. The
+     * caller sets this after compiling. It changes only the cost of a search, not its result. */
+    bool skips;
     uint32_t unfinished; /* bit i: capture i is not closed */
     uint32_t captures_count;
     uint32_t items_count;

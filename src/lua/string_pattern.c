@@ -40,6 +40,7 @@ static struct pattern *push_pattern(const struct call *c, int index, bool with_a
     spend_bytes(c, size);
     struct pattern *p = lua_newuserdatauv(c->L, size, 0);
     pattern_compile(p, text, with_anchor);
+    p->skips = c->budget->skips;
     return p;
 }
 

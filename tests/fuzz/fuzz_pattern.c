@@ -34,8 +34,10 @@ static size_t string_bytes_max(lua_State *L)
     return 1 << 20;
 }
 
-static const struct string_budget budget = {
-    .meter = get_meter, .exhausted = exhausted, .string_bytes_max = string_bytes_max};
+static const struct string_budget budget = {.meter = get_meter,
+                                            .exhausted = exhausted,
+                                            .string_bytes_max = string_bytes_max,
+                                            .skips = true};
 
 static int find(lua_State *L)
 {

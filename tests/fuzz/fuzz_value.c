@@ -34,7 +34,7 @@ static void check(lua_State *L, struct bytes input)
         ASSERT(value_decode(L, buffer_bytes(&once), &limits, NULL) == ERR_OK);
         ASSERT(value_encode(L, -1, SIZE_MAX, &twice, NULL) == ERR_OK);
         ASSERT(bytes_equal(buffer_bytes(&once), buffer_bytes(&twice)));
-        /* Parsing may fail here because keys cannot contain NUL bytes (see json.h). */
+        /* Parsing may fail here because JSON has its own limits (see json.h). */
         if (json_from_msgpack(buffer_bytes(&once), NULL, &text, NULL) == ERR_OK) {
             json_to_msgpack(buffer_bytes(&text), &twice, NULL);
         }

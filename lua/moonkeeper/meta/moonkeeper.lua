@@ -1296,9 +1296,9 @@ mk.json = {}
 ---@param opts {indent: integer, [string]: mk.UnknownOption}?
 ---@return string
 function mk.json.encode(value, opts) end
--- Decodes JSON text. Fails with `too_large` if decoding would take more than about a fifth of
--- `limits.script_budget_ms`. By default, that allows about 7 MB of text, 200,000 numbers, 80,000
--- strings or 30,000 object keys.
+-- Decodes JSON text. Fails with `too_large` if decoding would take more than about 20 ms, or 2% of
+-- `limits.script_budget_ms` if that is more. By default, that allows about 7 MB of text, 200,000 numbers,
+-- 80,000 strings or 30,000 object keys.
 ---@param text string
 ---@return any value, mk.Error? err
 function mk.json.decode(text) end

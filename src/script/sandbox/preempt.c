@@ -1,6 +1,7 @@
 #include "script/sandbox/preempt.h"
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "script/thread.h"
 
 /* Cost model for simulation. Coroutine switches, which reset the hook counter, and caught errors
@@ -214,12 +215,13 @@ void preempt_check_budget(lua_State *L, uint64_t instructions)
 
 uint64_t preempt_call_units(lua_State *L)
 {
-    enum { UNITS_PER_US = 100, BUDGET_SHARE = 5, MANAGER_CALL_US = 1000000 };
+    enum { UNITS_PER_US = 100, CALL_US_MIN = 20000, BUDGET_SHARE = 50, MANAGER_CALL_US = 1000000 };
     const struct app *app = thread_app(L);
     /* The manager has no budget, and must be able to decode any app that the cluster accepted. */
-    uint64_t call_us = app->kind == SCRIPT_APP_MANAGER
-                           ? MANAGER_CALL_US
-                           : app->host->options.limits.budget_us / BUDGET_SHARE;
+    uint64_t call_us =
+        app->kind == SCRIPT_APP_MANAGER
+            ? MANAGER_CALL_US
+            : max_u64(CALL_US_MIN, app->host->options.limits.budget_us / BUDGET_SHARE);
     return call_us * UNITS_PER_US;
 }
 

@@ -35,7 +35,7 @@ uint64_t preempt_used_us(const struct task *task);
 void preempt_check_budget(lua_State *L, uint64_t instructions);
 
 /* Returns the amount of work that one call of a C function may do, in units of about 10 ns. It is
- * one fifth of the CPU budget, or 20 ms by default. A function that counts its work instead of
+ * 20 ms, or 2% of the CPU budget if that is more. A function that counts its work instead of
  * measuring it accepts the same input on every host. Stack: [-0, +0]. */
 uint64_t preempt_call_units(lua_State *L);
 

@@ -10,17 +10,21 @@
 #include "script/thread.h"
 
 /* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the time of one
- * call, plus a few passes over the subject. */
-enum { STEPS_FAST_MAX = 1000000, STEPS_PER_UNIT = 2, STEPS_PER_BYTE = 4 };
+ * call, whatever the size of the subject. */
+enum { STEPS_FAST_MAX = 1000000, STEPS_PER_UNIT = 2 };
 
-/* Estimates whether the standard matcher could be slow. Each repetition multiplies the cost by the
+/* Estimates whether the standard matcher could be slow. It can compare the whole pattern at every
+ * position, even in a plain search. Each repetition multiplies the cost by the
  * subject length, and each `?` doubles it. Escaped characters and sets are counted too; a false
  * positive merely selects the bounded matcher. */
 static bool may_be_slow(size_t subject_size, const char *pattern, size_t pattern_size)
 {
     size_t positions = subject_size + 1;
     size_t steps = positions;
-    for (size_t i = 0; i < pattern_size; i++) {
+    if (positions * (pattern_size + 1) > STEPS_FAST_MAX) {
+        return true;
+    }
+    for (size_t i = 0; i < pattern_size && steps <= STEPS_FAST_MAX; i++) {
         switch (pattern[i]) {
         case '*':
         case '+':
@@ -32,20 +36,16 @@ static bool may_be_slow(size_t subject_size, const char *pattern, size_t pattern
             steps *= 2;
             break;
         default:
-            continue;
-        }
-        if (steps > STEPS_FAST_MAX) {
-            return true;
+            break;
         }
     }
-    return false;
+    return steps > STEPS_FAST_MAX;
 }
 
 static struct meter *reset_meter(lua_State *L)
 {
     struct meter *meter = &thread_app(L)->host->string_meter;
-    size_t size = lua_type(L, 1) == LUA_TSTRING ? lua_rawlen(L, 1) : 0;
-    meter_fill(meter, preempt_call_units(L) * STEPS_PER_UNIT + (uint64_t)size * STEPS_PER_BYTE);
+    meter_fill(meter, preempt_call_units(L) * STEPS_PER_UNIT);
     return meter;
 }
 
@@ -61,8 +61,10 @@ static size_t string_bytes_max(lua_State *L)
     return memory->limit_bytes - memory->used_bytes;
 }
 
-static const struct string_budget budget = {
-    .meter = reset_meter, .exhausted = on_exhausted, .string_bytes_max = string_bytes_max};
+static const struct string_budget budget = {.meter = reset_meter,
+                                            .exhausted = on_exhausted,
+                                            .string_bytes_max = string_bytes_max,
+                                            .skips = true};
 
 /* Selects the standard or bounded matcher. Upvalue: the original function, which reports argument
  * errors. */

@@ -306,6 +306,22 @@ static void load_accepts_strings_and_readers(void **state)
                   "all passed");
 }
 
+static void pattern_limit_does_not_grow_with_the_subject(void **state)
+{
+    (void)state;
+    skip_under_tsan();
+    expect_killed("string.gsub(('a'):rep(2 << 20), '.', '')", "exceeded the step limit");
+    expect_killed("string.find(('a'):rep(2 << 20), 'a?[b]')", "exceeded the step limit");
+    struct fixture f;
+    fixture_open(&f);
+    load(&f,
+         "local s = ('a'):rep(4 << 20) .. ' b'\n"
+         "print(s:find('%s+') .. ' ' .. #s:match('^(.-) b') .. ' ' .. #s:gsub('%s', '') .. ' '\n"
+         "  .. tostring(s:find(('a'):rep(1 << 20) .. 'c')))");
+    assert_logged(&f, "4194305 4194304 4194305 nil");
+    fixture_close(&f);
+}
+
 static void decoders_reject_expensive_input(void **state)
 {
     (void)state;
@@ -364,6 +380,7 @@ int main(void)
         cmocka_unit_test(deep_recursion_raises_error),
         cmocka_unit_test(pathological_pattern_raises_error),
         cmocka_unit_test(pattern_semantics_are_independent_of_length),
+        cmocka_unit_test(pattern_limit_does_not_grow_with_the_subject),
         cmocka_unit_test(decoders_reject_expensive_input),
         cmocka_unit_test(repeated_errors_are_rate_limited_in_the_log),
     };
