@@ -6,13 +6,14 @@ local cursor = {}
 --- A cursor over a key range. The cursor pins a snapshot on the node until the last page is read or the
 --- cursor is closed.
 ---@class mk.Cursor
----@field page table The latest reply. Its `cursor` field is nil on the last page.
+---@field page table The latest reply. Its `cursor` field is nil on the last page. A stored value that is a
+--- table has the form { MESSAGEPACK }.
 local Cursor = {}
 Cursor.__index = Cursor
 
 --- Starts a range read. Returns a cursor positioned at the first page, or nil and an error.
 function cursor.open(args, opts)
-  local page, err = core.request("range", args, opts)
+  local page, err = core.request_records("range", args, opts)
   if not page then return nil, err end
   return setmetatable({ page = page }, Cursor)
 end
@@ -20,7 +21,7 @@ end
 --- Moves to the next page and returns it, or nil and an error. The arguments specify the read position and
 --- are passed only in the first call on a cursor that was opened with the `prepare` option.
 function Cursor:advance(revision, changes)
-  local page, err = core.request("range_next", self.page.cursor, self.page.offset, revision, changes)
+  local page, err = core.request_records("range_next", self.page.cursor, self.page.offset, revision, changes)
   self.page = page or self.page
   return page, err
 end

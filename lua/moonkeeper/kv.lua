@@ -169,6 +169,19 @@ function kv.txn(ops, opts)
   return result.results, result.succeeded
 end
 
+-- Appends the records of a page to items. Values are decoded one at a time, because the writers of a whole
+-- page could otherwise exceed the limits of a single call together. Returns an error or nil.
+local function add_page(items, page)
+  for _, item in ipairs(page.items) do
+    if type(item.value) == "table" then
+      local value, err = core.decode_stored(item.value[1])
+      if not value then return err end
+      item.value = value
+    end
+    items[#items + 1] = item
+  end
+end
+
 -- Returns an array of {key, value, version, ...} in key order. With a limit, the third result is
 -- {revision, more}.
 function kv.list(keys, opts)
@@ -180,12 +193,13 @@ function kv.list(keys, opts)
   end
   local range <close>, err = cursor.open(args, read_opts)
   if not range then return nil, err end
-  local page = range.page
-  local items = page.items
-  while page.cursor do
+  local items, page = core.array {}, range.page
+  while true do
+    err = add_page(items, page)
+    if err then return nil, err end
+    if not page.cursor then break end
     page, err = range:advance()
     if not page then return nil, err end
-    table.move(page.items, 1, #page.items, #items + 1, items)
   end
   if not args.limit then return items end
   return items, nil, { revision = page.revision, more = page.more }

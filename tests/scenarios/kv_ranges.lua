@@ -26,6 +26,16 @@ local function eval(source, limits)
 end
 
 t.describe("mk.kv.list", function()
+  t.it("applies the limits of the decoder to each value, not to a page", function()
+    t.eq(eval [[
+      local colliding = {}
+      for i = 1, 900 do colliding[(i << 32) * 1023] = { value = { i } } end
+      for i = 1, 8 do assert(mk.kv.set(key_of(i), colliding)) end
+      local items = assert(mk.kv.list "k/")
+      return { #items, items[8].value[(5 << 32) * 1023] }
+    ]], { 8, { value = { 5 } } })
+  end, SIM)
+
   t.it("returns a snapshot while keys change", function()
     t.eq(eval [[
       fill(5000, 0)

@@ -67,6 +67,9 @@ int api_base64_open(lua_State *L);
 /* decode_records(bytes) -> value | nil, err. Like mk.msgpack.decode, but see
  * value_limits.keeps_values_encoded. Stack: [-1, +1 or +2]. */
 int api_decode_records(lua_State *L);
+/* decode_stored(bytes) -> value | nil, err. Decodes one value that decode_records() left encoded.
+ * The limits on a command bound its cost. Stack: [-1, +1 or +2]. */
+int api_decode_stored(lua_State *L);
 
 /* Validates and converts the HTTP header list {name, value, ...} at index. The result borrows the
  * list's strings. Stack: [-0, +1]. Raises: invalid header. */

@@ -47,6 +47,11 @@ int api_decode_records(lua_State *L)
     return decode_with(L, &(struct value_limits){.keeps_values_encoded = true});
 }
 
+int api_decode_stored(lua_State *L)
+{
+    return decode_with(L, NULL);
+}
+
 int api_msgpack_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {

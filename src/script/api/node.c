@@ -522,6 +522,7 @@ void api_node_add(lua_State *L)
         {"request", core_request},
         {"request_records", core_request_records},
         {"decode_records", api_decode_records},
+        {"decode_stored", api_decode_stored},
         {"runs_as_user", core_runs_as_user},
         {"notify", core_notify},
         {"users_generation", core_users_generation},
