@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <math.h>
+#include <stdatomic.h>
 #include <stdio.h>
 #include <string.h>
 #include <time.h>
@@ -187,4 +188,39 @@ void log_write(const struct log *log, enum log_level level, struct bytes message
     buffer_add_format(&line, json ? "}\n" : "\n");
     log->write(log->sink, (const char *)line.data, line.size);
     buffer_close(&line);
+}
+
+/* Returns the slot of a message, claiming one if necessary, or NULL if none is free. */
+static struct log_message_limit *find_limit(struct log_message_limits *limits, const char *message)
+{
+    for (size_t i = 0; i < LOG_MESSAGES_MAX; i++) {
+        const char *owner = NULL;
+        if (atomic_compare_exchange_strong(&limits->slots[i].message, &owner, message) ||
+            owner == message) {
+            return &limits->slots[i];
+        }
+    }
+    return NULL;
+}
+
+void log_write_limited(const struct log *log, enum log_level level, const char *message,
+                       const struct log_field *fields, size_t fields_count)
+{
+    bool is_limited = log->limits != NULL && level > LOG_LEVEL_DEBUG;
+    struct log_message_limit *limit = is_limited ? find_limit(log->limits, message) : NULL;
+    if (limit != NULL) {
+        int64_t period = log->wall_ms(log->clock) / LOG_MESSAGE_PERIOD_MS;
+        bool is_new_period = atomic_exchange(&limit->period, period) != period;
+        uint64_t earlier = is_new_period ? atomic_exchange(&limit->lines, 0) : 0;
+        if (earlier > LOG_MESSAGE_LINES_MAX) {
+            const struct log_field summary[] = {log_text("message", message),
+                                                log_u64("lines", earlier - LOG_MESSAGE_LINES_MAX)};
+            log_write(log, level, bytes_of_string("repeated message suppressed"), summary,
+                      sizeof summary / sizeof summary[0]);
+        }
+        if (atomic_fetch_add(&limit->lines, 1) >= LOG_MESSAGE_LINES_MAX) {
+            return;
+        }
+    }
+    log_write(log, level, bytes_of_string(message), fields, fields_count);
 }

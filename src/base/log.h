@@ -54,6 +54,17 @@ static inline struct log_field log_bool(const char *key, bool value)
     return (struct log_field){.key = key, .kind = LOG_FIELD_BOOL, .boolean = value};
 }
 
+/* Rate limits for the messages of LOG_AT(), so that no client can flood the log. Each message has
+ * its own limit. Zero-initialize it. Thread-safe, but concurrent lines are counted approximately. */
+enum { LOG_MESSAGE_LINES_MAX = 50, LOG_MESSAGE_PERIOD_MS = 10000, LOG_MESSAGES_MAX = 256 };
+struct log_message_limits {
+    struct log_message_limit {
+        const char *_Atomic message; /* Compared by address. NULL if the slot is free. */
+        _Atomic int64_t period;      /* Number of the period in which lines were counted. */
+        _Atomic uint64_t lines;
+    } slots[LOG_MESSAGES_MAX];
+};
+
 struct log {
     _Atomic enum log_level level; /* May be changed while other threads are logging. */
     enum log_format format;
@@ -67,6 +78,7 @@ struct log {
     void *sink;
     /* Printed on every line as node=...; NULL for none. Borrowed. */
     const char *node;
+    struct log_message_limits *limits; /* Borrowed. NULL: no limits. */
 };
 
 /* Returns the number of dropped lines, or 0 if log is NULL. */
@@ -81,14 +93,19 @@ bool log_format_parse(const char *text, enum log_format *out);
 void log_write(const struct log *log, enum log_level level, struct bytes message,
                const struct log_field *fields, size_t fields_count);
 
-#define LOG_AT(log_, level_, message_, ...)                                            \
-    do {                                                                               \
-        const struct log *log_sink_ = (log_);                                          \
-        if (log_sink_ != NULL && (level_) >= log_sink_->level) {                       \
-            const struct log_field log_fields_[] = {{.key = NULL}, ##__VA_ARGS__};     \
-            log_write(log_sink_, (level_), bytes_of_string(message_), log_fields_ + 1, \
-                      sizeof log_fields_ / sizeof log_fields_[0] - 1);                 \
-        }                                                                              \
+/* Like log_write(), but subject to log->limits unless the level is debug. The first line of a later
+ * period is preceded by the number of suppressed lines. */
+void log_write_limited(const struct log *log, enum log_level level, const char *message,
+                       const struct log_field *fields, size_t fields_count);
+
+#define LOG_AT(log_, level_, message_, ...)                                        \
+    do {                                                                           \
+        const struct log *log_sink_ = (log_);                                      \
+        if (log_sink_ != NULL && (level_) >= log_sink_->level) {                   \
+            const struct log_field log_fields_[] = {{.key = NULL}, ##__VA_ARGS__}; \
+            log_write_limited(log_sink_, (level_), (message_), log_fields_ + 1,    \
+                              sizeof log_fields_ / sizeof log_fields_[0] - 1);     \
+        }                                                                          \
     } while (0)
 #define log_debug(log_, ...) LOG_AT(log_, LOG_LEVEL_DEBUG, __VA_ARGS__)
 #define log_info(log_, ...)  LOG_AT(log_, LOG_LEVEL_INFO, __VA_ARGS__)

@@ -38,6 +38,7 @@ struct start {
     struct config config;
     struct clock_port clock;
     struct log log;
+    struct log_message_limits log_limits;
 };
 
 /* ---- configuration: flag > environment > file > default -------------------------------------- */
@@ -129,6 +130,7 @@ static enum err reread_config(void *ctx, struct config *out, struct errmsg *errm
 static void open_log(struct start *s)
 {
     s->log = (struct log){
+        .limits = &s->log_limits,
         .wall_ms = s->clock.wall_ms,
         .clock = s->clock.ctx,
         .node = s->config.id,

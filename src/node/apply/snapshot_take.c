@@ -12,7 +12,6 @@ enum {
     /* Pause after a snapshot, as a multiple of its duration. Limits snapshots to 20% of disk
      * time. */
     PAUSE_FACTOR = 4,
-    LOG_LINES_MAX = 10, /* Per period; see log_limit.h. */
     RETRY_MIN_US = 1000000,
     RETRY_MAX_US = 60000000,
     WAITERS_MAX = 1024, /* The list is scanned on every request and round. */
@@ -139,10 +138,8 @@ static void on_save_done(struct store_save *save)
         const struct store_snapshot *s = store_snapshot(n->store);
         t->log_bytes -= t->root_log_bytes;
         t->apply_us -= t->root_apply_us;
-        if (log_limit_allows_burst(&t->log_lines, now_us, LOG_LINES_MAX)) {
-            log_info(n->ports.log, "snapshot created", log_u64("index", s->last.index),
-                     log_u64("bytes", s->bytes), log_u64("took_ms", (now_us - t->start_us) / 1000));
-        }
+        log_info(n->ports.log, "snapshot created", log_u64("index", s->last.index),
+                 log_u64("bytes", s->bytes), log_u64("took_ms", (now_us - t->start_us) / 1000));
         hook_events_snapshot(n, "created", s, 0);
         snapshot_send_newer(n);
     }

@@ -15,7 +15,6 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
-#include "base/log_limit.h"
 #include "node/node.h"
 #include "store/snapshot/snapshot.h"
 
@@ -62,7 +61,6 @@ struct snapshot_take {
     raft_index not_before_index; /* No snapshots until replay reaches this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;
     uint32_t waiters_count;
-    struct log_limit log_lines; /* Clients can request snapshots. */
 };
 
 void snapshot_take_init(struct node *n);

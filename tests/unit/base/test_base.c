@@ -232,6 +232,46 @@ static void log_lines_are_valid_for_arbitrary_bytes(void **context)
     buffer_close(&out);
 }
 
+static int64_t read_time(void *clock)
+{
+    return *(const int64_t *)clock;
+}
+
+static size_t count_lines(const struct buffer *text)
+{
+    size_t count = 0;
+    for (size_t i = 0; i < text->size; i++) {
+        count += text->data[i] == '\n';
+    }
+    return count;
+}
+
+static void each_log_message_is_rate_limited(void **context)
+{
+    (void)context;
+    struct buffer out = {0};
+    struct log_message_limits limits = {0};
+    int64_t now_ms = 0;
+    struct log log = {.format = LOG_LOGFMT,
+                      .wall_ms = read_time,
+                      .clock = &now_ms,
+                      .write = capture_line,
+                      .sink = &out,
+                      .limits = &limits};
+    static const char flood[] = "flood";
+    for (int i = 0; i < LOG_MESSAGE_LINES_MAX + 7; i++) {
+        log_warn(&log, flood);
+    }
+    log_info(&log, "other");
+    assert_int_equal(count_lines(&out), LOG_MESSAGE_LINES_MAX + 1);
+    buffer_clear(&out);
+    now_ms += LOG_MESSAGE_PERIOD_MS;
+    log_warn(&log, flood);
+    assert_int_equal(count_lines(&out), 2);
+    assert_non_null(strstr(buffer_text(&out), "message=flood lines=7"));
+    buffer_close(&out);
+}
+
 static void control_characters_are_escaped(void **context)
 {
     (void)context;
@@ -251,6 +291,7 @@ static void control_characters_are_escaped(void **context)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(each_log_message_is_rate_limited),
         cmocka_unit_test(control_characters_are_escaped),
         cmocka_unit_test(error_names_round_trip),
         cmocka_unit_test(long_error_message_is_truncated),
