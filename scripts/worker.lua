@@ -9,6 +9,7 @@
 --   worker.probation   serialized startup, to identify a worker that crashes nodes
 --   worker.probe       queries about the workers that a node is running
 --   worker.monitor     health problems and metrics
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local attempts = require "worker.attempts"
 local monitor = require "worker.monitor"
@@ -80,7 +81,7 @@ local function run(worker, state)
   state:begin()
   local process, err = mk.exec.spawn(worker.argv, { env = env, cwd = worker.cwd,
     stop_signal = worker.stop_signal, stop_ms = worker.stop_ms, tail_bytes = OUTPUT_BYTES })
-  if not process then return tostring(err) end
+  if not process then return core.public_error("worker " .. worker.name, err) end
   state.owner.process = process
   mk.log.info("worker: started", { worker = worker.name, pid = process.pid, token = state.owner.token })
   state:write("running", { pid = process.pid })

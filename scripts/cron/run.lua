@@ -6,6 +6,7 @@
 --   3. After the process has exited, the attempt stores its result and releases the lease.
 --
 -- The active key therefore outlives the process, and no leader starts an attempt while it exists.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local RETRY_MS = 250
@@ -138,7 +139,7 @@ function Run:work()
     self.state, self.reason = state, reason
   elseif self.lease:valid() then
     mk.task.checkpoint() -- Raises an error if this task was canceled.
-    self.state, self.err = "failed", tostring(state)
+    self.state, self.err = "failed", core.public_error("job " .. self.options.name, state)
   end
   self:report()
 end

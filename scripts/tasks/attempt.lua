@@ -1,4 +1,5 @@
 -- Executes one attempt of a task and computes the resulting state change.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
 local plan = require "tasks.plan"
@@ -13,7 +14,7 @@ local function call_handler(fn, timeout_ms, id, value)
   if result ~= nil and #mk.msgpack.encode(result) > RESULT_MAX then
     result, err = nil, ("result exceeds %d bytes"):format(RESULT_MAX)
   end
-  return { result = result, error = err and tostring(err) or mk.null }, not err
+  return { result = result, error = err and core.public_error("task " .. id, err) or mk.null }, not err
 end
 
 -- Runs a program. Returns its exit status and output, and whether it succeeded.
@@ -27,7 +28,7 @@ local function run_program(template, timeout_ms, stop_ms, id, value)
       TASK_ARGS = value.args and mk.json.encode(value.args),
     },
   })
-  if not r then return { error = tostring(err) }, false end
+  if not r then return { error = core.public_error("task " .. id, err) }, false end
   return { code = r.code, signal = r.signal, output = r.truncated and r.tail or r.stdout .. r.stderr,
     error = r.timed_out and "timeout_ms exceeded" or mk.null }, r.code == 0 and not r.timed_out
 end
@@ -42,7 +43,7 @@ end
 local function run(settings, id, value)
   local ok, outcome, succeeded = pcall(dispatch, settings, id, value)
   mk.task.checkpoint() -- Raises an error if this task was canceled.
-  if not ok then outcome, succeeded = { error = tostring(outcome) }, false end
+  if not ok then outcome, succeeded = { error = core.public_error("task " .. id, outcome) }, false end
   return plan.after_attempt(settings, value, outcome, succeeded)
 end
 

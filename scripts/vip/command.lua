@@ -1,4 +1,5 @@
 -- Runs a short command. Returns its output, or nil and a message that starts with the label.
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local OUTPUT_BYTES, TAIL_BYTES = 4096, 200
@@ -6,7 +7,7 @@ local OUTPUT_BYTES, TAIL_BYTES = 4096, 200
 return function(label, argv, timeout_ms)
   local result, err = mk.exec.run(argv,
     { timeout_ms = timeout_ms, stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
-  if not result then return nil, ("%s failed: %s"):format(label, err) end
+  if not result then return nil, ("%s failed: %s"):format(label, core.public_error("vip", err)) end
   if result.timed_out then return nil, label .. " timed out" end
   if result.code == 0 then return result.stdout end
   local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)

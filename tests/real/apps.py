@@ -150,6 +150,24 @@ class Apps(unittest.TestCase):
         log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())
         self.assertEqual((b"withheld" in log, b"sword(fish" in log.lower()), (True, False))
 
+    def test_bundled_scripts_do_not_record_secrets_in_errors(self):
+        self.create(n=1)
+        self.start()
+        program = '{ { from_file = "%s" } }' % self.write("secret", "/missing/swordfish")
+        for name, config in (("cron", 'jobs = { { name = "j", schedule = "@daily", argv = %s } }'),
+                             ("worker", 'workers = { { name = "w", argv = %s } }'),
+                             ("tasks", "kinds = { k = { argv = %s } }")):
+            path = self.write(name + ".lua", "return { %s }" % (config % program))
+            self.cli("apps", "deploy", name, "bundled:" + name, "--config", path, "--trial", "0")
+        self.cli("tasks", "submit", "k")
+        self.cli("cron", "run", "j")
+        for name in "cron", "worker", "tasks":
+            wait_until(lambda n=name: "apps logs " + n in self.cli("kv", "list", "", "-o", "json").stdout, TIMEOUT,
+                       "the error of " + name)
+            self.assertIn("swordfish", self.cli("apps", "logs", name).stdout)
+        log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())
+        self.assertFalse(b"swordfish" in log or "swordfish" in self.cli("events").stdout)
+
     def test_restored_cluster_runs_the_app_and_keeps_its_subscription(self):
         self.create(n=1)
         self.start()
