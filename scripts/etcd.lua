@@ -16,6 +16,7 @@ local mk = require "moonkeeper"
 
 local config = mk.config.declare {
   progress_interval_ms = { type = "integer", default = 5000, min = 100 },
+  stall_timeout_ms = { type = "integer", default = 30000, min = 100 },
 }
 
 local cluster = require "etcd.cluster"

@@ -1,16 +1,17 @@
 -- Request handling shared by gRPC and the JSON gateway.
 --
 -- `req` is the route's request, to which the protocol adds `format` (for moonkeeper.protobuf) and
--- `requires_leader`. A `frame` function takes the size of an encoded message and returns the text
--- that precedes and follows it.
+-- `requires_leader`, and transport.admit adds `task`, the task of the handler. A `frame` function takes
+-- the size of an encoded message and returns the text that precedes and follows it.
 local capacity = require "etcd.capacity"
+local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
 
 local transport = {}
 
-local STALL_MS = 30000 -- maximum time to retain a large response for a stalled client
+local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
 local LEADER_POLL_MS = 500
 
@@ -26,6 +27,7 @@ end
 
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
+  req.task = core.current()
   if not req.authenticated and not method.is_public then reject_unauthenticated(req) end
   if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
 end
@@ -39,6 +41,13 @@ local function send_next_chunk(send, spool, prefix, suffix)
   return send(#spool == 0 and chunk .. suffix or chunk)
 end
 
+-- Ends a call in the middle of a message, where no status can be sent. Does not return. Unlike an error, a
+-- cancellation is not reported as a failure of the app.
+local function abort(req, reason)
+  req.task:cancel(reason)
+  mk.task.event():wait()
+end
+
 --- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
 --- in chunks.
 function transport.encode(req, type_name, response, frame)
@@ -50,7 +59,7 @@ function transport.encode(req, type_name, response, frame)
     local _ <close> = encoded
     while #encoded > 0 do
       local _, err = mk.task.with_timeout(STALL_MS, await_window, send)
-      if err then error("cannot send a large response: " .. err.message, 0) end
+      if err then abort(req, "cannot send a large response: " .. err.message) end
       send_next_chunk(send, encoded, prefix, suffix)
       prefix = ""
     end

@@ -1,6 +1,7 @@
 -- The bounded list of events that the receiver has rejected permanently. Each is stored under
 -- PREFIX/dead/ID, so recording an event again after a failover does not duplicate it.
 local mk = require "moonkeeper"
+local receiver = require "notify.receiver"
 
 local CHANGES_BYTES_MAX = 16 << 10 -- per record
 local DELETE_MAX = 100 -- maximum number of records that one command deletes
@@ -22,7 +23,7 @@ local function to_record(event, reason)
   local record = { id = event.id, event = event.event, text = event.text, details = event.details,
     count = event.count, reason = reason, rejected_ms = mk.time.wall_ms() }
   if event.changes then -- Storing JSON text avoids the limit on the nesting depth of values.
-    local changes = mk.json.encode(event.changes)
+    local changes = receiver.encode(event.changes)
     if #changes <= CHANGES_BYTES_MAX then record.changes = changes else record.changes_omitted = true end
   end
   return record

@@ -17,13 +17,25 @@ function receiver.check_headers(headers)
   end
 end
 
+-- Like mk.json.encode, but yields between steps, because the writer of a forwarded value controls how long it
+-- takes to encode.
+function receiver.encode(value)
+  local step = core.json.converter(mk.msgpack.encode(value), 0, false)
+  local text = step()
+  while not text do
+    mk.task.checkpoint()
+    text = step()
+  end
+  return text
+end
+
 -- Retryable client errors: Request Timeout, Too Early and Too Many Requests.
 local TEMPORARY = { [408] = true, [425] = true, [429] = true }
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
 -- delay, and whether the failure is permanent.
 function receiver.send(settings, event, token)
-  local body = mk.json.encode { id = event.id, event = event.event, text = event.text, term = event.term,
+  local body = receiver.encode { id = event.id, event = event.event, text = event.text, term = event.term,
     time_ms = event.observed_ms, details = event.details, events = event.events, count = event.count,
     changes = event.changes, token = token }
   if settings.url then
@@ -38,7 +50,8 @@ function receiver.send(settings, event, token)
   end
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
     env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
-  return r and r.code == 0, r and ("exit code %s %s"):format(r.code or r.signal, r.stderr) or tostring(err)
+  if not r then return false, core.public_error("receiver", err) end
+  return r.code == 0, ("exit code %s %s"):format(r.code or r.signal, r.stderr)
 end
 
 return receiver

@@ -1,20 +1,23 @@
 #!/usr/bin/env python3
-"""Invalid requests get a 4xx status, and no stored value breaks a read or a watch."""
+"""Invalid requests get a 4xx status, and no stored value breaks a read or a watch, and no client floods the log."""
 import contextlib
 import http.client
 import json
 import os
 import sys
+import tempfile
+import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from etcd_gateway import Gateway, Watch, text  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
+from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
-APPS = '{ script = "bundled:etcd" }, { script = "bundled:request" }'
+APPS = '{ script = "bundled:etcd", config = { stall_timeout_ms = 2000 } }, { script = "bundled:request" }'
 BINARY_KEY = text(b"\xff\xc3")
 
 # Values that JSON cannot represent, or that are expensive to decode or to convert.
@@ -32,11 +35,17 @@ VALUES = {
 class HostileInput(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
+        cls.started = time.time()
         cls.node = cls.enterClassContext(Cluster(BINARY, n=1, apps=APPS)).wait_settled()
 
     def tearDown(self):
         with open(self.node.log, errors="replace") as log:
             self.assertNotIn("script error", log.read())
+
+    def tasks(self):
+        done = moonkeeper("apps", "tasks", "etcd", "-o", "json", env={"MOONKEEPER_DATA_DIR": self.node.data})
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
 
     def status(self, method, path, body=None):
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=60)) as c:
@@ -83,6 +92,42 @@ class HostileInput(unittest.TestCase):
         for output in "table", "json":
             done = moonkeeper("kv", "list", "v/", "-o", output, "-e", self.node.address())
             self.assertEqual(done.returncode, 0, done.stderr)
+
+    def test_stalled_reader_is_not_a_script_error(self):
+        writer = self.enterContext(contextlib.closing(EtcdClient(self.node.http)))
+        reader = self.enterContext(contextlib.closing(EtcdClient(self.node.http, window=1000)))
+        revision = writer.call("Put", key=b"large", value=b"x" * 1000000)["header"]["revision"]
+        calls = [reader.open("Range").send(end=True, key=b"large"),
+                 reader.open("Watch").send(create_request={"key": b"large", "start_revision": revision})]
+        while min(len(call.stream.data) for call in calls) < 1000:
+            reader.channel.read_frame()
+        wait_until(lambda: "etcd/transport" not in self.tasks(), 60, "the calls to be aborted")
+        reader.channel.set_window(1 << 30)
+        for call in calls:
+            with self.assertRaises(GrpcError):
+                while call.receive():
+                    pass
+
+    def test_notify_forwards_a_value_that_is_expensive_to_encode(self):
+        path = os.path.join(self.enterContext(tempfile.TemporaryDirectory()), "received")
+        app = """{ script = "bundled:notify", config = { argv = { "sh", "-c", "cat >> %s" },
+            forward = { { name = "f", prefix = "v/" } } } }""" % path
+        cluster = Cluster(BINARY, n=1, apps=app, extra="limits = { script_budget_ms = 200 },")
+        node = self.enterContext(cluster).wait_settled()
+        client = self.enterContext(contextlib.closing(Client(node.address(), 60)))
+        wait_until(lambda: "v/" in str(client.call("query", "kv", "subscriptions", {})), 60, "the subscription")
+        client.call("propose", "kv", "set", {"key": "v/floats", "value": [1e-300 / 3] * 140000}, timeout=60)
+        wait_until(lambda: os.path.exists(path) and os.path.getsize(path) > 3000000, 60, "the notification")
+
+    def test_log_messages_are_rate_limited(self):
+        client = self.enterContext(contextlib.closing(Client(self.node.address(), 60)))
+        for i in range(200):
+            client.call("propose", "kv", "set", {"key": "k", "value": i})
+            client.call("snapshot")
+        periods = time.time() // 10 - self.started // 10 + 1
+        with open(self.node.log, errors="replace") as log:
+            lines = log.read().count('msg="snapshot created"')
+        self.assertTrue(0 < lines <= 50 * periods, lines)
 
 
 if __name__ == "__main__":
