@@ -231,7 +231,8 @@ static enum err write_and_sync(struct wal *w, uint64_t offset, struct errmsg *er
 {
     enum err err = w->fs->v->write(w->file, offset, w->chunks, w->chunks_count);
     /* Copy-on-write file systems can run out of space despite preallocation. A retry is safe
-     * because no sync was attempted and it rewrites the same bytes. */
+     * because no sync was attempted. If a compaction record takes this offset first, it ends the
+     * batch, so recovery ignores the remains of the failed write, which have the same number. */
     bool full = err == ERR_NO_SPACE;
     if (err == ERR_OK && w->fs->v->sync(w->file) != ERR_OK) {
         err = ERR_IO; /* Any sync failure may have lost data. */
