@@ -138,7 +138,7 @@ class SingleNode(GrpcTest):
             batches.append([event["kv"]["mod_revision"] for event in response["events"]])
             self.assertEqual(revision_of(response), batches[-1][-1])
         self.assertEqual(sum(batches, []), written)
-        self.assertEqual(len(batches), 2)
+        self.assertEqual(len(batches), 1)
 
     def test_message_may_begin_before_the_settings_are_acknowledged(self):
         data = prefixed(encode("PutRequest", {"key": b"early", "value": bytes(30000)}))
