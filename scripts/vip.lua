@@ -10,6 +10,7 @@
 --   vip.interface   commands that change and announce addresses
 --   vip.monitor     health problems and metrics
 local mk = require "moonkeeper"
+local core = require "moonkeeper.core"
 local address = require "vip.address"
 local check = require "vip.check"
 local interface = require "vip.interface"
@@ -62,6 +63,7 @@ end
 -- can end before the usable lease time does. If renewals stop, a final update extends it to cover most of the
 -- difference.
 local function hold(vip, held)
+  core.set_urgent(core.current(), true) -- Like the renewal, the update must not wait for long computations.
   vip.expires_ms, vip.announce_error = 0, nil -- These fields are meaningful only while the lease is held.
   interface.defer_removal(vip)
   local announcer

@@ -87,8 +87,8 @@ function Network:metric(node, name, address)
     ('moonkeeper_script_vip_%s{app="vip",address="%s"}'):format(name, address)]
 end
 
-local function new_network(addresses)
-  local c = t.cluster { scripts = { "bundled:vip" }, config = { addresses = addresses } }
+local function new_network(addresses, app)
+  local c = t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } }
   local net = setmetatable({ c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
     Network)
   c:program("ip", function(node, argv) return net:run_ip(node.id, argv) end)
@@ -97,10 +97,10 @@ local function new_network(addresses)
 end
 
 -- Returns a network in which n1 holds A, and n2 is the next preferred node.
-local function start(settings, other)
+local function start(settings, other, app)
   settings = settings or {}
   settings.prefer = { "n1", "n2" }
-  local net = new_network { entry(A, settings), other }
+  local net = new_network({ entry(A, settings), other }, app)
   net.c:http_server("http://service/",
     function(node) return { status = net.sick == node.id and 503 or 200 } end)
   net.c:program("probe", function(node) return { code = net.sick == node.id and 3 or 0, stderr = "sick" } end)
@@ -268,6 +268,14 @@ t.it("an address stays assigned during the long computations of another app", fu
   local hog = { script = "tests/scenarios/scripts/hog.lua", config = {} }
   t.ok(c:reload(1, { scripts = { "bundled:vip", hog } }))
   c:run_for(20000)
+  t.ok(net:find(A, 1))
+  t.eq(net:count_periods(A), 1)
+end, OPTIONS)
+
+t.it("an address stays assigned during the long computations of its own app", function()
+  local app = { script = "tests/scenarios/scripts/vip_with_hog.lua", lua_path = "scripts/?.lua" }
+  local net <close>, c = start({ check = { argv = { "probe" } } }, nil, app)
+  c:run_for(30000)
   t.ok(net:find(A, 1))
   t.eq(net:count_periods(A), 1)
 end, OPTIONS)
