@@ -14,7 +14,7 @@ local holders = setmetatable({}, { __mode = "v" })
 ---@param holder { token: integer, key: string, lease: table }
 function fence.register(holder)
   holders[holder.token] = holder
-  holder.lease.token = holder.token -- for MOONKEEPER_FENCE
+  holder.lease.holder = holder -- This keeps the entry alive if the script retains only the token.
 end
 
 --- Returns true if the value is a named fence { name, token }, which the kv state machine checks itself.

@@ -77,6 +77,16 @@ t.describe("a fence", function()
     ]]), { { ["fenced/not_holder"] = true }, { ok = true } })
   end, SIM)
 
+  t.it("remains valid if the script keeps only the token of its lock", function()
+    local c <close> = t.cluster { n = 1 }
+    t.eq(eval(c, [[
+      local token = assert(mk.lock.acquire "x").token
+      local canary = setmetatable({ {} }, { __mode = "v" })
+      while canary[1] do local _ = ("x"):rep(10000) end
+      return write_all(token)
+    ]]), { ok = true })
+  end, SIM)
+
   t.it("of the wrong kind raises an error that explains the alternatives", function()
     local c <close> = t.cluster { n = 1 }
     local messages = eval(c, [[
