@@ -29,7 +29,7 @@ function task.scope(fn, ...)
       local child_error = core.join_children()
       if child_error ~= nil then error(child_error, 0) end
     end)
-    local results = table.pack(pcall(fn, ...))
+    local results = table.pack(core.try(fn, ...))
     if not results[1] then core.cancel_children("scope failed") end
     local child_error = core.join_children()
     if child_error ~= nil then error(child_error, 0) end
@@ -48,7 +48,7 @@ function task.with_timeout(ms, fn, ...)
   if type(ms) ~= "number" then error("duration in ms must be a number, got " .. type(ms), 2) end
   core.until_ms(ms) -- Validates ms before fn starts.
   local run = setmetatable({}, Run)
-  local child = core.spawn(function(...)
+  local child = core.spawn_block(function(...)
     core.defer(function()
       core.cancel_children("with_timeout")
       core.join_children()

@@ -98,6 +98,53 @@ for owner, run in pairs(OWNERS) do
   end)
 end
 
+t.describe("an error in a block", function()
+  local PROLOGUE = [[
+    local function clean() mk.task.sleep(500) mk.emit("test.cleaned") end
+    local function fail() mk.task.defer(clean) boom() end
+    local function linger() mk.task.defer(clean) mk.task.sleep(1e6) end
+  ]]
+  for name, body in pairs {
+    ["mk.lock.with"] = "mk.lock.with('l', fail)",
+    ["with_timeout"] = "mk.task.with_timeout(1e6, fail)",
+    ["a scope's function"] = "mk.task.scope(function() mk.task.spawn(linger) mk.task.sleep(1) boom() end)",
+    ["a task of a scope"] = "mk.task.scope(function() mk.task.spawn(linger) mk.task.spawn(boom) end)",
+    ["nested blocks"] = "mk.lock.with('l', function() mk.task.map({ 1 }, 1, fail) end)",
+    ["the scope of a <close> variable"] = "local _ <close> = setmetatable({}, { __close = clean }) boom()",
+  } do
+    t.it("is reported once, before the cleanup of " .. name, function()
+      local c <close> = start(PROLOGUE .. "mk.task.spawn(function() " .. body .. " end)")
+      c:run_for(2000)
+      local errors = c:events { name = "error" }
+      t.eq({ #errors, errors[1].message }, { 1, "boom" })
+      t.match(errors[1].traceback, "eval:1:")
+      t.lt(errors[1].time_ms, c:events { name = "test.cleaned" }[1].time_ms - 400)
+    end, SIM)
+
+    t.it("is not reported if it is caught outside " .. name, function()
+      for _, catch in ipairs { "pcall(run)", "xpcall(run, tostring)", "mk.task.spawn(run):join()",
+        "coroutine.resume(coroutine.create(run))", "pcall(mk.task.scope, mk.task.spawn, run)" } do
+        local c <close> = start(("%s local function run() %s end mk.task.spawn(function() %s end)")
+          :format(PROLOGUE, body, catch))
+        c:run_for(2000)
+        t.eq(count(c, "error"), 0, catch)
+      end
+    end, SIM)
+  end
+
+  t.it("does not hide a different error that its cleanup raises", function()
+    local c <close> = start [[
+      mk.task.spawn(function()
+        local _ <close> = setmetatable({}, { __close = function() error("again", 0) end })
+        mk.task.scope(boom)
+      end)
+    ]]
+    c:run_for(100)
+    local errors = c:events { name = "error" }
+    t.eq({ #errors, errors[1].message, errors[2].message }, { 2, "boom", "again" })
+  end, SIM)
+end)
+
 t.describe("on_error", function()
   t.it("applies to a task that fails after the function has returned", function()
     local c <close> = start [[

@@ -76,14 +76,14 @@ local function work(lease, fn, ...)
     core.cancel_children("lease released")
     core.join_children() -- This also stops the processes that the child tasks started.
   end)
-  local results = table.pack(pcall(fn, ...))
+  local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
   lease.results = (results[1] or not lease.stop_error) and results or nil
   if not results[1] then error(results[2], 0) end
 end
 
 local function start(lease, fn, ...)
-  lease.work = core.spawn(work, lease, fn, ...)
+  lease.work = core.spawn_block(work, lease, fn, ...)
   by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
   lease.releaser = core.spawn_daemon(release, lease)
   core.set_owner(lease.work, false)

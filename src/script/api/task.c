@@ -132,11 +132,19 @@ static int core_spawn_shared(lua_State *L)
     return spawn_lasting(L, NULL);
 }
 
-/* spawn_scope(fn, ...) -> Task. Spawns a scope, which fails if any of its children fails. */
+/* spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again. */
+static int core_spawn_block(lua_State *L)
+{
+    core_spawn(L);
+    struct task *task = lua_touserdata(L, -1);
+    task->is_block = true;
+    return 1;
+}
+
+/* spawn_scope(fn, ...) -> Task. Spawns a block that fails if any of its children fails. */
 static int core_spawn_scope(lua_State *L)
 {
-    struct task *parent = get_spawn_parent(L);
-    spawn(L, parent, inherited_label(parent));
+    core_spawn_block(L);
     struct task *task = lua_touserdata(L, -1);
     task->is_scope = true;
     task->fails_with_child = true;
@@ -614,7 +622,9 @@ void api_task_add(lua_State *L)
         {"spawn_timer", core_spawn_timer},
         {"spawn_daemon", core_spawn_daemon},
         {"spawn_shared", core_spawn_shared},
+        {"spawn_block", core_spawn_block},
         {"spawn_scope", core_spawn_scope},
+        {"try", task_try},
         {"current", core_current},
         {"lookup_inherited", core_lookup_inherited},
         {"sleep", core_sleep},

@@ -7,16 +7,117 @@
 #include "script/report.h"
 #include "script/tasks/task.h"
 
-static bool is_joined(const struct task *task)
+/* Returns a task that will receive the error of this task, or NULL. */
+static struct task *find_joiner(const struct task *task)
 {
-    const struct task *joiner;
+    struct task *joiner;
     TAILQ_FOREACH (joiner, &task->joiners, join_link) {
         if (joiner->handles_error) {
+            return joiner;
+        }
+    }
+    return NULL;
+}
+
+static bool fails_its_scope(const struct task *task)
+{
+    const struct task *parent = task->parent;
+    return parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK &&
+           (task->is_work || find_joiner(task) == NULL);
+}
+
+/* Returns true if the error at index has been reported on its way to the task. Stack: [-0, +0]. */
+static bool is_reported(lua_State *L, struct task *task, int index)
+{
+    if (!task->has_reported_error) {
+        return false;
+    }
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_REPORTED_ERROR);
+    bool is_same = lua_rawequal(L, -1, index);
+    lua_pop(L, 2);
+    return is_same;
+}
+
+/* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
+static void call_protected(lua_State *L, lua_CFunction fn, struct task *task, int index)
+{
+    lua_pushcfunction(L, fn);
+    lua_pushlightuserdata(L, task);
+    lua_pushvalue(L, index);
+    if (lua_pcall(L, 2, 0, 0) != LUA_OK) {
+        lua_pop(L, 1); /* Out of memory. failure_on_finish() tries again. */
+    }
+}
+
+/* ---- early reports --------------------------------------------------------------------------- */
+
+/* Returns true if a task that is joining a block may catch the block's error. Only C functions can
+ * catch errors. The innermost function is the join, and the outermost is the task's entry point. */
+static bool may_catch(const struct task *caller)
+{
+    lua_State *L = caller->L;
+    if (caller->nest_count > 0 || !lua_checkstack(L, 1)) {
+        return true;
+    }
+    lua_Debug frame, outer;
+    for (int level = 1; lua_getstack(L, level + 1, &outer) != 0; level++) {
+        lua_getstack(L, level, &frame);
+        lua_getinfo(L, "f", &frame);
+        lua_CFunction fn = lua_tocfunction(L, -1);
+        lua_pop(L, 1);
+        if (fn != NULL && fn != task_try) {
             return true;
         }
     }
     return false;
 }
+
+/* Returns the task in which an error of this task will be uncaught, or NULL if that is unknown. A
+ * task that is already unwinding can discard the error, and a main chunk has its own reporting. */
+static struct task *find_final_task(struct task *task)
+{
+    while (task->canceled == ERR_OK && !task->failed && task->kind != TASK_MAIN &&
+           task->kind != TASK_EVAL) {
+        struct task *joiner = find_joiner(task);
+        if (fails_its_scope(task)) {
+            task = task->parent;
+        } else if (joiner == NULL) {
+            return task;
+        } else if (task->is_block && !may_catch(joiner)) {
+            task = joiner;
+        } else {
+            break;
+        }
+    }
+    return NULL;
+}
+
+/* Expects the task at stack index 1 and its error at index 2. */
+static int report_early(lua_State *L)
+{
+    struct task *task = lua_touserdata(L, 1), *final = find_final_task(task);
+    if (final == NULL || is_reported(L, final, 2)) {
+        return 0;
+    }
+    const char *message = report_text(L, 2);
+    task_push(L, final);
+    lua_pushvalue(L, 2);
+    lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
+    final->has_reported_error = true;
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
+    report_error(task->app, final, final->where, message, lua_tostring(L, -1),
+                 task->app->errors + 1);
+    return 0;
+}
+
+void failure_before_unwind(lua_State *L, struct task *task, int index)
+{
+    call_protected(L, report_early, task, index);
+}
+
+/* ---- propagation ----------------------------------------------------------------------------- */
 
 /* Cancels an ancestor because of the error at index. Stack: [-0, +0]. */
 static void cancel_ancestor(lua_State *L, struct task *ancestor, int index, const char *reason)
@@ -63,7 +164,9 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     /* The reload reports the failure of a staged main chunk. */
     if (task->kind != TASK_MAIN || task->app->phase != APP_STAGED) {
         dead_tasks_add(task, message);
-        report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
+        if (!is_reported(L, task, index)) {
+            report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
+        }
     } else {
         report_withhold(task->app, task->where, message, traceback);
     }
@@ -73,12 +176,10 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
 /* Returns false if the error is left to a joining task, or if it is not an error at all. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
-    struct task *parent = task->parent;
     bool has_lost_lease = task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded;
-    if (parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK &&
-        (task->is_work || !is_joined(task))) {
-        cancel_ancestor(L, parent, index, "a task in the scope failed");
-    } else if (task->kind == TASK_EVAL || is_joined(task) || has_lost_lease) {
+    if (fails_its_scope(task)) {
+        cancel_ancestor(L, task->parent, index, "a task in the scope failed");
+    } else if (task->kind == TASK_EVAL || find_joiner(task) != NULL || has_lost_lease) {
         return false;
     } else {
         report_uncaught(L, task, index);
@@ -98,14 +199,8 @@ static int propagate_protected(lua_State *L)
 void failure_on_raise(lua_State *L, struct task *task, int index)
 {
     /* A staged app is freed as soon as it has failed, which would skip its deferred functions. */
-    if (task->kind == TASK_MAIN) {
-        return;
-    }
-    lua_pushcfunction(L, propagate_protected);
-    lua_pushlightuserdata(L, task);
-    lua_pushvalue(L, index);
-    if (lua_pcall(L, 2, 0, 0) != LUA_OK) {
-        lua_pop(L, 1); /* Out of memory. failure_on_finish() tries again. */
+    if (task->kind != TASK_MAIN) {
+        call_protected(L, propagate_protected, task, index);
     }
 }
 

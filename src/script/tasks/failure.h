@@ -8,7 +8,11 @@
  *
  * An owner is the root task of leader-only work, of the work under a lease, or of a callback that
  * the library retries. The creator of an owner applies an error policy when the owner has finished,
- * so the failure of an owner does not spread to an enclosing owner. */
+ * so the failure of an owner does not spread to an enclosing owner.
+ *
+ * A block (a scope, with_timeout or the work under a lease) is a task whose caller joins it and
+ * then raises its error again. That happens after the block's cleanup, which can outlast a trial.
+ * An error is therefore reported as soon as it is raised if nothing on its way can catch it. */
 #ifndef MK_SCRIPT_TASKS_FAILURE_H
 #define MK_SCRIPT_TASKS_FAILURE_H
 
@@ -16,6 +20,9 @@
 
 struct task;
 
+/* Reports the error at index, which the running task is raising, if it will be uncaught. Cancels
+ * nothing, so <close> handlers can still make async calls. Stack: [-0, +0]. */
+void failure_before_unwind(lua_State *L, struct task *task, int index);
 /* Applies the rules to the error at index, before the running task's cleanup can delay them.
  * Stack: [-0, +0]. */
 void failure_on_raise(lua_State *L, struct task *task, int index);

@@ -60,6 +60,7 @@ static int on_error(lua_State *L)
     luaL_traceback(L, L, NULL, 1);
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
+        failure_before_unwind(L, task, 1);
     } else if (report_code(L, 1) != task->canceled) {
         /* A deferred function failed. The task keeps its first error, so report this error now
          * unless it only repeats the cancellation. */
@@ -69,6 +70,28 @@ static int on_error(lua_State *L)
     }
     lua_settop(L, 1);
     return 1;
+}
+
+/* The stack holds the message handler, then the results or error. */
+static int try_done(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)ctx;
+    bool ok = status == LUA_OK || status == LUA_YIELD;
+    if (!ok && thread_app(L)->host->current->raising) {
+        return lua_error(L);
+    }
+    luaL_checkstack(L, 1, "results");
+    lua_pushboolean(L, ok);
+    lua_replace(L, 1);
+    return lua_gettop(L);
+}
+
+int task_try(lua_State *L)
+{
+    luaL_checkany(L, 1);
+    lua_pushcfunction(L, on_error);
+    lua_insert(L, 1);
+    return try_done(L, lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, try_done), 0);
 }
 
 /* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on

@@ -42,7 +42,8 @@ enum {
     TASK_UV_TRACEBACK,
     TASK_UV_DEFERRED,
     TASK_UV_CHILD_ERROR,
-    TASK_UV_COUNT = 5
+    TASK_UV_REPORTED_ERROR,
+    TASK_UV_COUNT = 6
 };
 
 enum { TASK_WHERE_MAX = 128 };
@@ -78,6 +79,7 @@ struct task {
     bool is_call;    /* serves a request; drained before the app stops */
     bool is_daemon;  /* background service; canceled after regular tasks */
     bool fails_with_child; /* canceled when a child fails */
+    bool is_block;         /* its caller joins it and raises its error again (failure.h) */
     bool is_owner;         /* fails when any descendant has an uncaught error (failure.h) */
     bool awaits_children;  /* in an uncancelable wait for its children */
     bool is_work;          /* the parent waits for this task */
@@ -139,6 +141,7 @@ struct task {
     uint32_t arguments;        /* argument count for the first resume */
     bool failed;               /* function raised an error, stored as the result */
     bool error_is_propagated;  /* that error has been reported or passed to a scope */
+    bool has_reported_error;   /* TASK_UV_REPORTED_ERROR was reported on its way to this task */
     bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */
     /* The task was passed to task_push(), so Lua may reference it or its user values. */
     bool is_referenced;
@@ -175,6 +178,10 @@ bool task_push(lua_State *L, struct task *task);
  * arguments), +1 (task)]. The caller must discard a pushed TASK_HOOK. Raises: out of memory, too
  * many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
+
+/* try(fn, ...): like pcall, for library code that raises the error again after some cleanup. The
+ * error is reported as if fn had been called directly. */
+int task_try(lua_State *L);
 
 /* Raises `denied` if the current task runs with a user's permissions. `action` is the text that
  * follows "cannot" in the error message. Stack: [-0, +0]. */
