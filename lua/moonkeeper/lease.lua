@@ -66,7 +66,8 @@ function Lease:scopes() return { self.scope, table.unpack(self.outer and self.ou
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
 function Lease:environment(env)
   if not self.holder then return self.outer and self.outer:environment(env) or env end
-  local merged = { MOONKEEPER_FENCE = tostring(self.holder.token) }
+  if env and env.MOONKEEPER_FENCE then return env end
+  local merged = { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
   for name, value in pairs(env or {}) do merged[name] = value end
   return merged
 end
