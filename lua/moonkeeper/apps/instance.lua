@@ -1,6 +1,7 @@
 -- Loads and unloads the versions of one deployed app on this node.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local load_problem = require "moonkeeper.apps.load_problem"
 local loop = require "moonkeeper.apps.loop"
 local references = require "moonkeeper.apps.references"
 
@@ -83,9 +84,8 @@ function Instance:load(version)
 end
 
 function Instance:set_failure(version, failure)
-  host.set_problem("app_not_deployed", self.name, failure
-    and ('cannot load version %d of application "%s": %s'):format(version.version, self.name,
-      (failure:gsub("\nstack traceback:.*", ""))))
+  host.set_problem(load_problem.CODE, self.name,
+    failure and load_problem.format_cause(self.name, version.version, failure))
 end
 
 --- Performs the next step required to run an accepted version, or to stop the app if version is nil.

@@ -1,5 +1,6 @@
 -- Compares the apps that the nodes report in their status replies.
 local cli = require "moonkeeper.cli"
+local load_problem = require "moonkeeper.apps.load_problem"
 local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 
@@ -127,8 +128,7 @@ end
 -- Returns the reason why a node cannot run the given app version, or nil if no such reason is known.
 local function find_failure_reason(status, name, version)
   for _, problem in ipairs(status.problems) do
-    local is_relevant = version and problem.code == "app_not_deployed" and problem.subject == name
-    if is_relevant and problem.cause:find("version " .. version .. " ", 1, true) then return problem.cause end
+    if version and load_problem.matches(problem, name, version) then return problem.cause end
   end
   return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
 end
