@@ -469,7 +469,7 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
-    write_map(out, 14);
+    write_map(out, 15);
     write_text_field(out, "app", app->name);
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
@@ -490,6 +490,7 @@ static void write_app(struct buffer *out, const struct app *app)
     write_u64(out, app->tasks_killed);
     write_text(out, "errors");
     write_u64(out, app->errors);
+    write_u64_field(out, "anonymous_errors", app->anonymous_errors);
     /* The heap size depends on addresses and on Lua's hash seed, so it varies between runs. */
     write_u64_field(out, "memory_bytes", app->host->options.simulated ? 0 : app->memory.used_bytes);
     write_text(out, "singletons");

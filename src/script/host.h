@@ -101,8 +101,9 @@ struct app {
     uint32_t spare_tasks_count;
     uint32_t pooled; /* idle threads kept for reuse */
     uint64_t errors;
-    struct log_limit anonymous_errors; /* rate limit for errors in requests without a token */
-    struct log_limit error_lines;      /* rate limit for logging all other errors */
+    uint64_t anonymous_errors;      /* the part of `errors` that unauthenticated requests caused */
+    struct log_limit anonymous_log; /* rate limit for logging those errors */
+    struct log_limit error_lines;   /* rate limit for logging all other errors */
     uint64_t tasks_killed;
     enum app_state state;
     char *failure;   /* APP_FAILED: the error */

@@ -262,8 +262,9 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     app->host->unpublished = true;
     /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */
     if (task != NULL && task->is_anonymous) {
-        if (log_limit_allows(&app->anonymous_errors, now_us)) {
-            e.suppressed = app->anonymous_errors.last_suppressed;
+        app->anonymous_errors++;
+        if (log_limit_allows(&app->anonymous_log, now_us)) {
+            e.suppressed = app->anonymous_log.last_suppressed;
             log_uncaught(app, task, &e);
             emit_uncaught(app, &public);
         }

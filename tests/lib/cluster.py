@@ -144,11 +144,11 @@ class Node:
         client.call("propose", "mk.quota", "set", {"bytes": size_bytes})
         client.close()
 
-    def http_request(self, method, path, body=None):
+    def http_request(self, method, path, body=None, headers=None):
         """Returns the status and body of an HTTP request on a new connection."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http, timeout=20)
         try:
-            connection.request(method, path, body)
+            connection.request(method, path, body, headers or {})
             response = connection.getresponse()
             return response.status, response.read().decode()
         finally:

@@ -99,6 +99,18 @@ class Apps(unittest.TestCase):
         other = self.cli("apps", "deploy", "ap", self.write("empty.lua", ""), "--trial", "0")
         self.assertNotIn("warning", other.stderr)
 
+    def test_status_notes_the_errors_of_unauthenticated_requests(self):
+        self.create(n=1)
+        self.start()
+        self.write("app/init.lua", SERVER + "mk.http.route('GET', '/broken', error)")
+        self.deploy(self.script)
+        self.assertNotIn("unauthenticated", self.cli("status").stdout)
+        from_another_site = {"Sec-Fetch-Site": "cross-site"}  # Otherwise, the host's owner is authenticated.
+        for _ in range(2):
+            self.assertEqual(self.node.http_request("GET", "/broken", headers=from_another_site)[0], 500)
+        note = '"app" has failed on 2 unauthenticated requests'
+        wait_until(lambda: note in self.cli("status").stdout, TIMEOUT, "the note")
+
     def test_status_shows_where_a_leader_bound_worker_runs(self):
         self.create(n=1)
         self.start()

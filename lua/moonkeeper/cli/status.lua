@@ -146,6 +146,7 @@ function printers.table(cluster)
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
   problems.print(cluster.statuses)
   inventory.print_differences(cluster)
+  inventory.print_anonymous_errors(cluster)
 end
 
 function printers.json(cluster)

@@ -73,6 +73,23 @@ function inventory.print_differences(cluster)
   end
 end
 
+--- Prints a note for each app whose handlers have failed on unauthenticated requests. Anyone can cause these
+--- errors, so they are not health problems, but they can also mean that a route is broken.
+function inventory.print_anonymous_errors(cluster)
+  for _, name in ipairs((list_names(cluster, {}))) do
+    local count = 0
+    for _, status in ipairs(cluster.statuses) do
+      local app = inventory.find(status, name)
+      count = count + (app and app.anonymous_errors or 0) -- Release 0.2 does not report this field.
+    end
+    if count > 0 then
+      cli.printf('note: application "%s" has failed on %d unauthenticated %s', name, count,
+        count == 1 and "request" or "requests")
+      cli.printf("  try: moonkeeper apps logs %s", name)
+    end
+  end
+end
+
 -- Returns the deployed apps, indexed by name. The result is empty unless the user is an administrator.
 local function fetch_deployments(cluster)
   local apps = cluster.leader and cli.request_machine("query", "mk.apps", "list")
