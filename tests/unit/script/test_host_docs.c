@@ -32,7 +32,7 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         return; /* A blocking query keeps waiting, because nothing changes. */
     }
     struct buffer result = {0};
-    if (strcmp(request->method, "query") == 0) {
+    if (strcmp(request->method, "query") == 0 || strcmp(request->method, "range") == 0) {
         write_map(&result, 3);
         write_text(&result, "value");
         write_u64(&result, 10);
