@@ -97,12 +97,27 @@ static enum err write_status(struct machines *m, const struct machine *machine, 
     return ERR_OK;
 }
 
+static enum err write_dump(struct machine *machine, const struct machine_query *query,
+                           struct buffer *result, struct errmsg *errmsg)
+{
+    if (machine->activity == MACHINE_REMOVING) { /* Some of the data is already gone. */
+        return maintenance_reject(machine, errmsg);
+    }
+    if (machine->dumped_index == 0) {
+        machine->dumped_index = query->at.index;
+    }
+    write_map(result, 1 + ST_DUMP_FIELDS);
+    write_u64_field(result, "index", machine->dumped_index);
+    st_dump(machine->st, string_argument(query, "from"), result);
+    return ERR_OK;
+}
+
 bool inspect_handles(struct bytes name)
 {
     return bytes_is(name, "mk.status") || bytes_is(name, "mk.dump");
 }
 
-enum err inspect_query(struct machines *m, const struct machine *machine,
+enum err inspect_query(struct machines *m, struct machine *machine,
                        const struct machine_query *query, struct buffer *result,
                        struct errmsg *errmsg)
 {
@@ -113,6 +128,5 @@ enum err inspect_query(struct machines *m, const struct machine *machine,
     if (bytes_is(query->name, "mk.status")) {
         return write_status(m, machine, string_argument(query, "source"), result, errmsg);
     }
-    st_dump(machine->st, string_argument(query, "from"), result);
-    return ERR_OK;
+    return write_dump(machine, query, result, errmsg);
 }

@@ -33,6 +33,7 @@ struct machine {
     bool precise_metering;   /* needs per-instruction metering; see cost.h */
     uint64_t load_units;     /* cost of loading the source */
     uint64_t estimated_cost; /* see machines_estimated_cost() */
+    uint64_t dumped_index;   /* index of the first dump since the data last changed, or 0 */
     size_t source_bytes;
 };
 
@@ -95,7 +96,7 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
 /* Opens a transaction and makes st writable. */
 void machine_begin_changes(struct machines *m, const struct machine *machine);
 /* Commits that transaction if outcome is ERR_OK, and rolls it back otherwise. */
-void machine_end_changes(struct machines *m, const struct machine *machine, enum err outcome);
+void machine_end_changes(struct machines *m, struct machine *machine, enum err outcome);
 /* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
 enum err machine_check_quota(const struct machines *m, const struct machine_quota *quota,
                              uint64_t before_bytes, struct errmsg *errmsg);

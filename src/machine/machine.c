@@ -177,6 +177,7 @@ static bool try_fast_path(const struct invocation *in, const struct machine_comm
         return false;
     }
     in->m->spent = 0;
+    in->machine->dumped_index = 0;
     update_cost_estimate(in->machine, 0, 0);
     return true;
 }
@@ -226,10 +227,11 @@ void machine_begin_changes(struct machines *m, const struct machine *machine)
     state_begin(m->state);
 }
 
-void machine_end_changes(struct machines *m, const struct machine *machine, enum err outcome)
+void machine_end_changes(struct machines *m, struct machine *machine, enum err outcome)
 {
     if (outcome == ERR_OK) {
         state_commit(m->state);
+        machine->dumped_index = 0;
     } else {
         state_rollback(m->state);
     }

@@ -50,7 +50,8 @@ struct bytes st_prefix(const struct st *st);
 /* Deletes up to count_max entries and returns their number. If any remain, they no longer form a
  * tree, and commands must not access them. */
 size_t st_delete_entries(struct st *st, size_t count_max);
-/* Appends one page of entries; see st_tree_dump(). */
+/* Appends one page of entries as ST_DUMP_FIELDS map fields; see st_tree_dump(). */
+enum { ST_DUMP_FIELDS = 2 };
 void st_dump(struct st *st, struct bytes from, struct buffer *out);
 
 /* Pushes the root as a view. [-0, +1, -] */

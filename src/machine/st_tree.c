@@ -685,13 +685,14 @@ void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struc
         count++;
         more = state_next(&c) && begins_with(c.key, root);
     }
-    write_map(out, more ? 2 : 1);
     write_text(out, "entries");
     write_array(out, count);
     buffer_add_bytes(out, buffer_bytes(&entries));
+    write_text(out, "next");
     if (more) {
-        write_text(out, "next");
         write_bin(out, bytes_of(c.key.data + root.size, c.key.size - root.size));
+    } else {
+        write_nil(out);
     }
     buffer_close(&entries);
 }

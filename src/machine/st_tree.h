@@ -103,10 +103,10 @@ enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, 
 /* Deletes up to count_max entries below root and returns their number. Not metered. */
 size_t st_tree_delete_entries(struct st_tree *t, struct bytes root, size_t count_max);
 
-/* Appends a page of the entries below root, in key order, as {entries, next}. Each entry is [keys,
- * value, is_expanded], where keys lead from the root to the value. The value of an expanded table
- * is empty, and its elements follow. `from` is empty, or the `next` of the previous page; the last
- * page has no `next`. Not metered. */
+/* Appends a page of the entries below root, in key order, as the map fields `entries` and `next`.
+ * Each entry is [keys, value, is_expanded], where keys lead from the root to the value. The value
+ * of an expanded table is empty, and its elements follow. `from` is empty, or the `next` of the
+ * previous page, which is nil on the last page. Not metered. */
 void st_tree_dump(struct st_tree *t, struct bytes root, struct bytes from, struct buffer *out);
 
 #endif

@@ -70,11 +70,12 @@ return {
       .. "until the data has been migrated.",
   },
   {
-    name = "dump", arguments = "NAME", min = 1, run = dump, flags = { cli.READ_FLAG },
+    name = "dump", arguments = "NAME", min = 1, run = dump,
+    flags = { cli.READ_FLAG, { "force", nil, "print the data even if it changed while it was read" } },
     summary = "print the data of a state machine as JSON",
     about = "Print the table st of a state machine as JSON. More than 256 KiB of data is read in several "
-      .. "requests, between which commands can change it; use moonkeeper backup for a consistent copy. "
-      .. "Requires the admin permission.",
+      .. "requests. If commands keep changing the data between them, nothing is printed and the exit code "
+      .. "is 6. Requires the admin permission.",
   },
   {
     name = "remove", arguments = "NAME", min = 1, run = remove,

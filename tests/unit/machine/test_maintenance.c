@@ -1,6 +1,8 @@
 /* Tests migration in steps, removal and the inspection queries. */
 #include "machine_fixture.h"
 
+#include "wire/view.h"
+
 enum { STEPS_MAX = 1000 };
 
 static int set_up(void **ctx)
@@ -164,15 +166,42 @@ static void removal_deletes_everything_in_bounded_steps(void **ctx)
 
     assert_applies(h, "m", "mk.remove", "nil", "nil");
     assert_rejected(h, "m", "fill", "{1, 1}", ERR_BUSY, "being removed");
+    assert_int_equal(query(h, "m", "mk.dump", "nil"), ERR_BUSY);
     assert_int_equal(install(h, "return { name = 'm', version = 1, apply = {} }"), ERR_BUSY);
     assert_int_equal(run_steps(h), 2);
     assert_int_equal(state_count(h->state), 3); /* the cluster version, m2 and its element */
     install_m(h, "apply = {}");
-    assert_replies(h, "m", "mk.dump", "nil", "{entries=[]}");
-    assert_replies(h, "m2", "mk.dump", "nil", "{entries=[[[\"n\"],1,false]]}");
+    h->index = 100;
+    assert_replies(h, "m", "mk.dump", "nil", "{index=100,entries=[],next=nil}");
+    assert_replies(h, "m2", "mk.dump", "nil", "{index=100,entries=[[[\"n\"],1,false]],next=nil}");
 
     install_kv(h);
     assert_rejected(h, "kv", "mk.remove", "nil", ERR_INVALID, "part of moonkeeper");
+}
+
+static uint64_t dumped_index(struct host *h, const char *machine)
+{
+    assert_int_equal(query(h, machine, "mk.dump", "nil"), ERR_OK);
+    return view_u64(buffer_bytes(&h->result), "index");
+}
+
+static void index_of_a_dump_changes_with_the_data(void **ctx)
+{
+    struct host *h = *ctx;
+    install_kv(h);
+    const uint64_t first = dumped_index(h, "m");
+    assert_int_equal(dumped_index(h, "kv"), first);
+    assert_int_equal(apply(h, "kv", "set", "{ key = 'a', value = 1 }"), ERR_OK);
+    assert_int_equal(dumped_index(h, "kv"), h->index);
+    assert_int_equal(apply(h, "m", "fill", "nil"), ERR_REJECTED);
+    assert_int_equal(dumped_index(h, "m"), first);
+
+    fill(h, 2500);
+    assert_int_equal(dumped_index(h, "m"), h->index);
+    assert_int_equal(upgrade(h, 2, "user.n = 0"), ERR_OK);
+    assert_int_equal(dumped_index(h, "m"), h->index);
+    assert_applies(h, "m", "wake", "nil", "nil");
+    assert_int_equal(dumped_index(h, "m"), h->index);
 }
 
 /* A member that runs release 0.2 rejects these entries. */
@@ -220,6 +249,7 @@ int main(void)
         TEST(migration_waits_for_the_quota),
         TEST(step_without_progress_fails),
         TEST(removal_deletes_everything_in_bounded_steps),
+        TEST(index_of_a_dump_changes_with_the_data),
         TEST(maintenance_requires_cluster_version_2),
         TEST(status_explains_why_an_earlier_caller_is_incompatible),
     };

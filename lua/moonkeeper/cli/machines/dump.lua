@@ -2,6 +2,8 @@
 -- several entries are assembled and formatted here.
 local cli = require "moonkeeper.cli"
 
+local ATTEMPTS = 5
+
 -- Returns a table under assembly. `keys` is in key order. Each of the `elements` is either JSON text or
 -- another such table. `empty` is the JSON text to print if there are none.
 local function new_table(empty) return { keys = {}, elements = {}, empty = empty or "{}" } end
@@ -44,13 +46,33 @@ local function write_json(element, indent)
   io.write("\n", indent, has_keys and "}" or "]")
 end
 
-return function(args, flags)
-  local root, from = new_table(), nil
+-- Returns the data and whether it is consistent. Without --force, stops as soon as it is not.
+local function read_pages(name, flags)
+  local root, is_consistent, from, index = new_table(), true, nil, nil
   repeat
-    local page = cli.call_machine("query", args[1], "mk.dump", { from = from }, { read = flags.read })
+    local page = cli.call_machine("query", name, "mk.dump", { from = from }, { read = flags.read })
+    index = index or page.index
+    is_consistent = is_consistent and page.index == index
+    if not is_consistent and not flags.force then break end
     for _, entry in ipairs(cli.decode(page.entries)) do add_entry(root, entry) end
     from = page.next
-  until not from
+  until type(from) ~= "string"
+  return root, is_consistent
+end
+
+return function(args, flags)
+  local name = args[1]
+  local root, is_consistent
+  for _ = 1, ATTEMPTS do
+    root, is_consistent = read_pages(name, flags)
+    if is_consistent or flags.force then break end
+  end
+  if not is_consistent and not flags.force then
+    cli.fail("conflict", ("cannot dump state machine %s: commands keep changing its data"):format(name),
+      "--force to accept an inconsistent copy, or moonkeeper backup")
+  elseif not is_consistent then
+    cli.note(("warning: the dump is inconsistent, because %s changed while it was read"):format(name))
+  end
   write_json(root, "")
   io.write "\n"
 end
