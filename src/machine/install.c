@@ -144,7 +144,7 @@ static enum err activate(struct machines *m, struct setup *s, struct bytes sourc
         e = machine_run(m, s->machine, &call);
     }
     if (e == ERR_OK && s->before != NULL && s->machine->migrate_step_ref != LUA_NOREF) {
-        e = maintenance_migrate(m, s->machine, s->before->info.version, errmsg);
+        e = maintenance_migrate(m, s->machine, s->before->info.version, NULL, errmsg);
     }
     machine_end_changes(m, s->machine, e);
     maintenance_load(m, s->machine);

@@ -154,7 +154,7 @@ static enum err call_step(lua_State *L, void *ctx)
 }
 
 enum err maintenance_migrate(struct machines *m, const struct machine *machine, uint64_t from,
-                             struct errmsg *errmsg)
+                             const struct machine_quota *quota, struct errmsg *errmsg)
 {
     struct progress p = read_progress(m, machine);
     struct step s = {.m = m,
@@ -163,12 +163,17 @@ enum err maintenance_migrate(struct machines *m, const struct machine *machine, 
                      .errmsg = errmsg};
     buffer_add_bytes(&s.cursor, p.cursor);
     struct state_hash before = state_hash(m->state);
+    uint64_t before_bytes = state_charged_bytes(m->state);
     struct machine_call call = {.body = call_step, .ctx = &s, .errmsg = errmsg};
     enum err e = machine_run(m, machine, &call);
     struct bytes next = buffer_bytes(&s.next_cursor);
     if (e == ERR_OK && next.size > 0 && bytes_equal(next, buffer_bytes(&s.cursor)) &&
         state_hash_equal(before, state_hash(m->state))) {
         e = err_format(errmsg, ERR_REJECTED, "migrate_step changed neither its cursor nor st");
+    }
+    /* This precedes the update of the progress, so that a longer cursor does not count as growth. */
+    if (e == ERR_OK) {
+        e = machine_check_quota(m, quota, before_bytes, errmsg);
     }
     if (e == ERR_OK) {
         p = (struct progress){.activity = next.size > 0 ? MACHINE_MIGRATING : MACHINE_READY,
@@ -188,12 +193,8 @@ static enum err continue_migration(struct machines *m, struct machine *machine,
     m->run.at = command->at;
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
-    uint64_t before_bytes = state_charged_bytes(m->state);
     machine_begin_changes(m, machine);
-    enum err e = maintenance_migrate(m, machine, 0, errmsg);
-    if (e == ERR_OK) {
-        e = machine_check_quota(m, command->quota, before_bytes, errmsg);
-    }
+    enum err e = maintenance_migrate(m, machine, 0, command->quota, errmsg);
     machine_end_changes(m, machine, e);
     if (e != ERR_OK && e != ERR_IO) {
         struct progress p = read_progress(m, machine);

@@ -25,9 +25,9 @@ enum err maintenance_check_upgrade(struct machines *m, const struct machine *ins
                                    const struct machine *next, struct errmsg *errmsg);
 /* Runs the next step of the migration in progress, or else the first step of a migration from this
  * version. Requires an open transaction and a writable st; call maintenance_load() after the
- * transaction. Errors: those of machines_apply(). */
+ * transaction. quota may be NULL. Errors: those of machines_apply(). */
 enum err maintenance_migrate(struct machines *m, const struct machine *machine, uint64_t from,
-                             struct errmsg *errmsg);
+                             const struct machine_quota *quota, struct errmsg *errmsg);
 
 /* Returns true if maintenance_apply() must handle the command instead of the state machine. */
 bool maintenance_handles(const struct machines *m, const struct machine *machine,

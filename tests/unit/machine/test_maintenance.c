@@ -144,6 +144,16 @@ static void migration_waits_for_the_quota(void **ctx)
     assert_replies(h, "m", "get", "'user999'", "{added=true,n=999,name=\"n999\"}");
 }
 
+static void migration_that_adds_no_data_ignores_the_quota(void **ctx)
+{
+    struct host *h = *ctx;
+    h->quota = &(const struct machine_quota){.limit_bytes = 1};
+    install_ok(h, "return { name = 'm', version = 2, apply = {}, migrate_step = function(_, _, c)"
+                  "  return c ~= 'xxx' and (c or '') .. 'x' end }");
+    assert_int_equal(run_steps(h), 3);
+    assert_int_equal(wake_delay_ms(h), -1);
+}
+
 static void step_without_progress_fails(void **ctx)
 {
     struct host *h = *ctx;
@@ -247,6 +257,7 @@ int main(void)
         TEST(failure_of_the_first_step_rejects_the_upgrade),
         TEST(corrected_version_continues_a_failed_migration),
         TEST(migration_waits_for_the_quota),
+        TEST(migration_that_adds_no_data_ignores_the_quota),
         TEST(step_without_progress_fails),
         TEST(removal_deletes_everything_in_bounded_steps),
         TEST(index_of_a_dump_changes_with_the_data),
