@@ -11,6 +11,7 @@
 #include "machine/packed.h"
 #include "machine/sandbox/bytecode.h"
 #include "machine/sandbox/cost.h"
+#include "machine/sandbox/freeze.h"
 #include "machine/sandbox/sandbox.h"
 
 enum {
@@ -145,6 +146,11 @@ static enum err read_error(lua_State *L, void *ctx)
         return err_format(errmsg, code, "error object is a %s value", luaL_typename(L, 1));
     }
     machine_unpack(L, 1);
+    /* At cluster version 1, a file-level table yields neither its code nor its message. */
+    if (call->tracks_tables) {
+        machine_contents_push(L, 1);
+        lua_replace(L, 1);
+    }
     lua_pushliteral(L, "code");
     if (lua_rawget(L, 1) == LUA_TSTRING) {
         code = parse_error_code(lua_tostring(L, -1));
@@ -249,7 +255,7 @@ void machine_push_st(lua_State *L, const struct machine *machine)
 void machine_call_function(lua_State *L, int arguments)
 {
     lua_call(L, arguments, 2);
-    if (machine_current_run(L)->tracks_tables && lua_isnil(L, -2) && !lua_isnil(L, -1)) {
+    if (machine_current_run(L)->tracks_tables && lua_isnil(L, -2) && lua_toboolean(L, -1)) {
         lua_error(L);
     }
     lua_pop(L, 1);

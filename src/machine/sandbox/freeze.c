@@ -10,9 +10,17 @@
 #include "machine/run.h"
 #include "machine/sandbox/bytecode.h"
 
+static const char constant_message[] =
+    "tables created outside a command are read-only; store persistent data in st";
+
 static int raise_frozen(lua_State *L)
 {
-    return luaL_error(L, "%s", lua_tostring(L, lua_upvalueindex(1)));
+    const char *message = lua_tostring(L, lua_upvalueindex(1));
+    /* With tracked tables, a constant that the command has stored in st is still the constant. */
+    if (machine_current_run(L)->tracks_tables && strcmp(message, constant_message) == 0) {
+        return luaL_error(L, "%s, and store mk.copy(t) to start from such a table", message);
+    }
+    return luaL_error(L, "%s", message);
 }
 
 void machine_contents_push(lua_State *L, int index)
@@ -131,8 +139,7 @@ static void freeze_elements(struct freeze_context *f, int index)
     if (is_frozen(L, index)) {
         return;
     }
-    machine_freeze_table(
-        L, index, "tables created outside a command are read-only; store persistent data in st");
+    machine_freeze_table(L, index, constant_message);
     machine_contents_push(L, index);
     lua_pushnil(L);
     while (lua_next(L, -2)) {

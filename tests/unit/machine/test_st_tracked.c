@@ -139,12 +139,22 @@ static void returning_nil_and_an_error_rejects(void **ctx)
     assert_rejected(h, "m", "refuse", "{ code = 'conflict', message = 'taken' }", ERR_CONFLICT,
                     "taken");
     assert_applies(h, "m", "refuse", "nil", "nil");
+    assert_applies(h, "m", "refuse", "false", "nil");
     assert_applies(h, "m", "decline", "nil", "false");
     assert_int_equal(query(h, "m", "refuse", "nil"), ERR_REJECTED);
     assert_int_equal(install(h, "return { name = 'm', version = 2, apply = {},"
                                 "  migrate = function(st) st.n = 3 return nil, 'too old' end }"),
                      ERR_REJECTED);
     assert_string_equal(h->errmsg.text, "too old");
+}
+
+static void constant_can_be_an_error(void **ctx)
+{
+    struct host *h = *ctx;
+    install_ok(h, "local TAKEN = { code = 'conflict', message = 'taken' }"
+                  "return { name = 'm', version = 1, apply = {"
+                  "  refuse = function() return nil, TAKEN end } }");
+    assert_rejected(h, "m", "refuse", "nil", ERR_CONFLICT, "taken");
 }
 
 static void rejections_name_the_place_and_cannot_be_caught(void **ctx)
@@ -171,7 +181,7 @@ static void constants_are_stored_as_copies(void **ctx)
                   "  range = function() local f, t, k = mk.range(EMPTY) t[f(t, k)] = 1 end,"
                   "  later = function(st) st.a.n = 1 return st end } }");
     assert_applies(h, "m", "reset", "nil", "nil");
-    assert_rejected(h, "m", "early", "nil", ERR_REJECTED, "read-only");
+    assert_rejected(h, "m", "early", "nil", ERR_REJECTED, "store mk.copy(t)");
     assert_rejected(h, "m", "range", "nil", ERR_REJECTED, "read-only");
     assert_applies(h, "m", "later", "nil", "{a={n=1,tags={}},b={tags={}}}");
 }
@@ -198,6 +208,7 @@ int main(int argc, char **argv)
         cmocka_unit_test(random_programs_match_plain_lua),
         TEST(rules_change_with_the_cluster_version),
         TEST(returning_nil_and_an_error_rejects),
+        TEST(constant_can_be_an_error),
         TEST(rejections_name_the_place_and_cannot_be_caught),
         TEST(constants_are_stored_as_copies),
         TEST(bulky_table_remains_cheap_to_update),
