@@ -479,7 +479,8 @@ static int raise_unwritable(lua_State *L, const struct proxy *p, const struct va
     return luaL_error(L, "%s (at st%s%s)", w->errmsg->text, buffer_text(place), w->where);
 }
 
-/* Writes the occupant of a slot, if it still has one. The table and key are at indexes 3 and 4. */
+/* Writes and pushes the occupant of a slot, if it still has one. The table and key are at indexes 3
+ * and 4. */
 static void flush_slot(lua_State *L, struct pair_map *written)
 {
     struct proxy *p = lua_touserdata(L, 3);
@@ -512,6 +513,9 @@ static int flush_assignments(lua_State *L)
     for (lua_Integer i = 1; lua_rawgeti(L, 2, i) != LUA_TNIL; i += 2) {
         lua_rawgeti(L, 2, i + 1);
         flush_slot(L, written);
+        /* The set holds addresses, so the occupant must stay alive in place of its key. Otherwise a
+         * new table could reuse its address, on those nodes that happen to collect it. */
+        lua_rawseti(L, 2, i + 1);
         lua_settop(L, 2);
     }
     return 0;

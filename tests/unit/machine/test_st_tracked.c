@@ -199,6 +199,23 @@ static void bulky_table_remains_cheap_to_update(void **ctx)
     assert_true(machines_last_cost(h->machines) < 1000);
 }
 
+/* Writing the moved records allocates tables. If the collector had freed the tables that were
+ * written before, a new one could get the same address and be mistaken for a second reference. */
+static void outcome_does_not_depend_on_garbage_collection(void **ctx)
+{
+    struct host *h = *ctx;
+    install_m(h, "init = function(st) st.new, st.jobs = {}, {}"
+                 "  for i = 1, 1000 do st.jobs[i] = { a = {}, b = { {}, {}, {}, {}, {} } } end "
+                 "end, apply = { rotate = function(st)"
+                 "  for i = 1, 1000 do st.new[i] = { {}, {}, {} } end"
+                 "  for i = 1, 1000 do"
+                 "    local job = st.jobs[i] job.a.n = i st.jobs[i] = nil st.jobs[i] = job end "
+                 "end }");
+    for (int i = 0; i < 50; i++) {
+        assert_applies(h, "m", "rotate", "nil", "nil");
+    }
+}
+
 int main(int argc, char **argv)
 {
     first_seed = argc > 1 ? strtoull(argv[1], NULL, 10) : first_seed;
@@ -212,6 +229,7 @@ int main(int argc, char **argv)
         TEST(rejections_name_the_place_and_cannot_be_caught),
         TEST(constants_are_stored_as_copies),
         TEST(bulky_table_remains_cheap_to_update),
+        TEST(outcome_does_not_depend_on_garbage_collection),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
