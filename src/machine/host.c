@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "lua/value.h"
 #include "machine/internal.h"
 #include "machine/packed.h"
@@ -232,7 +233,8 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     lua_pushcfunction(L, call_body);
     lua_pushlightuserdata(L, &frame);
     int status = lua_pcall(L, 1, 0, 0);
-    m->spent = units - m->run.meter.left;
+    /* After an error, the meter may hold the tracking budget, which is larger. */
+    m->spent = units - min_u64(m->run.meter.left, units);
     return finish_call(m, &frame, status);
 }
 
@@ -273,7 +275,11 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
     call->tracks_tables = machine_tracks_tables(m, machine);
     call->source_bytes = machine->source_bytes;
     size_t start = call->result != NULL ? call->result->size : 0;
+    const uint64_t tracking_units =
+        m->instructions_max + max_u64(call->instructions_max, m->instructions_max);
+    m->run.tracking_units = tracking_units;
     enum err e = machine_call(m, call);
+    m->spent += tracking_units - m->run.tracking_units;
     if (e != ERR_OK || !st_needs_flush(machine->st)) {
         return e;
     }
@@ -281,6 +287,7 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
     struct machine_call flush = *call;
     flush.body = flush_st;
     flush.ctx = machine->st;
+    flush.instructions_max = max_u64(m->run.tracking_units, 1); /* 0 would select the default */
     e = machine_call(m, &flush);
     m->spent += spent;
     if (e != ERR_OK && call->result != NULL) {

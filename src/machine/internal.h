@@ -90,7 +90,8 @@ void machine_push_st(lua_State *L, const struct machine *machine);
 void machine_call_function(lua_State *L, int arguments);
 /* Like machine_call(), for a body that calls a function of the machine. Sets the fields of call
  * that depend on the machine, and afterward writes the tables that the function assigned to st.
- * That step has a budget of its own, of the same size. */
+ * A separate tracking budget pays for that step and for detaching tables (st_tracked.c). It exceeds
+ * the budget of the call by one command limit. */
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call);
 
 /* Opens a transaction and makes st writable. */

@@ -31,7 +31,8 @@ struct machine_run {
     /* Set during an update that cannot be interrupted safely. pcall does not catch an error that
      * leaves it set, so the command is rolled back. */
     bool is_inconsistent;
-    bool tracks_tables; /* st is a tracked table (st.h) */
+    bool tracks_tables;      /* st is a tracked table (st.h) */
+    uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
     uint64_t error_units;
     bool has_long_string; /* a long string was allocated; see cost.h */

@@ -15,6 +15,7 @@ enum {
     /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
     COST_PER_ACCESS = 16,
     COST_PER_STEP = 32,
+    COST_PER_TRACKED_STEP = 24, /* offsets the cost of the larger proxies */
     CHILD_CACHE_MAX = 64,
 };
 
@@ -322,7 +323,7 @@ static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
     }
     struct value_key key;
     struct st_node node;
-    machine_charge(L, COST_PER_STEP);
+    machine_charge(L, p->kind == PROXY_VIEW ? COST_PER_STEP : COST_PER_TRACKED_STEP);
     bool more = st_tree_next(&p->st->tree, &p->place, from, &key, &node);
     machine_charge(L, 0);
     if (!more) {

@@ -145,10 +145,14 @@ static void detach_from(lua_State *L, int index, struct bytes stored)
     }
 }
 
-/* Moves the contents of the attached table at index to the Lua heap. [-0, +0, e] */
+/* Moves the contents of the attached table at index to the Lua heap. The command may never use
+ * them, so the tracking budget pays for this. An error must end the command. [-0, +0, e] */
 static void detach(lua_State *L, int index)
 {
     const struct proxy *p = lua_touserdata(L, index);
+    struct machine_run *run = machine_current_run(L);
+    const uint64_t command_units = run->meter.left;
+    run->meter.left = run->tracking_units;
     struct buffer *stored = value_buffer_push(L);
     /* An attached table exists and there is no size limit, so only the budget can run out. */
     if (st_tree_encode(&p->st->tree, p->place.path, SIZE_MAX, stored) != ERR_OK) {
@@ -158,6 +162,8 @@ static void detach(lua_State *L, int index)
     detach_from(L, index, buffer_bytes(stored));
     buffer_close(stored);
     lua_pop(L, 1);
+    run->tracking_units = run->meter.left;
+    run->meter.left = command_units;
 }
 
 bool st_push_contents(lua_State *L, int index)

@@ -199,6 +199,38 @@ static void bulky_table_remains_cheap_to_update(void **ctx)
     assert_true(machines_last_cost(h->machines) < 1000);
 }
 
+/* Each size is close to the largest that the command can handle at cluster version 1. */
+static void large_commands_still_fit_their_budget(void **ctx)
+{
+    (void)ctx;
+    static const struct {
+        int records;
+        const char *body;
+    } commands[] = {
+        {60000, "if st.t[1] then st.t = {} end"},
+        {22000, "for _ in pairs(st.t) do end"},
+        {12500, "for key in pairs(st.t) do st.t[key] = nil end"},
+        {11000, "table.remove(st.t, 1)"},
+        {6500, "for key, record in pairs(st.t) do st.u[key] = record st.t[key] = nil end"},
+    };
+    for (size_t i = 0; i < 2 * sizeof commands / sizeof *commands; i++) {
+        struct host *h = host_new();
+        struct buffer fields = {0};
+        buffer_add_format(&fields,
+                          "init = function(st) st.t, st.u = {}, {}"
+                          "  local t, record = st.t, { id = 1, name = 'record' }"
+                          "  for i = 1, %d do t[i] = record end end,"
+                          "apply = { f = function(st) %s end }",
+                          commands[i / 2].records, commands[i / 2].body);
+        machines_set_cluster_version(h->machines, 1);
+        install_m(h, buffer_text(&fields));
+        machines_set_cluster_version(h->machines, i % 2 == 0 ? 1 : MACHINES_CLUSTER_VERSION);
+        assert_applies(h, "m", "f", "nil", "nil");
+        buffer_close(&fields);
+        host_free(h);
+    }
+}
+
 /* Writing the moved records allocates tables. If the collector had freed the tables that were
  * written before, a new one could get the same address and be mistaken for a second reference. */
 static void outcome_does_not_depend_on_garbage_collection(void **ctx)
@@ -229,6 +261,7 @@ int main(int argc, char **argv)
         TEST(rejections_name_the_place_and_cannot_be_caught),
         TEST(constants_are_stored_as_copies),
         TEST(bulky_table_remains_cheap_to_update),
+        cmocka_unit_test(large_commands_still_fit_their_budget),
         TEST(outcome_does_not_depend_on_garbage_collection),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
