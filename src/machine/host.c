@@ -24,10 +24,13 @@ enum {
     ERROR_UNITS = 1000000,
     SOURCE_BYTES_PER_UNIT = 32,
     PACKING_BYTES_KEPT_MAX = 64 * 1024,
-    MEMORY_BYTES_MAX_DEFAULT = 1024 * 1024 * 1024,
     /* Heap size below which collections are never forced. */
     COLLECTED_BYTES_MIN = 64 * 1024 * 1024,
 };
+
+/* Reaching this limit stops every node, so the largest budget must run out first. Table growth can
+ * take almost 48 bytes per instruction, and migrate can execute 30 million (install.c). */
+static const size_t MEMORY_BYTES_MAX_DEFAULT = (size_t)2 * 1024 * 1024 * 1024;
 
 /* ---- memory -------------------------------------------------------------------------------- */
 
