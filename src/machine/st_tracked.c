@@ -46,6 +46,10 @@ enum { COST_PER_SLOT = 2, COST_PER_LOOKUP = 8 };
 static const char metatable_key;
 static const char assignments_key;
 
+/* See push_slot_key(). */
+enum { SMALL_KEY_MAX = 65536 };
+static const char number_slots_key;
+
 /* ---- slots ----------------------------------------------------------------------------------- */
 
 static struct proxy *push_tracked(lua_State *L, struct st *st, struct bytes path)
@@ -57,35 +61,56 @@ static struct proxy *push_tracked(lua_State *L, struct st *st, struct bytes path
     return p;
 }
 
-/* Pushes the occupant of a slot and returns true, or pushes nothing. [-0, +0|1, -] */
+/* Lua hashes numbers without a seed, so a client could choose keys whose slots all collide. Except
+ * for small integers, they are therefore converted to strings and kept in a nested table. Pushes
+ * the key to use, and returns true if it belongs in that table. [-0, +1, m] */
+static bool push_slot_key(lua_State *L, int index)
+{
+    struct value_key key;
+    if (lua_type(L, index) != LUA_TNUMBER || !value_key_get(L, index, &key) ||
+        (key.kind == VALUE_KEY_INTEGER && (uint64_t)key.integer <= SMALL_KEY_MAX)) {
+        lua_pushvalue(L, index);
+        return false;
+    }
+    char text[1 + sizeof key.integer] = {(char)key.kind};
+    memcpy(text + 1, &key.integer, sizeof key.integer); /* or the bits of a float */
+    lua_pushlstring(L, text, sizeof text);
+    return true;
+}
+
+/* Pushes the occupant of a slot and returns true, or pushes nothing. [-0, +0|1, m] */
 static bool push_slot(lua_State *L, int table, int key)
 {
-    if (lua_getiuservalue(L, table, SLOTS) == LUA_TNIL) {
-        lua_pop(L, 1);
-        return false;
-    }
-    lua_pushvalue(L, key);
-    if (lua_rawget(L, -2) == LUA_TNIL) {
-        lua_pop(L, 2);
-        return false;
-    }
-    lua_remove(L, -2);
-    return true;
+    int top = lua_gettop(L);
+    bool is_nested = push_slot_key(L, key);
+    bool exists = lua_getiuservalue(L, table, SLOTS) != LUA_TNIL &&
+                  (!is_nested || lua_rawgetp(L, -1, &number_slots_key) != LUA_TNIL);
+    lua_pushvalue(L, top + 1);
+    exists = exists && lua_rawget(L, -2) != LUA_TNIL;
+    lua_replace(L, top + 1);
+    lua_settop(L, exists ? top + 1 : top);
+    return exists;
 }
 
 /* Pops a value into a slot. [-1, +0, m] */
 static void set_slot(lua_State *L, int table, int key)
 {
+    int value = lua_gettop(L);
+    bool is_nested = push_slot_key(L, key);
     if (lua_getiuservalue(L, table, SLOTS) == LUA_TNIL) {
-        lua_pop(L, 1);
         lua_newtable(L);
         lua_pushvalue(L, -1);
         lua_setiuservalue(L, table, SLOTS);
     }
-    lua_pushvalue(L, key);
-    lua_rotate(L, -3, -1);
+    if (is_nested && lua_rawgetp(L, -1, &number_slots_key) == LUA_TNIL) {
+        lua_newtable(L);
+        lua_pushvalue(L, -1);
+        lua_rawsetp(L, -4, &number_slots_key);
+    }
+    lua_pushvalue(L, value + 1);
+    lua_pushvalue(L, value);
     lua_rawset(L, -3);
-    lua_pop(L, 1);
+    lua_settop(L, value - 1);
 }
 
 static bool has_slots(lua_State *L, int table)
@@ -175,18 +200,20 @@ bool st_push_contents(lua_State *L, int index)
     }
     lua_getiuservalue(L, index, CONTENTS);
     machine_unpack(L, -1);
-    if (lua_getiuservalue(L, index, SLOTS) != LUA_TNIL) {
-        /* This happens once per table, and each slot was paid for when it was filled. */
-        lua_pushnil(L);
-        while (lua_next(L, -2)) {
-            lua_pushvalue(L, -2);
-            lua_insert(L, -2);
-            lua_rawset(L, -5);
-        }
-        lua_pushnil(L);
-        lua_setiuservalue(L, index, SLOTS);
+    if (!has_slots(L, index)) {
+        return true;
     }
-    lua_pop(L, 1);
+    /* This happens once per table, and unpacking has paid for each element. Every slot has one. */
+    int contents = lua_gettop(L);
+    luaL_checkstack(L, 8, NULL);
+    for (lua_pushnil(L); lua_next(L, contents); lua_settop(L, contents + 1)) {
+        lua_copy(L, -2, -1);
+        if (push_slot(L, index, contents + 1)) {
+            lua_rawset(L, contents);
+        }
+    }
+    lua_pushnil(L);
+    lua_setiuservalue(L, index, SLOTS);
     return true;
 }
 

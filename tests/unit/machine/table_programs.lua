@@ -42,7 +42,7 @@ end
 -- In a template, $name expands to a random production of that name. A name with a digit expands to the
 -- same text throughout the template.
 local GRAMMAR = {
-  key = { '"a"', '"b"', '"c"', '"a"', '"b"', "1", "2", "1", "2.0", "0.5" },
+  key = { '"a"', '"b"', '"c"', '"a"', '"b"', "1", "2", "1", "2.0", "0.5", "-1" },
   var = { "x", "y", "z" },
   small = { "1", "1", "2", "3" },
   scalar = { "$number", "$number", "false", "nil", "mk.null", '"text"', '("y"):rep(2500)' },
