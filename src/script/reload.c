@@ -222,6 +222,7 @@ static int start_save(lua_State *L)
     const struct task_spec spec = {
         .kind = TASK_EVAL, .where = "on_reload", .on_finish = on_save_finished, .owner = h};
     struct task *task = task_spawn(L, &spec, 0);
+    run_queue_set_urgent(task, true); /* Queued computations must not use up its time limit. */
     task_set_kill_deadline(task, host_now_us(h->host) + SAVE_US, "timed out after 2 s");
     return 0;
 }

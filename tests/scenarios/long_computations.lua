@@ -57,6 +57,16 @@ t.describe("computations within the CPU time limit", function()
     c:run_for(10000)
     t.eq(payloads(c, "test.changed"), { "started" })
   end, SIM)
+
+  t.it("do not prevent a reload from saving the state", function()
+    local scripts = { "tests/scenarios/scripts/busy_counter.lua" }
+    local c <close> = t.cluster { n = 1, scripts = scripts }
+    c:start()
+    c:run_for(1000)
+    t.eq(t.ok(c:reload(1, { scripts = scripts, force = true }))[1].outcome, "reloaded")
+    c:run_for(100)
+    t.eq(payloads(c, "test.changed"), { 1, 2 })
+  end, SIM)
 end)
 
 t.describe("a computation that outlasts its lease", function()

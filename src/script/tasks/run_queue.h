@@ -4,9 +4,9 @@
  * apps run, but the other tasks of its app are postponed until the burst ends.
  *
  * Long bursts must not starve the renewal of the app's leases, however many tasks are ready. The
- * tasks that maintain leases are therefore marked as urgent. Each time an app with urgent tasks has
- * accumulated 100 ms of long bursts, it rests for a tenth of that time, and only its urgent tasks
- * run. */
+ * tasks that maintain leases are therefore marked as urgent, as is the mk.on_reload callback. Each
+ * time an app with urgent tasks has accumulated 100 ms of long bursts, it rests for a tenth of that
+ * time, and only its urgent tasks run. */
 #ifndef MK_SCRIPT_TASKS_RUN_QUEUE_H
 #define MK_SCRIPT_TASKS_RUN_QUEUE_H
 
