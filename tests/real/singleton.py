@@ -159,17 +159,20 @@ local function record(name, holder)
 end
 mk.while_leader("w", function(lead)
   record("leader", lead)
-  mk.lock.with("l", function(lock)
-    mk.exec.defer(record("lock", lock))
-    mk.lease.grant(10000):run(record, "lease", lock)
+  mk.lock.with("l", function() mk.exec.defer(record("leader", lead)) end)
+  mk.singleton("s", function(held)
+    mk.lock.with("l", function(lock)
+      mk.exec.defer(record("lock", lock))
+      mk.lease.grant(10000):run(record, "lease", lock)
+    end)
+    mk.task.spawn(record, "singleton", held)
   end)
-  mk.singleton("s", function(held) mk.task.spawn(record, "singleton", held) end)
 end)
 """
 
 
 class Fence(unittest.TestCase):
-    def test_programs_receive_the_token_of_the_innermost_holder(self):
+    def test_programs_receive_the_token_of_their_holder(self):
         cluster = Cluster(BINARY, 1)
         directory = pathlib.Path(cluster.directory)
         (directory / "app.lua").write_text(FENCE_SCRIPT)
@@ -178,8 +181,8 @@ class Fence(unittest.TestCase):
         cluster.set_apps(f'{{ script = "{directory}/app.lua", config = {{ dir = "{directory}" }} }}')
         with cluster:
             wait_until(lambda: "singleton" in journal.read_text(), SECONDS, "the last program")
-            self.assertEqual(journal.read_text().splitlines()[:5],
-                             ["leader 0", "lock 0", "lease 0", "lock 0", "singleton 0"])
+            self.assertEqual(journal.read_text().splitlines()[:7],
+                             ["leader 0"] * 3 + ["lock 0", "lease 0", "lock 0", "singleton 0"])
 
 
 if __name__ == "__main__":
