@@ -296,8 +296,7 @@ static void script_metrics(struct metrics *m, const struct script_host *scripts)
 
 static void process_metrics(struct metrics *m, const struct daemon_metrics_sources *sources)
 {
-    gauge(m, "clients", "Open client connections.",
-          (double)rpc_server_connections(sources->clients));
+    gauge(m, "clients", "Open RPC connections.", (double)rpc_server_connections(sources->clients));
     gauge(m, "client_memory_bytes", "Memory held for clients; see limits.client_bytes.",
           (double)budget_used_bytes(sources->budget));
     counter(m, "clients_refused_total",

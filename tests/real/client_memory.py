@@ -4,6 +4,7 @@ import base64
 import contextlib
 import json
 import os
+import pathlib
 import select
 import sys
 import unittest
@@ -71,6 +72,8 @@ class ClientMemory(unittest.TestCase):
                                                 headers=bearer(self.token))
         self.await_spent_budget()
         self.assert_other_user_is_served()
+        warning = 'exceeds limits.client_bytes" client=127.0.0.1:'
+        wait_until(lambda: warning in pathlib.Path(self.node.log).read_text(), TIMEOUT, "the log to name the client")
 
     def test_unread_etcd_watches_at_a_past_revision(self):
         etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, window=1000))

@@ -227,12 +227,13 @@ static void shut_down(struct connection *s)
 static void evict(struct connection *s, const char *reason)
 {
     struct http_streams *set = s->set;
-    shut_down(s);
     if (log_limit_allows(&set->warnings, now_us(set))) {
         log_warn(set->log, "closed an HTTP connection", log_text("reason", reason),
+                 log_text("client", http_streams_remote(set, s->bev)),
                  log_u64("connections", stream_count(set)),
                  log_u64("suppressed", set->warnings.last_suppressed));
     }
+    shut_down(s);
 }
 
 /* Returns the connection with the earliest since(), ignoring those for which it is 0.
