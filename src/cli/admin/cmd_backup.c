@@ -328,7 +328,8 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
 {
     struct destination destination = {0};
     if (!paths_split(path, &destination.final)) {
-        return cli_usage_error(cli, "invalid file or directory name \"%s\"", path);
+        return cli_usage_error(cli, "\"%s\" is neither a file name nor an existing directory",
+                               path);
     }
     if (keep > 0 && destination.final.name[0] != 0) {
         return cli_usage_error(cli, "cannot use --keep: \"%s\" is not a directory", path);
@@ -375,7 +376,7 @@ static int verify(struct cli *cli, const char *path)
     struct backup_info found = {0};
     struct errmsg errmsg = {""};
     if (!paths_split(path, &destination) || destination.name[0] == 0) {
-        return cli_usage_error(cli, "invalid file name \"%s\"", path);
+        return cli_usage_error(cli, "\"%s\" does not name a backup file", path);
     }
     enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
     if (err == ERR_OK) {

@@ -50,7 +50,7 @@ static int lint_file(const struct cli *cli, const char *path)
     int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     if (e == ERR_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: ok%s\n", path,
-               notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
+               notes.size > 0 ? ", partially checked without settings (use -c NODE_CONFIG)" : "");
         print_notes(buffer_text(&notes));
     }
     buffer_close(&notes);

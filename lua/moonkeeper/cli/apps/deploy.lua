@@ -155,7 +155,7 @@ return function(args, flags)
   if version.failure then
     cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),
-      "fixing the error above and deploying again")
+      "fixing the error and deploying again")
   end
   if cli.output == "table" then
     cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
