@@ -134,7 +134,8 @@ static void wake_hooks(struct app *app)
 
 static void start_main_chunk(struct handover *h)
 {
-    if (h->saved.size > 0 && h->old->withheld_error != NULL && h->staged->withheld_error == NULL) {
+    bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
+    if (old_has_secrets && h->saved.size > 0 && h->staged->withheld_error == NULL) {
         app_add_secrets(h->staged, "a secret in mk.saved");
     }
     struct task *task;
