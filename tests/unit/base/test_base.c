@@ -250,7 +250,7 @@ static void each_log_message_is_rate_limited(void **context)
 {
     (void)context;
     struct buffer out = {0};
-    struct log_message_limits limits = {0};
+    static struct log_message_limits limits;
     int64_t now_ms = 0;
     struct log log = {.format = LOG_LOGFMT,
                       .wall_ms = read_time,
