@@ -77,14 +77,19 @@ static void code_that_cannot_yield_is_killed_when_its_lease_expires(void **state
 {
     (void)state;
     struct rig rig = {0};
-    rig_open(&rig, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
-                   "local _, err = mk.task.spawn(function()\n"
-                   "  core.set_expiry(core.current(), mk.time.now_ms() + 10)\n"
-                   "  table.sort({ 1, 2 }, function() while true do end end)\n"
-                   "end):join()\n"
-                   "mk.log.info(err.message)\n");
+    struct buffer source = {0};
+    buffer_add_format(&source,
+                      "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
+                      "local _, err = mk.task.spawn(function()\n"
+                      "  core.set_expiry(core.current(), mk.time.now_ms() + 10)\n"
+                      "  table.sort({ 1, 2 }, function() %s end)\n"
+                      "end):join()\n"
+                      "mk.log.info(err.message)\n",
+                      SPIN);
+    rig_open(&rig, buffer_text(&source));
     wait_logged(&rig, "the grace period of its lease has ended");
     rig_close(&rig);
+    buffer_close(&source);
 }
 
 /* A C function cannot be preempted, but it must delay only other scripts. */
