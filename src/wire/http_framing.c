@@ -3,7 +3,7 @@
 #include <string.h>
 #include <strings.h>
 
-enum { LENGTH_DIGITS_MAX = 18, CHUNK_DIGITS_MAX = 15 };
+enum { LENGTH_DIGITS_MAX = 18, CHUNK_DIGITS_MAX = 15, HEADERS_MAX = 100 };
 
 /* Returns true for a token character (RFC 9110 §5.6.2). */
 static bool is_token(char c)
@@ -29,6 +29,7 @@ static const char *end_request_line(struct http_framing *f)
     f->may_have_body = strncmp(f->line, "POST ", 5) == 0 || strncmp(f->line, "PUT ", 4) == 0 ||
                        strncmp(f->line, "PATCH ", 6) == 0 || strncmp(f->line, "GET ", 4) == 0;
     f->has_length = f->is_chunked = f->has_host = false;
+    f->headers_count = 0;
     if (f->authorization != NULL) {
         buffer_clear(f->authorization);
     }
@@ -106,6 +107,9 @@ static const char *end_header(struct http_framing *f)
     }
     if (!f->has_name) {
         return "a header without a colon";
+    }
+    if (++f->headers_count > HEADERS_MAX) {
+        return "too many headers";
     }
     if ((value = header_value(f, "content-length")) != NULL) {
         return parse_content_length(f, value);

@@ -4,7 +4,8 @@
  *
  * In addition to RFC violations, the parser rejects bodies on methods that take none, transfer
  * codings other than "chunked", chunk extensions and trailers. A GET body is allowed because
- * Patroni sends one. */
+ * Patroni sends one. The number of headers is limited, because evhttp needs over 100 bytes for each
+ * one, however short it is. */
 #ifndef MK_WIRE_HTTP_FRAMING_H
 #define MK_WIRE_HTTP_FRAMING_H
 
@@ -35,6 +36,7 @@ struct http_framing {
     bool has_cr;
     bool has_name; /* The header's colon has been seen. */
     /* The request. */
+    uint32_t headers_count;
     bool is_1_0, may_have_body, has_length, is_chunked, has_host;
     /* Optional, owned by the caller. Receives the value of the latest request's Authorization
      * header, so that it is available before the body arrives. */

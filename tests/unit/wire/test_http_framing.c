@@ -147,11 +147,29 @@ static void ambiguous_request_is_rejected_at_invalid_line(void **ctx)
     }
 }
 
+static void each_request_may_have_100_headers(void **ctx)
+{
+    (void)ctx;
+    struct buffer head = {0}, text = {0};
+    buffer_add_format(&head, GET);
+    for (int i = 1; i < 100; i++) {
+        buffer_add_format(&head, "a:\r\n");
+    }
+    buffer_add_format(&text, "%s\r\n", buffer_text(&head));
+    buffer_add_format(&text, "%s\r\n", buffer_text(&head));
+    expect(buffer_text(&text), NULL, NULL);
+    buffer_add_format(&head, "b:\r\n\r\n");
+    expect(buffer_text(&head), "too many headers", "b:\r\n\r\n");
+    buffer_close(&head);
+    buffer_close(&text);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(pipelined_requests_are_delimited),
         cmocka_unit_test(ambiguous_request_is_rejected_at_invalid_line),
+        cmocka_unit_test(each_request_may_have_100_headers),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
