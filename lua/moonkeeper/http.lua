@@ -144,16 +144,22 @@ end
 
 -- Routes ------------------------------------------------------------------------------------------
 
+local QUERY_PARAMETERS_MAX = 256
+local TOO_MANY_PARAMETERS = { status = 400,
+  body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX) }
+
 local function url_decode(text)
   return (text:gsub("+", " "):gsub("%%(%x%x)", function(digits) return string.char(tonumber(digits, 16)) end))
 end
 
--- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins.
+-- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins. Returns nil if
+-- there are too many, because the table would be many times as large as the text.
 local function parse_query(text)
-  local query = {}
+  local query, count = {}, 0
   if text == "" then return query end
   for name, value in text:gmatch "([^&=]+)=?([^&]*)" do
-    name = url_decode(name)
+    name, count = url_decode(name), count + 1
+    if count > QUERY_PARAMETERS_MAX then return nil end
     if query[name] == nil then query[name] = url_decode(value) end
   end
   return query
@@ -205,6 +211,7 @@ function http.route(method, path, fn, opts)
   if type(fn) ~= "function" then error("route handler must be a function, got " .. type(fn), 2) end
   local id, err = core.http_route(method, path, function(req)
     req.query, req.headers = parse_query(req.query), index_headers(req.headers)
+    if not req.query then return respond(TOO_MANY_PARAMETERS, req.method) end
     return respond(fn(req), req.method)
   end, math.ceil(opts and opts.timeout_ms or ROUTE_TIMEOUT_MS), opts and opts.cross_origin,
     opts and opts.permission, opts and opts.as_user)

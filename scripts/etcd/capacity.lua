@@ -4,8 +4,11 @@ local messages = require "etcd.messages"
 
 local capacity = {}
 
-local UNITS_MAX = 8192 -- One unit corresponds to about 4 KiB of memory.
-capacity.WATCH, capacity.STREAM = 1, 3
+local UNITS_MAX = 8192 -- One unit corresponds to about 6 KiB of memory.
+capacity.STREAM = 3
+
+--- Returns the units of a watch, which retains its range and the common prefix of the bounds.
+function capacity.watch_units(request) return 1 + (2 * #request.key + #(request.range_end or "")) // 1024 end
 
 local total, totals_by_user = 0, {}
 

@@ -28,6 +28,7 @@ end
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
   req.task = core.current()
+  req.query = nil -- No method has parameters, and a stream would retain them.
   if not req.authenticated and not method.is_public then reject_unauthenticated(req) end
   if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
 end
@@ -86,6 +87,7 @@ function transport.call(method, req, decode, frame)
   local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
   req.body = nil -- The handler may wait for a long time.
   local encoded, err = messages.try(run_unary, method, req, request, frame)
+  req.headers = nil -- The client may take a long time to read the response.
   if err and req.committed_at then
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(14, message:format(req.committed_at, err.message))

@@ -172,7 +172,7 @@ end
 
 -- A gap usually means that the watch's queue has overflowed, so the watch resumes from the history.
 local function run_watcher(session, watcher)
-  local _ <close> = capacity.claim(session.stream.req.user, capacity.WATCH)
+  local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
   if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
     return close_watcher(session, watcher, { compact_revision = watcher.compacted })
   end

@@ -87,10 +87,18 @@ class ClientMemory(unittest.TestCase):
         create = {"create_request": {"key": base64.b64encode(b"app/x").decode()}}
         padding = {"create_request": {"key": base64.b64encode(b"denied").decode(), "filters": [0] * 1800}}
         body = json.dumps(create) + json.dumps(padding, separators=(",", ":"))
+        query = "&".join(f"{i:03}{'x' * 40}" for i in range(256))
         for _ in range(400):
             connection = self.keep(https(self.node))
-            connection.request("POST", "/v3/watch", body, bearer(self.token))
+            connection.request("POST", "/v3/watch?" + query, body, bearer(self.token))
             self.assertEqual(self.keep(connection.getresponse()).status, 200)
+        self.assert_other_user_is_served()
+
+    def test_watches_with_long_keys_leave_room_in_the_heap_of_the_script(self):
+        stream = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT)).open("Watch")
+        key = b"app/" + b"k" * 1000
+        while not stream.send(create_request={"key": key, "range_end": key + b"z" * 2000}).receive().get("canceled"):
+            pass
         self.assert_other_user_is_served()
 
     def test_watches_on_one_stream_hold_one_batch_at_a_time(self):

@@ -62,6 +62,8 @@ class HostileInput(unittest.TestCase):
         cases += [(call, json.dumps(request)) for call, request in (
             ("kv/txn", {"compare": [{}] * 50000}),
             ("kv/txn", {"success": [{"request_txn": nested}] * 60}),
+            ("kv/txn", {"success": [{"request_put": {"key": "YQ=="}, "request_txn": nested}]}),
+            ("kv/range?" + "&".join(map(str, range(257))), {"key": "YQ=="}),
             ("kv/range", {"key": "YQ==", "sort_order": "é" * 100000}),
             ("kv/range", {"key": "YQ==", "limit": "1" * 1000000 + "x"}),
             ("kv/put", {"key": BINARY_KEY, "ignore_value": True}),

@@ -922,7 +922,7 @@ function mk.http.post(url, opts) end
 ---@field method string Request method.
 ---@field path string Percent-decoded path.
 ---@field params table<string, string> Values of the route's `:name` and `*name` parameters.
----@field query table<string, string> Query parameters. The first occurrence of a name wins.
+---@field query table<string, string> Query parameters, at most 256. The first occurrence of a name wins.
 ---@field headers table<string, string> Headers, with lowercase names.
 ---@field body string Request body.
 ---@field remote string Client address, such as "192.0.2.1:43210".
