@@ -93,10 +93,12 @@ function messages.header(index)
     raft_term = term }
 end
 
--- A conversion that waits keeps its input in memory, so only this many let other requests run.
+-- A conversion that waits keeps its input in memory, so only this many let other requests run. Any
+-- further one runs to its end, unless it takes so long that it could exceed the CPU time limit.
 local PAUSED_MAX = 8
-local PAUSE_INTERVAL_MS = 2
+local PAUSE_INTERVAL_MS, UNPAUSED_MAX_MS = 2, 250
 local paused, next_pause_ms = 0, 0
+local unpaused_task, unpaused_until_ms
 
 local PAUSE = setmetatable({}, { __close = function() paused = paused - 1 end })
 
@@ -106,8 +108,11 @@ local function pause_if_due()
     paused = paused + 1
     local _ <close> = PAUSE
     mk.task.checkpoint()
-  else
-    core.reset_budget()
+  elseif unpaused_task ~= core.current() then
+    unpaused_task, unpaused_until_ms = core.current(), mk.time.now_ms() + UNPAUSED_MAX_MS
+  elseif mk.time.now_ms() >= unpaused_until_ms then
+    unpaused_task = nil
+    mk.task.checkpoint()
   end
   next_pause_ms = mk.time.now_ms() + PAUSE_INTERVAL_MS
 end

@@ -14,6 +14,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import raise_file_limit, wait_until  # noqa: E402
 from command import main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
+from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
 from secured import TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
@@ -100,6 +101,14 @@ class ClientMemory(unittest.TestCase):
         while not stream.send(create_request={"key": key, "range_end": key + b"z" * 2000}).receive().get("canceled"):
             pass
         self.assert_other_user_is_served()
+
+    def test_concurrent_conversions_to_json_fit_in_the_heap_of_the_script(self):
+        self.client.call("propose", "kv", "set", {"key": "app/numbers", "value": [i / 7 for i in range(30000)]})
+        etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
+        with contextlib.suppress(GrpcError, OSError):  # The user may exceed its budget.
+            for call in [etcd.open("Range").send(end=True, key=b"app/numbers") for _ in range(100)]:
+                call.receive()
+        self.assertNotIn("not enough memory", pathlib.Path(self.node.log).read_text())
 
     def test_watches_on_one_stream_hold_one_batch_at_a_time(self):
         watches, revisions = 100, 100
