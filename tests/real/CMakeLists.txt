@@ -13,9 +13,8 @@ foreach(source ${real_tests})
     endif()
 endforeach()
 
-add_test(NAME real/attack_long COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/attack.py $<TARGET_FILE:moonkeeper>)
-set_tests_properties(real/attack_long PROPERTIES TIMEOUT 600 RUN_SERIAL TRUE LABELS "real;long"
-                                                 ENVIRONMENT MK_ATTACK_SECONDS=60)
+# The attack lasts a minute.
+set_property(TEST real/attack APPEND PROPERTY LABELS long)
 # This test builds an older commit.
 set_property(TEST real/upgrade APPEND PROPERTY LABELS long)
 # A short soak exercises every workload. Run soak.py directly for the full ten minutes.

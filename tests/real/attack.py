@@ -3,7 +3,7 @@
 leader and a follower. There must be no election, restart or lost singleton, and memory and disk usage must stay
 within the documented limits. Every request of an administrator and of a fourth user must succeed.
 
-MK_ATTACK_SECONDS sets the duration (default: 5)."""
+MK_ATTACK_SECONDS sets the duration (default: 60)."""
 import base64
 import collections
 import contextlib
@@ -31,7 +31,7 @@ from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
-SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 5))
+SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 60))
 MEMORY_MAX_MIB = 3 * 64 + 280 + 64  # See "State quota" in conf/README.md. The last term is for bundled:etcd.
 DISK_MAX_MIB = 1024  # See "Disk usage".
 LEASE_SECONDS = 10
