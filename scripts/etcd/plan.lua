@@ -144,7 +144,7 @@ end
 -- Returns the operation type of a RequestOp and the request that it contains.
 function plan.unwrap(op)
   -- A second request would stay in memory without counting against the limits of the transaction.
-  if next(op, (next(op))) then messages.fail(3, "cannot run the transaction: an operation has two requests") end
+  if next(op, (next(op))) then messages.fail(3, "cannot run an operation that has two requests") end
   if op.request_put then return "put", op.request_put end
   if op.request_range then return "range", op.request_range end
   if op.request_delete_range then return "delete_range", op.request_delete_range end
