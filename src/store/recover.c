@@ -125,16 +125,22 @@ static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, st
 static enum err find_later_batch(const struct wal *w, struct window *v, const struct scan *scan,
                                  uint64_t salt, uint64_t *batch, uint64_t *where)
 {
+    static const uint8_t zeros[4096];
     *batch = 0;
     for (uint64_t at = scan->at; at + RECORD_HEADER_BYTES <= v->file_bytes;
          at += RECORD_ALIGNMENT) {
         const uint8_t *data;
         struct record r;
-        enum err err = window_peek(v, at, RECORD_HEADER_BYTES, &data);
+        bool is_block = at % sizeof zeros == 0 && at + sizeof zeros <= v->file_bytes;
+        enum err err = window_peek(v, at, is_block ? sizeof zeros : RECORD_HEADER_BYTES, &data);
         if (err != ERR_OK) {
             return err;
         }
-        if (record_decode(salt, data, &r) && r.batch > *batch && r.batch >= w->batch) {
+        if (is_block && memcmp(data, zeros, sizeof zeros) == 0) {
+            /* Most of a preallocated segment is empty. Continue with the first header that would
+             * extend past this block. */
+            at += sizeof zeros - RECORD_HEADER_BYTES;
+        } else if (record_decode(salt, data, &r) && r.batch > *batch && r.batch >= w->batch) {
             *batch = r.batch;
             *where = at;
         }
