@@ -11,11 +11,8 @@ local fence = {}
 local holders = setmetatable({}, { __mode = "v" })
 
 --- Makes an mk.Lock or mk.Held, and its token, valid as a fence.
----@param holder { token: integer, key: string, lease: table }
-function fence.register(holder)
-  holders[holder.token] = holder
-  holder.lease.holder = holder -- This keeps the entry alive if the script retains only the token.
-end
+---@param holder { token: integer, key: string }
+function fence.register(holder) holders[holder.token] = holder end
 
 --- Returns true if the value is a named fence { name, token }, which the kv state machine checks itself.
 function fence.is_named(value) return type(value) == "table" and holders[value.token] ~= value end

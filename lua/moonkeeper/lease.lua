@@ -6,6 +6,7 @@
 -- release the lease early (src/node/requests/script_leases.h).
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
+local fence = require "moonkeeper.fence"
 local holder = require "moonkeeper.lease.holder"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
@@ -36,7 +37,15 @@ function Lease:is_lost()
   return core.now_ms() >= self:deadline_ms()
 end
 
+-- Makes the lease the basis of an mk.Lock or mk.Held that has just been acquired.
+function Lease:set_holder(held)
+  fence.register(held)
+  self.holder = held -- This keeps the fence valid if the script retains only the token.
+  if not self.expired then core.observe_lease(self.description, true) end
+end
+
 function Lease:finish()
+  if self.holder and not self.expired then core.observe_lease(self.description, false) end
   self.expired = true
   self.ended:set()
   self.changed:set()

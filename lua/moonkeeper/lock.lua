@@ -3,7 +3,6 @@
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
 -- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.fence"
 local lease = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -136,7 +135,7 @@ function lock.acquire(name, opts)
     local acquired, wait_err = wait_turn(held, prefix, ticket_lease.ttl_ms, until_ms)
     if acquired then
       attempt.transferred = true
-      fence.register(held)
+      ticket_lease:set_holder(held)
       return held
     end
     err = wait_err

@@ -8,7 +8,6 @@
 -- listed in `prefer` do not write any keys while they wait.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.fence"
 local holder = require "moonkeeper.lease.holder"
 local kv = require "moonkeeper.kv"
 local leases = require "moonkeeper.lease"
@@ -223,7 +222,7 @@ end
 
 local function hold(self, lease, token)
   local held = setmetatable({ token = token, lease = lease, key = self.prefix .. "holder" }, Held)
-  fence.register(held)
+  lease:set_holder(held)
   local started_ms = core.now_ms()
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
   record_event(self, "singleton_acquired", token,

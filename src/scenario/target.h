@@ -23,6 +23,7 @@
 #include "node/node.h"
 #include "script/script.h"
 #include "sim/http_servers.h"
+#include "sim/script_actions.h"
 
 struct target;
 struct stage;
@@ -259,6 +260,8 @@ struct target_vtable {
     /* Appends all program runs in start order, as an array of {node, name, arguments, pid, token?,
      * started_ms, ended_ms?, code?, signal?}. Times use the stage's clock. */
     void (*programs)(struct target *t, struct buffer *out);
+    /* Returns the record of script actions. It uses the stage's clock and 0-based host indexes. */
+    struct script_actions *(*actions)(struct target *t);
 };
 
 struct target {

@@ -304,6 +304,11 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
 void script_host_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
                        struct slice result_take)
 {
+    const struct script_observer *observer = &host->options.observer;
+    if (observer->accepts_reply != NULL && !observer->accepts_reply(observer->ctx, id, err)) {
+        slice_close(&result_take);
+        return;
+    }
     struct reply_item *item = NEW(struct reply_item);
     *item = (struct reply_item){
         .id = id,

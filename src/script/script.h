@@ -103,8 +103,8 @@ struct script_node {
     const char *cluster;
 };
 
-/* Optional callbacks for the simulator's invariant checks. They run inside script_host_run() and
- * must not reenter the host. */
+/* Optional callbacks for the simulator. Except for accepts_reply, they run inside script_host_run()
+ * and may call no host function other than script_host_call_site(). */
 struct script_observer {
     void *ctx;
     /* Called before each time slice of a leader-only task. */
@@ -114,6 +114,11 @@ struct script_observer {
     void (*commit)(void *ctx, uint64_t cursor, uint64_t index);
     /* Called for host-generated events, such as error, shutdown and mk.emit events. */
     void (*event)(void *ctx, const char *name, uint64_t term, struct bytes fields);
+    /* Called when scripts begin or cease to hold "leadership", "the lock NAME" or "the singleton
+     * NAME". */
+    void (*lease)(void *ctx, const char *name, bool is_held);
+    /* Called by script_host_reply(), which discards the reply if the result is false. */
+    bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };
 
 struct script_options {
@@ -134,7 +139,7 @@ struct script_options {
     const char *const *environment;
     struct script_limits limits; /* 0: the default */
     /* Takes ownership of the request. Runs inside script_host_run() and must not call any host
-     * function except script_host_reply(). */
+     * function except script_host_reply() and script_host_call_site(). */
     void (*request)(void *ctx, struct script_request *request);
     void (*wake)(void *ctx); /* [any thread]; may be NULL */
     /* Called once on the script thread after every app's main chunk has blocked, returned or
@@ -278,6 +283,19 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX]);
 uint64_t script_host_run(struct script_host *host);
 /* Returns the sequence number of the run in progress, or 0 between runs. [any thread] */
 uint64_t script_host_current_run(const struct script_host *host);
+
+/* The source location of a call. Lines have the form "pay.lua:8". */
+struct script_call_site {
+    char app[SCRIPT_NAME_MAX];
+    char line[80];     /* innermost line of the script */
+    char callers[160]; /* the next few lines on the stack, separated by spaces */
+    /* The stack has no line of the script. `line` then started the task or, failing that, is the
+     * innermost line of the library. */
+    bool is_library;
+};
+/* Describes the call that the running task is making to a port or to the node. The texts are empty
+ * if no task is running. */
+void script_host_call_site(const struct script_host *host, struct script_call_site *out);
 
 /* ---- node to host -------------------------------------------------------------------------- */
 

@@ -32,6 +32,7 @@ struct cluster {
     struct events *events;
     struct sim_programs *programs;
     struct http_servers *http_servers;
+    struct script_actions *actions;
     struct sim_clients *clients;
     struct membership members; /* initial */
     raft_id ids[SIM_NET_HOSTS_MAX];
@@ -149,6 +150,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .scripts_count = o->scripts_count,
         .programs = c->programs,
         .http_servers = c->http_servers,
+        .actions = c->actions,
         .zones = o->zones,
         .evals = o->evals,
         .event_history = o->event_history,
@@ -216,6 +218,7 @@ struct cluster *cluster_new(const struct cluster_options *options)
     c->events = events_new(c->world);
     c->programs = sim_programs_new();
     c->http_servers = http_servers_new();
+    c->actions = script_actions_new(c->world);
     name_hosts(c, &c->members);
     for (uint32_t i = 0; i < hosts; i++) {
         make_host(c, i, &c->members);
@@ -237,6 +240,7 @@ void cluster_free(struct cluster *c)
     events_free(c->events);
     sim_programs_free(c->programs);
     http_servers_free(c->http_servers);
+    script_actions_free(c->actions);
     sim_net_free(c->net);
     timeline_free(c->timeline);
     world_free(c->world);
@@ -571,6 +575,11 @@ struct safety *cluster_safety(struct cluster *c)
 struct sim_programs *cluster_programs(const struct cluster *c)
 {
     return c->programs;
+}
+
+struct script_actions *cluster_actions(const struct cluster *c)
+{
+    return c->actions;
 }
 
 const struct events *cluster_events(const struct cluster *c)

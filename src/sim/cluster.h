@@ -91,6 +91,8 @@ struct safety *cluster_safety(struct cluster *c);
 struct sim_programs *cluster_programs(const struct cluster *c);
 /* Returns the mock HTTP servers and their request history. */
 struct http_servers *cluster_http_servers(const struct cluster *c);
+/* Returns the record of what scripts did. */
+struct script_actions *cluster_actions(const struct cluster *c);
 /* Returns the recorded hook events. */
 const struct events *cluster_events(const struct cluster *c);
 struct sim_clients *cluster_clients(struct cluster *c);

@@ -28,6 +28,7 @@ struct child {
     uint64_t id;
     char **argv; /* owned copy */
     uint64_t start_call;
+    uint64_t action;            /* see script_actions.h */
     struct sim_program program; /* output is copied to texts */
     bool read[PROCESS_STREAMS];
     uint64_t token;
@@ -126,6 +127,7 @@ static void reply_exit_status(struct child *c, uint64_t call)
 {
     struct buffer result = {0};
     write_i64(&result, c->status);
+    script_actions_on_reply(c->exec->process->options.actions, c->action, ERR_OK);
     send_reply(c->exec, call, ERR_OK, NULL, &result);
 }
 
@@ -254,7 +256,7 @@ static void on_handler_result(void *ctx, const struct sim_program *result)
 static void on_spawn(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
-    if (c == NULL || c->state != CHILD_STARTING) {
+    if (c == NULL || c->state != CHILD_STARTING || c->exec->process->paused) {
         return;
     }
     struct sim_exec *exec = c->exec;
@@ -276,6 +278,7 @@ static void on_spawn(void *ctx, uint64_t key)
     }
     sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->argv,
                               (struct sim_run_waiter){.resume = on_handler_result, .ctx = c});
+    script_actions_on_effect(p->options.actions, c->action);
     arm_deadline(c);
     struct buffer result = {0};
     write_u64(&result, run->number);
@@ -363,6 +366,8 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
         defer_child(c, spec);
         return;
     }
+    c->action = script_actions_begin_program(
+        p->options.actions, (struct script_action_origin){exec->host, p->options.host}, spec->argv);
     c->texts[PROCESS_STDOUT] = slice_copy(program->output);
     c->texts[PROCESS_STDERR] = slice_copy(program->errors);
     world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
@@ -544,6 +549,16 @@ void sim_exec_set_host(struct sim_exec *exec, struct script_host *host)
 const struct process_port *sim_exec_port(const struct sim_exec *exec)
 {
     return &exec->port;
+}
+
+void sim_exec_resume(struct sim_exec *exec)
+{
+    struct child *c;
+    LIST_FOREACH (c, &exec->children, link) {
+        if (c->state == CHILD_STARTING) {
+            world_after(get_world(exec), 0, on_spawn, exec->process, timer_key(c));
+        }
+    }
 }
 
 void sim_exec_kill_all(struct sim_exec *exec)

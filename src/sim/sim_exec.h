@@ -16,6 +16,8 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed);
 /* Sets the script host that receives replies. Call before using the port. */
 void sim_exec_set_host(struct sim_exec *exec, struct script_host *host);
 const struct process_port *sim_exec_port(const struct sim_exec *exec);
+/* Starts the programs that the node could not start while it was paused. */
+void sim_exec_resume(struct sim_exec *exec);
 /* Kills all child processes when the node crashes or stops. */
 void sim_exec_kill_all(struct sim_exec *exec);
 void sim_exec_free(struct sim_exec *exec);

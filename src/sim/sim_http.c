@@ -18,6 +18,7 @@ enum { REJECTION_US_MIN = 100, REJECTION_US_MAX = 3000 };
 struct sim_http_flight {
     struct sim_process *process; /* valid for the whole simulation */
     uint64_t key;                /* identifies the exchange, which may have finished */
+    uint64_t action;             /* see script_actions.h */
     struct http_incoming request;
     char *method, *url;
     struct slice fields, body;
@@ -28,7 +29,7 @@ struct sim_http_flight {
 
 struct exchange {
     struct sim_http *http;
-    uint64_t number, call;
+    uint64_t number, call, action;
     struct sim_http_flight *flight; /* NULL once sent */
     uint64_t received;              /* request number assigned on arrival */
     size_t reply_bytes_max;
@@ -98,6 +99,7 @@ static void exchange_free(struct exchange *x)
 static void finish_exchange(struct exchange *x, enum err err, const char *message,
                             struct buffer *reply)
 {
+    script_actions_on_reply(x->http->process->options.actions, x->action, err);
     script_host_reply(x->http->host, x->call, err, message,
                       reply != NULL ? slice_copy(buffer_bytes(reply)) : (struct slice){0});
     exchange_free(x);
@@ -143,6 +145,10 @@ static void on_arrival(void *ctx, uint64_t arg)
         if (x != NULL) {
             x->received = number;
         }
+        script_actions_on_effect(p->options.actions, f->action);
+    }
+    if (script_actions_loss(p->options.actions, f->action) == ACTION_LOSS_REPLY) {
+        x = NULL; /* The exchange will time out. */
     }
     if (x != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
         schedule(x, f->reply_us, on_reply);
@@ -157,6 +163,10 @@ static void run_step(struct exchange *x, enum step step)
     struct sim_http_flight *f = x->flight;
     switch (step) {
     case STEP_SEND:
+        if (script_actions_loss(x->http->process->options.actions, x->action) ==
+            ACTION_LOSS_REQUEST) {
+            return; /* The exchange will time out. */
+        }
         if (f->outcome == HTTP_CONNECT_FAILED) {
             finish_exchange(x, ERR_UNREACHABLE,
                             "cannot connect: connection refused by the scenario's server", NULL);
@@ -252,6 +262,7 @@ static struct sim_http_flight *flight_new(struct exchange *x, const char *url,
     f->process = x->http->process;
     LIST_INSERT_HEAD(&f->process->flights, f, link);
     f->key = timer_key(x);
+    f->action = x->action;
     f->method = alloc_string(spec->method);
     f->url = alloc_string(url);
     f->fields = encode_fields(spec);
@@ -288,6 +299,8 @@ static void request(void *ctx, uint64_t call, const struct http_spec *spec)
     x->http = http;
     x->number = ++http->numbers;
     x->call = call;
+    x->action = script_actions_begin_http(
+        p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec);
     x->reply_bytes_max = spec->reply_bytes_max;
     LIST_INSERT_HEAD(&http->exchanges, x, link);
     x->flight = flight_new(x, url, spec);

@@ -13,6 +13,12 @@
 enum { REQUESTS_QUEUED_MAX = 1 << 16, WAKE_US_MAX = 50 };
 #define NEVER UINT64_MAX
 
+/* A request to the node that is recorded as an action and has not been answered. */
+struct recorded_request {
+    uint64_t id, action;
+    LIST_ENTRY(recorded_request) link;
+};
+
 struct sim_scripts {
     struct sim_process *process;
     uint64_t incarnation;
@@ -23,6 +29,7 @@ struct sim_scripts {
     struct sim_exec *exec;
     struct sim_http *http;
     struct queue requests; /* holds struct script_request */
+    LIST_HEAD(, recorded_request) recorded;
     bool started;
     uint64_t due_us; /* next requested run, on the host's clock */
     uint64_t run_us; /* true time of the next scheduled run; NEVER: none */
@@ -86,6 +93,7 @@ static void on_run(void *ctx, uint64_t incarnation)
         return;
     }
     s->due_us = script_host_run(s->host);
+    script_actions_on_run(p->options.actions, p->options.host);
     world_mix(p->world, UINT64_C(0x200) | p->options.host, s->due_us);
     report_queues(s);
     run_when_due(s);
@@ -103,6 +111,7 @@ void sim_scripts_resume(struct sim_scripts *s)
 {
     if (s != NULL) {
         sim_http_resume(s->http);
+        sim_exec_resume(s->exec);
         run_soon(s);
     }
 }
@@ -115,6 +124,91 @@ void sim_scripts_clock_changed(struct sim_scripts *s)
     }
 }
 
+/* ---- recorded requests ----------------------------------------------------------------------- */
+
+static struct script_action_origin get_origin(const struct sim_scripts *s)
+{
+    return (struct script_action_origin){.scripts = s->host, .host = s->process->options.host};
+}
+
+static void record_request(struct sim_scripts *s, const struct script_request *request)
+{
+    uint64_t action =
+        script_actions_begin_request(s->process->options.actions, get_origin(s), request);
+    if (action != 0) {
+        struct recorded_request *r = NEW(struct recorded_request);
+        *r = (struct recorded_request){.id = request->id, .action = action};
+        LIST_INSERT_HEAD(&s->recorded, r, link);
+    }
+}
+
+static struct recorded_request *find_recorded(const struct sim_scripts *s, uint64_t id)
+{
+    struct recorded_request *r;
+    LIST_FOREACH (r, &s->recorded, link) {
+        if (r->id == id) {
+            return r;
+        }
+    }
+    return NULL;
+}
+
+static void complete_recorded(struct sim_scripts *s, struct recorded_request *r, enum err err)
+{
+    script_actions_on_reply(s->process->options.actions, r->action, err);
+    LIST_REMOVE(r, link);
+    free(r);
+}
+
+/* Fails a lost call with the error that the node gives when it hears nothing from the leader. */
+static void on_lost_call_due(void *ctx, uint64_t action)
+{
+    struct sim_process *p = ctx;
+    struct sim_scripts *s = p->scripts;
+    struct recorded_request *r = s != NULL ? LIST_FIRST(&s->recorded) : NULL;
+    while (r != NULL && r->action != action) {
+        r = LIST_NEXT(r, link);
+    }
+    if (r != NULL) {
+        bool is_write = script_actions_at(p->options.actions, action)->kind == ACTION_WRITE;
+        enum err err = is_write ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT;
+        uint64_t id = r->id;
+        complete_recorded(s, r, err);
+        script_host_reply(s->host, id, err, NULL, (struct slice){0});
+    }
+}
+
+/* Returns true, and schedules the timeout, if the request has this kind of loss. */
+static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
+                       enum script_action_loss loss)
+{
+    struct sim_process *p = s->process;
+    if (r == NULL || script_actions_loss(p->options.actions, r->action) != loss) {
+        return false;
+    }
+    const struct script_action *a = script_actions_at(p->options.actions, r->action);
+    uint64_t due_us = a->called_us + a->timeout_us, now_us = world_now_us(p->world);
+    world_at(p->world, due_us > now_us ? due_us : now_us, on_lost_call_due, p, r->action);
+    return true;
+}
+
+static bool accepts_reply(void *ctx, uint64_t id, enum err err)
+{
+    struct sim_scripts *s = ctx;
+    struct recorded_request *r = find_recorded(s, id);
+    if (r == NULL || s->process->terminating) {
+        return true;
+    }
+    if (err == ERR_OK) {
+        script_actions_on_effect(s->process->options.actions, r->action);
+    }
+    if (apply_loss(s, r, ACTION_LOSS_REPLY)) {
+        return false;
+    }
+    complete_recorded(s, r, err);
+    return true;
+}
+
 /* ---- requests and wakeups -------------------------------------------------------------------- */
 
 static void enqueue_request(void *ctx, struct script_request *request_take)
@@ -123,6 +217,7 @@ static void enqueue_request(void *ctx, struct script_request *request_take)
     world_mix(s->process->world, request_take->id, s->process->options.host);
     world_mix_bytes(s->process->world, bytes_of_string(request_take->method));
     world_mix_bytes(s->process->world, slice_bytes(request_take->params));
+    record_request(s, request_take);
     if (!queue_push(&s->requests, request_take)) {
         script_host_reply(s->host, request_take->id, ERR_BUSY, NULL, (struct slice){0});
         script_request_free(request_take);
@@ -148,7 +243,11 @@ void sim_scripts_drain(struct sim_scripts *s)
 {
     struct script_request *next;
     while (s != NULL && (next = queue_pop(&s->requests)) != NULL) {
-        node_script_request(s->process->node, next);
+        if (apply_loss(s, find_recorded(s, next->id), ACTION_LOSS_REQUEST)) {
+            script_request_free(next);
+        } else {
+            node_script_request(s->process->node, next);
+        }
     }
 }
 
@@ -204,6 +303,12 @@ static void observe_event(void *ctx, const char *name, uint64_t term, struct byt
     sim_process_event(((struct sim_scripts *)ctx)->process, name, term, fields);
 }
 
+static void observe_lease(void *ctx, const char *name, bool is_held)
+{
+    struct sim_scripts *s = ctx;
+    script_actions_add_lease(s->process->options.actions, get_origin(s), name, is_held);
+}
+
 static void fill_entropy(void *ctx, void *out, size_t size_bytes)
 {
     struct sim_scripts *s = ctx;
@@ -246,7 +351,9 @@ static struct script_host *new_host(struct sim_scripts *s)
         .observer = {.ctx = s,
                      .leader_work = observe_leader_work,
                      .commit = observe_commit,
-                     .event = observe_event},
+                     .event = observe_event,
+                     .lease = observe_lease,
+                     .accepts_reply = accepts_reply},
     });
 }
 
@@ -260,6 +367,7 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     s->process = p;
     s->incarnation = p->incarnations;
     s->due_us = s->run_us = NEVER;
+    LIST_INIT(&s->recorded);
     uint64_t seed = rng_next(&p->rng);
     rng_seed(&s->rng, seed);
     s->entropy = (struct entropy_port){.ctx = s, .fill = fill_entropy};
@@ -311,6 +419,11 @@ void sim_scripts_close(struct sim_scripts *s, bool graceful)
         script_request_free(left);
     }
     queue_close(&s->requests);
+    for (struct recorded_request *r = LIST_FIRST(&s->recorded), *next; r != NULL; r = next) {
+        next = LIST_NEXT(r, link);
+        free(r);
+    }
+    script_actions_on_exit(s->process->options.actions, s->process->options.host);
     free(s);
 }
 

@@ -173,6 +173,11 @@ static uint64_t sim_trace_hash(const struct target *target)
     return world_trace_hash(cluster_world(target_sim_of_const(target)->cluster));
 }
 
+static struct script_actions *sim_actions(struct target *target)
+{
+    return cluster_actions(target_sim_of(target)->cluster);
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void sim_close(struct target *target)
@@ -228,6 +233,7 @@ static const struct target_vtable sim_vtable = {
     .program = target_sim_program,
     .program_result = target_sim_program_result,
     .programs = target_sim_programs,
+    .actions = sim_actions,
 };
 
 static struct cluster_options make_cluster_options(struct target_sim *t, uint64_t seed)

@@ -89,6 +89,17 @@ static int core_notify(lua_State *L)
     return 0;
 }
 
+/* observe_lease(name, is_held): see script_observer.lease */
+static int core_observe_lease(lua_State *L)
+{
+    const struct script_observer *observer = &thread_app(L)->host->options.observer;
+    const char *name = luaL_checkstring(L, 1);
+    if (observer->lease != NULL) {
+        observer->lease(observer->ctx, name, lua_toboolean(L, 2));
+    }
+    return 0;
+}
+
 /* ---- status ---------------------------------------------------------------------------------- */
 
 static void set_text(lua_State *L, const char *key, const char *value)
@@ -525,6 +536,7 @@ void api_node_add(lua_State *L)
         {"decode_stored", api_decode_stored},
         {"runs_as_user", core_runs_as_user},
         {"notify", core_notify},
+        {"observe_lease", core_observe_lease},
         {"users_generation", core_users_generation},
         {"status", core_status},
         {"position", core_position},

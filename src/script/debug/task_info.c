@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/text.h"
 #include "wire/writer.h"
 
 enum { FRAMES_MAX = 40, US_PER_MS = 1000 };
@@ -50,6 +51,49 @@ void task_info_set_origin(lua_State *L, struct task *task)
     }
 }
 
+/* Returns the task's thread at a nesting depth of at most nest_count. Depth 0 is the innermost. */
+static lua_State *get_thread(const struct task *task, uint32_t depth)
+{
+    return depth < task->nest_count ? task->nest[task->nest_count - 1 - depth] : task->L;
+}
+
+static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
+{
+    char line[sizeof out->line];
+    snprintf(line, sizeof line, "%s:%d", frame->short_src, frame->currentline);
+    size_t size = strlen(out->callers);
+    if (is_script_frame(frame) && !out->is_library) {
+        if (size + 1 + strlen(line) < sizeof out->callers) {
+            snprintf(out->callers + size, sizeof out->callers - size, "%s%s", size > 0 ? " " : "",
+                     line);
+        }
+    } else if (is_script_frame(frame) || (out->line[0] == 0 && is_library_frame(frame))) {
+        memcpy(out->line, line, sizeof line);
+        out->is_library = is_library_frame(frame);
+    }
+}
+
+void script_host_call_site(const struct script_host *host, struct script_call_site *out)
+{
+    const struct task *task = host->current;
+    *out = (struct script_call_site){.is_library = true};
+    if (task == NULL) {
+        return;
+    }
+    text_copy(out->app, sizeof out->app, task->app->name);
+    for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
+        lua_State *L = get_thread(task, depth);
+        lua_Debug frame;
+        for (int level = 0; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
+            lua_getinfo(L, "Sl", &frame);
+            add_site_frame(&frame, out);
+        }
+    }
+    if (out->is_library && task->origin.line != 0) {
+        snprintf(out->line, sizeof out->line, "%s:%d", task->origin.file, task->origin.line);
+    }
+}
+
 /* Formats a library function as "MODULE.NAME". */
 static void format_call(const lua_Debug *frame, char out[TASK_WHERE_MAX])
 {
@@ -88,8 +132,7 @@ static void add_frame(const lua_Debug *frame, struct stack_summary *s)
 static void summarize_stack(const struct task *task, struct stack_summary *s)
 {
     for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
-        lua_State *L =
-            depth < task->nest_count ? task->nest[task->nest_count - 1 - depth] : task->L;
+        lua_State *L = get_thread(task, depth);
         lua_Debug frame;
         for (int level = 0; lua_getstack(L, level, &frame); level++) {
             if (s->frames++ == FRAMES_MAX) {

@@ -265,8 +265,17 @@ static void cancel_all(struct script_host *host, const char *reason, bool planne
     }
 }
 
+static void observe_leadership(const struct script_host *host, bool is_held)
+{
+    const struct script_observer *observer = &host->options.observer;
+    if (observer->lease != NULL) {
+        observer->lease(observer->ctx, "leadership", is_held);
+    }
+}
+
 static void on_leadership_lost(struct script_host *host, const char *reason, bool planned)
 {
+    observe_leadership(host, false);
     host->leadership.active = false;
     host->leadership.losses += !planned;
     cancel_all(host, reason, planned);
@@ -275,6 +284,7 @@ static void on_leadership_lost(struct script_host *host, const char *reason, boo
 static void on_leadership_gained(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
+    observe_leadership(host, true);
     l->active = true;
     l->term = host->view.term;
     l->token = host->view.token;

@@ -18,6 +18,7 @@
 #include "script/script.h"
 #include "sim/events.h"
 #include "sim/fs/fs.h"
+#include "sim/script_actions.h"
 #include "sim/sim_clock.h"
 #include "sim/sim_executor.h"
 #include "sim/sim_net.h"
@@ -100,6 +101,7 @@ struct sim_process_options {
     struct script_limits script_limits;
     struct sim_programs *programs;     /* borrowed; NULL without scripts */
     struct http_servers *http_servers; /* borrowed; NULL without scripts */
+    struct script_actions *actions;    /* borrowed; NULL without scripts */
     const struct zones_port *zones;    /* NULL: UTC only */
     /* Optional predicate that makes the process crash instead of applying an entry. */
     bool (*should_crash)(void *ctx, uint32_t host, const struct entry *entry);
