@@ -230,6 +230,7 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
+    m->run.coverage = call->coverage;
     m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT;
     m->failed_alloc = (struct machine_alloc_request){0};
     machine_cost_begin(L, call->precise_metering);
@@ -277,6 +278,7 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
     call->precise_metering = machine->precise_metering;
     call->tracks_tables = machine_tracks_tables(m, machine);
     call->source_bytes = machine->source_bytes;
+    call->coverage = machine->coverage;
     size_t start = call->result != NULL ? call->result->size : 0;
     const uint64_t tracking_units =
         m->instructions_max + max_u64(call->instructions_max, m->instructions_max);
@@ -324,6 +326,7 @@ struct machines *machine_host_new(const struct machines_options *options, struct
     m->cluster_version =
         m->state != NULL ? machines_cluster_version(m->state) : MACHINES_CLUSTER_VERSION;
     m->log = options->log;
+    m->coverage = options->coverage;
     m->instructions_max = options->instructions_max != 0 ? options->instructions_max
                                                          : MACHINES_INSTRUCTIONS_MAX_DEFAULT;
     m->memory.limit_bytes =

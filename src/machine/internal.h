@@ -35,6 +35,7 @@ struct machine {
     uint64_t estimated_cost; /* see machines_estimated_cost() */
     uint64_t dumped_index;   /* index of the first dump since the data last changed, or 0 */
     size_t source_bytes;
+    struct coverage_file *coverage; /* NULL if lines are not counted */
 };
 
 /* Arguments of an allocator call. */
@@ -48,6 +49,7 @@ struct machines {
     lua_State *L;
     struct state *state;
     const struct log *log;
+    struct coverage *coverage;
     struct machine_run run;
     struct heap memory;
     struct machine_alloc_request failed_alloc; /* last failed allocation; new_size is 0 if none */
@@ -70,10 +72,11 @@ struct machines {
 struct machine_call {
     enum err (*body)(lua_State *L, void *ctx);
     void *ctx;
-    uint64_t instructions_max; /* 0 for the command limit */
-    bool precise_metering;     /* meter every instruction; see cost.h */
-    bool tracks_tables;        /* see machine_tracks_tables() */
-    size_t source_bytes;       /* source size of the called state machine */
+    uint64_t instructions_max;      /* 0 for the command limit */
+    bool precise_metering;          /* meter every instruction; see cost.h */
+    bool tracks_tables;             /* see machine_tracks_tables() */
+    size_t source_bytes;            /* source size of the called state machine */
+    struct coverage_file *coverage; /* of the called state machine, or NULL */
     struct buffer *result;
     struct errmsg *errmsg;
 };

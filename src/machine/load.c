@@ -255,11 +255,13 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         l.machine->wake_ref = LUA_NOREF;
         l.machine->apply_ref = LUA_NOREF;
         l.machine->query_ref = LUA_NOREF;
+        l.machine->coverage = m->coverage != NULL ? coverage_find(m->coverage, source, "") : NULL;
         struct machine_call call = {.body = load,
                                     .ctx = &l,
                                     .instructions_max = LOAD_INSTRUCTIONS_MAX,
                                     .precise_metering = true,
                                     .source_bytes = source.size,
+                                    .coverage = l.machine->coverage,
                                     .errmsg = errmsg};
         e = machine_call(m, &call);
         /* A long string created at load time may be used by any command. */

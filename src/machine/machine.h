@@ -25,6 +25,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+struct coverage;
 struct log;
 struct state;
 
@@ -63,6 +64,7 @@ struct machines_options {
     uint64_t instructions_max;
     /* Node-local Lua memory limit; exceeding it causes ERR_IO. 0 means 1 GiB. */
     size_t memory_bytes_max;
+    struct coverage *coverage; /* borrowed, may be NULL; see lua/coverage.h */
 };
 
 struct machines;

@@ -9,6 +9,7 @@
 #include <lua.h>
 
 #include "base/rng.h"
+#include "lua/coverage.h"
 #include "lua/meter.h"
 #include "lua/value.h"
 #include "machine/machine.h"
@@ -35,7 +36,8 @@ struct machine_run {
     uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
     uint64_t error_units;
-    bool has_long_string; /* a long string was allocated; see cost.h */
+    bool has_long_string;           /* a long string was allocated; see cost.h */
+    struct coverage_file *coverage; /* receives the line events, or NULL */
     struct machine_position at;
     enum quota_class quota_class;
     uint64_t fence;

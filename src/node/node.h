@@ -29,6 +29,7 @@
 #include "wire/entry.h"
 #include "wire/membership.h"
 
+struct coverage;
 struct node;
 struct problems;
 struct script_host;
@@ -112,6 +113,7 @@ struct node_options {
     struct node_snapshot_options snapshot;
     /* Simulation only: cluster version of an empty state, identical on all nodes, or 0. */
     uint32_t initial_cluster_version;
+    struct coverage *coverage; /* Simulation only: see lua/coverage.h. May be NULL. */
     /* Tests only: highest supported cluster version; 0 for the default. */
     uint32_t max_cluster_version;
     const char *kv_source; /* Source of the built-in kv state machine, or NULL. */

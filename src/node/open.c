@@ -165,7 +165,8 @@ static enum err open_machines(struct node *n, struct errmsg *errmsg)
     n->sessions =
         (struct sessions){.state = n->state, .ttl_ms = (int64_t)n->options.session_ttl_ms};
     quota_load(n);
-    struct machines_options options = {.state = n->state, .log = n->ports.log};
+    struct machines_options options = {
+        .state = n->state, .log = n->ports.log, .coverage = n->options.coverage};
     n->machines = machines_new(&options, errmsg);
     if (n->machines == NULL) {
         return ERR_INVALID;

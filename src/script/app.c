@@ -313,6 +313,7 @@ void app_free(struct app *app)
     free(app->path);
     slice_close(&app->config);
     sources_close(&app->sources);
+    line_counts_close(&app->line_counts);
     app_set_uncaught(app, NULL, NULL);
     free(app->failure);
     slice_close(&app->singletons);

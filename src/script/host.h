@@ -14,6 +14,7 @@
 #include "base/log_limit.h"
 #include "base/rng.h"
 #include "lua/meter.h"
+#include "script/debug/line_counts.h"
 #include "script/hooks/election.h"
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/feed.h"
@@ -82,6 +83,7 @@ struct app {
     char *path;
     struct slice config; /* MessagePack map, or empty */
     struct sources sources;
+    struct line_counts line_counts;
     enum script_app_kind kind;
     struct script_version version;
     uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */

@@ -36,6 +36,7 @@
 #include "port/process.h"
 #include "port/zones.h"
 
+struct coverage;
 struct problems;
 struct script_host;
 
@@ -133,6 +134,7 @@ struct script_options {
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
      * modules. */
     bool simulated;
+    struct coverage *coverage; /* counts lines (lua/coverage.h) if preempt is NULL; may be NULL */
     const char *no_route_message; /* Body of 404 responses; NULL: "no such path". */
     struct script_node node;      /* copied */
     /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */

@@ -140,6 +140,18 @@ enum err sources_read(struct sources *sources, const char *path, struct bytes *o
     return e;
 }
 
+bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
+                  bool *is_from_spec)
+{
+    const struct source_file *file = find_file(sources, path);
+    if (file == NULL || file->err != ERR_OK) {
+        return false;
+    }
+    *text = slice_bytes(file->text);
+    *is_from_spec = file->is_from_spec;
+    return true;
+}
+
 int sources_compile(lua_State *L, const char *path, struct bytes text)
 {
     size_t start = text.size >= 3 && memcmp(text.data, "\xef\xbb\xbf", 3) == 0 ? 3 : 0;

@@ -26,6 +26,10 @@ void sources_close(struct sources *sources);
  * Errors: NOT_FOUND, IO, TOO_LARGE. errmsg includes the path. */
 enum err sources_read(struct sources *sources, const char *path, struct bytes *out,
                       struct errmsg *errmsg);
+/* Gets the contents of a file without reading it again. Returns false unless the file is in the
+ * specification or has been read. */
+bool sources_find(const struct sources *sources, const char *path, struct bytes *text,
+                  bool *is_from_spec);
 /* Compiles the contents of a file and returns the status of lua_load(). Like luaL_loadfile(),
  * ignores a byte order mark and a "#!" line. Stack: [-0, +1]. Raises: out of memory. */
 int sources_compile(lua_State *L, const char *path, struct bytes text);

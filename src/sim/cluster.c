@@ -130,6 +130,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
                 .pending_max = o->pending_max,
                 .proposal_bytes_max = o->proposal_bytes_max,
                 .snapshot = o->snapshot,
+                .coverage = o->coverage,
                 .kv_source = o->kv_source != NULL ? o->kv_source : (const char *)kv.data,
                 .kv_source_size = o->kv_source != NULL ? o->kv_source_size : kv.size,
             },

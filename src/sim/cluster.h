@@ -49,6 +49,7 @@ struct cluster_options {
     struct script_limits script_limits;
     bool evals; /* enable sim_process_eval() even without scripts */
     bool event_history;
+    struct coverage *coverage; /* counts the lines of Lua that run; may be NULL */
     /* Clock rates of the hosts. */
     int32_t rate_ppm[SIM_NET_HOSTS_MAX];
     bool leases; /* check lease exclusivity; clock rates must be within the drift bound */

@@ -345,6 +345,7 @@ static struct script_host *new_host(struct sim_scripts *s)
                  .version = "simulated",
                  .cluster = o->node.cluster},
         .limits = o->script_limits,
+        .coverage = o->node.coverage,
         .request = enqueue_request,
         .wake = wake,
         .ctx = s,

@@ -13,6 +13,7 @@ enum {
     UPVALUES_MAX = 256,
     NESTING_MAX = 200, /* the compiler's own limit on nested functions */
     NO_ROOT_UPVALUE = 0,
+    ABSOLUTE_LINE = 0x80, /* replaces a line difference; the line is in the next table */
 };
 
 enum constant {
@@ -30,6 +31,8 @@ struct dump {
     const uint8_t *end;
     bool bad;
     struct machine_bytecode *found;
+    void (*visit_line)(void *ctx, int64_t line); /* may be NULL */
+    void *ctx;
 };
 
 static const uint8_t *consume(struct dump *d, size_t size_bytes)
@@ -66,16 +69,6 @@ static size_t consume_size(struct dump *d)
     }
 }
 
-static void skip_array(struct dump *d, size_t each_bytes)
-{
-    size_t count = consume_size(d);
-    if (count > (size_t)(d->end - d->at)) {
-        d->bad = true;
-        return;
-    }
-    consume(d, count * each_bytes);
-}
-
 static void skip_string(struct dump *d)
 {
     size_t size = consume_size(d); /* length + 1, or 0 for NULL */
@@ -106,13 +99,29 @@ static void skip_constants(struct dump *d)
     }
 }
 
-static void skip_debug(struct dump *d)
+/* Reads one signed byte per instruction, which is the difference from the previous line, and then
+ * the table of absolute lines. */
+static void read_lines(struct dump *d, int64_t line, bool is_vararg)
 {
-    skip_array(d, 1);                                                  /* lines */
-    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* absolute lines */
-        consume_size(d);
-        consume_size(d);
+    size_t count = consume_size(d);
+    const uint8_t *differences = consume(d, count);
+    consume_size(d); /* number of absolute lines */
+    for (size_t i = 0; i < count && !d->bad; i++) {
+        if (differences[i] == ABSOLUTE_LINE) {
+            consume_size(d); /* index of the instruction */
+            line = (int64_t)consume_size(d);
+        } else {
+            line += (int8_t)differences[i];
+        }
+        /* Hooks start after the instruction that prepares the variable arguments. */
+        if (d->visit_line != NULL && !(is_vararg && i == 0)) {
+            d->visit_line(d->ctx, line);
+        }
     }
+}
+
+static void skip_names(struct dump *d)
+{
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* local variables */
         skip_string(d);
         consume_size(d);
@@ -170,10 +179,12 @@ static void scan_instructions(struct dump *d, struct bytes code, const struct up
 /* Parses a function prototype. outer is NULL for the root function. */
 static void read_function(struct dump *d, const struct upvalues *outer, int nesting)
 {
-    skip_string(d);  /* source */
-    consume_size(d); /* first line */
+    skip_string(d); /* source */
+    int64_t first_line = (int64_t)consume_size(d);
     consume_size(d); /* last line */
-    consume(d, 3);   /* parameters, vararg, stack size */
+    consume_byte(d); /* parameters */
+    bool is_vararg = consume_byte(d) != 0;
+    consume_byte(d); /* stack size */
     size_t instructions = consume_size(d);
     if (d->bad || instructions > (size_t)(d->end - d->at) / 4 || nesting > NESTING_MAX) {
         d->bad = true;
@@ -203,7 +214,8 @@ static void read_function(struct dump *d, const struct upvalues *outer, int nest
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) {
         read_function(d, &up, nesting + 1);
     }
-    skip_debug(d);
+    read_lines(d, first_line, is_vararg);
+    skip_names(d);
 }
 
 static bool is_supported_header(const uint8_t *header)
@@ -220,23 +232,41 @@ static int add_to_buffer(lua_State *L, const void *data, size_t size, void *ctx)
     return 0;
 }
 
-enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_bytecode *out)
+/* Dumps and parses the function at index, and returns the size of the dump. [-0, +0, -] */
+static size_t read_dump(lua_State *L, int index, struct dump *d)
 {
     struct buffer bytes = {0};
-    *out = (struct machine_bytecode){.assigned_upvalue = NO_ROOT_UPVALUE};
     lua_pushvalue(L, index);
     lua_dump(L, add_to_buffer, &bytes, 0);
     lua_pop(L, 1);
-    struct dump d = {.at = bytes.data, .end = bytes.data + bytes.size, .found = out};
-    const uint8_t *header = consume(&d, HEADER_BYTES);
-    d.bad = d.bad || !is_supported_header(header);
-    consume_byte(&d); /* upvalues of the root */
-    read_function(&d, NULL, 0);
-    bool bad = d.bad || d.at != d.end;
+    d->at = bytes.data;
+    d->end = bytes.data + bytes.size;
+    const uint8_t *header = consume(d, HEADER_BYTES);
+    d->bad = d->bad || !is_supported_header(header);
+    consume_byte(d); /* upvalues of the root */
+    read_function(d, NULL, 0);
+    d->bad = d->bad || d->at != d->end;
     size_t size = bytes.size;
     buffer_close(&bytes);
+    return size;
+}
+
+enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_bytecode *out)
+{
+    *out = (struct machine_bytecode){.assigned_upvalue = NO_ROOT_UPVALUE};
+    struct dump d = {.found = out};
+    size_t size = read_dump(L, index, &d);
     machine_charge(L, 1 + size / 4);
-    return bad ? ERR_VERSION : ERR_OK;
+    return d.bad ? ERR_VERSION : ERR_OK;
+}
+
+enum err machine_bytecode_visit_lines(lua_State *L, int index,
+                                      void (*visit)(void *ctx, int64_t line), void *ctx)
+{
+    struct machine_bytecode unused = {0};
+    struct dump d = {.found = &unused, .visit_line = visit, .ctx = ctx};
+    read_dump(L, index, &d);
+    return d.bad ? ERR_VERSION : ERR_OK;
 }
 
 /* Returns assigned_upvalue for the function that source returns, or -1 on failure. */

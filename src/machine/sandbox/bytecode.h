@@ -7,6 +7,7 @@
 #define MK_MACHINE_SANDBOX_BYTECODE_H
 
 #include <stdbool.h>
+#include <stdint.h>
 
 #include <lua.h>
 
@@ -20,6 +21,12 @@ struct machine_bytecode {
 /* Analyzes the Lua function at index, charging by code size. [-0, +0, e] Errors: VERSION
  * (unsupported dump format). */
 enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_bytecode *out);
+
+/* Calls visit with the source line of each instruction that can cause a line event, in the Lua
+ * function at index and in its nested functions. Works in any Lua state. [-0, +0, -] Errors:
+ * VERSION. */
+enum err machine_bytecode_visit_lines(lua_State *L, int index,
+                                      void (*visit)(void *ctx, int64_t line), void *ctx);
 
 /* Checks that the linked Lua library uses the expected dump format by analyzing two test functions.
  * [-0, +0, m] */

@@ -158,10 +158,26 @@ static void on_sample(lua_State *L, lua_Debug *ar)
     machine_collect(machine_current_run(L)->machines);
 }
 
+/* A Lua state has only one hook, so metering and coverage share this one. */
+static void on_line_or_count(lua_State *L, lua_Debug *ar)
+{
+    if (ar->event == LUA_HOOKLINE) {
+        coverage_count(machine_current_run(L)->coverage, ar->currentline);
+    } else if (lua_gethookcount(L) == 1) {
+        on_instruction(L, ar);
+    } else {
+        on_sample(L, ar);
+    }
+}
+
 void machine_cost_begin(lua_State *L, bool precise)
 {
-    lua_sethook(L, precise ? on_instruction : on_sample, LUA_MASKCOUNT,
-                precise ? 1 : INSTRUCTIONS_PER_STEP);
+    int count = precise ? 1 : INSTRUCTIONS_PER_STEP;
+    if (machine_current_run(L)->coverage != NULL) {
+        lua_sethook(L, on_line_or_count, LUA_MASKCOUNT | LUA_MASKLINE, count);
+    } else {
+        lua_sethook(L, precise ? on_instruction : on_sample, LUA_MASKCOUNT, count);
+    }
 }
 
 /* ---- Lua compatibility check ----------------------------------------------------------------- */

@@ -202,6 +202,7 @@ static int read_relative_file(lua_State *L)
     if (e != ERR_OK) {
         return report_fail(L, e, errmsg.text);
     }
+    line_counts_add_file(thread_app(L), path);
     lua_pushlstring(L, (const char *)text.data, text.size);
     return 1;
 }

@@ -91,6 +91,39 @@ static bool must_kill(const struct task *task, uint64_t used_us)
            (task->kill_requested && !task->closing);
 }
 
+static void on_count(lua_State *L, lua_Debug *ar);
+
+/* A Lua state has only one hook, so preemption and coverage share this one. */
+static void on_line_or_count(lua_State *L, lua_Debug *ar)
+{
+    if (ar->event == LUA_HOOKLINE) {
+        line_counts_add(L, ar);
+    } else {
+        on_count(L, ar);
+    }
+}
+
+static void set_counting_hook(const struct script_host *host, lua_State *L, int count)
+{
+    if (host->options.coverage != NULL) {
+        lua_sethook(L, on_line_or_count, LUA_MASKCOUNT | LUA_MASKLINE, count);
+    } else {
+        lua_sethook(L, on_count, LUA_MASKCOUNT, count);
+    }
+}
+
+/* After a hook has yielded, Lua drops the next event of that function, whatever its kind. A line
+ * hook would therefore change the number of count events. To make coverage invisible, a preempted
+ * coroutine resumes with this hook, which has an event for every instruction. */
+static void on_resume(lua_State *L, lua_Debug *ar)
+{
+    if (ar->event == LUA_HOOKLINE) {
+        line_counts_add(L, ar);
+    } else {
+        set_counting_hook(thread_app(L)->host, L, INSTRUCTIONS_PER_CHECK);
+    }
+}
+
 static void on_count(lua_State *L, lua_Debug *ar)
 {
     (void)ar;
@@ -122,6 +155,9 @@ static void on_count(lua_State *L, lua_Debug *ar)
         host->yield = YIELD_KILL;
         lua_yield(L, 0);
     } else if (can_yield && used_us - task->burst_us >= limits->slice_us) {
+        if (counts_instructions(host)) {
+            lua_sethook(L, on_resume, lua_gethookmask(L), 1);
+        }
         host->yield = YIELD_PREEMPT;
         lua_yield(L, 0);
     }
@@ -180,7 +216,9 @@ void preempt_enter(struct task *task, lua_State *L)
     } else if (counts_instructions(host)) {
         host->slice_instructions += INSTRUCTIONS_PER_SWITCH;
         bool check_now = preempt_used_us(task) >= task->burst_us + host->options.limits.slice_us;
-        lua_sethook(L, on_count, LUA_MASKCOUNT, check_now ? 1 : INSTRUCTIONS_PER_CHECK);
+        if (check_now || lua_gethook(L) != on_resume) {
+            set_counting_hook(host, L, check_now ? 1 : INSTRUCTIONS_PER_CHECK);
+        }
     } else if (atomic_load_explicit(&host->tick, memory_order_relaxed)) {
         lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
     }
