@@ -362,7 +362,9 @@ void scenario_run(const struct scenario_run *run, struct scenario_result *out)
         return;
     }
     d.deadline_us = now_us(&d) + scaled_timeout_ms(run) * 1000;
+    d.coverage = line_coverage_begin(run->coverage);
     run_and_close(&d, run->file);
+    line_coverage_finish_take(d.coverage, &out->coverage);
 }
 
 enum err scenario_file_load(const char *path, struct scenario_file *out, struct errmsg *errmsg)

@@ -51,6 +51,7 @@ struct driver {
     struct driver_cluster **clusters;
     uint32_t clusters_count;
     struct driver_mocks mocks;
+    struct coverage *coverage; /* NULL if disabled */
     uint64_t deadline_us;
     bool woken; /* the script host has pending work */
     bool ended; /* the test has finished running, or the file has finished loading */

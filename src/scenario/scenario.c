@@ -34,6 +34,18 @@ enum err scenario_file_read(const char *path, struct buffer *text, struct errmsg
     return err;
 }
 
+enum err scenario_file_write(const char *path, struct bytes text, struct errmsg *errmsg)
+{
+    FILE *file = fopen(path, "wb");
+    if (file != NULL) {
+        bool is_complete = text.size == 0 || fwrite(text.data, 1, text.size, file) == text.size;
+        if (fclose(file) == 0 && is_complete) {
+            return ERR_OK;
+        }
+    }
+    return err_format(errmsg, err_from_errno(errno), "cannot write %s: %s", path, strerror(errno));
+}
+
 void scenario_file_close(struct scenario_file *file)
 {
     for (uint32_t i = 0; i < file->count; i++) {
@@ -52,12 +64,13 @@ void scenario_result_close(struct scenario_result *r)
     buffer_close(&r->trace);
     buffer_close(&r->timeline);
     buffer_close(&r->log);
+    buffer_close(&r->coverage);
     *r = (struct scenario_result){0};
 }
 
 void scenario_result_encode(const struct scenario_result *r, struct buffer *out)
 {
-    write_array(out, 8);
+    write_array(out, 9);
     write_u64(out, (uint64_t)r->outcome);
     write_u64(out, r->simulated_us);
     write_u64(out, r->trace_hash);
@@ -66,17 +79,19 @@ void scenario_result_encode(const struct scenario_result *r, struct buffer *out)
     write_bin(out, buffer_bytes(&r->trace));
     write_bin(out, buffer_bytes(&r->timeline));
     write_bin(out, buffer_bytes(&r->log));
+    write_bin(out, buffer_bytes(&r->coverage));
 }
 
 enum err scenario_result_decode(struct bytes data, struct scenario_result *out)
 {
     *out = (struct scenario_result){0};
     struct reader r = reader_of(data);
-    read_array_of(&r, 8);
+    read_array_of(&r, 9);
     out->outcome = (enum scenario_outcome)read_u32_max(&r, SCENARIO_SKIPPED);
     out->simulated_us = read_u64(&r);
     out->trace_hash = read_u64(&r);
-    struct buffer *texts[] = {&out->message, &out->where, &out->trace, &out->timeline, &out->log};
+    struct buffer *texts[] = {&out->message,  &out->where, &out->trace,
+                              &out->timeline, &out->log,   &out->coverage};
     for (size_t i = 0; i < sizeof texts / sizeof texts[0]; i++) {
         buffer_add_bytes(texts[i], read_bin(&r, data.size));
     }

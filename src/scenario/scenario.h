@@ -11,6 +11,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "scenario/line_coverage.h"
 
 struct scenario_case {
     char *name; /* includes enclosing groups, e.g. "elections > split vote" */
@@ -38,9 +39,10 @@ struct scenario_run {
     uint32_t number; /* 0-based case index */
     bool real;
     uint64_t seed;
-    const char *program;    /* real mode: node executable; NULL for the current binary */
-    const char *tmp_dir;    /* real mode: parent of cluster directories; NULL for /tmp */
-    uint32_t timeout_scale; /* real mode: timeout multiplier; 0 for none */
+    const char *program;               /* real mode: node executable; NULL for the current binary */
+    const char *tmp_dir;               /* real mode: parent of cluster directories; NULL for /tmp */
+    uint32_t timeout_scale;            /* real mode: timeout multiplier; 0 for none */
+    enum line_coverage_scope coverage; /* simulation only */
     /* Optional callback for each timeline line. */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
@@ -55,6 +57,7 @@ struct scenario_result {
     struct buffer trace;    /* Lua's traceback; may be empty */
     struct buffer timeline; /* FAILED: recent events */
     struct buffer log;      /* FAILED: test output */
+    struct buffer coverage; /* input for line_coverage_merge() */
     uint64_t simulated_us;
     uint64_t trace_hash; /* 0 in real mode */
 };

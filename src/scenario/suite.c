@@ -29,6 +29,7 @@ void suite_close(struct suite *s)
     }
     free(s->files);
     free(s->cases);
+    coverage_close(&s->coverage);
     *s = (struct suite){0};
 }
 
@@ -160,6 +161,7 @@ static int run_job(void *ctx, uint64_t job, int pipe_end)
         .program = r->options->program,
         .tmp_dir = r->options->tmp_dir,
         .timeout_scale = r->options->timeout_scale,
+        .coverage = r->options->coverage,
     };
     FILE *trace = r->options->trace != NULL ? fopen(r->options->trace, "a") : NULL;
     if (trace != NULL) {
@@ -230,6 +232,7 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     c->duration_us += end->duration_us;
     c->simulated_us += result.simulated_us;
     c->trace_hash += result.trace_hash;
+    line_coverage_merge(&r->suite->coverage, buffer_bytes(&result.coverage));
     switch (result.outcome) {
     case SCENARIO_PASSED:
         c->passed++;

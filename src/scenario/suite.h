@@ -16,6 +16,7 @@ struct suite_options {
     const char *tmp_dir;    /* see struct scenario_run */
     uint64_t limit_ms;      /* real-time limit per run; 0 for the default */
     uint32_t timeout_scale; /* see struct scenario_run */
+    enum line_coverage_scope coverage;
 };
 
 enum { SUITE_FAILED_SEEDS = 8 };
@@ -40,6 +41,7 @@ struct suite {
     uint32_t files_count;
     struct suite_case *cases; /* in order */
     uint32_t cases_count;
+    struct coverage coverage; /* sum over all runs */
     uint64_t duration_us;
 };
 

@@ -16,6 +16,9 @@ set_tests_properties(scenarios/same_seed_same_trace PROPERTIES TIMEOUT ${scenari
 add_test(NAME scenarios/runner
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/runner.py $<TARGET_FILE:moonkeeper>)
 set_tests_properties(scenarios/runner PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
+add_test(NAME scenarios/line_coverage
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/line_coverage.py $<TARGET_FILE:moonkeeper>)
+set_tests_properties(scenarios/line_coverage PROPERTIES TIMEOUT ${scenarios_timeout})
 
 # The default suite runs each scenario with one seed; ./do test --long runs all seeds.
 set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner

@@ -17,6 +17,8 @@ enum format { FORMAT_TEXT, FORMAT_TAP, FORMAT_JUNIT };
 struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
+    const char *coverage_path;
+    bool coverage_builtin;
     bool list;
     bool swarm;
     bool liveness, twice, knobs; /* These require swarm. */
@@ -86,6 +88,23 @@ static bool parse_flags(struct test *t, int *exit_code)
     return true;
 }
 
+static bool parse_coverage_flags(struct test *t)
+{
+    if (t->coverage_path == NULL) {
+        if (t->coverage_builtin) {
+            cli_usage_error(t->cli, "--coverage-builtin requires --coverage FILE");
+        }
+        return !t->coverage_builtin;
+    }
+    if (t->options.real || t->swarm) {
+        cli_usage_error(t->cli, "--coverage works only for test files in simulation; remove %s",
+                        t->swarm ? "--swarm" : "--real");
+        return false;
+    }
+    t->options.coverage = t->coverage_builtin ? LINE_COVERAGE_BUILTIN : LINE_COVERAGE_SCRIPTS;
+    return true;
+}
+
 /* ---- running --------------------------------------------------------------------------------- */
 
 static void print(struct buffer *text)
@@ -137,25 +156,41 @@ static bool all_skipped(const struct suite *s)
     return true;
 }
 
-/* Truncates the trace file, which the worker processes append to. */
-static int begin_trace(const struct test *t)
+/* Truncates an output file, so that a bad path is reported before the tests run. Accepts NULL. */
+static int begin_output(const struct test *t, const char *path)
 {
-    FILE *file = fopen(t->options.trace, "w");
+    if (path == NULL) {
+        return EXIT_OK;
+    }
+    FILE *file = fopen(path, "w");
     if (file == NULL) {
         struct errmsg errmsg;
-        enum err err =
-            err_format(&errmsg, err_from_errno(errno), "%s: %s", t->options.trace, strerror(errno));
+        enum err err = err_format(&errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
         return cli_fail(t->cli, err, errmsg.text, NULL);
     }
     fclose(file);
     return EXIT_OK;
 }
 
+static int write_coverage(const struct test *t, const struct suite *s)
+{
+    struct buffer summary = {0};
+    struct errmsg errmsg = {""};
+    enum err err = line_coverage_write(&s->coverage, t->coverage_path, &summary, &errmsg);
+    if (err == ERR_OK) {
+        /* Keep machine-readable output intact. */
+        fprintf(t->format == FORMAT_TEXT ? stdout : stderr, "\n%s", buffer_text(&summary));
+    }
+    buffer_close(&summary);
+    return err == ERR_OK ? EXIT_OK : cli_fail(t->cli, err, errmsg.text, NULL);
+}
+
 static int run(struct test *t, struct suite *s)
 {
     struct buffer text = {0};
     struct errmsg errmsg = {""};
-    if (t->options.trace != NULL && begin_trace(t) != EXIT_OK) {
+    if (begin_output(t, t->options.trace) != EXIT_OK ||
+        begin_output(t, t->coverage_path) != EXIT_OK) {
         return EXIT_USAGE;
     }
     if (t->format == FORMAT_TAP) {
@@ -173,6 +208,9 @@ static int run(struct test *t, struct suite *s)
     }
     print(&text);
     buffer_close(&text);
+    if (t->coverage_path != NULL && write_coverage(t, s) != EXIT_OK) {
+        return EXIT_USAGE;
+    }
     if (any_failed(s)) {
         return EXIT_ERROR;
     }
@@ -224,7 +262,7 @@ static int run_swarm(struct test *t, int count)
             t->cli, "--real, --filter, --list and --format are for test files; --swarm "
                     "accepts --seeds, --seed, --jobs, --trace, --liveness, --twice and --knobs");
     }
-    if (o->trace != NULL && begin_trace(t) != EXIT_OK) {
+    if (begin_output(t, o->trace) != EXIT_OK) {
         return EXIT_USAGE;
     }
     uint64_t seeds = o->seed != NULL ? 1 : TEST_SWARM_SEEDS;
@@ -250,6 +288,10 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"filter", 'f', "TEXT", "run only tests whose name contains TEXT", &t.options.filter, NULL},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
          NULL},
+        {"coverage", 0, "FILE", "list the lines of scripts that never ran, and write an lcov file",
+         &t.coverage_path, NULL},
+        {"coverage-builtin", 0, NULL, "with --coverage, include moonkeeper's own Lua modules", NULL,
+         &t.coverage_builtin},
         {"jobs", 'j', "N", "number of parallel processes (default: one per CPU)", &t.jobs_text,
          NULL},
         {"timeout-scale", 0, "N", "with --real, multiply timeouts by N for slow hosts",
@@ -280,6 +322,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
     if (count < 0 || !parse_flags(&t, &exit_code)) {
         return exit_code;
+    }
+    if (!parse_coverage_flags(&t)) {
+        return EXIT_USAGE;
     }
     t.options.tmp_dir = getenv("TMPDIR");
     t.style = (struct report_style){.color = cli->color,

@@ -29,6 +29,9 @@ void action_read_source(struct test_request *a)
     struct errmsg errmsg = {""};
     test_request_next_text(a, path, sizeof path);
     enum err e = sources_read(&sources, path, &text, &errmsg);
+    if (e == ERR_OK && a->driver->coverage != NULL) {
+        coverage_add(a->driver->coverage, path, false, text);
+    }
     write_bin(&out, text);
     test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);

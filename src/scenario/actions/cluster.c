@@ -49,6 +49,7 @@ void action_open(struct test_request *a)
     struct driver_cluster *c = NEW(struct driver_cluster);
     enum err err = options_read(read_raw(&a->params), d->run->seed, &c->options, &errmsg);
     if (err == ERR_OK) {
+        c->options.node.coverage = d->coverage;
         err = d->stage->vtable->open(d->stage, &c->options, &c->target, &errmsg);
     }
     if (err != ERR_OK) {
