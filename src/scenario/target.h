@@ -257,9 +257,9 @@ struct target_vtable {
     void (*program)(struct target *t, const struct target_program *program);
     /* Supplies a handler's result. Returns false if the run is not waiting for one. */
     bool (*program_result)(struct target *t, uint64_t run, const struct target_program *result);
-    /* Appends all program runs in start order, as an array of {node, name, arguments, pid, token?,
-     * started_ms, ended_ms?, code?, signal?}. Times use the stage's clock. */
-    void (*programs)(struct target *t, struct buffer *out);
+    /* Appends program runs in start order, beginning at a 0-based index, as an array of t.Run
+     * (meta/test.lua). Times use the stage's clock. */
+    void (*programs)(struct target *t, uint64_t first, uint64_t count_max, struct buffer *out);
     /* Returns the record of script actions. It uses the stage's clock and 0-based host indexes. */
     struct script_actions *(*actions)(struct target *t);
 };

@@ -26,7 +26,7 @@ struct waiter {
 struct child {
     struct sim_exec *exec;
     uint64_t id;
-    char **argv; /* owned copy */
+    struct sim_command command;
     uint64_t start_call;
     uint64_t action;            /* see script_actions.h */
     struct sim_program program; /* output is copied to texts */
@@ -145,7 +145,7 @@ static uint64_t pop_waiter(struct child *c)
 
 static void child_free(struct child *c)
 {
-    sim_argv_free(c->argv);
+    sim_command_close(&c->command);
     if (c->cleanup != NULL) {
         sim_cleanup_free(c->cleanup);
     }
@@ -270,13 +270,13 @@ static void on_spawn(void *ctx, uint64_t key)
     }
     uint64_t now_us = world_now_us(p->world);
     c->state = CHILD_RUNNING;
-    c->run = sim_process_begin_run(p, (const char *const *)c->argv, c->token);
+    c->run = sim_process_begin_run(p, &c->command, c->token);
     const struct sim_run *run = sim_programs_run(p->options.programs, c->run);
     c->end_us = NEVER;
     if (!c->program.forever) {
         schedule_exit(c, now_us + sim_span_sample(c->program.run, &exec->rng), c->program.code);
     }
-    sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->argv,
+    sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->command.argv,
                               (struct sim_run_waiter){.resume = on_handler_result, .ctx = c});
     script_actions_on_effect(p->options.actions, c->action);
     arm_deadline(c);
@@ -350,7 +350,6 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
     struct child *c = NEW(struct child);
     *c = (struct child){.exec = exec,
                         .id = id,
-                        .argv = sim_argv_copy(spec->argv),
                         .scopes = spec->scopes,
                         .start_call = call,
                         .program = *program,
@@ -359,6 +358,7 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
                             process_deadline_us(spec->lease_until_us, spec->hold_until_us),
                         .lease_until_us = spec->lease_until_us,
                         .hold_until_us = spec->hold_until_us};
+    sim_command_init(&c->command, spec);
     memcpy(c->read, spec->read, sizeof c->read);
     STAILQ_INIT(&c->waiters);
     LIST_INSERT_HEAD(&exec->children, c, link);
@@ -400,10 +400,10 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
 static void port_write(void *ctx, uint64_t call, uint64_t id, struct bytes data)
 {
     struct child *c = find_or_fail(ctx, call, id);
-    (void)data;
-    if (c != NULL && c->state == CHILD_EXITED) {
+    if (c != NULL && c->state != CHILD_RUNNING) {
         reply_error(ctx, call, ERR_IO, "the process has closed its input");
     } else if (c != NULL) {
+        sim_programs_write_input(c->exec->process->options.programs, c->run, data);
         reply_error(ctx, call, ERR_OK, NULL);
     }
 }
@@ -422,7 +422,10 @@ static void port_wait(void *ctx, uint64_t call, uint64_t id)
 
 static void port_close_input(void *ctx, uint64_t id)
 {
-    (void)ctx, (void)id;
+    struct child *c = find_child(ctx, id);
+    if (c != NULL && c->state == CHILD_RUNNING) {
+        sim_programs_close_input(c->exec->process->options.programs, c->run);
+    }
 }
 
 /* No-op, because mock programs write all output at startup. */

@@ -22,6 +22,40 @@ struct sim_programs {
     uint64_t count, capacity;
 };
 
+/* Copies a NULL-terminated list. NULL is an empty list. */
+static char **copy_strings(const char *const *strings)
+{
+    size_t count = 0;
+    while (strings != NULL && strings[count] != NULL) {
+        count++;
+    }
+    char **copy = alloc_zeroed(count + 1, sizeof *copy);
+    for (size_t i = 0; i < count; i++) {
+        copy[i] = alloc_string(strings[i]);
+    }
+    return copy;
+}
+
+static void free_strings(char **strings)
+{
+    for (size_t i = 0; strings != NULL && strings[i] != NULL; i++) {
+        free(strings[i]);
+    }
+    free(strings);
+}
+
+void sim_command_init(struct sim_command *command, const struct process_spec *spec)
+{
+    *command = (struct sim_command){
+        .argv = copy_strings(spec->argv), .env = copy_strings(spec->env), .has_input = spec->input};
+}
+
+void sim_command_close(struct sim_command *command)
+{
+    free_strings(command->argv);
+    free_strings(command->env);
+}
+
 struct sim_programs *sim_programs_new(void)
 {
     struct sim_programs *all = NEW(struct sim_programs);
@@ -49,6 +83,8 @@ void sim_programs_free(struct sim_programs *all)
     for (uint64_t i = 0; i < all->count; i++) {
         free(all->runs[i].name);
         free(all->runs[i].arguments);
+        free_strings(all->runs[i].env);
+        buffer_close(&all->runs[i].input);
     }
     free(all->runs);
     free(all);
@@ -102,9 +138,10 @@ static char *join(const char *const *words)
     return joined;
 }
 
-uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host, const char *const *argv,
-                            uint64_t token, uint64_t now_us)
+uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host,
+                            const struct sim_command *command, uint64_t token, uint64_t now_us)
 {
+    const char *const *argv = (const char *const *)command->argv;
     if (all->count == all->capacity) {
         all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
         all->runs = alloc_resize(all->runs, all->capacity, sizeof *all->runs);
@@ -113,9 +150,23 @@ uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host, const char 
                                              .number = FIRST_NUMBER + all->count,
                                              .name = alloc_string(argv[0]),
                                              .arguments = join(argv + 1),
+                                             .env = copy_strings((const char *const *)command->env),
+                                             .has_open_input = command->has_input,
                                              .token = token,
                                              .started_us = now_us};
     return all->count++;
+}
+
+void sim_programs_write_input(struct sim_programs *all, uint64_t run, struct bytes data)
+{
+    ASSERT(run < all->count);
+    buffer_add_bytes(&all->runs[run].input, data);
+}
+
+void sim_programs_close_input(struct sim_programs *all, uint64_t run)
+{
+    ASSERT(run < all->count);
+    all->runs[run].has_open_input = false;
 }
 
 void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64_t now_us)
@@ -124,6 +175,7 @@ void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64
     struct sim_run *r = &all->runs[run];
     ASSERT(!r->ended);
     r->ended = true;
+    r->has_open_input = false;
     r->ended_us = now_us;
     r->status = status;
 }
@@ -176,25 +228,4 @@ const struct sim_run *sim_programs_run(const struct sim_programs *all, uint64_t 
 {
     ASSERT(run < all->count);
     return &all->runs[run];
-}
-
-char **sim_argv_copy(const char *const *argv)
-{
-    size_t count = 0;
-    while (argv[count] != NULL) {
-        count++;
-    }
-    char **copy = alloc_zeroed(count + 1, sizeof *copy);
-    for (size_t i = 0; i < count; i++) {
-        copy[i] = alloc_string(argv[i]);
-    }
-    return copy;
-}
-
-void sim_argv_free(char **argv)
-{
-    for (size_t i = 0; argv[i] != NULL; i++) {
-        free(argv[i]);
-    }
-    free(argv);
 }

@@ -7,6 +7,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "port/process.h"
 #include "sim/mock_handler.h"
 #include "sim/sim_net.h"
 
@@ -34,10 +35,13 @@ struct sim_run_waiter {
 
 struct sim_run {
     uint32_t host;
-    uint64_t number; /* PID, unique within the cluster */
-    char *name;      /* argv[0] */
-    char *arguments; /* remaining arguments, joined by spaces */
-    uint64_t token;  /* leader's fencing token, or 0 */
+    uint64_t number;     /* PID, unique within the cluster */
+    char *name;          /* argv[0] */
+    char *arguments;     /* remaining arguments, joined by spaces */
+    char **env;          /* "NAME=value" variables that the node added, NULL-terminated */
+    struct buffer input; /* data written to stdin so far */
+    bool has_open_input;
+    uint64_t token; /* leader's fencing token, or 0 */
     uint64_t started_us;
     bool ended;
     uint64_t ended_us;
@@ -57,9 +61,19 @@ void sim_programs_define(struct sim_programs *all, const struct sim_program *pro
 const struct sim_program *sim_programs_find(const struct sim_programs *all, uint32_t host,
                                             const char *name);
 
+/* The parts of a struct process_spec that a run records. Owns its lists. */
+struct sim_command {
+    char **argv, **env; /* NULL-terminated */
+    bool has_input;
+};
+void sim_command_init(struct sim_command *command, const struct process_spec *spec);
+void sim_command_close(struct sim_command *command);
+
 /* Records the start of a defined program and returns the run index. */
-uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host, const char *const *argv,
-                            uint64_t token, uint64_t now_us);
+uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host,
+                            const struct sim_command *command, uint64_t token, uint64_t now_us);
+void sim_programs_write_input(struct sim_programs *all, uint64_t run, struct bytes data);
+void sim_programs_close_input(struct sim_programs *all, uint64_t run);
 void sim_programs_end(struct sim_programs *all, uint64_t run, int status, uint64_t now_us);
 /* Calls the handler for a run that has begun. Does nothing if the handler is absent. */
 void sim_programs_call_handler(struct sim_programs *all, uint64_t run,
@@ -70,9 +84,5 @@ bool sim_programs_resolve(struct sim_programs *all, uint64_t run, const struct s
 /* Returns the number of runs. Runs are indexed in start order. */
 uint64_t sim_programs_runs(const struct sim_programs *all);
 const struct sim_run *sim_programs_run(const struct sim_programs *all, uint64_t run);
-
-/* Copy and free a NULL-terminated argument list. */
-char **sim_argv_copy(const char *const *argv);
-void sim_argv_free(char **argv);
 
 #endif

@@ -38,6 +38,26 @@ t.describe("a mock function", function()
     t.ok(c:node(1):eval 'return mk.exec.run({ "daemon" }, { timeout_ms = 1000 }).timed_out')
   end)
 
+  t.it("sees the environment and the standard input of a program", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program("cat", function(_, _, process)
+      return { stdout = process.env.PREFIX .. process.read_stdin() }
+    end)
+    c:start()
+    local function cat(opts) return c:node(1):eval("return mk.exec.run({ 'cat' }, ...).stdout", opts) end
+    t.eq(cat { env = { PREFIX = "a=", MOONKEEPER_TERM = "own" }, stdin = "b\0c" }, "a=b\0c")
+    t.eq(cat { env = { PREFIX = "no input" } }, "no input")
+    t.eq(c:node(1):eval [[
+      local p = mk.exec.spawn({ "cat" }, { env = { PREFIX = "" }, stdin = true, stdout = "capture" })
+      p:write "one "
+      mk.task.sleep(100)
+      p:write "two\n"
+      p:close_stdin()
+      return p:read_line()]], "one two")
+    local first = c:programs("cat")[1]
+    t.eq({ first.env.MOONKEEPER_TERM, first.env.MOONKEEPER_NODE, first.stdin }, { "own", "n1", "b\0c" })
+  end)
+
   t.it("keeps running after its caller crashes", function()
     local c <close> = t.cluster { n = 2 }
     local finished = 0

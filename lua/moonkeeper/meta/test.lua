@@ -266,12 +266,19 @@ function Cluster:disk(id, kind, opts) end
 ---@field node integer
 ---@field name string
 ---@field arguments string Space-separated arguments.
+---@field env table<string, string> Variables that moonkeeper and the script added to the environment.
+---@field stdin string Data that the script wrote to standard input while the program was running.
+---@field stdin_closed boolean No more input can arrive.
 ---@field pid integer
 ---@field token integer? Fencing token of the leader that started the process.
 ---@field started_ms number
 ---@field ended_ms number? Exit time, or nil while the process is running.
 ---@field code integer?
 ---@field signal string?
+
+---@class t.Process
+---@field env table<string, string> Variables that moonkeeper and the script added to the environment.
+---@field read_stdin async fun(): string Waits until standard input is closed, and returns all of it.
 
 ---@class t.ProgramResult
 ---@field run_ms number|number[]|nil Remaining run time, or math.huge to run until stopped. Default: 0.
@@ -286,7 +293,7 @@ function Cluster:disk(id, kind, opts) end
 ---whenever the program starts; argv[1] is the program name.
 ---@async
 ---@param name string
----@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[]): t.ProgramResult?
+---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?
 ---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Requires a `behavior` function.
 function Cluster:program(name, behavior, opts) end
 ---Returns the simulated program runs in the order in which they started.

@@ -260,10 +260,24 @@ local function prepare_mock(c, method, behavior, opts, handle)
   return given, has_handler and mocks.register(c, handle) or nil
 end
 
+-- Returns the third argument of a program's function.
+local function describe_process(c, number)
+  local function fetch() return try("cluster_programs", c.number, number)[1] end
+  local function read_stdin()
+    local start_ms, run = core.now_ms(), fetch()
+    while not run.stdin_closed do
+      poll_delay(c, start_ms)
+      run = fetch()
+    end
+    return run.stdin
+  end
+  return { env = fetch().env, read_stdin = read_stdin }
+end
+
 -- Defines a simulated program for mk.exec.
 function Cluster:program(name, behavior, opts)
   local given, handler = prepare_mock(self, "program", behavior, opts, function(node, argv, number)
-    local result = check.options("program result", (behavior(node, argv))) or {}
+    local result = check.options("program result", (behavior(node, argv, describe_process(self, number)))) or {}
     try("cluster_program_result", self.number, number, { code = result.code, stdout = result.stdout,
       stderr = result.stderr, run_ms = result.run_ms ~= math.huge and (result.run_ms or 0) or nil })
   end)

@@ -87,7 +87,7 @@ void action_program_result(struct test_request *a)
     }
 }
 
-/* cluster_programs [cluster] -> array */
+/* cluster_programs [cluster, run?] -> array of all runs, or of that one */
 void action_programs(struct test_request *a)
 {
     struct target *t = a->cluster->target;
@@ -97,6 +97,10 @@ void action_programs(struct test_request *a)
         return;
     }
     struct buffer out = {0};
-    t->vtable->programs(t, &out);
+    if (test_request_next_is_nil(a)) {
+        t->vtable->programs(t, 0, UINT64_MAX, &out);
+    } else {
+        t->vtable->programs(t, read_u64(&a->params), 1, &out);
+    }
     test_request_reply_buffer(a, &out);
 }

@@ -2,6 +2,7 @@
 #include <signal.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "scenario/sim/internal.h"
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
@@ -57,15 +58,47 @@ static void write_status(struct buffer *out, int status)
     }
 }
 
+/* Returns true if a later entry of the list has the name of the first one. */
+static bool is_overridden(char *const *env)
+{
+    for (size_t i = 1; env[i] != NULL; i++) {
+        if (strncmp(env[i], env[0], strcspn(env[0], "=") + 1) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void write_environment(struct buffer *out, char *const *env)
+{
+    uint32_t count = 0;
+    for (size_t i = 0; env[i] != NULL; i++) {
+        count += !is_overridden(env + i);
+    }
+    write_map(out, count);
+    for (size_t i = 0; env[i] != NULL; i++) {
+        if (!is_overridden(env + i)) {
+            size_t name_size = strcspn(env[i], "=");
+            write_str(out, bytes_of(env[i], name_size));
+            write_bin(out, bytes_of_string(env[i] + name_size + 1));
+        }
+    }
+}
+
 static void write_run(struct buffer *out, const struct sim_run *run)
 {
-    write_map(out, 5u + (run->token != 0 ? 1u : 0u) + (run->ended ? 2u : 0u));
+    write_map(out, 8u + (run->token != 0 ? 1u : 0u) + (run->ended ? 2u : 0u));
     write_text(out, "node");
     write_u64(out, run->host + 1);
     write_text(out, "name");
     write_text(out, run->name);
     write_text(out, "arguments");
     write_text(out, run->arguments);
+    write_text(out, "env");
+    write_environment(out, run->env);
+    write_text(out, "stdin");
+    write_bin(out, buffer_bytes(&run->input));
+    write_bool_field(out, "stdin_closed", !run->has_open_input);
     write_text(out, "pid");
     write_u64(out, run->number);
     write_ms(out, "started_ms", run->started_us);
@@ -79,12 +112,14 @@ static void write_run(struct buffer *out, const struct sim_run *run)
     }
 }
 
-void target_sim_programs(struct target *target, struct buffer *out)
+void target_sim_programs(struct target *target, uint64_t first, uint64_t count_max,
+                         struct buffer *out)
 {
     const struct sim_programs *all = cluster_programs(target_sim_of(target)->cluster);
-    uint64_t count = sim_programs_runs(all);
+    uint64_t total = sim_programs_runs(all);
+    uint64_t count = first < total ? min_u64(total - first, count_max) : 0;
     write_array(out, (uint32_t)count);
     for (uint64_t i = 0; i < count; i++) {
-        write_run(out, sim_programs_run(all, i));
+        write_run(out, sim_programs_run(all, first + i));
     }
 }

@@ -16,7 +16,7 @@ struct sim_cleanup {
     struct sim_process *process;
     uint64_t incarnation;
     struct sim_cleanup_owner owner; /* zeroed once the node has exited */
-    char **argv;
+    struct sim_command command;
     struct process_scopes scopes;
     struct process_cleanup spec;
     enum { ARMED, DUE, RUNNING, FINISHED } state;
@@ -81,13 +81,13 @@ static void begin_attempt(struct sim_cleanup *c)
 {
     struct sim_process *p = c->process;
     const struct sim_program *program =
-        sim_programs_find(p->options.programs, p->options.host, c->argv[0]);
+        sim_programs_find(p->options.programs, p->options.host, c->command.argv[0]);
     uint64_t from_us = c->failures == 0 ? now_us(c) : min_u64(now_us(c), c->deadline_us);
     c->step_us = from_us + c->spec.timeout_us;
     c->state = RUNNING;
-    c->run = sim_process_begin_run(p, (const char *const *)c->argv, 0);
+    c->run = sim_process_begin_run(p, &c->command, 0);
     schedule_exit(c, program);
-    sim_programs_call_handler(p->options.programs, c->run, &program->handler, c->argv,
+    sim_programs_call_handler(p->options.programs, c->run, &program->handler, c->command.argv,
                               (struct sim_run_waiter){.resume = schedule_exit, .ctx = c});
 }
 
@@ -171,9 +171,9 @@ struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_
     *c = (struct sim_cleanup){.process = p,
                               .incarnation = p->incarnations,
                               .owner = *owner,
-                              .argv = sim_argv_copy(spec->argv),
                               .scopes = spec->scopes,
                               .spec = spec->cleanup};
+    sim_command_init(&c->command, spec);
     LIST_INSERT_HEAD(&p->cleanups, c, link);
     sim_cleanup_set_deadline(c, spec->hold_until_us);
     return c;
@@ -182,7 +182,7 @@ struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_
 void sim_cleanup_free(struct sim_cleanup *c)
 {
     LIST_REMOVE(c, link);
-    sim_argv_free(c->argv);
+    sim_command_close(&c->command);
     free(c);
 }
 

@@ -14,6 +14,7 @@
 #include "sim/process/cleanups.h"
 #include "sim/process/process.h"
 #include "sim/sim_files.h"
+#include "sim/sim_programs.h"
 #include "sim/sim_scripts.h"
 
 enum loop_event_kind {
@@ -102,7 +103,8 @@ bool sim_process_is_current(const struct sim_process *p, uint64_t incarnation);
 /* Opens the node for a new incarnation. The guardian exits if this fails. */
 void sim_process_start(struct sim_process *p);
 /* Record the start and end of a mock program and notify the observer. */
-uint64_t sim_process_begin_run(struct sim_process *p, const char *const *argv, uint64_t token);
+uint64_t sim_process_begin_run(struct sim_process *p, const struct sim_command *command,
+                               uint64_t token);
 void sim_process_end_run(struct sim_process *p, uint64_t run, int status);
 
 /* ---- guardian (guardian.c) ------------------------------------------------------- */

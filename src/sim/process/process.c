@@ -117,9 +117,10 @@ void sim_process_start(struct sim_process *p)
 
 /* ---- programs -------------------------------------------------------------------------------- */
 
-uint64_t sim_process_begin_run(struct sim_process *p, const char *const *argv, uint64_t token)
+uint64_t sim_process_begin_run(struct sim_process *p, const struct sim_command *command,
+                               uint64_t token)
 {
-    uint64_t index = sim_programs_begin(p->options.programs, p->options.host, argv, token,
+    uint64_t index = sim_programs_begin(p->options.programs, p->options.host, command, token,
                                         world_now_us(p->world));
     const struct sim_run *run = sim_programs_run(p->options.programs, index);
     char line[128];
