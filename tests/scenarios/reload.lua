@@ -136,7 +136,7 @@ t.describe("reload", function()
       end
     end })
     singleton.wait_for(c, "worker")
-    singleton.check(c, "worker")
+    c:check_no_overlap { program = "worker" }
     t.gt(reloads, 0)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 300000 })
 end)

@@ -159,9 +159,7 @@ t.describe("cron, after a period without a leader,", function()
     local c <close> = cluster_after_outage(mode, { missed = "run_all" })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 ok", "13:00 ok", "13:30 ok", "14:00 ok", "14:30 ok",
       "15:00 ok" })
-    local runs = c:programs "job"
-    t.eq(#runs, 7)
-    for i = 2, 7 do t.ge(runs[i].started_ms, runs[i - 1].ended_ms) end
+    t.eq(#c:check_no_overlap { program = "job" }, 7)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
   t.it("ignores missed slots if the `missed` policy is skip", function(mode)
@@ -251,7 +249,7 @@ t.describe("cron, when a run fails,", function()
       run = cron.runs(c, "again")[1]
       t.eq({ run.state, run.attempt, run.retry_after }, { "ok", 2, "interrupted" })
       t.ne(c:programs("again")[2].node, c:programs("again")[1].node)
-      t.ge(c:programs("again")[2].started_ms, c:programs("again")[1].ended_ms)
+      t.ge(#c:check_no_overlap { program = "again" }, 2)
       if how == "pause" then c:resume(c:programs("again")[1].node) end
     end, { modes = SIM, seeds = 3, timeout_ms = DAY })
   end

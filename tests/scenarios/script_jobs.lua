@@ -104,7 +104,7 @@ t.describe("a cron run", function()
       cron.settle(c, "a", 2)
       local runs = cron.runs(c, "a")
       t.eq({ runs[1].state, runs[2].state }, expected)
-      t.eq(#singleton.check(c, "a"), overlap == "skip" and 1 or 2)
+      t.eq(#c:check_no_overlap { program = "a" }, overlap == "skip" and 1 or 2)
     end, OPTIONS)
   end
 
@@ -149,7 +149,7 @@ t.describe("a cron run", function()
     end, 20000, "the result")
     request(c, "a")
     c:run_for(3000) -- This wait is much shorter than the new leader's extension of the lease.
-    t.eq(#singleton.check(c, "a"), 2)
+    t.eq(#c:check_no_overlap { program = "a" }, 2)
   end, OPTIONS)
 
   t.it("that cannot start is reported when later runs are skipped", function()
@@ -173,7 +173,7 @@ t.describe("a cron run", function()
       local node = singleton.wait_for(c, "a").node
       fail_disk(c, node)
       c:run_for(45000)
-      t.eq(#singleton.check(c, "a"), 2)
+      t.eq(#c:check_no_overlap { program = "a" }, 2)
       t.eq(cron.state(c, "a").counts, { ok = 2 })
     end, OPTIONS)
   end
@@ -278,7 +278,7 @@ t.describe("a worker", function()
       end
       node = run.node
     end
-    t.eq(#singleton.check(c, "a"), 4)
+    t.eq(#c:check_no_overlap { program = "a" }, 4)
   end, OPTIONS)
 
   t.it("in sticky mode is reported and moved without an election if it keeps failing", function()
@@ -302,7 +302,7 @@ t.describe("a worker", function()
       local node = singleton.wait_for(c, "a").node
       fail_disk(c, node)
       c:run_for(40000)
-      local runs = singleton.check(c, "a")
+      local runs = c:check_no_overlap { program = "a" }
       t.eq({ #runs, runs[1].code }, { 2, 0 })
       t.ne(runs[2].node, node)
       c:run_for(6000)
@@ -323,7 +323,7 @@ t.describe("a worker", function()
     end
     for id = 1, 3 do reload(c, id, "worker", config()) end
     c:run_for(1000)
-    for _, run in ipairs(singleton.check(c, "w")) do t.ok(run.ended_ms) end
+    for _, run in ipairs(c:check_no_overlap { program = "w" }) do t.ok(run.ended_ms) end
     t.eq({ #c:programs "a", #c:programs "b" }, { 1, 1 })
   end, OPTIONS)
 

@@ -40,7 +40,8 @@ t.describe("worker", function()
       singleton.wait_for(c, "web", run.node)
       c:restart(run.node)
     end
-    t.eq(#singleton.check(c, "web"), 6)
+    t.eq(#c:check_no_overlap { program = "web" }, 6)
+    c:check_token_order { program = "web" }
   end, { seeds = 10 })
 
   t.it("stops gracefully before the next instance starts", function()
@@ -51,7 +52,7 @@ t.describe("worker", function()
     c:run_for(100)
     c:stop(first.node)
     singleton.wait_for(c, "web", first.node)
-    local runs = singleton.check(c, "web")
+    local runs = c:check_no_overlap { program = "web" }
     t.eq(runs[1].code, 0)
     t.ge(runs[1].ended_ms - runs[1].started_ms, 3000)
     t.gt(runs[2].token, runs[1].token)
@@ -91,7 +92,7 @@ t.describe("worker", function()
     c:run_for(60000)
     t.eq(#c:events { name = "leader_ready", since_ms = mark }, 0)
     t.eq(c:leader().id, run.node)
-    singleton.check(c, "web")
+    c:check_no_overlap { program = "web" }
   end, { seeds = 10, timeout_ms = 200000 })
 
   t.it("treats a missing executable as a failure", function()
@@ -170,7 +171,7 @@ t.describe("worker", function()
     t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")
     t.ok(c:propose("kv", "delete", { key = "worker/workers/poison" }))
     singleton.wait_for(c, "poison")
-    singleton.check(c, "good")
+    c:check_no_overlap { program = "good" }
   end, { seeds = 3, timeout_ms = 600000 })
 
   t.it("is resumed when avoid_ms has elapsed or its command is changed", function()
@@ -223,7 +224,7 @@ t.describe("worker", function()
       c:resume(run.node)
       run = next_run
     end
-    singleton.check(c, "web")
+    c:check_no_overlap { program = "web" }
   end, { seeds = 5, timeout_ms = 300000 })
 
   t.it("restarts immediately when a paused leader regains its lease", function()
@@ -242,7 +243,7 @@ t.describe("worker", function()
     c:resume(1)
     c:run_until(function() return #c:programs("web") == 4 end, 5000, "the next attempt")
     t.eq(c:programs("web")[4].token, c:programs("web")[3].token)
-    singleton.check(c, "web")
+    c:check_no_overlap { program = "web" }
   end, { seeds = 5 })
 
   t.it("does not count attempts ended by a leadership transfer", function()
@@ -254,7 +255,7 @@ t.describe("worker", function()
       t.ok(c:transfer(run.node % 3 + 1))
       run = singleton.wait_for(c, "web", run.node)
     end
-    t.eq(#singleton.check(c, "web"), 7)
+    t.eq(#c:check_no_overlap { program = "web" }, 7)
   end, { seeds = 5 })
 
   t.it("supervises several processes independently", function()
@@ -267,8 +268,8 @@ t.describe("worker", function()
     t.eq(#c:programs("a"), 1)
     c:crash(c:leader().id)
     singleton.wait_for(c, "a", c:programs("a")[1].node)
-    singleton.check(c, "a")
-    singleton.check(c, "b")
+    c:check_no_overlap { program = "a" }
+    c:check_no_overlap { program = "b" }
   end, { seeds = 5 })
 
   t.it("reports an invalid setting by name and leaves the node running", function()
@@ -306,6 +307,6 @@ t.describe("the API documentation example", function()
     c:run_for(100)
     c:stop(first.node)
     singleton.wait_for(c, "web", first.node)
-    t.eq(singleton.check(c, "web")[1].code, 0)
+    t.eq(c:check_no_overlap({ program = "web" })[1].code, 0)
   end, { seeds = 5 })
 end)

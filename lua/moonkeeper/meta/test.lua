@@ -310,11 +310,53 @@ function Cluster:programs(name) end
 ---If `behavior` is a function, it is called in a new task for each request that the server processes.
 ---@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes.
 function Cluster:http_server(url, behavior, opts) end
+
+---@alias t.ReceivedRequest {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, delivered: boolean}
+
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
 ---and `delivered` is true if the response reached a client that was still waiting.
 ---@param url string?
----@return {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, delivered: boolean}[]
+---@return t.ReceivedRequest[]
 function Cluster:http_requests(url) end
+
+---@alias t.Effect t.Run|t.ReceivedRequest
+
+---Selects the program runs or requests so far that a check examines. The check returns them in time order.
+---@class t.Effects
+---@field program string|string[]|nil Runs of these mock programs, whatever their outcome.
+---@field url string? Requests with this URL prefix, except those with a response status of 400 or more.
+---@field where (fun(effect: t.Effect): any)? Selects only the effects for which it returns a true value.
+---@field key (fun(effect: t.Effect): string|number)? Groups the effects, for example by job ID.
+
+---@class t.ExpectedEffects: t.Effects
+---@field keys (string|number)[]
+
+---@class t.FencedEffects: t.Effects
+---@field token (fun(effect: t.Effect): string|number|nil)? Default for programs: MOONKEEPER_FENCE.
+
+---Fails the test if two runs with the same key overlapped, on any nodes. By default, all runs have the
+---same key. Accepts only programs.
+---@async
+---@param opts t.Effects
+---@return t.Run[]
+function Cluster:check_no_overlap(opts) end
+---Fails the test if two effects have the same key. The default key of a run is its name and arguments,
+---and that of a request is its method, URL and body.
+---@async
+---@param opts t.Effects
+---@return t.Effect[]
+function Cluster:check_at_most_once(opts) end
+---Fails the test if one of `keys` is not the key of any effect. Requires `key`. Does not wait.
+---@async
+---@param opts t.ExpectedEffects
+---@return t.Effect[]
+function Cluster:check_at_least_once(opts) end
+---Fails the test if an effect has no fencing token, or a lower one than an earlier effect with the same
+---key. If neither `token` nor `key` is given, each lock and singleton is checked separately.
+---@async
+---@param opts t.FencedEffects
+---@return t.Effect[]
+function Cluster:check_token_order(opts) end
 
 ---@return integer
 function Cluster:now_ms() end

@@ -36,6 +36,12 @@ local OPTIONS = {
   events = { name = "string", node = "number", since_ms = "number" },
   rpcs = { node = "number", type = "string" },
   http = { headers = "table", timeout_ms = "number" },
+  check_no_overlap = { program = true, where = "function", key = "function" },
+  check_at_most_once = { program = true, url = "string", where = "function", key = "function" },
+  check_at_least_once = { program = true, url = "string", where = "function", key = "function",
+    keys = "table" },
+  check_token_order = { program = true, url = "string", where = "function", key = "function",
+    token = "function" },
 }
 
 -- Valid message types, fetched from the driver on first use.

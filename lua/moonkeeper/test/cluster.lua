@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local deployment = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
+local invariants = require "moonkeeper.test.invariants"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
@@ -52,6 +53,8 @@ function Cluster.new(options, mode)
     members = {},
     isolated = {},
     cuts = {},
+    mocked_programs = {},
+    mocked_urls = {},
   }, Cluster)
   for id = 1, c.hosts do c.members[id] = setmetatable({ id = id, cluster = c }, Node) end
   script_errors.track(c)
@@ -277,11 +280,13 @@ end
 -- Defines a simulated program for mk.exec.
 function Cluster:program(name, behavior, opts)
   local given, handler = prepare_mock(self, "program", behavior, opts, function(node, argv, number)
-    local result = check.options("program result", (behavior(node, argv, describe_process(self, number)))) or {}
+    local process = describe_process(self, number)
+    local result = check.options("program result", (behavior(node, argv, process))) or {}
     try("cluster_program_result", self.number, number, { code = result.code, stdout = result.stdout,
       stderr = result.stderr, run_ms = result.run_ms ~= math.huge and (result.run_ms or 0) or nil })
   end)
   try("cluster_program", self.number, name, given, handler)
+  self.mocked_programs[name] = true
 end
 
 -- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
@@ -313,6 +318,7 @@ function Cluster:http_server(url, behavior, opts)
   if type(given.status) == "table" then given.status = core.array(given.status) end
   given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
   try("cluster_http_server", self.number, url, given, handler)
+  self.mocked_urls[url] = true
 end
 
 -- Returns the requests received by mock servers, optionally filtered by URL.
@@ -510,6 +516,9 @@ function Cluster:check(rule)
   local _, err = try("cluster_check", self.number, rule)
   if err then expect.raise(err.message) end
 end
+
+Cluster.check_no_overlap, Cluster.check_token_order = invariants.no_overlap, invariants.token_order
+Cluster.check_at_most_once, Cluster.check_at_least_once = invariants.at_most_once, invariants.at_least_once
 
 function Cluster:trace(path) must("cluster_trace", self.number, path) end
 

@@ -4,18 +4,16 @@
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local cron = require "lib.cron"
-local singleton = require "lib.singleton"
 
 -- Checks that the run records cover consecutive slots and match the processes that were started.
 -- Returns the number of records.
 local function check_runs(c, name, runs, retries, policy)
   local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
   for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
-  for _, run in ipairs(singleton.check(c, name)) do
-    local slot, attempt = run.arguments:match "(%S+) (%S+)"
-    local id = slot .. " " .. attempt
-    if starts[id] then t.fail(name .. ": " .. id .. " was started twice") end
-    starts[id], starts[slot] = true, (starts[slot] or 0) + 1
+  c:check_at_most_once { program = name }
+  for _, run in ipairs(c:check_no_overlap { program = name }) do
+    local slot = run.arguments:match "%S+"
+    starts[slot] = (starts[slot] or 0) + 1
     t.le(starts[slot], retries + 1 + (refunded[slot] or 0), name .. ": starts of " .. slot)
   end
   for i, run in ipairs(runs) do

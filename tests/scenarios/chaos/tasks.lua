@@ -4,34 +4,7 @@ local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local tasks = require "lib.tasks"
 
--- Returns the runs of the program "works", grouped by task ID.
-local function runs_by_task(c)
-  local all = {}
-  for _, run in ipairs(c:programs("works")) do
-    local id = run.arguments
-    all[id] = all[id] or {}
-    table.insert(all[id], run)
-  end
-  return all
-end
-
-local function check_exclusive(id, runs)
-  for i, run in ipairs(runs) do
-    for j = i + 1, #runs do
-      if not run.ended_ms or runs[j].started_ms < run.ended_ms then
-        t.fail(("the exclusive task %s began on n%d at %.3f ms, while it ran on n%d until %s"):format(id,
-          runs[j].node, runs[j].started_ms, run.node, run.ended_ms or "now"))
-      end
-    end
-  end
-end
-
-local function has_successful_run(runs)
-  for _, run in ipairs(runs or {}) do
-    if run.code == 0 then return true end
-  end
-  return false
-end
+local function task_id(run) return run.arguments end
 
 t.describe("tasks under random faults", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
@@ -55,13 +28,15 @@ t.describe("tasks under random faults", function()
       end
       return true
     end, 120000, "all are done")
-    local runs, count = runs_by_task(c), 0
-    for id, exclusive in pairs(submitted) do
-      count = count + 1
+    local ids = {}
+    for id in pairs(submitted) do
+      ids[#ids + 1] = id
       t.eq(tasks.get(c, id).state, "done")
-      t.ok(has_successful_run(runs[id]), "the task's process exited successfully")
-      if exclusive then check_exclusive(id, runs[id]) end
     end
-    t.gt(count, 5)
+    t.gt(#ids, 5)
+    c:check_at_least_once { program = "works", key = task_id, keys = ids,
+      where = function(run) return run.code == 0 end }
+    c:check_no_overlap { program = "works", key = task_id,
+      where = function(run) return submitted[task_id(run)] end }
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
 end)

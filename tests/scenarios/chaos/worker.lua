@@ -12,7 +12,7 @@ t.describe("a leader-only worker under random faults", function()
     c:start()
     chaos.run(c, { seconds = 60 })
     singleton.wait_for(c, "worker")
-    singleton.check(c, "worker")
+    c:check_no_overlap { program = "worker" }
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
   t.it("never runs on two nodes at once and eventually starts when managed by bundled:worker", function(mode)
@@ -31,7 +31,7 @@ t.describe("a leader-only worker under random faults", function()
     chaos.run(c, { seconds = 60 })
     for _, name in ipairs { "a", "b" } do
       singleton.wait_for(c, name)
-      singleton.check(c, name)
+      c:check_no_overlap { program = name }
     end
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
@@ -49,7 +49,7 @@ t.describe("a leader-only worker under random faults", function()
       c:drop(leader.id, other, 0)
       c:run_for(300)
     end
-    singleton.check(c, "worker")
+    c:check_no_overlap { program = "worker" }
   end, { modes = { "sim" }, seeds = 10, timeout_ms = 300000 })
 
   t.it("runs on two nodes at once if it relies only on election events", function(mode)
@@ -58,10 +58,12 @@ t.describe("a leader-only worker under random faults", function()
     c:program("worker")
     c:start()
     local rounds = 0
+    local is_exclusive, err
     repeat -- For about 2 in 1,000 seeds, one round is not enough to produce an overlap.
       rounds = rounds + 1
       chaos.run(c, { seconds = 60, faults = { "pause", "partition", "isolate" } })
-    until rounds == 5 or singleton.overlap(c:programs("worker"))
-    t.ok(singleton.overlap(c:programs("worker")), "the injected faults cause two workers to overlap")
+      is_exclusive, err = pcall(c.check_no_overlap, c, { program = "worker" })
+    until rounds == 5 or not is_exclusive
+    t.match(tostring(err), "two runs of worker overlapped")
   end, { modes = { "sim" }, timeout_ms = 300000 })
 end)

@@ -67,13 +67,11 @@ end
 -- Checks that no slot exceeded its retry limit and no attempt started twice. Returns the number of
 -- starts per slot.
 function cron.check_starts(c, retries)
-  local starts, attempts = {}, {}
-  for _, run in ipairs(c:programs "job") do
+  local starts = {}
+  for _, run in ipairs(c:check_at_most_once { program = "job" }) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"
     starts[slot] = (starts[slot] or 0) + 1
     if starts[slot] > retries + 1 then t.fail(slot .. " was started " .. starts[slot] .. " times") end
-    if attempts[run.arguments] then t.fail(run.arguments .. " was started twice") end
-    attempts[run.arguments] = true
     t.ok(tonumber(attempt) <= retries + 1, "attempts")
   end
   return starts

@@ -1,0 +1,217 @@
+-- The cluster methods that check common invariants of scripts. They examine what the mock programs and
+-- servers observed, and do not rely on the script's own records. See meta/test.lua for their options.
+local check = require "moonkeeper.test.check"
+local diff = require "moonkeeper.test.diff"
+local expect = require "moonkeeper.test.expect"
+
+local ITEMS_SHOWN = 5
+
+local invariants = {}
+
+-- Formats a time like the timeline of a failed test.
+local function seconds(ms) return ("%.6f s"):format(ms / 1000) end
+
+-- An effect is a program run or an HTTP request. Each kind has the same functions.
+local runs, requests = { noun = "run", verb = "started" }, { noun = "request", verb = "received" }
+
+function runs.list(c, method, opts)
+  local wanted, names = {}, opts.program
+  if type(names) ~= "table" then names = { names } end
+  if #names == 0 then expect.usage_error(method .. ": the list of programs is empty") end
+  for _, name in ipairs(names) do
+    if not c.mocked_programs[name] then
+      expect.usage_error(("%s: unknown program %s; define it with c:program"):format(method, diff.show(name)))
+    end
+    wanted[name] = true
+  end
+  local found = {}
+  for _, run in ipairs(c:programs()) do
+    if wanted[run.name] then found[#found + 1] = run end
+  end
+  return found, table.concat(names, " or ")
+end
+
+function runs.identify(run)
+  if run.arguments == "" then return run.name end
+  return run.name .. " " .. run.arguments
+end
+
+function runs.describe(run)
+  local outcome = "is still running"
+  if run.signal then
+    outcome = ("was killed by SIG%s at %s"):format(run.signal, seconds(run.ended_ms))
+  elseif run.ended_ms then
+    outcome = ("exited with code %d at %s"):format(run.code, seconds(run.ended_ms))
+  end
+  return ("n%d started %s at %s, which %s"):format(run.node, diff.show(runs.identify(run)),
+    seconds(run.started_ms), outcome)
+end
+
+local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
+
+local function has_server(c, url)
+  for prefix in pairs(c.mocked_urls) do
+    if has_prefix(url, prefix) or has_prefix(prefix, url) then return true end
+  end
+  return false
+end
+
+-- Omits the requests that the server rejected, because they had no effect.
+function requests.list(c, method, opts)
+  if not has_server(c, opts.url) then
+    expect.usage_error(("%s: no server receives %s; define one with c:http_server"):format(method, opts.url))
+  end
+  local found = {}
+  for _, request in ipairs(c:http_requests()) do
+    local is_rejected = request.status and request.status >= 400
+    if has_prefix(request.url, opts.url) and not is_rejected then found[#found + 1] = request end
+  end
+  return found, opts.url
+end
+
+function requests.identify(request)
+  if request.body == "" then return request.method .. " " .. request.url end
+  return request.method .. " " .. request.url .. " " .. request.body
+end
+
+function requests.describe(request)
+  local outcome = "did not receive a response"
+  if request.delivered then outcome = "received status " .. request.status end
+  return ("n%d sent %s %s at %s and %s"):format(request.node, request.method, request.url,
+    seconds(request.at_ms), outcome)
+end
+
+-- Validates the options, and returns { method, kind, subject, effects } with the effects in time order.
+local function select_effects(c, method, opts)
+  opts = check.options(method, opts) or {}
+  if (opts.program == nil) == (opts.url == nil) then
+    local wanted = "either program or url"
+    if method == "check_no_overlap" then wanted = "program" end
+    expect.usage_error(("%s: specify %s"):format(method, wanted))
+  end
+  local kind = requests
+  if opts.program ~= nil then kind = runs end
+  local all, subject = kind.list(c, method, opts)
+  local effects = {}
+  for _, effect in ipairs(all) do
+    if not opts.where or opts.where(effect) then effects[#effects + 1] = effect end
+  end
+  return { method = method, kind = kind, subject = subject, effects = effects }
+end
+
+-- A missing key is an error, because ignoring the effect would let a misspelled field pass the check.
+local function key_of(selection, key, effect)
+  local value = key(effect)
+  if type(value) ~= "string" and type(value) ~= "number" then
+    expect.usage_error(("%s: key must return a string or a number, got %s for this %s: %s"):format(
+      selection.method, diff.show(value), selection.kind.noun, selection.kind.describe(effect)))
+  end
+  return value
+end
+
+local function same_key() return "" end
+
+local function for_key(key)
+  if key == "" then return "" end
+  return " for the key " .. diff.show(key)
+end
+
+-- Fails the test with a headline and one indented line per detail.
+local function fail(headline, details)
+  local lines = { headline .. ":" }
+  for i = 1, math.min(#details, ITEMS_SHOWN) do lines[i + 1] = "  " .. details[i] end
+  if #details > ITEMS_SHOWN then lines[#lines + 1] = ("  and %d more"):format(#details - ITEMS_SHOWN) end
+  expect.raise(table.concat(lines, "\n"))
+end
+
+function invariants.no_overlap(c, opts)
+  local selection, previous = select_effects(c, "check_no_overlap", opts), {}
+  for _, run in ipairs(selection.effects) do
+    local key = key_of(selection, opts.key or same_key, run)
+    -- The earlier runs do not overlap, so the previous one is the last to end.
+    local other = previous[key]
+    if other and run.started_ms < (other.ended_ms or math.huge) then
+      fail(("two runs of %s overlapped%s"):format(selection.subject, for_key(key)),
+        { runs.describe(other), runs.describe(run) })
+    end
+    previous[key] = run
+  end
+  return selection.effects
+end
+
+function invariants.at_most_once(c, opts)
+  local selection, by_key, repeated = select_effects(c, "check_at_most_once", opts), {}, nil
+  local kind = selection.kind
+  for _, effect in ipairs(selection.effects) do
+    local key = key_of(selection, opts.key or kind.identify, effect)
+    if by_key[key] then
+      repeated = repeated or key
+      table.insert(by_key[key], effect)
+    else
+      by_key[key] = { effect }
+    end
+  end
+  if repeated then
+    local details = {}
+    for i, effect in ipairs(by_key[repeated]) do details[i] = kind.describe(effect) end
+    local subject = diff.show(repeated)
+    if opts.key then subject = ("the %s%s"):format(kind.noun, for_key(repeated)) end
+    fail(("%s was %s %d times"):format(subject, kind.verb, #details), details)
+  end
+  return selection.effects
+end
+
+function invariants.at_least_once(c, opts)
+  local selection, seen, missing = select_effects(c, "check_at_least_once", opts), {}, {}
+  if not opts.key or not opts.keys or #opts.keys == 0 then
+    expect.usage_error "check_at_least_once: specify a key function and a nonempty list of keys"
+  end
+  for _, effect in ipairs(selection.effects) do seen[key_of(selection, opts.key, effect)] = true end
+  for _, key in ipairs(opts.keys) do
+    if not seen[key] then missing[#missing + 1] = diff.show(key) end
+  end
+  if #missing > 0 then
+    local kind, last = selection.kind, selection.effects[#selection.effects]
+    local context = ("there was no %s"):format(kind.noun)
+    if last then
+      context = ("the last %s had the key %s: %s"):format(kind.noun, diff.show(opts.key(last)),
+        kind.describe(last))
+    end
+    local keys = table.concat(missing, ", ", 1, math.min(#missing, ITEMS_SHOWN))
+    if #missing > ITEMS_SHOWN then keys = keys .. ", ..." end
+    fail(("by %s, %s had no %s for %d of %d keys"):format(seconds(c:now_ms()), selection.subject, kind.noun,
+      #missing, #opts.keys), { "missing: " .. keys, context })
+  end
+  return selection.effects
+end
+
+local function environment_token(run) return run.env.MOONKEEPER_FENCE end
+
+-- Each lock and singleton has its own sequence of tokens, and all of its holders' keys are in one directory.
+-- Leadership has no key.
+local function environment_key(run) return (run.env.MOONKEEPER_FENCE_KEY or ""):match "^(.*)/" or "" end
+
+function invariants.token_order(c, opts)
+  local selection, newest = select_effects(c, "check_token_order", opts), {}
+  local kind, token_of, key = selection.kind, opts.token, opts.key or same_key
+  if not token_of then
+    if kind == requests then expect.usage_error "check_token_order: url requires a token function" end
+    token_of, key = environment_token, opts.key or environment_key
+  end
+  for _, effect in ipairs(selection.effects) do
+    local token = tonumber((token_of(effect)))
+    if not token then fail(("a %s has no fencing token"):format(kind.noun), { kind.describe(effect) }) end
+    local name = key_of(selection, key, effect)
+    local other = newest[name]
+    if other and token < other.token then
+      fail(("the fencing token of %s decreased%s"):format(selection.subject, for_key(name)), {
+        ("token %s: %s"):format(other.token, kind.describe(other.effect)),
+        ("token %s: %s"):format(token, kind.describe(effect)),
+      })
+    end
+    newest[name] = { token = token, effect = effect }
+  end
+  return selection.effects
+end
+
+return invariants
