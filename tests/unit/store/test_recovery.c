@@ -359,6 +359,31 @@ static void forged_records_in_bodies_are_ignored(void **state)
     rig_close(&r);
 }
 
+/* The search skips empty blocks of 4 KiB, but no header next to one. */
+static void later_batch_is_found_after_empty_blocks(void **state)
+{
+    (void)state;
+    enum { BOUNDARY = 2 * 4096 };
+    struct rig r;
+    struct segment_header header;
+    uint64_t last_batch;
+    write_small_log(&r, &last_batch);
+    struct buffer whole = read_file(&r, FIRST);
+    assert_int_equal(segment_header_decode(whole.data, &header), ERR_OK);
+    uint8_t later[RECORD_HEADER_BYTES];
+    record_encode(header.salt, &(struct record){.kind = RECORD_START, .batch = 100},
+                  (struct bytes){0}, later);
+    for (uint64_t at = BOUNDARY - sizeof later; at <= BOUNDARY + sizeof later;
+         at += RECORD_ALIGNMENT) {
+        write_file(&r, FIRST, buffer_bytes(&whole));
+        patch(&r, FIRST, at, bytes_of(later, sizeof later));
+        assert_int_equal(rig_open(&r), ERR_CORRUPT);
+        rig_drop(&r);
+    }
+    buffer_close(&whole);
+    rig_close(&r);
+}
+
 static void records_are_bound_to_segment_salt(void **state)
 {
     (void)state;
@@ -427,6 +452,7 @@ int main(void)
         cmocka_unit_test(missing_identity_is_rejected),
         cmocka_unit_test(edited_identity_is_rejected),
         cmocka_unit_test(identity_survives_earlier_failed_sync),
+        cmocka_unit_test(later_batch_is_found_after_empty_blocks),
         cmocka_unit_test(records_are_bound_to_segment_salt),
         cmocka_unit_test(forged_records_in_bodies_are_ignored),
     };
