@@ -1,0 +1,190 @@
+-- Searches for the fault schedules that make a test fail. This module runs in the runner's own process, in a
+-- plain Lua state (src/scenario/search.c).
+--
+-- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
+-- ones. The outcome therefore does not depend on the number of parallel jobs.
+local minimize = require "moonkeeper.test.explore.minimize"
+local new_planner = require "moonkeeper.test.explore.planner"
+local schedule = require "moonkeeper.test.explore.schedule"
+
+local BATCH_RUNS = 32
+local FAILURES_MAX = 8 -- distinct failures that are minimized and reported
+local ATTEMPTS_MAX = 3 -- runs that are minimized for each failure
+local LINES_SHOWN = 8
+
+local Search = {}
+Search.__index = Search
+
+-- Adds `intervals`, and `failure` if the test failed, to each run.
+function Search:execute(runs)
+  local requests = {}
+  for i, run in ipairs(runs) do requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) } end
+  for i, result in ipairs(self.runner.execute(requests)) do
+    runs[i].intervals = result.intervals or {}
+    runs[i].failure = result.has_failed and { where = result.where, message = result.message } or nil
+  end
+end
+
+-- ---- failures ------------------------------------------------------------------------------------
+
+-- Returns the first line of a message without the nodes, times and values that differ between runs.
+local function generalize(message)
+  return (message:match "^[^\n]*":gsub('%b""', '""'):gsub("%d[%d.]*", "0"))
+end
+
+-- Returns the assertion that failed, or the kind of failure if it has no location.
+local function identify(failure)
+  if failure.where ~= "" then return failure.where end
+  return generalize(failure.message)
+end
+
+-- Returns the faults that occurred. If the run ended inside an interval, that is not known.
+local function list_hit_faults(run)
+  local is_hit, faults = {}, {}
+  for _, interval in ipairs(run.intervals) do
+    for _, hit in ipairs(interval.hits or {}) do is_hit[hit.position] = true end
+  end
+  for position, fault in ipairs(run.faults) do
+    local interval = run.intervals[fault.interval or 1]
+    if is_hit[position] or not (interval and interval.hits) then table.insert(faults, fault) end
+  end
+  return faults
+end
+
+function Search:add_failure(run)
+  local key = run.failure.where .. " " .. generalize(run.failure.message)
+  if not self.groups[key] then
+    self.groups[key] = {}
+    table.insert(self.group_list, self.groups[key])
+  end
+  self.failed_runs = self.failed_runs + 1
+  table.insert(self.groups[key],
+    { seed = run.seed, faults = list_hit_faults(run), failure = run.failure, number = self.failed_runs })
+end
+
+-- Returns the shortest schedule that can be derived from a group of runs with the same failure.
+function Search:minimize_group(runs)
+  table.sort(runs, function(a, b)
+    if #a.faults ~= #b.faults then return #a.faults < #b.faults end
+    return a.number < b.number
+  end)
+  local identity, best = identify(runs[1].failure), nil
+  for i = 1, math.min(#runs, ATTEMPTS_MAX) do
+    local run = minimize(runs[i], function(batch) self:execute(batch) end,
+      function(other) return other.failure ~= nil and identify(other.failure) == identity end)
+    if not best or #run.faults < #best.faults then best = run end
+    if #best.faults <= 1 then break end
+  end
+  return best
+end
+
+-- Returns the distinct failures as { seed, schedule }, with the shortest schedules first.
+function Search:minimize_failures()
+  local failures, is_listed = {}, {}
+  for i = 1, math.min(#self.group_list, FAILURES_MAX) do
+    self.runner.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
+    local run = self:minimize_group(self.group_list[i])
+    -- Messages that differ only in a name can have the same cause.
+    local causes = { identify(run.failure) }
+    for _, fault in ipairs(run.faults) do table.insert(causes, fault.fault .. " " .. (fault.at or "")) end
+    local key = table.concat(causes, " ")
+    if not is_listed[key] then
+      local position = #failures + 1
+      while position > 1 and failures[position - 1].length > #run.faults do position = position - 1 end
+      table.insert(failures, position,
+        { seed = run.seed, schedule = schedule.format(run.faults), length = #run.faults })
+    end
+    is_listed[key] = true
+  end
+  return failures
+end
+
+-- ---- coverage ------------------------------------------------------------------------------------
+
+function Search:count_coverage(run)
+  for _, interval in ipairs(run.intervals) do
+    for _, site in ipairs(interval.sites or {}) do
+      local line = site.role == "script" and site.filter.at
+      if line and not self.is_line_seen[line] then
+        self.is_line_seen[line] = true
+        table.insert(self.lines, line)
+      end
+    end
+  end
+  for _, fault in ipairs(list_hit_faults(run)) do
+    self.faults_count = self.faults_count + 1
+    if fault.at then self.is_line_hit[fault.at] = true end
+  end
+end
+
+local function count_of(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
+
+function Search:describe_lines()
+  if #self.lines == 0 then return "no script made a call during c:explore" end
+  local missed = {}
+  for _, line in ipairs(self.lines) do
+    if not self.is_line_hit[line] then table.insert(missed, line) end
+  end
+  local text = ("faults hit %d of the %s that made calls"):format(#self.lines - #missed,
+    count_of(#self.lines, "line"))
+  if #missed == 0 then return text end
+  table.sort(missed)
+  return ("%s; not hit: %s%s"):format(text, table.concat(missed, ", ", 1, math.min(#missed, LINES_SHOWN)),
+    #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or "")
+end
+
+function Search:summarize()
+  local outcome = "none failed, but schedules that were not tried may"
+  if self.failed_runs > 0 then outcome = ("%d failed"):format(self.failed_runs) end
+  local lines = {
+    ("explored %s with %s: %s"):format(count_of(self.runs_count, "schedule"),
+      count_of(self.faults_count, "fault"), outcome),
+    self:describe_lines(),
+  }
+  if #self.group_list > FAILURES_MAX then
+    table.insert(lines, ("%s not shown; fix these first")
+      :format(count_of(#self.group_list - FAILURES_MAX, "further failure")))
+  end
+  return table.concat(lines, "\n") .. "\n"
+end
+
+-- ---- the search ----------------------------------------------------------------------------------
+
+function Search:run_batch(runs)
+  self:execute(runs)
+  for _, run in ipairs(runs) do
+    self:count_coverage(run)
+    if run.failure then self:add_failure(run) else self.planner:learn(run) end
+  end
+end
+
+--- Explores a test whose runs without faults have passed.
+---@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `intervals`
+--- from one run; `execute(requests)`, which returns { has_failed, where, message, intervals } for each
+--- { seed, schedule }; and `progress(text)`.
+---@return string summary
+---@return table[] failures { seed, schedule }
+return function(runner)
+  local self = setmetatable({ runner = runner, planner = new_planner(), runs_count = 0, faults_count = 0,
+    failed_runs = 0, groups = {}, group_list = {}, lines = {}, is_line_seen = {}, is_line_hit = {} }, Search)
+  math.randomseed(runner.first_seed)
+  local budget = 0
+  for _, interval in ipairs(runner.intervals) do budget = math.max(budget, interval.runs * runner.scale) end
+
+  -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
+  local roots = {}
+  for i = 1, math.min(runner.seeds, budget // BATCH_RUNS + 1) do
+    roots[i] = { seed = runner.first_seed + i - 1, faults = {} }
+  end
+  self:run_batch(roots)
+
+  while self.runs_count < budget do
+    runner.progress(("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs))
+    local batch = {}
+    for _ = 1, math.min(BATCH_RUNS, budget - self.runs_count) do batch[#batch + 1] = self.planner:next() end
+    if #batch == 0 then break end
+    self:run_batch(batch)
+    self.runs_count = self.runs_count + #batch
+  end
+  return self:summarize(), self:minimize_failures()
+end
