@@ -246,7 +246,10 @@ static void write_lua_path(struct buffer *out, const char *path)
 
 static void write_setup(struct driver *d, const struct scenario_file *file, struct buffer *out)
 {
-    write_map(out, 5);
+    write_map(out, d->run->schedule != NULL ? 6 : 5);
+    if (d->run->schedule != NULL) {
+        write_text_field(out, "schedule", d->run->schedule);
+    }
     write_text(out, "path");
     write_text(out, file->path);
     write_text(out, "text");

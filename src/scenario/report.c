@@ -20,7 +20,8 @@ static const char *color_code(const struct report_style *style, const char *colo
 
 /* ---- helpers for all formats ----------------------------------------------------------------- */
 
-void report_rerun(const struct suite_case *c, const struct report_style *style, struct buffer *out)
+void report_rerun(const struct suite_case *c, const struct scenario_result *failure,
+                  const struct report_style *style, struct buffer *out)
 {
     buffer_add_format(out, "%s test ", style->program);
     shell_word_add(out, c->file->path);
@@ -32,17 +33,24 @@ void report_rerun(const struct suite_case *c, const struct report_style *style, 
             buffer_add_format(out, " --timeout-scale %" PRIu32, style->timeout_scale);
         }
     } else {
-        buffer_add_format(out, " --seed %" PRIu64, c->seed);
+        buffer_add_format(out, " --seed %" PRIu64, failure->seed);
+    }
+    if (failure->schedule.size > 0) {
+        struct buffer schedule = {0};
+        buffer_add_bytes(&schedule, buffer_bytes(&failure->schedule));
+        buffer_add_format(out, " --schedule ");
+        shell_word_add(out, buffer_text(&schedule));
+        buffer_close(&schedule);
     }
 }
 
-void report_message(const struct suite_case *c, struct buffer *out)
+void report_message(const struct scenario_result *failure, struct buffer *out)
 {
-    if (c->result.where.size > 0) {
-        buffer_add_bytes(out, buffer_bytes(&c->result.where));
+    if (failure->where.size > 0) {
+        buffer_add_bytes(out, buffer_bytes(&failure->where));
         buffer_add_format(out, ": ");
     }
-    buffer_add_bytes(out, buffer_bytes(&c->result.message));
+    buffer_add_bytes(out, buffer_bytes(&failure->message));
 }
 
 /* Returns the length of the leading UTF-8 character, or 0 if it is invalid (RFC 3629). */
@@ -133,15 +141,27 @@ static void add_trace_line(void *ctx, struct bytes line)
     }
 }
 
-void report_trace(const struct suite_case *c, struct buffer *out)
+void report_trace(const struct scenario_result *failure, struct buffer *out)
 {
     struct buffer text = {0};
     struct trace_lines lines = {.out = &text};
-    each_line(buffer_bytes(&c->result.trace), add_trace_line, &lines);
+    each_line(buffer_bytes(&failure->trace), add_trace_line, &lines);
     if (lines.count_results > 1) {
         buffer_add_bytes(out, buffer_bytes(&text));
     }
     buffer_close(&text);
+}
+
+/* Appends the message, the faults and the rerun command as paragraphs. */
+static void add_failure_summary(const struct suite_case *c, const struct scenario_result *failure,
+                                const struct report_style *style, struct buffer *out)
+{
+    report_message(failure, out);
+    buffer_add_format(out, "\n\n");
+    buffer_add_bytes(out, buffer_bytes(&failure->faults));
+    buffer_add_format(out, "to reproduce: ");
+    report_rerun(c, failure, style, out);
+    buffer_add_format(out, "\n\n");
 }
 
 /* "3 of 100 seeds: 7, 19, 44" */
@@ -163,7 +183,9 @@ static void add_timing(const struct suite_case *c, bool real, struct buffer *out
         buffer_add_format(out, "%.1f s", (double)c->duration_us / 1e6);
         return;
     }
-    if (c->runs > 1) {
+    if (c->search_runs > 0) {
+        buffer_add_format(out, "%" PRIu64 " runs, ", c->runs + c->search_runs);
+    } else if (c->runs > 1) {
         buffer_add_format(out, "%" PRIu64 " seeds, ", c->runs);
     }
     buffer_add_format(out, "%.1f s simulated in %.2f s", (double)c->simulated_us / 1e6,
@@ -202,33 +224,40 @@ static void add_block(struct buffer *out, const char *title, struct buffer *text
     buffer_close(text);
 }
 
-static void add_failure(const struct suite_case *c, const struct report_style *style,
-                        struct buffer *out)
+static void add_copied_block(struct buffer *out, const char *title, const struct buffer *text)
 {
-    struct buffer text = {0}, timeline = {0}, log = {0};
-    report_message(c, &text);
+    struct buffer copy = {0};
+    buffer_add_bytes(&copy, buffer_bytes(text));
+    add_block(out, title, &copy);
+}
+
+static void add_failure(const struct suite_case *c, const struct scenario_result *failure,
+                        const struct report_style *style, struct buffer *out)
+{
+    struct buffer text = {0};
+    report_message(failure, &text);
     buffer_add_u8(&text, '\n');
     add_indented(out, INDENT, buffer_bytes(&text));
     buffer_clear(&text);
-    report_trace(c, &text);
+    report_trace(failure, &text);
     add_block(out, "called from", &text);
-    buffer_add_bytes(&log, buffer_bytes(&c->result.log));
-    add_block(out, "test output", &log);
-    buffer_add_bytes(&timeline, buffer_bytes(&c->result.timeline));
-    add_block(out, "recent events (seconds, node, event)", &timeline);
+    add_copied_block(out, "faults (seconds, fault)", &failure->faults);
+    add_copied_block(out, "script actions around the faults", &failure->actions);
+    add_copied_block(out, "test output", &failure->log);
+    /* A search can report several failures, and their causes are rarely in the last events. */
+    if (c->search_runs == 0) {
+        add_copied_block(out, "recent events (seconds, node, event)", &failure->timeline);
+    }
     buffer_add_format(out, "\n%*s", INDENT, "");
-    if (c->runs > 1) {
+    if (c->search_runs == 0 && c->runs > 1) {
         buffer_add_format(out, "failed with ");
         add_failed_seeds(c, out);
-        buffer_add_format(out,
-                          "; showing seed %" PRIu64 "\n"
-                          "%*s",
-                          c->seed, INDENT, "");
-    } else if (!style->real) {
-        buffer_add_format(out, "seed %" PRIu64 "\n%*s", c->seed, INDENT, "");
+        buffer_add_format(out, "; showing seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
+    } else if (c->search_runs == 0 && !style->real) {
+        buffer_add_format(out, "seed %" PRIu64 "\n%*s", failure->seed, INDENT, "");
     }
     buffer_add_format(out, "to reproduce: ");
-    report_rerun(c, style, out);
+    report_rerun(c, failure, style, out);
     buffer_add_format(out, "\n\n");
 }
 
@@ -242,7 +271,14 @@ void report_case(const struct suite *s, const struct suite_case *c,
     if (c->failed > 0) {
         buffer_add_format(out, "  %sFAIL%s  %s\n", color_code(style, RED), color_code(style, PLAIN),
                           name);
-        add_failure(c, style, out);
+        for (uint32_t i = 0; i < c->failures_count; i++) {
+            if (c->failures_count > 1) {
+                buffer_add_format(out, "%*sfailure %u of %u\n", INDENT, "", i + 1,
+                                  c->failures_count);
+            }
+            add_failure(c, &c->failures[i], style, out);
+        }
+        add_indented(out, INDENT, buffer_bytes(&c->search_summary));
         return;
     }
     bool skipped = c->skipped > 0;
@@ -250,7 +286,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
                       skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, name,
                       color_code(style, DIM));
     if (skipped) {
-        buffer_add_bytes(out, buffer_bytes(&c->result.message));
+        buffer_add_bytes(out, buffer_bytes(&c->skip_reason));
     } else {
         add_timing(c, style->real, out);
     }
@@ -258,6 +294,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
         buffer_add_format(out, ", trace hash %016" PRIx64, c->trace_hash);
     }
     buffer_add_format(out, "%s\n", color_code(style, PLAIN));
+    add_indented(out, INDENT, buffer_bytes(&c->search_summary));
 }
 
 struct counts {
@@ -273,7 +310,7 @@ static struct counts count_results(const struct suite *s)
         n.failed += c->failed > 0;
         n.skipped += c->failed == 0 && c->skipped > 0;
         n.passed += c->failed == 0 && c->skipped == 0;
-        n.runs += c->runs;
+        n.runs += c->runs + c->search_runs;
         n.simulated_us += c->simulated_us;
     }
     return n;
@@ -286,9 +323,11 @@ static void add_failure_list(const struct suite *s, struct buffer *out)
     for (uint32_t i = 0; i < s->cases_count; i++) {
         const struct suite_case *c = &s->cases[i];
         if (c->failed > 0) {
-            struct buffer message = {0};
-            report_message(c, &message);
             buffer_add_format(out, "  %s\n", suite_case_definition(c)->name);
+        }
+        for (uint32_t failure = 0; failure < c->failures_count; failure++) {
+            struct buffer message = {0};
+            report_message(&c->failures[failure], &message);
             add_indented(out, INDENT, buffer_bytes(&message));
             buffer_close(&message);
         }
@@ -357,26 +396,36 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
     if (c->failed == 0) {
         if (c->skipped > 0) {
             buffer_add_format(out, " # SKIP ");
-            buffer_add_bytes(out, buffer_bytes(&c->result.message));
+            buffer_add_bytes(out, buffer_bytes(&c->skip_reason));
         }
         buffer_add_u8(out, '\n');
         return;
     }
-    struct buffer message = {0}, rerun = {0}, timeline = {0}, log = {0};
-    report_message(c, &message);
-    report_rerun(c, style, &rerun);
-    buffer_add_bytes(&timeline, buffer_bytes(&c->result.timeline));
-    buffer_add_bytes(&log, buffer_bytes(&c->result.log));
+    const struct scenario_result *first = &c->failures[0];
+    struct buffer text = {0};
     buffer_add_format(out, "\n  ---\n");
-    add_yaml(out, "message", &message);
+    report_message(first, &text);
+    add_yaml(out, "message", &text);
+    buffer_add_bytes(&text, buffer_bytes(&first->faults));
+    add_yaml(out, "faults", &text);
     if (!style->real) {
-        buffer_add_format(out, "  seed: %" PRIu64 "\n  failed: \"", c->seed);
+        buffer_add_format(out, "  seed: %" PRIu64 "\n", first->seed);
+    }
+    if (!style->real && c->search_runs == 0) {
+        buffer_add_format(out, "  failed: \"");
         add_failed_seeds(c, out);
         buffer_add_format(out, "\"\n");
     }
-    add_yaml(out, "rerun", &rerun);
-    add_yaml(out, "log", &log);
-    add_yaml(out, "timeline", &timeline);
+    report_rerun(c, first, style, &text);
+    add_yaml(out, "rerun", &text);
+    for (uint32_t i = 1; i < c->failures_count; i++) {
+        add_failure_summary(c, &c->failures[i], style, &text);
+    }
+    add_yaml(out, "other_failures", &text);
+    buffer_add_bytes(&text, buffer_bytes(&first->log));
+    add_yaml(out, "log", &text);
+    buffer_add_bytes(&text, buffer_bytes(&first->timeline));
+    add_yaml(out, "timeline", &text);
     buffer_add_format(out, "  ...\n");
 }
 
@@ -418,9 +467,13 @@ static void add_attribute(struct buffer *out, const char *name, const char *valu
 static void add_junit_failure(const struct suite_case *c, const struct report_style *style,
                               struct buffer *out)
 {
-    struct buffer message = {0}, rerun = {0};
-    report_message(c, &message);
-    report_rerun(c, style, &rerun);
+    struct buffer message = {0}, details = {0};
+    report_message(&c->failures[0], &message);
+    for (uint32_t i = 0; i < c->failures_count; i++) {
+        add_failure_summary(c, &c->failures[i], style, &details);
+        buffer_add_bytes(&details, buffer_bytes(&c->failures[i].log));
+        buffer_add_bytes(&details, buffer_bytes(&c->failures[i].timeline));
+    }
     buffer_add_format(out, "      <failure");
     const uint8_t *newline = memchr(message.data, '\n', message.size);
     struct bytes first =
@@ -428,16 +481,10 @@ static void add_junit_failure(const struct suite_case *c, const struct report_st
     buffer_add_format(out, " message=\"");
     add_xml(out, first);
     buffer_add_format(out, "\">");
-    add_xml(out, buffer_bytes(&message));
-    buffer_add_format(out, "\n\n"
-                           "to reproduce: ");
-    add_xml(out, buffer_bytes(&rerun));
-    buffer_add_format(out, "\n\n");
-    add_xml(out, buffer_bytes(&c->result.log));
-    add_xml(out, buffer_bytes(&c->result.timeline));
+    add_xml(out, buffer_bytes(&details));
     buffer_add_format(out, "</failure>\n");
     buffer_close(&message);
-    buffer_close(&rerun);
+    buffer_close(&details);
 }
 
 static void add_junit_case(const struct suite_case *c, const struct report_style *style,
@@ -458,7 +505,7 @@ static void add_junit_case(const struct suite_case *c, const struct report_style
         add_junit_failure(c, style, out);
     } else {
         struct buffer reason = {0};
-        buffer_add_bytes(&reason, buffer_bytes(&c->result.message));
+        buffer_add_bytes(&reason, buffer_bytes(&c->skip_reason));
         buffer_add_format(out, "      <skipped");
         add_attribute(out, "message", buffer_text(&reason));
         buffer_add_format(out, "/>\n");

@@ -27,11 +27,14 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
 /* Writes the whole suite as JUnit XML. */
 void report_junit(const struct suite *s, const struct report_style *style, struct buffer *out);
 
+/* Each of the following functions describes one of a test's failures. */
+
 /* Appends the rerun command, e.g. "moonkeeper test FILE --filter 'NAME' --seed 7". */
-void report_rerun(const struct suite_case *c, const struct report_style *style, struct buffer *out);
+void report_rerun(const struct suite_case *c, const struct scenario_result *failure,
+                  const struct report_style *style, struct buffer *out);
 /* Appends the failure message, e.g. "tests/x.lua:12: got 1, expected 2". */
-void report_message(const struct suite_case *c, struct buffer *out);
+void report_message(const struct scenario_result *failure, struct buffer *out);
 /* Appends the test's stack trace, unless it has only one frame. */
-void report_trace(const struct suite_case *c, struct buffer *out);
+void report_trace(const struct scenario_result *failure, struct buffer *out);
 
 #endif

@@ -11,6 +11,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "scenario/jobs.h"
 #include "scenario/line_coverage.h"
 
 struct scenario_case {
@@ -39,6 +40,9 @@ struct scenario_run {
     uint32_t number; /* 0-based case index */
     bool real;
     uint64_t seed;
+    /* The faults that c:explore injects (explore/schedule.lua). May be empty; if NULL, c:explore
+     * does not even record the actions. */
+    const char *schedule;
     const char *program;               /* real mode: node executable; NULL for the current binary */
     const char *tmp_dir;               /* real mode: parent of cluster directories; NULL for /tmp */
     uint32_t timeout_scale;            /* real mode: timeout multiplier; 0 for none */
@@ -58,6 +62,13 @@ struct scenario_result {
     struct buffer timeline; /* FAILED: recent events */
     struct buffer log;      /* FAILED: test output */
     struct buffer coverage; /* input for line_coverage_merge() */
+    struct buffer faults;   /* a line of text for each aimed fault */
+    struct buffer actions;  /* lines of text: what the scripts did around those faults */
+    /* The MessagePack report of c:explore for the search, or empty if the test did not explore. */
+    struct buffer exploration;
+    /* Copied from the run by scenario_result_of_job(). */
+    uint64_t seed;
+    struct buffer schedule;
     uint64_t simulated_us;
     uint64_t trace_hash; /* 0 in real mode */
 };
@@ -66,8 +77,10 @@ struct scenario_result {
 void scenario_run(const struct scenario_run *run, struct scenario_result *out);
 void scenario_result_close(struct scenario_result *r);
 
-/* Serialize a result for transfer from the child process. Decoding errors: INVALID, TRUNCATED. */
-void scenario_result_encode(const struct scenario_result *r, struct buffer *out);
-enum err scenario_result_decode(struct bytes data, struct scenario_result *out);
+/* Runs one test in the child process of a job (jobs.h), and returns the exit code. */
+int scenario_run_as_job(const struct scenario_run *run, int pipe_end);
+/* Reads the result of such a job. An abnormal exit is a failure. The caller must close *out. */
+void scenario_result_of_job(const struct scenario_run *run, const struct jobs_result *end,
+                            uint64_t limit_ms, struct scenario_result *out);
 
 #endif

@@ -11,6 +11,7 @@
 #include "base/alloc.h"
 #include "os/loop.h"
 #include "scenario/jobs.h"
+#include "scenario/search.h"
 
 enum { LIMIT_MS = 600000 };
 
@@ -25,7 +26,14 @@ void suite_close(struct suite *s)
         scenario_file_close(&s->files[i]);
     }
     for (uint32_t i = 0; i < s->cases_count; i++) {
-        scenario_result_close(&s->cases[i].result);
+        struct suite_case *c = &s->cases[i];
+        for (uint32_t failure = 0; failure < c->failures_count; failure++) {
+            scenario_result_close(&c->failures[failure]);
+        }
+        free(c->failures);
+        buffer_close(&c->skip_reason);
+        buffer_close(&c->exploration);
+        buffer_close(&c->search_summary);
     }
     free(s->files);
     free(s->cases);
@@ -106,8 +114,7 @@ static void select_case(struct suite *s, const struct suite_options *o,
     if (o->real ? c->real : c->sim) {
         choose_seeds(chosen, o);
     } else {
-        buffer_add_format(&chosen->result.message, "needs mode \"%s\"", o->real ? "sim" : "real");
-        chosen->result.outcome = SCENARIO_SKIPPED;
+        buffer_add_format(&chosen->skip_reason, "needs mode \"%s\"", o->real ? "sim" : "real");
         chosen->skipped = 1;
     }
 }
@@ -126,8 +133,7 @@ void suite_select(struct suite *s, const struct suite_options *options)
 struct runner {
     struct suite *suite;
     const struct suite_options *options;
-    void (*done)(void *ctx, const struct suite *s, const struct suite_case *c);
-    void *ctx;
+    const struct suite_observer *observer;
     uint32_t reported; /* number of cases reported */
 };
 
@@ -147,22 +153,29 @@ static void write_line(void *ctx, const char *line)
     fputs(line, ctx);
 }
 
+static struct scenario_run make_run(const struct runner *r, const struct suite_case *c,
+                                    uint64_t number)
+{
+    return (struct scenario_run){
+        .file = c->file,
+        .number = c->number,
+        .real = r->options->real,
+        .seed = c->first_seed + number,
+        .schedule = r->options->schedule,
+        .program = r->options->program,
+        .tmp_dir = r->options->tmp_dir,
+        .timeout_scale = r->options->timeout_scale,
+        .coverage = r->options->coverage,
+    };
+}
+
 /* Runs in the child process. */
 static int run_job(void *ctx, uint64_t job, int pipe_end)
 {
     const struct runner *r = ctx;
     uint64_t number;
     const struct suite_case *c = find_job_case(r->suite, job, &number);
-    struct scenario_run run = {
-        .file = c->file,
-        .number = c->number,
-        .real = r->options->real,
-        .seed = c->first_seed + number,
-        .program = r->options->program,
-        .tmp_dir = r->options->tmp_dir,
-        .timeout_scale = r->options->timeout_scale,
-        .coverage = r->options->coverage,
-    };
+    struct scenario_run run = make_run(r, c, number);
     FILE *trace = r->options->trace != NULL ? fopen(r->options->trace, "a") : NULL;
     if (trace != NULL) {
         fprintf(trace, "# %s: %s, seed %" PRIu64 "\n", c->file->path,
@@ -170,46 +183,39 @@ static int run_job(void *ctx, uint64_t job, int pipe_end)
         run.live = write_line;
         run.live_ctx = trace;
     }
-    struct scenario_result result;
-    scenario_run(&run, &result);
-    struct buffer out = {0};
-    scenario_result_encode(&result, &out);
-    bool written = jobs_write(pipe_end, buffer_bytes(&out));
+    int exit_code = scenario_run_as_job(&run, pipe_end);
     if (trace != NULL) {
         fclose(trace);
     }
-    return written ? 0 : 1;
+    return exit_code;
 }
 
-/* Builds a failure result for a child that exited without reporting. */
-static void describe_abnormal_exit(const struct jobs_result *end, uint64_t limit_ms,
-                                   struct scenario_result *out)
+static void append_failure(struct suite_case *c, struct scenario_result *result_take)
 {
-    *out = (struct scenario_result){.outcome = SCENARIO_FAILED};
-    if (end->timed_out) {
-        buffer_add_format(&out->message, "test was killed after %" PRIu64 " s of real time",
-                          limit_ms / 1000);
-    } else if (end->signal != 0) {
-        buffer_add_format(&out->message, "test process was terminated by signal %d (%s)",
-                          end->signal, strsignal(end->signal));
-    } else {
-        buffer_add_format(&out->message, "test process exited with code %d", end->exit_code);
-    }
-    buffer_add_bytes(&out->log, end->errors);
+    c->failures = alloc_resize(c->failures, c->failures_count + 1, sizeof *c->failures);
+    c->failures[c->failures_count++] = *result_take;
+    *result_take = (struct scenario_result){0};
 }
 
-static void add_failure(struct suite_case *c, uint64_t seed, struct scenario_result *result)
+/* Takes the result if it has the lowest failing seed so far. */
+static void add_failed_seed(struct suite_case *c, struct scenario_result *result)
 {
     if (c->failed < SUITE_FAILED_SEEDS) {
-        c->failed_seeds[c->failed] = seed;
+        c->failed_seeds[c->failed] = result->seed;
     }
     c->failed++;
-    if (c->failed == 1 || seed < c->seed) {
-        scenario_result_close(&c->result);
-        c->seed = seed;
-        c->result = *result;
-        *result = (struct scenario_result){0};
+    if (c->failures_count > 0 && result->seed < c->failures[0].seed) {
+        scenario_result_close(&c->failures[--c->failures_count]);
     }
+    if (c->failures_count == 0) {
+        append_failure(c, result);
+    }
+}
+
+static void replace(struct buffer *out, const struct buffer *contents)
+{
+    buffer_clear(out);
+    buffer_add_bytes(out, buffer_bytes(contents));
 }
 
 static uint64_t time_limit_ms(const struct suite_options *o)
@@ -218,54 +224,120 @@ static uint64_t time_limit_ms(const struct suite_options *o)
     return o->timeout_scale > 0 ? o->timeout_scale * limit_ms : limit_ms;
 }
 
+static uint32_t count_jobs(const struct suite_options *o)
+{
+    if (o->jobs > 0) {
+        return o->jobs;
+    }
+    return o->real || o->trace != NULL ? 1 : jobs_cpu_count();
+}
+
+static void add_totals(struct suite *s, struct suite_case *c, const struct scenario_result *result,
+                       uint64_t duration_us)
+{
+    c->duration_us += duration_us;
+    c->simulated_us += result->simulated_us;
+    c->trace_hash += result->trace_hash;
+    line_coverage_merge(&s->coverage, buffer_bytes(&result->coverage));
+}
+
+/* A search starts from runs without faults, so it is pointless if one of those has failed. */
+static bool needs_search(const struct runner *r, const struct suite_case *c)
+{
+    return c->exploration.size > 0 && c->failed == 0 && r->options->schedule == NULL;
+}
+
 static bool on_job_finished(void *ctx, const struct jobs_result *end)
 {
     struct runner *r = ctx;
-    uint64_t run;
-    struct suite_case *c = find_job_case(r->suite, end->number, &run);
+    uint64_t number;
+    struct suite_case *c = find_job_case(r->suite, end->number, &number);
+    const struct scenario_run run = make_run(r, c, number);
     struct scenario_result result;
-    if (end->signal != 0 || end->timed_out ||
-        scenario_result_decode(end->result, &result) != ERR_OK) {
-        describe_abnormal_exit(end, time_limit_ms(r->options), &result);
-    }
+    scenario_result_of_job(&run, end, time_limit_ms(r->options), &result);
     c->done++;
-    c->duration_us += end->duration_us;
-    c->simulated_us += result.simulated_us;
-    c->trace_hash += result.trace_hash;
-    line_coverage_merge(&r->suite->coverage, buffer_bytes(&result.coverage));
+    add_totals(r->suite, c, &result, end->duration_us);
+    if (result.exploration.size > 0 &&
+        (c->exploration.size == 0 || run.seed < c->exploration_seed)) {
+        replace(&c->exploration, &result.exploration);
+        c->exploration_seed = run.seed;
+    }
     switch (result.outcome) {
     case SCENARIO_PASSED:
         c->passed++;
         break;
     case SCENARIO_FAILED:
-        add_failure(c, c->first_seed + run, &result);
+        add_failed_seed(c, &result);
         break;
     case SCENARIO_SKIPPED:
         c->skipped++;
-        if (c->failed == 0) {
-            buffer_clear(&c->result.message);
-            buffer_add_bytes(&c->result.message, buffer_bytes(&result.message));
-        }
+        replace(&c->skip_reason, &result.message);
         break;
     }
     scenario_result_close(&result);
-    while (r->reported < r->suite->cases_count &&
-           r->suite->cases[r->reported].done == r->suite->cases[r->reported].runs) {
-        r->done(r->ctx, r->suite, &r->suite->cases[r->reported++]);
+    for (; r->reported < r->suite->cases_count; r->reported++) {
+        const struct suite_case *next = &r->suite->cases[r->reported];
+        if (next->done < next->runs || needs_search(r, next)) {
+            break;
+        }
+        r->observer->done(r->observer->ctx, r->suite, next);
     }
     return true;
 }
 
+/* ---- searching ------------------------------------------------------------------------------- */
+
+/* The test that is being searched is always the next one to be reported. */
+static struct suite_case *get_searched_case(const struct runner *r)
+{
+    return &r->suite->cases[r->reported];
+}
+
+static void on_search_run(void *ctx, const struct scenario_result *result, uint64_t duration_us)
+{
+    const struct runner *r = ctx;
+    get_searched_case(r)->search_runs++;
+    add_totals(r->suite, get_searched_case(r), result, duration_us);
+}
+
+static void on_search_failure(void *ctx, struct scenario_result *result_take)
+{
+    struct suite_case *c = get_searched_case(ctx);
+    c->failed++;
+    append_failure(c, result_take);
+}
+
+static void on_search_progress(void *ctx, const char *text)
+{
+    const struct runner *r = ctx;
+    r->observer->progress(r->observer->ctx, get_searched_case(r), text);
+}
+
+static enum err search(struct runner *r, struct suite_case *c, struct errmsg *errmsg)
+{
+    const struct search_options options = {
+        .run = make_run(r, c, 0),
+        .seeds = c->runs,
+        .scale = r->options->seeds > 0 ? r->options->seeds : 1,
+        .intervals = buffer_bytes(&c->exploration),
+        .jobs = count_jobs(r->options),
+        .limit_ms = time_limit_ms(r->options),
+        .on_run = on_search_run,
+        .on_failure = on_search_failure,
+        .on_progress = on_search_progress,
+        .ctx = r,
+    };
+    return search_run(&options, &c->search_summary, errmsg);
+}
+
 enum err suite_run(struct suite *s, const struct suite_options *options,
-                   void (*done)(void *ctx, const struct suite *s, const struct suite_case *c),
-                   void *ctx, struct errmsg *errmsg)
+                   const struct suite_observer *observer, struct errmsg *errmsg)
 {
     struct clock_port clock = loop_clock();
     uint64_t start_us = clock_now_us(&clock);
-    struct runner r = {.suite = s, .options = options, .done = done, .ctx = ctx};
-    uint32_t jobs = options->real || options->trace != NULL ? 1 : jobs_cpu_count();
+    struct runner r = {.suite = s, .options = options, .observer = observer};
     struct jobs_options o = {
-        .jobs = options->jobs > 0 ? options->jobs : jobs,
+        .jobs = count_jobs(options),
         .limit_ms = time_limit_ms(options),
         .work = run_job,
         .on_finish = on_job_finished,
@@ -275,8 +347,13 @@ enum err suite_run(struct suite *s, const struct suite_options *options,
         o.count += s->cases[i].runs;
     }
     enum err err = jobs_run(&o, errmsg);
-    while (err == ERR_OK && r.reported < s->cases_count) { /* trailing skipped cases */
-        done(ctx, s, &s->cases[r.reported++]);
+    /* Each search uses all jobs, so the searches follow the ordinary runs, one at a time. */
+    for (; err == ERR_OK && r.reported < s->cases_count; r.reported++) {
+        struct suite_case *c = &s->cases[r.reported];
+        err = needs_search(&r, c) ? search(&r, c, errmsg) : ERR_OK;
+        if (err == ERR_OK) {
+            observer->done(observer->ctx, s, c);
+        }
     }
     s->duration_us = clock_now_us(&clock) - start_us;
     return err;

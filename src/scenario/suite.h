@@ -9,6 +9,7 @@ struct suite_options {
     bool real;
     const uint64_t *seed;   /* first seed; NULL to start at 1 */
     uint64_t seeds;         /* multiplier for each test's seed count; 0 if unset */
+    const char *schedule;   /* faults for c:explore, instead of a search; or NULL */
     const char *filter;     /* only tests whose name contains this; NULL: all */
     uint32_t jobs;          /* 0: one per CPU, or 1 in real mode */
     const char *trace;      /* trace file path, or NULL */
@@ -30,8 +31,14 @@ struct suite_case {
     uint64_t simulated_us, duration_us;
     uint64_t trace_hash;                       /* order-independent sum over all runs */
     uint64_t failed_seeds[SUITE_FAILED_SEEDS]; /* in completion order */
-    uint64_t seed;                             /* lowest failing seed */
-    struct scenario_result result;             /* result for that seed, or the skip reason */
+    /* The result of the lowest failing seed, or the distinct failures that a search found. */
+    struct scenario_result *failures;
+    uint32_t failures_count;
+    struct buffer skip_reason;
+    struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
+    uint64_t exploration_seed;
+    uint64_t search_runs;
+    struct buffer search_summary; /* lines of text; empty unless there was a search */
 };
 
 const struct scenario_case *suite_case_definition(const struct suite_case *c);
@@ -50,10 +57,17 @@ struct suite {
 enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg);
 /* Selects the tests to run. Call after the last suite_add(). */
 void suite_select(struct suite *s, const struct suite_options *options);
-/* Runs the selected tests and calls done for each, in order. Errors: IO. */
+
+struct suite_observer {
+    /* Called for each test when it is complete, in order. */
+    void (*done)(void *ctx, const struct suite *s, const struct suite_case *c);
+    /* Called during the search of a test that uses c:explore. */
+    void (*progress)(void *ctx, const struct suite_case *c, const char *text);
+    void *ctx;
+};
+/* Runs the selected tests. Errors: IO. */
 enum err suite_run(struct suite *s, const struct suite_options *options,
-                   void (*done)(void *ctx, const struct suite *s, const struct suite_case *c),
-                   void *ctx, struct errmsg *errmsg);
+                   const struct suite_observer *observer, struct errmsg *errmsg);
 /* Accepts a zeroed object. */
 void suite_close(struct suite *s);
 

@@ -250,8 +250,9 @@ struct target_vtable {
     /* Simulation only; NULL elsewhere. Errors: INVALID, NOT_FOUND. */
     enum err (*skew)(struct target *t, uint32_t node, int64_t offset_ms, int32_t ppm,
                      struct errmsg *errmsg);
-    /* Sets a node's wall clock without affecting its monotonic clock. */
-    void (*set_wall)(struct target *t, uint32_t node, int64_t wall_ms);
+    int64_t (*wall_ms)(const struct target *t, uint32_t node);
+    /* Steps a node's wall clock without affecting its monotonic clock. */
+    void (*step_wall)(struct target *t, uint32_t node, int64_t by_ms);
     enum err (*disk)(struct target *t, uint32_t node, const struct target_disk *fault,
                      struct errmsg *errmsg);
     void (*program)(struct target *t, const struct target_program *program);

@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "cli/cli.h"
 #include "cli/dev/test_swarm.h"
@@ -12,6 +13,8 @@
 
 enum { TIMEOUT_SCALE_MAX = 100 };
 
+#define ERASE_LINE "\r\033[K"
+
 enum format { FORMAT_TEXT, FORMAT_TAP, FORMAT_JUNIT };
 
 struct test {
@@ -20,6 +23,7 @@ struct test {
     const char *coverage_path;
     bool coverage_builtin;
     bool list;
+    bool shows_progress;
     bool swarm;
     bool liveness, twice, knobs; /* These require swarm. */
     uint64_t seed;
@@ -114,10 +118,25 @@ static void print(struct buffer *text)
     buffer_clear(text);
 }
 
+/* Overwrites the previous progress line on a terminal. In a log, that would be unreadable. */
+static void on_progress(void *ctx, const struct suite_case *c, const char *text)
+{
+    struct test *t = ctx;
+    if (isatty(STDERR_FILENO)) {
+        /* A line that wrapped could not be overwritten, so the name is abbreviated. */
+        fprintf(stderr, ERASE_LINE "  exploring %.24s: %s", suite_case_definition(c)->name, text);
+        t->shows_progress = true;
+    }
+}
+
 static void on_case(void *ctx, const struct suite *s, const struct suite_case *c)
 {
-    const struct test *t = ctx;
+    struct test *t = ctx;
     struct buffer text = {0};
+    if (t->shows_progress) {
+        fputs(ERASE_LINE, stderr);
+        t->shows_progress = false;
+    }
     if (t->format == FORMAT_TEXT) {
         report_case(s, c, &t->style, &text);
     } else if (t->format == FORMAT_TAP) {
@@ -140,6 +159,16 @@ static bool any_failed(const struct suite *s)
 {
     for (uint32_t i = 0; i < s->cases_count; i++) {
         if (s->cases[i].failed > 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool any_explored(const struct suite *s)
+{
+    for (uint32_t i = 0; i < s->cases_count; i++) {
+        if (s->cases[i].exploration.size > 0) {
             return true;
         }
     }
@@ -197,7 +226,8 @@ static int run(struct test *t, struct suite *s)
         report_tap_plan(s, &text);
         print(&text);
     }
-    enum err err = suite_run(s, &t->options, on_case, t, &errmsg);
+    const struct suite_observer observer = {.done = on_case, .progress = on_progress, .ctx = t};
+    enum err err = suite_run(s, &t->options, &observer, &errmsg);
     if (err != ERR_OK) {
         return cli_fail(t->cli, err, errmsg.text, NULL);
     }
@@ -213,6 +243,10 @@ static int run(struct test *t, struct suite *s)
     }
     if (any_failed(s)) {
         return EXIT_ERROR;
+    }
+    if (t->options.schedule != NULL && !any_explored(s)) {
+        return cli_usage_error(t->cli,
+                               "--schedule had no effect: no selected test calls c:explore");
     }
     return all_skipped(s)
                ? cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
@@ -284,6 +318,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     const struct flag flags[] = {
         {"seed", 's', "N", "run with this seed only", &t.seed_text, NULL},
         {"seeds", 0, "N", "multiply each test's seed count by N", &t.seeds_text, NULL},
+        {"schedule", 0, "FAULTS", "make c:explore inject these faults instead of searching",
+         &t.options.schedule, NULL},
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
         {"filter", 'f', "TEXT", "run only tests whose name contains TEXT", &t.options.filter, NULL},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
@@ -325,6 +361,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     }
     if (!parse_coverage_flags(&t)) {
         return EXIT_USAGE;
+    }
+    if (t.options.schedule != NULL && (t.swarm || t.options.real)) {
+        return cli_usage_error(cli, "--schedule works only for test files in simulation");
     }
     t.options.tmp_dir = getenv("TMPDIR");
     t.style = (struct report_style){.color = cli->color,

@@ -33,7 +33,16 @@ void action_drop(struct test_request *a);
 void action_rpcs(struct test_request *a);
 void action_skew(struct test_request *a);
 void action_set_wall(struct test_request *a);
+void action_step_wall(struct test_request *a);
 void action_disk(struct test_request *a);
+
+/* ---- explore.c ----------------------------------------------------------------------- */
+
+void action_observe_actions(struct test_request *a);
+void action_lose(struct test_request *a);
+void action_faults(struct test_request *a);
+void action_exploration(struct test_request *a);
+void action_extend(struct test_request *a);
 
 /* ---- mocks.c ------------------------------------------------------------------------- */
 

@@ -36,7 +36,7 @@ void driver_cluster_free(struct driver_cluster *c)
     target_options_close(&c->options);
 }
 
-/* cluster_open [options] -> {number, nodes, spares} */
+/* cluster_open [options] -> {number, nodes, spares, election_ms} */
 void action_open(struct test_request *a)
 {
     struct driver *d = a->driver;
@@ -64,7 +64,8 @@ void action_open(struct test_request *a)
     d->clusters = alloc_resize(d->clusters, d->clusters_count + 1, sizeof *d->clusters);
     d->clusters[d->clusters_count++] = c;
     struct buffer out = {0};
-    write_map(&out, 3);
+    write_map(&out, 4);
+    write_u64_field(&out, "election_ms", c->options.node.raft.election_max_us / 1000);
     write_text(&out, "number");
     write_u64(&out, d->clusters_count);
     write_text(&out, "nodes");

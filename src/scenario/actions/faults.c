@@ -346,14 +346,27 @@ void action_set_wall(struct test_request *a)
 {
     struct target *t = a->cluster->target;
     int64_t wall_ms = read_i64(&a->params);
-    if (t->vtable->set_wall == NULL) {
+    if (t->vtable->step_wall == NULL) {
         test_request_fail(a, ERR_INVALID,
                           "setting clocks requires simulation: use t.requires(\"sim\")");
     } else if (a->params.err != ERR_OK || wall_ms < 0 || wall_ms > WALL_MS_MAX) {
         test_request_fail(a, ERR_INVALID,
                           "set_wall(id, wall_ms): wall_ms must be an integer Unix time in ms");
     } else {
-        t->vtable->set_wall(t, a->node, wall_ms);
+        t->vtable->step_wall(t, a->node, wall_ms - t->vtable->wall_ms(t, a->node));
+        test_request_reply_nil(a);
+    }
+}
+
+/* cluster_step_wall [cluster, node, by_ms] */
+void action_step_wall(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    int64_t by_ms = read_i64(&a->params);
+    if (t->vtable->step_wall == NULL || by_ms < -WALL_MS_MAX || by_ms > WALL_MS_MAX) {
+        test_request_fail(a, ERR_INVALID, "cannot step the wall clock");
+    } else {
+        t->vtable->step_wall(t, a->node, by_ms);
         test_request_reply_nil(a);
     }
 }

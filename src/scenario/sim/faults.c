@@ -131,14 +131,18 @@ enum err target_sim_skew(struct target *target, uint32_t node, int64_t offset_ms
     return ERR_OK;
 }
 
-void target_sim_set_wall(struct target *target, uint32_t node, int64_t wall_ms)
+int64_t target_sim_wall_ms(const struct target *target, uint32_t node)
+{
+    struct sim_process *p = target_sim_process(target_sim_of_const(target), node);
+    return clock_wall_ms(sim_clock_port(sim_process_clock(p)));
+}
+
+void target_sim_step_wall(struct target *target, uint32_t node, int64_t by_ms)
 {
     struct target_sim *t = target_sim_of(target);
     struct sim_process *p = target_sim_process(t, node);
-    struct sim_clock *clock = sim_process_clock(p);
-    int64_t by_ms = wall_ms - clock_wall_ms(sim_clock_port(clock));
     cluster_note(t->cluster, node - 1, "wall clock stepped by %lld ms", (long long)by_ms);
-    sim_clock_jump_wall(clock, by_ms);
+    sim_clock_jump_wall(sim_process_clock(p), by_ms);
     sim_process_clock_changed(p);
 }
 

@@ -1,0 +1,209 @@
+#include "scenario/search.h"
+
+#include <lauxlib.h>
+#include <lualib.h>
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "lua/embed.h"
+#include "lua/value.h"
+#include "scenario/jobs.h"
+
+/* Runs that execute in parallel. Their schedules are borrowed from a Lua table. */
+struct batch {
+    const struct search_options *options;
+    uint64_t count;
+    struct scenario_run *runs;
+    struct scenario_result *results;
+};
+
+/* ---- batches --------------------------------------------------------------------------------- */
+
+static int run_job(void *ctx, uint64_t number, int pipe_end)
+{
+    const struct batch *b = ctx;
+    return scenario_run_as_job(&b->runs[number], pipe_end);
+}
+
+static bool on_job_finished(void *ctx, const struct jobs_result *end)
+{
+    struct batch *b = ctx;
+    struct scenario_result *result = &b->results[end->number];
+    scenario_result_of_job(&b->runs[end->number], end, b->options->limit_ms, result);
+    b->options->on_run(b->options->ctx, result, end->duration_us);
+    return true;
+}
+
+static void batch_close(struct batch *b)
+{
+    for (uint64_t i = 0; i < b->count; i++) {
+        scenario_result_close(&b->results[i]);
+    }
+    free(b->results);
+    free(b->runs);
+}
+
+/* Executes the list of {seed, schedule} at an absolute index. The caller must close *out unless an
+ * error is raised. [-0, +0, e] */
+static void execute_batch(lua_State *L, int list, const struct search_options *o, struct batch *out)
+{
+    *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
+    out->runs = alloc_zeroed(out->count + 1, sizeof *out->runs);
+    out->results = alloc_zeroed(out->count + 1, sizeof *out->results);
+    for (uint64_t i = 0; i < out->count; i++) {
+        out->runs[i] = o->run;
+        lua_rawgeti(L, list, (lua_Integer)i + 1);
+        lua_getfield(L, -1, "seed");
+        out->runs[i].seed = (uint64_t)lua_tointeger(L, -1);
+        lua_getfield(L, -2, "schedule");
+        out->runs[i].schedule = lua_tostring(L, -1);
+        lua_pop(L, 3);
+    }
+    const struct jobs_options jobs = {.jobs = o->jobs,
+                                      .count = out->count,
+                                      .limit_ms = o->limit_ms,
+                                      .work = run_job,
+                                      .on_finish = on_job_finished,
+                                      .ctx = out};
+    struct errmsg errmsg = {""};
+    if (jobs_run(&jobs, &errmsg) != ERR_OK) {
+        batch_close(out);
+        lua_pushstring(L, errmsg.text);
+        lua_error(L);
+    }
+}
+
+/* ---- the runner table of explore/search.lua -------------------------------------------------- */
+
+static const struct search_options *get_options(lua_State *L)
+{
+    return lua_touserdata(L, lua_upvalueindex(1));
+}
+
+/* Sets the field `intervals` of the table on top, unless the test never explored. [-0, +0, m] */
+static void set_intervals(lua_State *L, struct bytes intervals)
+{
+    struct errmsg ignored;
+    if (intervals.size > 0 && value_decode(L, intervals, NULL, &ignored) == ERR_OK) {
+        lua_setfield(L, -2, "intervals");
+    }
+}
+
+/* [-0, +1, m] */
+static void push_result(lua_State *L, struct scenario_result *result)
+{
+    lua_newtable(L);
+    lua_pushboolean(L, result->outcome == SCENARIO_FAILED);
+    lua_setfield(L, -2, "has_failed");
+    lua_pushstring(L, buffer_text(&result->where));
+    lua_setfield(L, -2, "where");
+    lua_pushstring(L, buffer_text(&result->message));
+    lua_setfield(L, -2, "message");
+    set_intervals(L, buffer_bytes(&result->exploration));
+}
+
+/* execute(requests) -> results */
+static int runner_execute(lua_State *L)
+{
+    struct batch batch;
+    execute_batch(L, 1, get_options(L), &batch);
+    lua_newtable(L);
+    for (uint64_t i = 0; i < batch.count; i++) {
+        push_result(L, &batch.results[i]);
+        lua_rawseti(L, -2, (lua_Integer)i + 1);
+    }
+    batch_close(&batch);
+    return 1;
+}
+
+/* progress(text) */
+static int runner_progress(lua_State *L)
+{
+    get_options(L)->on_progress(get_options(L)->ctx, luaL_checkstring(L, 1));
+    return 0;
+}
+
+/* Pushes the runner table. options is the index of a light userdata. [-0, +1, m] */
+static void push_runner(lua_State *L, int options)
+{
+    static const luaL_Reg functions[] = {
+        {"execute", runner_execute}, {"progress", runner_progress}, {NULL, NULL}};
+    const struct search_options *o = lua_touserdata(L, options);
+    lua_newtable(L);
+    lua_pushvalue(L, options);
+    luaL_setfuncs(L, functions, 1);
+    lua_pushinteger(L, (lua_Integer)o->run.seed);
+    lua_setfield(L, -2, "first_seed");
+    lua_pushinteger(L, (lua_Integer)o->seeds);
+    lua_setfield(L, -2, "seeds");
+    lua_pushinteger(L, (lua_Integer)o->scale);
+    lua_setfield(L, -2, "scale");
+    set_intervals(L, o->intervals);
+}
+
+/* ---- the search ------------------------------------------------------------------------------ */
+
+/* Replaces `require`. The modules of the search have no state, so they need not be cached. */
+static int require_embedded(lua_State *L)
+{
+    const char *name =
+        lua_pushfstring(L, "@%s.lua", luaL_gsub(L, luaL_checkstring(L, 1), ".", "/"));
+    struct bytes source = embed_find(name + 1);
+    ASSERT(source.data != NULL);
+    if (luaL_loadbuffer(L, (const char *)source.data, source.size, name) != LUA_OK) {
+        return lua_error(L);
+    }
+    lua_call(L, 0, 1);
+    return 1;
+}
+
+/* search(options) -> summary */
+static int search(lua_State *L)
+{
+    const struct search_options *o = lua_touserdata(L, 1);
+    luaL_openlibs(L);
+    value_open(L);
+    lua_register(L, "require", require_embedded);
+    lua_pushcfunction(L, require_embedded);
+    lua_pushliteral(L, "moonkeeper.test.explore.search");
+    lua_call(L, 1, 1);
+    push_runner(L, 1);
+    lua_call(L, 1, 2);
+
+    /* The search keeps only the schedules of its failures, so run those again for the report. */
+    struct batch batch;
+    execute_batch(L, lua_gettop(L), o, &batch);
+    for (uint64_t i = 0; i < batch.count; i++) {
+        struct scenario_result *result = &batch.results[i];
+        if (result->outcome != SCENARIO_FAILED) {
+            result->outcome = SCENARIO_FAILED;
+            buffer_add_format(&result->message,
+                              "this schedule failed once and then passed; a script or module may "
+                              "have changed during the search, or the host may be overloaded");
+        }
+        o->on_failure(o->ctx, result);
+        *result = (struct scenario_result){0};
+    }
+    batch_close(&batch);
+    lua_pop(L, 1);
+    return 1;
+}
+
+enum err search_run(const struct search_options *options, struct buffer *summary,
+                    struct errmsg *errmsg)
+{
+    struct search_options o = *options;
+    lua_State *L = luaL_newstate();
+    ASSERT(L != NULL);
+    lua_pushcfunction(L, search);
+    lua_pushlightuserdata(L, &o);
+    enum err err = ERR_OK;
+    if (lua_pcall(L, 1, 1, 0) == LUA_OK) {
+        buffer_add_format(summary, "%s", lua_tostring(L, -1));
+    } else {
+        err = err_format(errmsg, ERR_IO, "cannot explore: %s", lua_tostring(L, -1));
+    }
+    lua_close(L);
+    return err;
+}
