@@ -19,9 +19,9 @@ function fs.list(path)
   return paths
 end
 
-local function build_args(name, origin, opts)
-  local encoded = core.msgpack.encode(bundle.collect(fs, name, origin, opts.config or {}))
-  return bundle.deploy_args(name, origin, encoded, opts.trial_ms)
+local function build_args(name, deployment)
+  local encoded = core.msgpack.encode(deployment.bundle)
+  return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
 end
 
 function apps.wait_rollout(c, name, timeout_ms)
@@ -39,20 +39,49 @@ function apps.deploy(c, name, origin, opts)
     expect.usage_error "deploy(name, source, opts): name and source must be strings"
   end
   opts = check.options("deploy", opts) or {}
-  local ok, args = pcall(build_args, name, origin, opts)
+  local deployment = { origin = origin, trial_ms = opts.trial_ms }
+  local ok, args = pcall(function()
+    deployment.bundle = bundle.collect(fs, name, origin, opts.config or {})
+    return build_args(name, deployment)
+  end)
   if not ok then expect.usage_error("deploy: " .. tostring(args)) end
   local source = core.request("cluster_prepare_deploy", c.number)
   local result, err = core.request("node_call", c.number, c:wait_leader().id, "load", { source })
   if result then result, err = c:propose(MACHINE, "deploy", args) end
   if not result then return nil, err end
-  if result.unchanged or opts.wait == false then return result.version end
-  return apps.wait_rollout(c, name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
+  local version = result.version
+  if not result.unchanged and opts.wait ~= false then
+    version, err = apps.wait_rollout(c, name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
+  end
+  if version then c.deployed[name] = deployment end
+  return version, err
+end
+
+-- Restarts a node's local apps, and deploys a new version of each deployed app with the same behavior. Waits
+-- until the rollouts have ended. Other faults can make any of this fail, as they could for an operator.
+function apps.redeploy(c, node)
+  c:reload(node.id, { force = true })
+  for name, deployment in pairs(c.deployed) do
+    -- A deployment has no effect unless its bundle differs from the current one.
+    local files, path = deployment.bundle.files, name .. "/redeployment.lua"
+    files[path] = (files[path] or "") .. "\n"
+    c:propose(MACHINE, "deploy", build_args(name, deployment))
+    c:run_until(function()
+      core.sleep(POLL_MS)
+      local list = c:query(MACHINE, "list")
+      return list and not (list[name] and list[name].rollout)
+    end, ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0), "the rollout of " .. name .. " did not end")
+  end
 end
 
 function apps.rollback(c, name, version)
+  c.deployed[name] = nil
   return c:propose(MACHINE, "rollback", { name = name, version = version })
 end
 
-function apps.remove(c, name) return c:propose(MACHINE, "remove", { name = name }) end
+function apps.remove(c, name)
+  c.deployed[name] = nil
+  return c:propose(MACHINE, "remove", { name = name })
+end
 
 return apps

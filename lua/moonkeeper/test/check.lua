@@ -25,6 +25,7 @@ local OPTIONS = {
   ["http_server result"] = { status = "number", body = "string", headers = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },
   deploy = { config = "table", trial_ms = "number", wait = "boolean" },
+  explore = { for_ms = "number", faults = "table", max_faults = "number", runs = "number" },
   leader = { among = "table" },
   wait_leader = { among = "table" },
   propose = options.propose,
@@ -47,7 +48,8 @@ local OPTIONS = {
 -- Valid message types, fetched from the driver on first use.
 local message_types
 
-local function one_of(method, kind, value, known)
+-- Raises a usage error unless the value is in the list.
+function check.one_of(method, kind, value, known)
   if names.is_one_of(value, known) then return end
   local hint = names.suggest(names.nearest(value, known), known)
   usage_error(("%s: unknown %s '%s'; %s"):format(method, kind, value, hint))
@@ -59,7 +61,7 @@ function check.options(method, opts)
   if err then usage_error(method .. ": " .. err) end
   if opts and opts.type then
     message_types = message_types or assert(core.request "message_types")
-    one_of(method, "message type", opts.type, message_types)
+    check.one_of(method, "message type", opts.type, message_types)
   end
   return opts
 end
@@ -73,7 +75,7 @@ end
 function check.mode(mode, running)
   if mode == nil or mode == running then return end
   if type(mode) ~= "string" then usage_error("t.cluster: mode must be a string, got " .. type(mode)) end
-  one_of("t.cluster", "mode", mode, { "sim", "real" })
+  check.one_of("t.cluster", "mode", mode, { "sim", "real" })
   usage_error(("t.cluster: mode is '%s', but the test runs in '%s'; add t.requires \"%s\"")
     :format(mode, running, mode))
 end

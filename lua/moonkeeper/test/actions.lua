@@ -1,0 +1,126 @@
+-- Delivers the points of script actions (src/sim/script_actions.h) to the test, and describes them.
+--
+-- Simulated time stands still until every task of the test waits. A task that a listener wakes can therefore
+-- inject a fault at the exact point.
+local core = require "moonkeeper.core"
+local mocks = require "moonkeeper.test.mocks"
+local task = require "moonkeeper.task"
+
+local actions = {}
+
+local listeners = {} -- a list of functions for each observed cluster
+
+-- Begins to record a cluster's actions. An action that began earlier has no points.
+function actions.observe(c)
+  if listeners[c] then return end
+  listeners[c] = {}
+  local handler = mocks.register(c, function(node, action, number)
+    action.node, action.number, action.time_ms = node.id, number, core.now_ms()
+    if action.error == "" then action.error = nil end
+    for _, listener in ipairs(listeners[c]) do listener(action) end
+  end)
+  core.notify("cluster_observe_actions", c.number, handler)
+end
+
+--- Calls listener(action) at each point until the result is closed. The listener must not wait.
+function actions.listen(c, listener)
+  actions.observe(c)
+  table.insert(listeners[c], listener)
+  return setmetatable({}, {
+    __close = function()
+      for i, other in ipairs(listeners[c]) do
+        if other == listener then return table.remove(listeners[c], i) end
+      end
+    end,
+  })
+end
+
+-- ---- waiting for an action -----------------------------------------------------------------------
+
+-- A file name also matches a path that ends with it, and a file without a line matches all of its lines.
+local function is_at(location, wanted)
+  if not wanted:find ":%d+$" then location = location:gsub(":%d+$", "") end
+  return location == wanted or location:sub(-#wanted - 1) == "/" .. wanted
+end
+
+local function matches(filter, action)
+  return action.point == (filter.point or "after")
+    and (not filter.call or action.call == filter.call)
+    and (not filter.kind or action.kind == filter.kind)
+    and (not filter.at or is_at(action.at, filter.at))
+    and (not filter.subject or action.subject:find(filter.subject) ~= nil)
+end
+
+local Trigger = {}
+Trigger.__index = Trigger
+
+--- Returns a closable trigger, which counts the points that match a t.ActionFilter from now on.
+function actions.trigger(c, filter)
+  local self = setmetatable({ count = 0, reached = task.event() }, Trigger)
+  self.subscription = actions.listen(c, function(action)
+    if not matches(filter, action) then return end
+    self.count = self.count + 1
+    if self.count >= (filter.nth or 1) and not self.reached.is_set then
+      self.action = action
+      self.reached:set()
+    end
+  end)
+  return self
+end
+
+--- Waits for the next match whose number is at least `nth`. Returns the action, or nil on timeout.
+function Trigger:wait(timeout_ms)
+  -- The simulation has continued since any earlier match, so a fault could no longer hit it.
+  if self.action and self.action.time_ms ~= core.now_ms() then self.reached:clear() end
+  if not self.reached:wait(timeout_ms) then return nil end
+  self.reached:clear()
+  return self.action
+end
+
+function Trigger:__close() local _ <close> = self.subscription end
+
+-- ---- descriptions --------------------------------------------------------------------------------
+
+--- Returns true for the calls that moonkeeper makes continually, whatever the scripts do.
+function actions.is_background(action)
+  return action.is_blocking or action.call == "lease_keep"
+    or action.app == "(manager)" or action.app == "eval"
+end
+
+--- Returns a phrase such as "POST http://bank.example/pay" or "kv set order/1".
+function actions.describe(action)
+  local text = action.subject ~= "" and action.call .. " " .. action.subject or action.call
+  if action.kind == "program" then return "`" .. text .. "`" end
+  if action.kind == "message" then return "mk.cluster." .. text end
+  local is_command = action.kind == "read" or action.kind == "write"
+  if is_command and not action.call:find "%." then return "kv " .. text end
+  return text
+end
+
+local CALL_POINTS = {
+  before = "before %s was sent", effect = "after %s took effect but before it returned",
+  after = "after %s returned",
+}
+local POINTS = {
+  program = { before = "before %s started", effect = "after %s started", after = "after %s exited" },
+  read = { before = CALL_POINTS.before, effect = "before the result of %s was returned",
+    after = CALL_POINTS.after },
+  acquire = { after = "after acquiring %s" },
+  release = { after = "after releasing %s" },
+}
+
+--- Returns a phrase such as "after POST http://bank.example/pay returned".
+function actions.describe_point(action)
+  local is_lease = action.kind == "acquire" or action.kind == "release"
+  local text = (POINTS[action.kind] or CALL_POINTS)[action.point]
+    :format(is_lease and action.subject or actions.describe(action))
+  if action.error then return ("%s `%s`"):format(text, action.error) end
+  return text
+end
+
+--- Returns " (pay.lua:8)", or an empty string for an action without a location.
+function actions.describe_location(action)
+  return action.at ~= "" and " (" .. action.at .. ")" or ""
+end
+
+return actions

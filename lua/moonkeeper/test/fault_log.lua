@@ -1,0 +1,140 @@
+-- Describes the aimed faults of a test, and the actions around them, for the failure report.
+--
+-- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
+local actions = require "moonkeeper.test.actions"
+local core = require "moonkeeper.core"
+local faults = require "moonkeeper.test.faults"
+
+-- The numbers of actions that are shown before and after a fault begins or is healed.
+local ACTIONS_BEFORE, ACTIONS_AFTER = 3, 6
+
+local fault_log = {}
+
+--- The faults so far, in order: { fault, node, action?, time_ms, healed_ms?, heal_action? }.
+fault_log.entries = {}
+
+local followed = {}    -- set of clusters
+local shown = {}       -- the lines of the report: actions and strings
+local recent = {}      -- the last actions, which are not in `shown`
+local has_gap = false  -- whether an action lies between `shown` and `recent`
+local remaining = 0    -- number of further actions to show
+
+local function format_ms(ms)
+  if math.abs(ms) < 1000 then return ("%d ms"):format(math.floor(ms)) end
+  return ("%g s"):format(math.floor(ms) // 100 / 10)
+end
+
+local function format_line(time_ms, text) return ("%8.3f  %s"):format(time_ms / 1000, text) end
+
+local function describe_moment(action, node, delay_ms)
+  return ("%s%s%s%s"):format(delay_ms and format_ms(delay_ms) .. " " or "",
+    actions.describe_point(action):gsub("^before", delay_ms and "after the call, before" or "%0"),
+    action.node ~= node.id and " on n" .. action.node or "", actions.describe_location(action))
+end
+
+local function describe_fault(entry)
+  local fault, kind, action = entry.fault, faults.KINDS[entry.fault.fault], entry.action
+  if kind.loses then
+    local format = kind.loses == "reply" and "%s lost the reply to %s%s" or "%s lost the request %s%s"
+    return format:format(entry.node, actions.describe(action), actions.describe_location(action))
+  end
+  local parts = { ("%s %s"):format(entry.node, kind.verb) }
+  if fault.by_ms then parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms)) end
+  if action then parts[1] = parts[1] .. " " .. describe_moment(action, entry.node, fault.delay_ms) end
+  if entry.healed_ms then table.insert(parts, "for " .. format_ms(entry.healed_ms - entry.time_ms)) end
+  if entry.heal_action then
+    table.insert(parts, "until " .. describe_moment(entry.heal_action, entry.node))
+  end
+  return table.concat(parts, ", ")
+end
+
+local function describe_action(action)
+  return ("n%d   %s%s%s%s"):format(action.node, actions.describe(action),
+    action.error and " -> " .. action.error or "", actions.describe_location(action),
+    action.is_repeated and ", repeatedly" or "")
+end
+
+local function publish()
+  local fault_lines, lines = {}, {}
+  for i, entry in ipairs(fault_log.entries) do
+    fault_lines[i] = format_line(entry.time_ms, describe_fault(entry)) .. "\n"
+  end
+  for i, item in ipairs(shown) do
+    lines[i] = (type(item) == "string" and item or format_line(item.time_ms, describe_action(item))) .. "\n"
+  end
+  core.notify("scenario_faults", table.concat(fault_lines), table.concat(lines))
+end
+
+local function show_event(text)
+  if has_gap then table.insert(shown, "     ...") end
+  table.move(recent, 1, #recent, #shown + 1, shown)
+  table.insert(shown, format_line(core.now_ms(), text))
+  recent, has_gap, remaining = {}, false, ACTIONS_AFTER
+  publish()
+end
+
+-- A call is listed when it is made. Its error is added when it returns.
+local function record_error(action)
+  for _, list in ipairs { recent, shown } do
+    for i = #list, 1, -1 do
+      if list[i].number == action.number then
+        list[i].error = action.error
+        if list == shown then publish() end
+        return
+      end
+    end
+  end
+end
+
+-- Polling would fill the report, so a call that repeats the previous line is only noted on that line.
+local function merge_repetition(action)
+  local last = recent[#recent] or shown[#shown]
+  if type(last) ~= "table" or last.error then return false end
+  for _, field in ipairs { "node", "at", "call", "subject" } do
+    if last[field] ~= action[field] then return false end
+  end
+  if not last.is_repeated then
+    last.is_repeated = true
+    publish()
+  end
+  return true
+end
+
+local function on_action(action)
+  if actions.is_background(action) then return end
+  if action.error then return record_error(action) end
+  if action.point ~= "before" and action.kind ~= "acquire" and action.kind ~= "release" then return end
+  if merge_repetition(action) then return end
+  local line = setmetatable({}, { __index = action }) -- The error must not appear in the fault's action.
+  if remaining > 0 then
+    remaining = remaining - 1
+    table.insert(shown, line)
+    return publish()
+  end
+  table.insert(recent, line)
+  if #recent > ACTIONS_BEFORE then
+    table.remove(recent, 1)
+    has_gap = true
+  end
+end
+
+--- Follows the actions of a cluster for the rest of the test.
+function fault_log.follow(c)
+  followed[c] = followed[c] or actions.listen(c, on_action)
+end
+
+--- Records the beginning of a fault and returns its entry.
+function fault_log.add(fault, node, action)
+  local entry = { fault = fault, node = node, action = action, time_ms = core.now_ms() }
+  table.insert(fault_log.entries, entry)
+  show_event(("%s ! %s"):format(node, fault.fault))
+  return entry
+end
+
+--- Records that a fault is about to be healed, optionally because of an action.
+function fault_log.set_end(entry, action)
+  entry.healed_ms, entry.heal_action = core.now_ms(), action
+  show_event(("%s ! end of %s"):format(entry.node, entry.fault.fault))
+end
+
+return fault_log

@@ -1,0 +1,198 @@
+-- c:inject and c:wait_action: faults that are aimed at the actions of scripts.
+--
+-- An injection is armed until its action occurs, then active until the fault is healed, and then finished.
+-- Disarming finishes an armed injection without a fault.
+local actions = require "moonkeeper.test.actions"
+local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
+local expect = require "moonkeeper.test.expect"
+local faults = require "moonkeeper.test.faults"
+local fault_log = require "moonkeeper.test.fault_log"
+local names = require "moonkeeper.names"
+
+local DEFAULT_FOR_MS, WAIT_TIMEOUT_MS = 1000, 60000
+
+local inject = {}
+
+-- ---- validation ----------------------------------------------------------------------------------
+
+local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth = "number",
+  point = { "before", "effect", "after" },
+  kind = { "http", "program", "read", "write", "message", "acquire", "release" } }
+
+local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", for_ms = "number",
+  by_ms = "number", heal_at = "table" }
+for name, kind in pairs(FILTER_FIELDS) do FAULT_FIELDS[name] = kind end
+
+local function is_aimed(filter) return (filter.at or filter.call or filter.subject or filter.kind) ~= nil end
+
+local function find_filter_error(filter, fields)
+  if type(filter) ~= "table" then return "expected a table, got " .. type(filter) end
+  local err = names.option_error(filter, fields)
+  if err then return err end
+  if filter.nth and (math.type(filter.nth) ~= "integer" or filter.nth < 1) then
+    return "nth must be a positive integer"
+  end
+  if (filter.nth or filter.point) and not is_aimed(filter) then
+    return "nth and point require at, call, subject or kind"
+  end
+end
+
+local function is_target(c, target)
+  return target == nil or c.members[target] or names.is_one_of(target, { "actor", "leader", "other" })
+end
+
+local function find_fault_error(c, fault)
+  local err = find_filter_error(fault, FAULT_FIELDS)
+  if err then return err end
+  local kind = faults.KINDS[fault.fault]
+  if not kind then return "fault is missing; " .. names.suggest(nil, faults.NAMES) end
+  if not is_target(c, fault.target) then
+    return 'target must be "actor", "leader", "other" or a node number'
+  end
+  if kind.loses and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
+    return fault.fault .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
+  end
+  if (fault.for_ms or fault.heal_at) and not kind.has_length then
+    return fault.fault .. " accepts neither for_ms nor heal_at"
+  end
+  if fault.fault == "clock_step" and math.type(fault.by_ms) ~= "integer" then
+    return "clock_step requires by_ms, an integer"
+  end
+  if fault.fault ~= "clock_step" and fault.by_ms then return "by_ms applies only to clock_step" end
+  return fault.heal_at and find_filter_error(fault.heal_at, FILTER_FIELDS)
+end
+
+local function require_simulation(c, method)
+  if c.mode ~= "sim" then expect.usage_error(method .. ' requires simulation: use t.requires("sim")') end
+end
+
+-- ---- injections ----------------------------------------------------------------------------------
+
+local Injection = { __name = "injection" }
+Injection.__index = Injection
+
+local busy = {} -- the layers that have an active fault, by "CLUSTER/NODE/LAYER"
+
+-- Returns the node that a fault hits, or nil if there is none at the moment.
+local function find_target(c, fault, action)
+  if c.members[fault.target] then return c.members[fault.target] end
+  local leader = c:leader()
+  local actor = action and c.members[action.node] or leader
+  if fault.target == "leader" then return leader end
+  if fault.target ~= "other" or not actor then return actor end
+  -- The leader is a separate target, so it is chosen only if there is no third node.
+  local other = c.members[actor.id % c.n + 1]
+  if other == leader and c.n > 2 then return c.members[other.id % c.n + 1] end
+  return other
+end
+
+local function activate(self, node, action)
+  self.state = "active"
+  self.entry = fault_log.add(self.fault, node, action)
+end
+
+-- Returns false if the action cannot be lost.
+local function try_lose(self, what, action)
+  if action.timeout_ms == 0 then return false end
+  core.notify("cluster_lose", self.cluster.number, action.number, what)
+  activate(self, self.cluster.members[action.node], action)
+  core.sleep(action.timeout_ms)
+  return true
+end
+
+-- Returns false if the target does not exist, is down, or already has a fault of this layer.
+local function try_hit(self, kind, action, healer)
+  local c, fault = self.cluster, self.fault
+  local node = find_target(c, fault, action)
+  local key = node and ("%d/%d/%s"):format(c.number, node.id, kind.layer)
+  if not node or not node:alive() or busy[key] then return false end
+  busy[key] = true
+  activate(self, node, action)
+  kind.inject(c, node, fault, function()
+    local for_ms = fault.for_ms or DEFAULT_FOR_MS
+    if healer then
+      fault_log.set_end(self.entry, healer:wait(for_ms))
+    else
+      core.sleep(for_ms)
+      fault_log.set_end(self.entry)
+    end
+  end)
+  busy[key] = nil
+  return true
+end
+
+local function cause_fault(self, trigger, healer)
+  local fault, kind = self.fault, faults.KINDS[self.fault.fault]
+  local has_hit
+  repeat -- If the fault is impossible at its action, it is tried at the next one.
+    local action = trigger and trigger:wait()
+    if fault.delay_ms then core.sleep(fault.delay_ms) end
+    if kind.loses then
+      has_hit = try_lose(self, kind.loses, action)
+    else
+      has_hit = try_hit(self, kind, action, healer)
+    end
+  until has_hit or not trigger
+end
+
+local function run(self, trigger, healer)
+  local _ <close> = trigger
+  local _ <close> = healer
+  local ok, err = pcall(cause_fault, self, trigger, healer)
+  self.state = "finished"
+  if not ok and not self.cluster.closed then error(err, 0) end
+end
+
+--- Arms a fault. `usage` names the caller in errors.
+function inject.arm(c, fault, usage)
+  local err = find_fault_error(c, fault)
+  if err then expect.usage_error(usage .. ": " .. err) end
+  check.ms(usage, "for_ms", fault.for_ms or 0)
+  check.ms(usage, "delay_ms", fault.delay_ms or 0)
+  local filter = fault
+  if faults.KINDS[fault.fault].loses then filter = setmetatable({ point = "before" }, { __index = fault }) end
+  fault_log.follow(c)
+  local self = setmetatable({ cluster = c, fault = fault, state = "armed" }, Injection)
+  -- The triggers begin to count now, and not when the task first runs.
+  self.task = core.spawn_in_scope(run, self, is_aimed(fault) and actions.trigger(c, filter) or nil,
+    fault.heal_at and actions.trigger(c, fault.heal_at))
+  return self
+end
+
+--- Prevents the fault if it has not begun.
+function Injection:disarm()
+  if self.state ~= "armed" then return end
+  self.state = "finished"
+  self.task:cancel("the fault was disarmed")
+end
+
+--- Waits until the fault has occurred and is healed. Returns the node that it hit.
+function Injection:wait(timeout_ms)
+  timeout_ms = check.ms("wait(timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
+  self.cluster:run_until(function() return self.state ~= "armed" end, timeout_ms,
+    "no action matched the fault " .. self.fault.fault)
+  core.wait_task(self.task)
+  if not self.entry then expect.raise(("the fault %s found no node to hit"):format(self.fault.fault)) end
+  return self.entry.node
+end
+
+-- ---- cluster methods -----------------------------------------------------------------------------
+
+function inject.inject(c, fault)
+  require_simulation(c, "inject")
+  return inject.arm(c, fault, "inject")
+end
+
+function inject.wait_action(c, filter, timeout_ms)
+  require_simulation(c, "wait_action")
+  local err = find_filter_error(filter, FILTER_FIELDS)
+  if err then expect.usage_error("wait_action: " .. err) end
+  timeout_ms = check.ms("wait_action(filter, timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
+  local trigger <close> = actions.trigger(c, filter)
+  local action = trigger:wait(timeout_ms)
+  if not action then expect.raise(("no action matched within %d ms"):format(math.floor(timeout_ms))) end
+  return action
+end
+
+return inject
