@@ -358,6 +358,91 @@ function Cluster:check_at_least_once(opts) end
 ---@return t.Effect[]
 function Cluster:check_token_order(opts) end
 
+---@alias t.FaultName
+---| "crash" # The node's process is killed, and restarts after for_ms.
+---| "power_loss" # The host loses its unsynced data, and boots after for_ms.
+---| "restart" # The node shuts down gracefully, and starts after for_ms.
+---| "pause" # The node's process is suspended for for_ms. Its programs keep running.
+---| "partition" # The node is cut off from the other nodes, but not from mock servers, for for_ms.
+---| "clock_step" # The node's wall clock is wrong by by_ms, for for_ms.
+---| "transfer" # The node becomes the leader or, if it is the leader, passes the leadership on.
+---| "redeploy" # The node restarts its local apps, and each deployed app is deployed again.
+---| "lose_request" # The call has no effect, and fails after its timeout.
+---| "lose_reply" # The call takes effect, but fails after its timeout.
+---| "host_pause" # Like pause, but the clocks stop too. This violates the assumptions of leases.
+
+---@alias t.ActionKind "http"|"program"|"read"|"write"|"message"|"acquire"|"release"
+---@alias t.ActionPoint
+---| "before" # The script has made the call, but the request has not left the node.
+---| "effect" # The call has taken effect, or the program has started, but the script does not know it.
+---| "after" # The script has received the result. "acquire" and "release" have only this point.
+
+---A call that a script made.
+---@class t.Action
+---@field node integer
+---@field app string
+---@field at string Source line, such as "pay.lua:8". Empty for leadership.
+---@field kind t.ActionKind
+---@field call string HTTP method, program, kv command or query, "MACHINE.NAME", "acquire" or "release".
+---@field subject string URL, arguments, key, topic, "leadership", "the lock NAME" or "the singleton NAME".
+---@field point t.ActionPoint
+---@field error string? At the point "after", the code of the call's error.
+---@field time_ms number
+
+---Selects a point of the actions that match all given fields.
+---@class t.ActionFilter
+---@field at string? "FILE:LINE" or "FILE". Leading directories may be omitted.
+---@field kind t.ActionKind?
+---@field call string?
+---@field subject string? A Lua pattern.
+---@field point t.ActionPoint? Default: "after".
+---@field nth integer? Number of the match, counted over all nodes from now on. Default: 1.
+
+---A fault and the action that triggers it. Without a filter, the fault begins after delay_ms.
+---@class t.Fault: t.ActionFilter
+---@field fault t.FaultName
+---@field target ("actor"|"leader"|"other"|integer)? Default: the acting node or, without one, the leader.
+---@field delay_ms number? Time from the action to the fault. Default: 0.
+---@field for_ms number? Length of the fault. Default: 1000.
+---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
+---@field by_ms integer? Size of a clock_step; may be negative.
+
+---@class t.Injection
+local Injection = {}
+---Waits until the fault has occurred and is healed. Fails the test if no action matches in time.
+---@async
+---@param timeout_ms number? Default: 60000.
+---@return t.Node node The node that the fault hit.
+function Injection:wait(timeout_ms) end
+---Prevents the fault if it has not begun.
+function Injection:disarm() end
+
+---Arms a fault and returns at once. If the target is down or already has such a fault, or if the call cannot
+---be lost, the fault moves to the next matching action. Simulation only.
+---@param fault t.Fault
+---@return t.Injection
+function Cluster:inject(fault) end
+---Waits for an action. Time stands still until the test waits again, so its next fault hits that exact
+---point. Fails the test on timeout. Simulation only.
+---@async
+---@param filter t.ActionFilter
+---@param timeout_ms number? Default: 60000.
+---@return t.Action
+function Cluster:wait_action(filter, timeout_ms) end
+
+---@class t.ExploreOptions
+---@field for_ms number Length of the interval in which faults begin.
+---@field faults t.FaultName[]? Default: all except "host_pause".
+---@field max_faults integer? Maximum number of faults in one run. Default: 4.
+---@field runs integer? Number of schedules to try, shared by the test's seeds. Default: 320.
+
+---Like run_for, but the runner repeats the test with different faults during the interval, and reports the
+---shortest schedules that make it fail. Returns when all faults are healed and there is a leader, which can
+---be later than for_ms. This time does not count toward the test's timeout. With --real, skips the test.
+---@async
+---@param opts t.ExploreOptions
+function Cluster:explore(opts) end
+
 ---@return integer
 function Cluster:now_ms() end
 ---@async

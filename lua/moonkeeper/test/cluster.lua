@@ -5,6 +5,8 @@ local deployment = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
 local invariants = require "moonkeeper.test.invariants"
+local explore = require "moonkeeper.test.explore"
+local inject = require "moonkeeper.test.inject"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
@@ -47,6 +49,7 @@ function Cluster.new(options, mode)
     number = opened.number,
     n = opened.nodes,
     hosts = opened.nodes + opened.spares,
+    election_ms = opened.election_ms, -- the longest election timeout
     mode = mode,
     poll_ms = mode == "sim" and 1 or 20,
     timeout_scale = core.config().timeout_scale, -- multiplier from --timeout-scale
@@ -55,9 +58,11 @@ function Cluster.new(options, mode)
     cuts = {},
     mocked_programs = {},
     mocked_urls = {},
+    deployed = {}, -- the last deployment of each app, by name
   }, Cluster)
   for id = 1, c.hosts do c.members[id] = setmetatable({ id = id, cluster = c }, Node) end
   script_errors.track(c)
+  explore.prepare(c)
   return c
 end
 
@@ -108,6 +113,7 @@ end
 
 Cluster.deploy, Cluster.wait_rollout = deployment.deploy, deployment.wait_rollout
 Cluster.rollback, Cluster.remove_app = deployment.rollback, deployment.remove
+Cluster.explore, Cluster.inject, Cluster.wait_action = explore.explore, inject.inject, inject.wait_action
 
 -- Skips the invariant checks if the test has already failed.
 local function close(c, has_failed)

@@ -7,8 +7,12 @@ local script_errors = {}
 -- Injected faults can make a correct script exceed the time limits for stopping a task.
 local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred functions timed out" }
 
+-- The codes of errors that a fault can cause in a correct call.
+local TRANSIENT_CODES = { "fenced", "not_leader", "outcome_unknown", "shutdown", "timeout", "unreachable" }
+
 local clusters = {} -- all clusters in the test, in creation order
 local allowed = {}  -- allowed error patterns for each cluster
+local is_faulty = {} -- set of the clusters in which transient errors are allowed
 local first         -- first "error" event that was not allowed
 
 function script_errors.track(c)
@@ -17,7 +21,20 @@ end
 
 function script_errors.allow(c, pattern) table.insert(allowed[c], pattern) end
 
+-- Allows transient errors in while_leader and singleton functions. Raising one is the documented way to have
+-- such a function restarted.
+function script_errors.allow_transient(c) is_faulty[c] = true end
+
+local function is_transient(event)
+  if not event.where:find "^while_leader " and not event.where:find "^singleton " then return false end
+  for _, code in ipairs(TRANSIENT_CODES) do
+    if event.message:find("%f[%w_]" .. code .. ": ") then return true end
+  end
+  return false
+end
+
 local function is_allowed(c, event)
+  if is_faulty[c] and is_transient(event) then return true end
   if event.where == "reload" then return true end -- The reload returns this error to its caller.
   for _, pattern in ipairs(allowed[c]) do
     if event.message:find(pattern) then return true end

@@ -1,0 +1,134 @@
+-- c:explore: the part of an exploration that runs inside a test.
+--
+-- The runner first runs a test without a schedule. c:explore then only waits, and tells the runner to start a
+-- search (explore/search.lua). The search runs the test again with many schedules. In each of those runs,
+-- c:explore injects the faults of the schedule and reports what the scripts did.
+local actions = require "moonkeeper.test.actions"
+local cases = require "moonkeeper.test.cases"
+local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
+local expect = require "moonkeeper.test.expect"
+local fault_log = require "moonkeeper.test.fault_log"
+local faults = require "moonkeeper.test.faults"
+local inject = require "moonkeeper.test.inject"
+local names = require "moonkeeper.names"
+local new_survey = require "moonkeeper.test.explore.survey"
+local schedules = require "moonkeeper.test.explore.schedule"
+local script_errors = require "moonkeeper.test.script_errors"
+
+local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 320, 4
+local FAULT_LIMIT_MS = 60000 -- A fault lasts at most this long, or for_ms if that is longer.
+local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
+
+local explore = {}
+
+local schedule_text = core.config().schedule -- nil in the first run
+local intervals = core.array {} -- the report for the search; see explore/planner.lua
+
+local function check_options(opts)
+  if type(opts) ~= "table" or opts.for_ms == nil then
+    expect.usage_error "explore: for_ms is missing; for example, c:explore { for_ms = 60000 }"
+  end
+  check.options("explore", opts)
+  check.ms("explore", "for_ms", opts.for_ms)
+  for _, name in ipairs { "runs", "max_faults" } do
+    if opts[name] and (math.type(opts[name]) ~= "integer" or opts[name] < 1) then
+      expect.usage_error(("explore: %s must be a positive integer"):format(name))
+    end
+  end
+  if opts.faults and #opts.faults == 0 then
+    expect.usage_error("explore: faults must be a list of names; " .. names.suggest(nil, faults.NAMES))
+  end
+  for _, name in ipairs(opts.faults or {}) do
+    check.one_of("explore", "fault", tostring(name), faults.NAMES)
+  end
+end
+
+local function new_interval(c, opts)
+  return {
+    start_ms = core.now_ms(), for_ms = math.floor(opts.for_ms), nodes = c.n, election_ms = c.election_ms,
+    fault_limit_ms = math.max(FAULT_LIMIT_MS, math.floor(opts.for_ms)),
+    faults = opts.faults or faults.DEFAULT_NAMES,
+    runs = opts.runs or DEFAULT_RUNS, max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
+  }
+end
+
+local function send_report() core.notify("scenario_exploration", intervals) end
+
+-- Arms the schedule's faults for the current interval. Returns the injections by position in the schedule.
+local function arm_faults(c)
+  local schedule, err = schedules.parse(schedule_text)
+  if not schedule then expect.usage_error(err) end
+  local injections = {}
+  for position, fault in ipairs(schedule) do
+    if (fault.interval or 1) == #intervals then
+      fault.interval = nil
+      injections[position] = inject.arm(c, fault, "--schedule")
+    end
+  end
+  return injections
+end
+
+local function describe_hits(injections)
+  local hits = core.array {}
+  for position, injection in pairs(injections) do
+    local entry = injection.entry
+    if entry then
+      table.insert(hits, { position = position, node = entry.node.id, time_ms = entry.time_ms,
+        healed_ms = entry.healed_ms })
+    end
+  end
+  return hits
+end
+
+-- Runs the interval with the faults of the schedule, and adds `sites`, `limits_ms` and `hits` to it.
+local function run_with_faults(c, interval)
+  local survey = new_survey()
+  fault_log.follow(c)
+  local injections = arm_faults(c)
+  do
+    local _ <close> = actions.listen(c, function(action) survey:add(action) end)
+    core.sleep(interval.for_ms)
+  end
+  -- Disarm all faults before waiting for any, so that none begins after the interval.
+  for _, injection in pairs(injections) do injection:disarm() end
+  for _, injection in pairs(injections) do core.wait_task(injection.task) end
+  interval.sites, interval.hits, interval.limits_ms = core.array(survey.sites), describe_hits(injections),
+    core.array {}
+  for limit_ms in pairs(survey.limits_ms) do table.insert(interval.limits_ms, limit_ms) end
+  send_report()
+end
+
+-- Waits for a leader, and lets the other nodes catch up so that local reads reflect the interval.
+local function settle(c, timeout_ms)
+  local index = c:wait_leader(timeout_ms):commit_index()
+  -- The test itself may have cut a node off, so reaching this deadline is not a failure.
+  local until_ms = core.now_ms() + SETTLE_ELECTIONS * c.election_ms
+  for id = 1, c.n do
+    while (c:node(id):last_applied() or index) < index and core.now_ms() < until_ms do
+      core.sleep(SETTLE_POLL_MS)
+    end
+  end
+  c:wait_leader(timeout_ms)
+end
+
+--- Prepares a new cluster, so that faults can also hit the calls that are pending when an interval begins.
+function explore.prepare(c)
+  if schedule_text then actions.observe(c) end
+end
+
+function explore.explore(c, opts)
+  check_options(opts)
+  cases.requires "sim"
+  local interval = new_interval(c, opts)
+  table.insert(intervals, interval)
+  send_report()
+  script_errors.allow_transient(c)
+  -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
+  local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
+  core.notify("scenario_extend", interval.for_ms + 2 * interval.fault_limit_ms + 3 * settle_ms)
+  if schedule_text then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
+  settle(c, settle_ms)
+end
+
+return explore
