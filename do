@@ -27,6 +27,7 @@ Usage: ./do COMMAND
       --seconds N       Set the duration per fuzzer
   reference             Regenerate the reference documentation
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
+      --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
   clean                 Remove all build directories
   help                  Show this message
@@ -241,7 +242,7 @@ do_endurance() {
 
 do_mutate() {
     # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
+    install_packages $build_packages $test_packages lua5.4
     exec tests/mutate/mutate.py "$@"
 }
 

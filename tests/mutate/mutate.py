@@ -7,14 +7,21 @@
     tests/mutate/mutate.py --table         regenerate the table in README.md
     tests/mutate/mutate.py --who RULE...   find the tests that detect a mutation (slow)
 
+    tests/mutate/mutate.py --sample N [--seed S] [PATH...]   test N random mutants of the shipped Lua
+    tests/mutate/mutate.py --mutant NAME...                  repeat mutants from a sample
+    tests/mutate/mutate.py --unreached [PATH...]             list the Lua lines that no test runs
+
 Exits with 1 if a mutation survives. README.md describes the rule format."""
 import argparse
+import contextlib
 import os
 import re
 import shutil
 import subprocess
 import sys
 import time
+
+import sample
 
 ROOT = os.path.realpath(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", ".."))
 README = os.path.join(ROOT, "tests", "mutate", "README.md")
@@ -138,7 +145,7 @@ class Tree:
         for name in COPIED:
             self._copy(os.path.join(ROOT, name), os.path.join(self.source, name))
         self._run(["cmake", "-S", self.source, "-B", self.build_dir, "-G", "Ninja",
-                   "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_C_FLAGS=-w", "-DMK_TESTS=ON"])
+                   "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_C_FLAGS=-w", "-DMK_TESTS=ON", "-DMK_MUTATE=ON"])
 
     def _copy(self, source, target):
         if os.path.isdir(source):
@@ -161,24 +168,31 @@ class Tree:
     def build(self, targets):
         self._run(["ninja", "-C", self.build_dir, *targets])
 
-    def apply(self, rule):
-        """Applies the mutation and returns the original file contents for undo()."""
-        before = {}
-        for edit in rule.edits:
-            path = os.path.join(self.source, edit.path)
-            text = read(path).decode()
-            before.setdefault(path, text)
-            text, count = edit.pattern().subn(lambda _: edit.new, text)
-            assert count == 1, f"{rule.name}: its edits overlap in {edit.path}"
-            with open(path, "w") as out:
-                out.write(text)
-        return before
+    def read(self, path):
+        return read(os.path.join(self.source, path)).decode()
 
-    @staticmethod
-    def undo(before):
-        for path, text in before.items():
-            with open(path, "w") as out:
+    def write(self, texts):
+        for path, text in texts.items():
+            with open(os.path.join(self.source, path), "w") as out:
                 out.write(text)
+
+    @contextlib.contextmanager
+    def changed(self, texts):
+        """Temporarily replaces the contents of files, which are given by relative path."""
+        before = {path: self.read(path) for path in texts}
+        try:
+            self.write(texts)
+            yield
+        finally:
+            self.write(before)
+
+    def mutated(self, rule):
+        """Temporarily applies the edits of a rule."""
+        texts = {edit.path: self.read(edit.path) for edit in rule.edits}
+        for edit in rule.edits:
+            texts[edit.path], count = edit.pattern().subn(lambda _: edit.new, texts[edit.path])
+            assert count == 1, f"{rule.name}: its edits overlap in {edit.path}"
+        return self.changed(texts)
 
     def run(self, test, case):
         """Runs a ctest test, a range of swarm seeds or a scenario test. Returns (passed,
@@ -242,12 +256,9 @@ def failure_summary(output):
 
 def try_rule(tree, rule):
     """Tests one mutation. Returns (caught, explanation)."""
-    before = tree.apply(rule)
-    try:
+    with tree.mutated(rule):
         tree.build([target_of(test_of(rule))])
         passed, output = tree.run(test_of(rule), rule.case)
-    finally:
-        tree.undo(before)
     if passed:
         return False, "SURVIVES"
     if not expected_case_failed(rule, output):
@@ -266,16 +277,13 @@ def check_baseline(tree, rules):
 
 
 def find_detecting_tests(tree, rule, tests):
-    before = tree.apply(rule)
-    try:
+    with tree.mutated(rule):
         tree.build(sorted({target_of(t) for t in tests}))
         for test in tests:
             passed, output = tree.run(test, "")
             if not passed:
                 cases = re.findall(r"\[  FAILED  \] (\w+)", output)
                 print(f"{rule.name}: {test} {' '.join(dict.fromkeys(cases))} {failure_summary(output)}", flush=True)
-    finally:
-        tree.undo(before)
     print(f"{rule.name}: done", flush=True)
 
 
@@ -289,13 +297,36 @@ def candidates():
     return [*names, "swarm:1-400"]
 
 
-def main():
+def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("rules", nargs="*", metavar="RULE")
-    parser.add_argument("--check", action="store_true", help="only check that the rules and the table are current")
-    parser.add_argument("--table", action="store_true", help="write the table into README.md")
-    parser.add_argument("--who", action="store_true", help="find the tests that detect each mutation")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="rules, paths or mutants, depending on the mode")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true", help="only check that the rules and the table are current")
+    mode.add_argument("--table", action="store_true", help="write the table into README.md")
+    mode.add_argument("--who", action="store_true", help="find the tests that detect each mutation")
+    mode.add_argument("--sample", type=int, metavar="N", help="test N random mutants of the Lua files in the paths")
+    mode.add_argument("--mutant", action="store_true", help="repeat the named mutants from a sample")
+    mode.add_argument("--unreached", action="store_true", help="list the Lua lines in the paths that no test runs")
+    parser.add_argument("--seed", type=int, metavar="S", help="seed that selects the sample (default: random)")
     arguments = parser.parse_args()
+    if arguments.sample is not None and arguments.sample < 1:
+        parser.error("--sample must be positive")
+    if arguments.seed is not None and not arguments.sample:
+        parser.error("--seed requires --sample")
+    if arguments.mutant and not arguments.names:
+        parser.error("--mutant requires the name of a mutant")
+    return arguments
+
+
+def main():
+    arguments = parse_arguments()
+    tree = Tree(os.path.join(ROOT, "build-mutate"))
+    if arguments.sample:
+        return sample.test_sample(tree, arguments.names, arguments.sample, arguments.seed)
+    if arguments.mutant:
+        return sample.test_named(tree, arguments.names)
+    if arguments.unreached:
+        return sample.list_unreached(tree, arguments.names)
     rules = read_rules(os.path.join(ROOT, "tests", "mutate"))
     if not check(rules):
         return 1
@@ -309,11 +340,10 @@ def main():
             print("the table in README.md is outdated: run tests/mutate/mutate.py --table")
             return 1
         return 0
-    unknown = set(arguments.rules) - {r.name for r in rules}
+    unknown = set(arguments.names) - {r.name for r in rules}
     if unknown:
         sys.exit(f"unknown rule: {', '.join(sorted(unknown))}")
-    chosen = [r for r in rules if not arguments.rules or r.name in arguments.rules]
-    tree = Tree(os.path.join(ROOT, "build-mutate"))
+    chosen = [r for r in rules if not arguments.names or r.name in arguments.names]
     tree.update()
     if arguments.who:
         for rule in chosen:
