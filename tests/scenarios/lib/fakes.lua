@@ -1,0 +1,20 @@
+-- Unit tests of built-in modules whose rules are difficult to reach through a cluster.
+local fakes = {}
+
+-- Loads a module, and any dependencies that the test runner has not loaded, with replacements for other
+-- modules. Each test runs in its own process, so the result affects no other test.
+function fakes.require(name, replacements)
+  local originals = {}
+  for replaced, fake in pairs(replacements) do
+    originals[replaced], package.loaded[replaced] = package.loaded[replaced], fake
+  end
+  package.loaded[name] = nil
+  local module = require(name)
+  for replaced, original in pairs(originals) do package.loaded[replaced] = original end
+  return module
+end
+
+-- Returns a table with the given members that takes all others from a module.
+function fakes.extend(name, members) return setmetatable(members, { __index = require(name) }) end
+
+return fakes
