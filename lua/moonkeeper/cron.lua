@@ -4,15 +4,18 @@ local names = require "moonkeeper.names"
 
 local cron = {}
 
+local option_types = { tz = "string" }
+
 -- Returns a schedule, or nil and an error that identifies the invalid field. The time zone defaults
 -- to UTC so that all nodes compute the same times.
 function cron.parse(spec, opts)
-  names.check_options(opts, { tz = "string" }, 2)
+  names.check_options(opts, option_types, 2)
   return core.schedule(spec, opts and opts.tz or "UTC")
 end
 
 -- Returns the next scheduled time after after_ms (default: now), in Unix milliseconds.
 function cron.next(spec, after_ms, opts)
+  names.check_options(opts, option_types, 2)
   local schedule, err = cron.parse(spec, opts)
   if not schedule then return nil, err end
   return schedule:next(after_ms)

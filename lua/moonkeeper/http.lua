@@ -109,10 +109,11 @@ local function retry_after(headers)
   return at_ms and math.max(0, at_ms - (parse_date(headers.date or "") or core.wall_ms()))
 end
 
+-- The public functions reach this one through a tail call, so the script is at stack level 2.
 local function request(opts, method)
-  check_options(opts, 3)
+  check_options(opts, 2)
   local url = opts.query and add_query(opts.url, opts.query) or opts.url
-  local fields, body = flatten_headers(opts.headers, 3), opts.body or ""
+  local fields, body = flatten_headers(opts.headers, 2), opts.body or ""
   if opts.json ~= nil then
     body = json.encode(opts.json)
     if not index_headers(fields)["content-type"] then
