@@ -38,7 +38,7 @@ function inspect.report(id, err)
 end
 
 function inspect.fail_unknown_app(name)
-  cli.fail("not_found", ('no node runs an app named "%s"'):format(name), "Run moonkeeper apps list.")
+  cli.fail("not_found", ('no node runs an app named "%s"'):format(name), "moonkeeper apps list")
 end
 
 return inspect

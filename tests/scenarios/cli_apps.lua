@@ -1,0 +1,560 @@
+-- Output of `moonkeeper apps`.
+local fake_cli = require "lib.fake_cli"
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local failure, sequence, status, NOW_MS = fake_cli.failure, fake_cli.sequence, fake_cli.status,
+  fake_cli.NOW_MS
+
+local function version(number, state, fields)
+  local record = { version = number, id = 10 * number, state = state, hash = "h" .. number, bytes = 99,
+    origin = "app.lua", wall_ms = NOW_MS }
+  for name, value in pairs(fields or {}) do record[name] = value end
+  return record
+end
+
+local function running(number, kind)
+  return { { app = "app", kind = kind or "deployed", version = number, state = "running", hash = "h",
+    path = "p" } }
+end
+
+local function bundle(config, files)
+  return mk.msgpack.encode { path = "app/init.lua", config = config, files = files or {} }
+end
+
+-- Returns a session in which all nodes run this version of the app, or none.
+local function new_cli(number, primitives)
+  local apps = number and running(number) or {}
+  return fake_cli.new({ status = status("n1", { apps = apps }), ["status n2"] = status("n2", { apps = apps }),
+    ["status n3"] = status("n3", { apps = apps }), members = { { id = "n2" }, { id = "n1" } }, load = true,
+    ["mk.apps bundle"] = bundle {}, ["kv subscriptions"] = { { app = "app", name = "s" },
+      { app = "b", name = "t" } },
+  }, primitives)
+end
+
+t.describe("apps deploy", function()
+  local function new_deployer(number)
+    local files = { ["app.lua"] = "load 'm.sm.lua'", ["m.sm.lua"] = "valid",
+      ["bad.lua"] = "load 'bad.sm.lua'",
+      ["bad.sm.lua"] = "invalid", directory = false }
+    local configs = { node = { data_dir = "d", peer = "p" }, plain = { data_dir = "d" },
+      broken = { broken = true },
+      secret = { broken = { from_env = "KEY" } } }
+    local cli = new_cli(number, {
+      list_lua_files = function() return nil end,
+      read_config = function(path) return configs[path] end,
+      lint_machine = function(text) return text == "invalid" and "invalid machine" or nil, "m", 1 end,
+      lint_app = function(_, _, _, config) return config and config.broken and "invalid config" or nil end,
+      to_msgpack = function(app) return app.path end,
+    })
+    function io.open(path) -- luacheck: ignore 122
+      if files[path] == nil then return nil, path .. ": no such file" end
+      return setmetatable({ read = function() return files[path],
+        not files[path] and "is a directory" or nil end },
+        { __close = function() end })
+    end
+    cli.replies["mk.apps deploy"] = { version = 2, id = 20 }
+    return cli
+  end
+
+  local function rollout(phase, ...)
+    local nodes = {}
+    for i, state in ipairs { ... } do nodes[i] = { id = "n" .. i, state = state } end
+    return { rollout = { id = 20, phase = phase, trial_ms = 1500, nodes = nodes } }
+  end
+
+  t.it("follows a rollout through an outage, and warns about problems", function()
+    local cli = new_deployer(2)
+    local versions = { version(1, "accepted"), version(2, "accepted") }
+    cli.replies["mk.apps bundle"] = bundle({ a = 1 }, { ["app/m.sm.lua"] = "valid", ["app/init.lua"] = "" })
+    cli.replies["m mk.status"] = { version = 2, incompatibility = "lacks a command" }
+    cli.replies["mk.apps history"] = sequence({ current = versions[1] },
+      rollout("switching", "loading", "pending"),
+      failure "not_leader", failure "timeout", rollout("trial", "running", "skipped"),
+      rollout("confirming", "confirmed", "skipped"), { current = versions[2], versions = versions })
+    local function report(subject)
+      return { code = "app_report", subject = subject, cause = subject .. " failed" }
+    end
+    cli.replies.status.problems = { report "app/job", report "apple/job",
+      { code = "other", subject = "app/" } }
+    cli.replies["status n2"].problems = { report "app/job" }
+    cli:run "apps deploy app app.lua --trial=2s"
+    cli.replies["m mk.status"], cli.replies["mk.apps deploy"].unchanged, versions[1].state = { version = 1 },
+      true, "failed"
+    cli:run "apps deploy app app.lua --config=plain"
+    cli.replies.status.problems, cli.replies["status n2"].problems = {}, {}
+    cli:run("apps deploy app app.lua --config=secret --output=simple",
+      "apps deploy app app.lua --output=json")
+    cli:expect [[
+$ apps deploy app app.lua --trial=2s
+! app: keeping the configuration of version 1
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua trial_ms=2000} {id=ID
+    timeout_ms=5000}
+! app: rolling out version 2 (21403214)
+!   n1: loading
+!   the cluster is unavailable; retrying for up to a minute
+!   n1: running
+!   n2: skipped
+!   trial period: 1.5 s
+! warning: state machine m remains at version 2, because an upgrade cannot be rolled back
+!   version 2 of the app was written for version 1 of the state machine
+!   the app cannot use the installed version, which lacks a command
+app: version 2 is deployed
+! warning: app reports problems, which do not cause an automatic rollback:
+!   app/job failed
+!   try: moonkeeper status for details, or moonkeeper apps rollback app if version 2 caused them
+$ apps deploy app app.lua --config=plain
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+app: version 2 is already deployed
+! warning: app reports problems, which do not cause an automatic rollback:
+!   app/job failed
+!   try: moonkeeper status for details, or moonkeeper apps remove app if version 2 caused them
+$ apps deploy app app.lua --config=secret --output=simple
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+print: 2
+$ apps deploy app app.lua --output=json
+! app: keeping the configuration of version 2
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+print: {bytes=99 hash=h2 id=20 origin=app.lua state=accepted version=2 wall_ms=1700000000000}
+]]
+  end)
+
+  t.it("reports a rollout that fails or cannot be followed", function()
+    local cli = new_deployer()
+    local failed = version(2, "failed", { failure = "n1: broken" })
+    cli.replies["mk.apps history"] = sequence(failure "not_found", { versions = { failed } })
+    cli:run "apps deploy app app.lua"
+    cli.replies["mk.apps history"] = { current = version(1, "accepted"), versions = { failed } }
+    cli.replies.status.apps, cli.replies["status n2"].deployed_apps, cli.replies["status n3"] = running(1),
+      false, nil
+    cli:run "apps deploy app app.lua"
+    for _, code in ipairs { "not_found", "timeout" } do
+      cli.replies["mk.apps history"] = failure(code)
+      cli:run "apps deploy app app.lua --config=plain"
+    end
+    t.eq(cli.sleeps, 300, "retries for a minute")
+    cli:expect [[
+$ apps deploy app app.lua
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+! app: rolling out version 2 (21403214)
+! n1: broken
+! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
+error (rejected): version 2 of "app" failed; rolled back, so the app is not running
+  try: fixing the error and deploying again
+exit 1
+$ apps deploy app app.lua
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+! app: rolling out version 2 (21403214)
+! n1: broken
+!   n3: unreachable; it will catch up when it returns
+error (rejected): version 2 of "app" failed; rolled back to version 1
+  try: fixing the error and deploying again
+exit 1
+$ apps deploy app app.lua --config=plain
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+! app: rolling out version 2 (21403214)
+error (rejected): cannot deploy "app": the app was removed during the rollout
+exit 1
+$ apps deploy app app.lua --config=plain
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+! app: rolling out version 2 (21403214)
+!   the cluster is unavailable; retrying for up to a minute
+error (timeout): cannot follow the rollout, which continues in the cluster: timeout
+  try: moonkeeper apps history app
+exit 1
+]]
+  end)
+
+  t.it("rejects an invalid app before it changes the cluster", function()
+    local cli = new_deployer()
+    cli.replies["mk.apps history"] = sequence(failure "denied", {})
+    cli:run("apps deploy app app.lua", "apps deploy app app.lua --trial=x",
+      "apps deploy app app.lua --config=node",
+      "apps deploy app app.lua --config=broken", "apps deploy app bad.lua")
+    cli.replies["status n2"].apps = running(nil, "local")
+    cli:run "apps deploy app app.lua"
+    cli:expect [[
+$ apps deploy app app.lua
+error (denied): denied
+exit 1
+$ apps deploy app app.lua --trial=x
+usage: invalid --trial "x": must be a time such as 0, 30s or 10m
+exit 2
+$ apps deploy app app.lua --config=node
+error (invalid): node configures a node, not an app
+  try: a file that returns only the app's config table
+exit 1
+$ apps deploy app app.lua --config=broken
+error (rejected): cannot deploy "app": invalid config
+exit 1
+$ apps deploy app bad.lua
+error (rejected): cannot deploy "app": app/bad.sm.lua: invalid machine
+exit 1
+$ apps deploy app app.lua
+error (rejected): cannot deploy "app": a local app on n2 has the same name
+  try: another name, or removing the app from node.lua and running moonkeeper reload
+exit 1
+]]
+    t.match(select(2, pcall(cli.run, cli, "apps deploy app none.lua")), "^cannot read none.lua: no such file")
+    t.match(select(2, pcall(cli.run, cli, "apps deploy app directory")),
+      "^cannot read directory: is a directory")
+  end)
+end)
+
+t.it("apps list shows the state of each app on each node", function()
+  local cli = new_cli(1)
+  cli.replies["status n2"] = status("n2", { deployed_apps = false,
+    apps = { { app = "own", kind = "local", version = 0, state = "failed", hash = "h", path = "p" } } })
+  cli.replies["status n3"] = nil
+  cli.replies["mk.apps list"] = { app = { current = {} }, new = { rollout = { version = 1 } }, bad = {} }
+  cli:run("apps list", "apps list --output=simple")
+  cli.replies = { status = status("n2", { apps = running(1), members = {} }),
+    ["mk.apps list"] = { bad = {} } }
+  cli:run "apps list --output=json"
+  cli.replies.status.apps = {}
+  cli:run "apps list"
+  cli:expect [[
+$ apps list
+APP|NODE|KIND|>VERSION|HASH|STATE|SOURCE
+app|n1|deployed|1|h|running<good>|p
+app|n2|-<dim>|-<dim>|-<dim>|disabled<dim>|-<dim>
+app|n3|-<dim>|-<dim>|-<dim>|unreachable<bad>|-<dim>
+new|n1|-<dim>|-<dim>|-<dim>|missing<bad>|-<dim>
+new|n2|-<dim>|-<dim>|-<dim>|disabled<dim>|-<dim>
+new|n3|-<dim>|-<dim>|-<dim>|unreachable<bad>|-<dim>
+own|n1|-<dim>|-<dim>|-<dim>|missing<bad>|-<dim>
+own|n2|local|-<dim>|h|failed<bad>|p
+own|n3|-<dim>|-<dim>|-<dim>|unreachable<bad>|-<dim>
+bad: no version has passed its trial; see apps history or apps remove
+new: version 1 is being rolled out
+$ apps list --output=simple
+app
+new
+own
+$ apps list --output=json
+print: {{app=app hash=h kind=deployed node=n2 source=p state=running version=1}}
+$ apps list
+There are no apps. To add one: moonkeeper apps deploy NAME FILE
+]]
+end)
+
+t.it("apps history and show print stored versions", function()
+  local cli = new_cli(1)
+  local versions = { version(1, "accepted"), version(2, "accepted", { user = "ann" }),
+    version(3, "failed", { failure = "broken\ntraceback" }) }
+  cli.replies["mk.apps history"] = { current = versions[2], versions = versions }
+  cli:run("apps history app", "apps history app --output=simple", "apps show app",
+    "apps show app 1 --output=json",
+    "apps show app 4", "apps show app x")
+  cli.replies["mk.apps history"].current = nil
+  cli.replies["mk.apps bundle"] = bundle({ list = { "a", 1.5, true }, ["a b"] = mk.null, ["end"] = {},
+    sparse = { [2] = 0.1 + 0.2, x = 1 } }, { ["app/init.lua"] = "return 1\n", ["app/a.lua"] = "return 2" })
+  cli:run "apps show app"
+  cli.replies["mk.apps history"] = sequence(failure("not_found", "no machine", "unknown_machine"),
+    failure("not_found", "no app"), failure "denied")
+  cli:run("apps history app", "apps history app", "apps history app")
+  cli:expect [[
+$ apps history app
+>VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE
+1|accepted<plain>|h1|2023-11-14 22:13:20|(host)|99|app.lua
+2|current<good>|h2|2023-11-14 22:13:20|ann|99|app.lua
+3|failed<bad>|h3|2023-11-14 22:13:20|(host)|99|app.lua
+version 3: broken
+$ apps history app --output=simple
+1
+2
+3
+$ apps show app
+-- app version 2 (h2, accepted), main script app/init.lua
+
+-- ==> configuration <==
+return {}
+$ apps show app 1 --output=json
+print: {config={} files={} hash=h1 main=app/init.lua name=app state=accepted version=1}
+$ apps show app 4
+error (not_found): version 4 of "app" is not stored
+  try: moonkeeper apps history app
+exit 1
+$ apps show app x
+usage: invalid VERSION "x"; see moonkeeper apps history app
+exit 2
+$ apps show app
+-- app version 3 (h3, failed), main script app/init.lua
+
+-- ==> configuration <==
+return {
+  ["a b"] = nil,
+  ["end"] = {},
+  list = {
+    "a",
+    1.5,
+    true,
+  },
+  sparse = {
+    [2] = 0x1.3333333333334p-2,
+    x = 1,
+  },
+}
+
+-- ==> app/a.lua <==
+return 2
+
+-- ==> app/init.lua <==
+return 1
+$ apps history app
+error (not_found): app "app" is not deployed
+  try: moonkeeper apps list
+exit 1
+$ apps history app
+error (not_found): no app
+  try: moonkeeper apps list
+exit 1
+$ apps history app
+error (denied): denied
+exit 1
+]]
+end)
+
+t.it("apps rollback and remove wait for the nodes", function()
+  local cli = new_cli(1)
+  cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] = { version = 1, canceled = 2 },
+    { name = "app" }
+  cli.replies["mk.apps history"] = { current = version(1, "accepted") }
+  local switched = cli.replies["status n2"]
+  cli.replies["status n2"] = sequence(status("n2", { apps = running(2) }), switched)
+  cli.replies.status = sequence(failure "timeout", cli.replies.status)
+  cli:run "apps rollback app"
+  t.eq(cli.sleeps, 2)
+  cli:run "apps rollback app 1 --output=json"
+  cli.replies["status n2"] = status("n2", { problems = { { code = "app_not_deployed",
+    cause = 'cannot load version 1 of application "app": broken' } } })
+  for _, obstacle in ipairs { "quarantine", "stuck" } do
+    cli.replies["status n3"] = status("n3", { [obstacle] = true })
+    cli:run "apps rollback app"
+    t.eq(cli.sleeps, 0)
+  end
+  cli:run "apps remove app"
+  t.eq(cli.sleeps, 600, "waits for a minute")
+  cli.replies.status, cli.replies["mk.apps rollback"] = status "n1", { canceled = 1 }
+  cli:run("apps remove app", "apps rollback app")
+  cli:expect [[
+$ apps rollback app
+> propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
+! app: canceled the rollout of version 2
+app: rolled back to version 1
+$ apps rollback app 1 --output=json
+> propose mk.apps rollback {name=app version=1} {id=ID timeout_ms=5000}
+! app: canceled the rollout of version 2
+print: {canceled=2 version=1}
+$ apps rollback app
+> propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
+! app: canceled the rollout of version 2
+!   n2: cannot load version 1 of application "app": broken
+!   n3: the node is quarantined
+error (rejected): the change is committed, but some nodes have not applied it
+  try: moonkeeper status
+exit 1
+$ apps rollback app
+> propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
+! app: canceled the rollout of version 2
+!   n2: cannot load version 1 of application "app": broken
+!   n3: the node is stuck
+error (rejected): the change is committed, but some nodes have not applied it
+  try: moonkeeper status
+exit 1
+$ apps remove app
+> propose mk.apps remove {name=app} {id=ID timeout_ms=5000}
+! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
+!   n1: has not switched yet; see its log
+error (rejected): the change is committed, but some nodes have not applied it
+  try: moonkeeper status
+exit 1
+$ apps remove app
+> propose mk.apps remove {name=app} {id=ID timeout_ms=5000}
+! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
+app: removed
+$ apps rollback app
+> propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
+! app: canceled the rollout of version 1
+! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
+app: stopped
+]]
+end)
+
+t.it("apps tasks lists the tasks of all nodes", function()
+  local function task(id, fields)
+    local record = { id = id, app = "app", kind = "task", label = "label", origin = "", wait = "sleep",
+      location = "",
+      traceback = "a.lua:1\nb.lua:2\n", age_ms = 1999 }
+    for name, value in pairs(fields) do record[name] = value end
+    return record
+  end
+  local cli = new_cli(1)
+  function cli.replies.app_tasks(id, name, after)
+    if name ~= "app" then return failure "not_found" end
+    if id == "n2" then return failure("timeout", "") end
+    if after == 0 then
+      return { more = true, tasks = { task(1, { kind = "hook", location = "a", wait_ms = 2000 }) } }
+    end
+    return { tasks = { task(2, { parent = 1, origin = "a.lua:3", location = "a", canceled = true,
+      due_ms = 7200000 }),
+      task(3, { kind = "timer" }), task(4, { kind = "helper" }) } }
+  end
+  table.insert(cli.replies.status.apps, { app = "stopped" })
+  cli:run("apps tasks", "apps tasks app --node=n1 --output=simple", "apps tasks app --node=n2",
+    "apps tasks other",
+    "apps tasks --node=n9")
+  cli.replies.status = sequence(failure "timeout", failure "denied")
+  cli:run "apps tasks"
+  cli:expect [[
+$ apps tasks
+> app_tasks n1 app 0
+> app_tasks n1 app 1
+> app_tasks n1 stopped 0
+> app_tasks n2 app 0
+! cannot inspect n2: timeout
+NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE
+n1|app|1|-|label|-|1999ms|sleep|2s|-
+n1|app|2|1|task|a.lua:3|1999ms|sleep (canceled)|-|2h
+n1|app|3|-|timer|-|1999ms|sleep|-|-
+n1|app|4|-|helper|-|1999ms|sleep|-|-
+
+Traceback of n1/1, n1/2:
+    a.lua:1
+    b.lua:2
+exit 1
+$ apps tasks app --node=n1 --output=simple
+> app_tasks n1 app 0
+> app_tasks n1 app 1
+n1
+n1
+n1
+n1
+$ apps tasks app --node=n2
+> app_tasks n2 app 0
+! cannot inspect n2: timeout
+NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE
+exit 1
+$ apps tasks other
+> app_tasks n1 other 0
+> app_tasks n2 other 0
+error (not_found): no node runs an app named "other"
+  try: moonkeeper apps list
+exit 1
+$ apps tasks --node=n9
+usage: invalid --node "n9": must be the ID of a member
+exit 2
+$ apps tasks
+! cannot inspect n1: timeout
+error (denied): denied
+exit 1
+]]
+end)
+
+t.describe("apps logs", function()
+  local function line(ms, message, fields)
+    return { time_ms = NOW_MS + ms, level = "info", app = "app", message = message, fields = fields or {} }
+  end
+
+  t.it("merges the lines of all nodes", function()
+    local cli = new_cli(1)
+    function cli.replies.app_logs(id, name, _, _, position)
+      if name then return { epoch = 1, lines = {} } end
+      if id == "n2" then return { epoch = 1, lines = { line(1, "a\rb"), line(3, "same time") } } end
+      if not position then return { epoch = 1, next = 5, more = true, lines = { line(2, "two") } } end
+      return { epoch = 1, lines = { line(3, "three",
+        { app = "app", b = "x y", a = 1, traceback = "f\n\tg" }) } }
+    end
+    function cli.replies.app_tasks(_, name) return name == "quiet" and {} or failure "not_found" end
+    cli:run("apps logs", "apps logs --lines=2 --output=simple", "apps logs --lines=1 --node=n2 --output=json",
+      "apps logs quiet", "apps logs other")
+    cli:expect [[
+$ apps logs
+> app_logs n1 nil 100 nil nil
+> app_logs n1 nil nil 1 5
+> app_logs n2 nil 100 nil nil
+2023-11-14T22:13:20.001Z info  n2 app: "a\13b"
+2023-11-14T22:13:20.002Z info  n1 app: two
+2023-11-14T22:13:20.003Z info  n1 app: three a=1 b="x y"
+    f
+    g
+2023-11-14T22:13:20.003Z info  n2 app: same time
+$ apps logs --lines=2 --output=simple
+> app_logs n1 nil 2 nil nil
+> app_logs n1 nil nil 1 5
+> app_logs n2 nil 2 nil nil
+three
+same time
+$ apps logs --lines=1 --node=n2 --output=json
+> app_logs n2 nil 1 nil nil
+{"app":"app","fields":{},"level":"info","message":"same time","node":"n2","time_ms":1700000000003}
+$ apps logs quiet
+> app_logs n1 quiet 100 nil nil
+> app_logs n2 quiet 100 nil nil
+> app_tasks n1 quiet 9223372036854775807
+$ apps logs other
+> app_logs n1 other 100 nil nil
+> app_logs n2 other 100 nil nil
+> app_tasks n1 other 9223372036854775807
+> app_tasks n2 other 9223372036854775807
+error (not_found): no node runs an app named "other"
+  try: moonkeeper apps list
+exit 1
+]]
+  end)
+
+  t.it("follows a node through restarts and outages", function()
+    local cli = new_cli(1)
+    cli.replies.members = sequence({ { id = "n1" } }, failure "timeout")
+    cli.replies.app_logs = sequence({ epoch = 1, next = 1, gap = true, lines = {} }, failure "timeout",
+      failure "timeout",
+      { epoch = 2, next = 2, lines = { line(1, "one") } }, { epoch = 2, next = 9, gap = true, lines = {} },
+        failure "timeout")
+    cli.sleeps_max = 6
+    cli:run "apps logs app --follow"
+    cli:expect [[
+$ apps logs app --follow
+> app_logs n1 app 100 nil nil
+> app_logs n1 app nil 1 1
+! cannot inspect n1: timeout
+> app_logs n1 app nil 1 1
+> app_logs n1 app nil 1 1
+! n1 has restarted; its last lines before the restart may be missing
+2023-11-14T22:13:20.001Z info  n1 app: one
+> app_logs n1 app nil 2 2
+! n1 discarded some lines before they could be read
+> app_logs n1 app nil 2 9
+! cannot inspect n1: timeout
+exit interrupted
+]]
+  end)
+end)
+
+t.it("apps log-level continues after an unreachable node", function()
+  local cli = new_cli(1)
+  cli.replies.log_level = sequence(failure "timeout", "debug", failure "invalid")
+  cli:run("apps log-level debug", "apps log-level loud")
+  cli:expect [[
+$ apps log-level debug
+> log_level n1 debug
+! cannot inspect n1: timeout
+> log_level n2 debug
+NODE|LEVEL
+n2|debug
+exit 1
+$ apps log-level loud
+> log_level n1 loud
+error (invalid): invalid
+exit 1
+]]
+end)
