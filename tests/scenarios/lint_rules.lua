@@ -1,0 +1,121 @@
+-- The static check of scripts (lua/moonkeeper/lint.lua). tests/real covers `moonkeeper lint`.
+local core = require "moonkeeper.core"
+local t = require "moonkeeper.test"
+local transcript = require "lib.transcript"
+
+t.requires "sim"
+
+local function lint(text, is_strict)
+  t.ok(load(text:gsub("^\239\187\191", ""):gsub("^#[^\n]*", ""), "=input"))
+  local check = t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/lint.lua")), "=lint"))
+  local searchers = table.move(package.searchers, 1, #package.searchers, 1, {})
+  local _, result = pcall(check, function() return "ok" end, function() return { a = text } end, is_strict)
+  table.move(searchers, 1, #searchers, 1, package.searchers)
+  return (result:gsub("; expected one of.*", "; expected ..."))
+end
+
+-- Each command is a script, followed by the results of a node's check and of the strict check.
+local function check(name, text)
+  t.it(name, function()
+    transcript.check(text, function(out, command)
+      local script = 'local mk = require "moonkeeper" ' .. command
+      local lenient, strict = lint(script, false), lint(script, true)
+      out:add(lenient == strict and "both: " .. strict or ("node: %s, strict: %s"):format(lenient, strict))
+    end)
+  end)
+end
+
+check("lint finds misspelled fields, methods, events and options", [=[
+> mk.kv.get "a" mk.saved.x = mk.null.y mk.kv.get.z = 1
+both: ok
+> local a = 1
+>> mk.kv.lst() mk.kvv()
+both: a:2: unknown field mk.kv.lst; did you mean 'mk.kv.list'?
+> require("moonkeeper").kvv()
+node: ok, strict: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
+> require("other").kvv()
+both: ok
+> local kv = mk.kv kv.lst()
+node: ok, strict: a:1: unknown field mk.kv.lst; did you mean 'mk.kv.list'?
+> local other = mk other.kvv()
+node: ok, strict: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
+> local lock = assert(mk.lock.acquire "a") lock:release() lock:releas()
+node: ok, strict: a:1: unknown method mk.Lock:releas; did you mean 'release'?
+> mk.lock.acquire "a":unknown()
+node: ok, strict: a:1: unknown method mk.Lock:unknown; expected ...
+> mk.while_leader("a", function(lead, other) other:x() lead.x() lead:chek() end)
+node: ok, strict: a:1: unknown method mk.Lead:chek; did you mean 'check'?
+> mk.on("comit", print)
+node: ok, strict: a:1: unknown event 'comit'; did you mean 'commit'?
+> mk.on("commit", print, { once = true; ["prioity"] = 1 })
+node: ok, strict: a:1: mk.on: unknown option 'prioity'; did you mean 'priority'?
+> mk.kv.get("a", { read = "locl" })
+node: ok, strict: a:1: mk.kv.get: invalid read = 'locl'; did you mean 'local'?
+> mk.kv.get("a", { read = "future", index = 1, [1] = 2, 3 })
+both: ok
+> mk.http.request { ur = "a" }
+node: ok, strict: a:1: mk.http.request: unknown option 'ur'; did you mean 'url'?
+> pcall(function() return mk.future end)
+node: a:1: unknown field mk.future; expected ..., strict: ok
+> xpcall(function() return mk.future end, print) return mk.other
+node: a:1: unknown field mk.future; expected ..., strict: a:1: unknown field mk.other; expected ...
+> pcall(function() return mk.kvv end)
+both: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
+]=])
+
+check("lint ignores names that may have another value", [=[
+> local mk = {} mk.kvv()
+both: ok
+> local function f(a, mk, ...) mk.kvv() end
+both: ok
+> local function mk() mk.kvv() end
+both: ok
+> for _, mk in pairs {} do mk.kvv() end
+both: ok
+> for mk = 1, 2 do mk.kvv() end
+both: ok
+> repeat local mk until mk.kvv
+both: ok
+> mk.kvv() mk = {}
+both: ok
+> mk.kvv() a, mk = 1, {}
+both: ok
+> mk.kvv() function mk() end
+both: ok
+> mk.kvv() mk.kvv = print
+both: ok
+> mk.kvv() mk["kvv"] = print
+both: ok
+> mk.kvv() function mk.kvv() end
+both: ok
+> local self = mk function mk:m() self.kvv() end
+both: ok
+> local self = mk function mk.m() self.kvv() end
+node: ok, strict: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
+> local a = not mk a.kvv() local b = a or mk b.kvv()
+both: ok
+> mk[1].kvv() mk:kvv()
+both: ok
+> local opts = {} opts.typo = 1 mk.kv.get("a", { typo = 1 })
+both: ok
+> require("moonkeeper").kvv() require = print
+both: ok
+]=])
+
+t.it("lint follows the scopes of all statements and skips all literals", function()
+  for _, code in ipairs {
+    "do local mk end", "if a then local mk elseif b then local mk else local mk end",
+      "while a do local mk end",
+    "repeat local mk until a", "for mk = 1, 2, 3 do break end", "for mk, b in a, b do end",
+    "local function f(mk) return end", "function a.b:c(mk) return; end",
+      "local f = function(mk) return 1, 2 end",
+    "goto next ::next:: ;", "local a <const>, b <close> = 1", "a, b.c = - -#a, ~a << 2 >> 1 // 3 .. ...",
+    "a = (a)[1] 'x' {}.b:c(a <= b, a >= b, a ~= b, a == b)", "a = 0x1p-2 + 1e+3 + .5 + 0xe+1 + 3.",
+    [[a = "\"mk.x" .. '\\' .. 'mk.x"']], "a = [==[ ]] mk.x ]==] --[=[ \n]] mk.x ]=] -- mk.x\n",
+    "a = { [[mk.x]], b, c = 1, [d] = 2; }",
+  } do
+    local text = "\239\187\191#!/bin/mk mk.x\nlocal mk = require 'moonkeeper' " .. code .. " mk.kvv() --"
+    t.match(lint(text, true), ("^a:%d: unknown field mk.kvv"):format(select(2, text:gsub("\n", "")) + 1),
+      code)
+  end
+end)
