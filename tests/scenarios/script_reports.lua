@@ -1,0 +1,568 @@
+-- The logs, history events, health problems and metrics of the bundled scripts. The files script_NAME.lua
+-- test their guarantees under faults.
+local observe = require "lib.observer"
+
+observe("bundled:worker", "worker reports exits, recovery and removal", [=[
+> c:program("w", { run_ms = 1000, code = 3, stderr = "oh\n" })
+>> worker = { name = "w", argv = { "w" }, restart_ms = 1000, give_up_after = 2, well_after_ms = 2000 }
+>> start { prefix = "own", workers = { worker } } wait(2.5)
+0s run: w ""
+2s run: w ""
+info: worker: started {worker=w}
+info: oh {program=w stream=stderr}
+warn: worker: exited with code 3 {failures=1 retry_in_ms=1000 worker=w}
+info: worker: started {worker=w}
+info: oh {program=w stream=stderr}
+history: worker_exited error worker w: exited with code 3
+metric worker_exits_total{name="w"} 1
+problem app/w warning: application "app": worker w failed: exited with code 3. See its output with moonkeeper
+    kv get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
+> wait(2) fields(get "own/workers/w", "state failures exits reason output") show(get "own/given_up/n1".reason)
+{exits=2 failures=2 output=oh
+ reason=exited with code 3 state=waiting}
+exited with code 3
+warn: worker: exited with code 3 {failures=2 retry_in_ms=2000 worker=w}
+error: worker: failing, but no other node is eligible {reason=exited with code 3 worker=w}
+history: worker_exited error worker w: exited with code 3
+metric worker_exits_total{name="w"} 2
+problem app/w error: application "app": worker w failed: exited with code 3. See its output with moonkeeper kv
+    get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
+> c:program("w", { run_ms = 5000 }) wait(4) fields(get "own/workers/w",
+>>   "state failures exits exits_total reason")
+>> show(get "own/given_up/n1", c:propose("kv", "protect", { prefix = "own/" }) ~= nil)
+{exits=0 exits_total=2 failures=0 state=running}
+nil true
+0s run: w ""
+info: worker: started {worker=w}
+metric worker_running{name="w"} 1
+problem app/w is gone
+> wait(2) fields(get "own/workers/w", "state failures")
+{failures=1 state=waiting}
+warn: worker: exited with code 0 {failures=1 retry_in_ms=1000 worker=w}
+history: worker_exited error worker w: exited with code 0
+> start { prefix = "own", workers = { { name = "other", argv = { "missing" }, restart_ms = 9000 } } } wait(2)
+warn: worker: not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... }))
+    {failures=1 retry_in_ms=9000 worker=other}
+history: worker_exited error worker other: not_found: cannot run missing: the scenario has no such program
+    (c:program("missing", { ... }))
+metric worker_exits_total{name="other"} 1
+problem app/other warning: application "app": worker other failed: not_found: cannot run missing: the scenario
+    has no such program (c:program("missing", { ... })). See its output with moonkeeper kv get
+    own/workers/other. If a deployment caused the failure, run moonkeeper apps rollback app
+metric worker_exits_total{name="w"} is gone
+metric worker_running{name="w"} is gone
+]=])
+
+observe("bundled:worker", "worker delays and suspends a program that crashes its node", [=[
+> c:program("w", {}) start { avoid_ms = 20000, workers = { { name = "w", argv = { "w" },
+>>   give_up_after = 3 } } }
+0s run: w ""
+info: worker: started {worker=w}
+> function crash(seconds) c:crash(1) c:start() wait(seconds) fields(get "worker/workers/w",
+>>   "state losses") end
+> crash(0.5)
+{losses=1 state=running}
+0s run: w ""
+info: worker: started {worker=w}
+> crash(1.5)
+{losses=2 state=running}
+1s run: w ""
+warn: worker: delaying start after node failures {losses=2 retry_in_ms=1000 worker=w}
+info: worker: started {worker=w}
+> crash(2)
+{losses=3 state=given_up}
+error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper kv del worker/workers/w
+    retry_in_ms=20000 worker=w}
+metric worker_given_up 1
+problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
+    moonkeeper kv del worker/workers/w
+> wait(20) fields(get "worker/workers/w", "state losses")
+{losses=2 state=running}
+18s run: w ""
+info: worker: started {worker=w}
+metric worker_given_up 0
+metric worker_running{name="w"} 1
+problem app/w is gone
+> crash(2)
+{losses=3 state=given_up}
+error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper kv del worker/workers/w
+    retry_in_ms=20000 worker=w}
+metric worker_given_up 1
+metric worker_running{name="w"} 0
+problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
+    moonkeeper kv del worker/workers/w
+> delete "worker/workers/w" wait(3) fields(get "worker/workers/w", "state losses")
+{losses=0 state=running}
+0s run: w ""
+info: worker: resumed manually {worker=w}
+info: worker: started {worker=w}
+metric worker_given_up 0
+metric worker_running{name="w"} 1
+problem app/w is gone
+]=])
+
+observe("bundled:cron", "cron reports failures, retries and overruns", [=[
+> start { jobs = { { name = "j", schedule = "x", tz = "../x", argv = { "j" } } } }
+failed: config: jobs[1].schedule: cron expression 'x': found 1 field, expected 5: minute, hour, day of month,
+    month, day of week
+config: jobs[1].tz: invalid time zone name '../x'; expected a name such as Europe/Berlin or UTC
+> c:program("j", { run_ms = 2000, code = 3 })
+>> job = { name = "j", schedule = "* * * * *", argv = { "j", "{job}", "{attempt}" }, retries = 1,
+>>   retry_ms = 5000 }
+>> start { prefix = "own", jobs = { job } } wait(64)
+60s run: j j 1
+info: cron: scheduler started {}
+warn: cron: failed {attempt=1 code=3 job=j slot=2023-11-14T22:15:00Z}
+history: run_failed error job j did not succeed on n1: exited with code 3
+metric cron_last_duration_seconds{name="j"} 2
+problem app/j warning: application "app": job j did not succeed on n1 (failed): exited with code 3. See
+    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
+    run moonkeeper apps rollback app
+> wait(10) fields(get "own/jobs/j", "counts queued next_ms")
+{counts={failed=1} next_ms=1700000160000 queued=0}
+3s run: j j 2
+warn: cron: failed {attempt=2 code=3 job=j slot=2023-11-14T22:15:00Z}
+history: run_failed error job j did not succeed on n1: exited with code 3
+metric cron_runs_total{name="j",outcome="failed"} 1
+problem app/j error: application "app": job j did not succeed on n1 (failed): exited with code 3. See
+    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
+    run moonkeeper apps rollback app
+> c:program("j", { run_ms = 70000 }) wait(110)
+46s run: j j 1
+warn: cron: skipped {attempt=0 job=j slot=2023-11-14T22:17:00Z}
+history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an earlier run had not finished
+metric cron_running{name="j"} 1
+metric cron_runs_total{name="j",outcome="skipped"} 1
+problem app/j/overrun warning: application "app": job j is behind schedule because its run
+    2023-11-14T22:16:00Z is still in progress on n1. Stop the process if it hangs, and set timeout_ms to limit
+    later runs
+> wait(10)
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
+metric cron_last_duration_seconds{name="j"} 70
+metric cron_last_success_timestamp_seconds{name="j"} 190
+metric cron_running{name="j"} 0
+metric cron_runs_total{name="j",outcome="ok"} 1
+problem app/j is gone
+problem app/j/overrun is gone
+> job.overlap, job.retries = "kill", 0 start { prefix = "own", jobs = { job } } wait(110)
+46s run: j j 1
+106s run: j j 1
+warn: cron: killed {attempt=1 err=the next run was due job=j signal=TERM slot=2023-11-14T22:18:00Z}
+history: run_failed warning job j did not succeed on n1: the next run was due
+metric cron_last_duration_seconds{name="j"} 60
+metric cron_running{name="j"} 1
+metric cron_runs_total{name="j",outcome="killed"} 1
+problem app/j warning: application "app": job j did not succeed on n1 (killed): the next run was due. See
+    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
+    run moonkeeper apps rollback app
+> job.timeout_ms, job.schedule = 3000, "@yearly" start { prefix = "own", jobs = { job } } wait(70)
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:19:00Z}
+metric cron_last_duration_seconds{name="j"} 70
+metric cron_last_success_timestamp_seconds{name="j"} 370
+metric cron_running{name="j"} 0
+metric cron_runs_total{name="j",outcome="ok"} 2
+problem app/j is gone
+> set("own/requests/j/a b", true) wait(5)
+0s run: j j 1
+warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM
+    slot=2023-11-14T22:20:14Z+a_b}
+history: run_failed error job j did not succeed on n1: exceeded the time limit of 3000 ms
+metric cron_last_duration_seconds{name="j"} 3
+metric cron_runs_total{name="j",outcome="timeout"} 1
+problem app/j error: application "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000
+    ms. See moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the
+    failure, run moonkeeper apps rollback app
+> job.argv = { "missing" } start { prefix = "own", jobs = { job } } set("own/requests/j/c", true) wait(1)
+warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
+    (c:program("missing", { ... })) job=j slot=2023-11-14T22:20:19Z+c}
+history: run_failed error job j did not succeed on n1: not_found: cannot run missing: the scenario has no such
+    program (c:program("missing", { ... }))
+metric cron_runs_total{name="j",outcome="failed"} 2
+problem app/j error: application "app": job j did not succeed on n1 (failed): not_found: cannot run missing:
+    the scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j. To try
+    again, use moonkeeper cron run j. If a deployment caused the failure, run moonkeeper apps rollback app
+> set("own/requests/unknown/a", true) wait(1) show(get "own/requests/unknown/a", get "own/jobs/unknown")
+nil nil
+warn: cron: run requested for unknown job {job=unknown}
+> start { prefix = "own", jobs = {} } wait(1) show(get "own/jobs/j".removed)
+true
+metric cron_last_duration_seconds{name="j"} is gone
+metric cron_last_success_timestamp_seconds{name="j"} is gone
+metric cron_running{name="j"} is gone
+metric cron_runs_total{name="j",outcome="failed"} is gone
+metric cron_runs_total{name="j",outcome="killed"} is gone
+metric cron_runs_total{name="j",outcome="ok"} is gone
+metric cron_runs_total{name="j",outcome="skipped"} is gone
+metric cron_runs_total{name="j",outcome="timeout"} is gone
+problem app/j is gone
+]=])
+
+observe("bundled:cron", "cron reports clock changes and invalid records", [=[
+> c:program("j", { run_ms = 100 }) set("cron/runs/j/edited",
+>>   { slot = "a;b", state = "queued", slot_ms = 1, attempt = 0 })
+>> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } } wait(1)
+info: cron: scheduler started {}
+warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
+> c:set_wall(nil, 1700000040000 + 4 * 3600000) wait(11) show(get "cron/jobs/j".counts)
+{missed=3 ok=1}
+9s run: j 2023-11-15T02:00:00Z
+warn: cron: missed slots exceed the history limit {job=j slots=2}
+warn: cron: missed {attempt=0 job=j slot=2023-11-15T01:00:00Z}
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T02:00:00Z}
+history: run_skipped warning job j missed its run of 2023-11-15T01:00:00Z: no node could start it in time
+metric cron_last_success_timestamp_seconds{name="j"} 14409
+metric cron_runs_total{name="j",outcome="missed"} 3
+metric cron_runs_total{name="j",outcome="ok"} 1
+> c:set_wall(nil, 1700000040000) wait(11)
+warn: cron: clock moved backward; resuming from the current time {before=2023-11-15T02:00:00Z
+    clock=2023-11-14T22:14:08Z job=j}
+> c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
+warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1 job=j}
+> c:set_wall(nil, 1700000040000 + 3600000) wait(11)
+7s run: j 2023-11-14T23:00:00Z
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T23:00:00Z}
+metric cron_last_success_timestamp_seconds{name="j"} 3607
+metric cron_runs_total{name="j",outcome="ok"} 2
+]=])
+
+observe("bundled:backup", "backup reports failures and retries with backoff", [=[
+> start { directory = "d", schedule = "x", tz = "../x" }
+failed: config: schedule: cron expression 'x': found 1 field, expected 5: minute, hour, day of month, month,
+    day of week
+config: tz: invalid time zone name '../x'; expected a name such as Europe/Berlin or UTC
+> start { directory = "d", schedule = "* * * * *", argv = { "up", "{name}" }, timeout_ms = 2000,
+>>   prefix = "own" }
+>> wait(61)
+error: backup: failed {reason=moonkeeper backup: not_found: cannot run sh: the scenario has no such program
+    (c:program("sh", { ... })) retry_in_ms=60000}
+metric backup_failed_total 1
+problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup:
+    not_found: cannot run sh: the scenario has no such program (c:program("sh", { ... })). Check the upload
+    command and the leader's backup directory (permissions, free space)
+> c:program("sh", { run_ms = 1000, code = 1, stderr = "full\n" }) is_quiet.sh = true wait(61)
+error: backup: failed {reason=moonkeeper backup failed (1): full retry_in_ms=120000}
+metric backup_failed_total 2
+metric backup_last_duration_seconds 1
+problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup failed
+    (1): full. Check the upload command and the leader's backup directory (permissions, free space)
+> c:program("sh", {}) wait(123)
+error: backup: failed {reason=moonkeeper backup timed out retry_in_ms=240000}
+metric backup_failed_total 3
+metric backup_last_duration_seconds 2
+problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup timed
+    out. Check the upload command and the leader's backup directory (permissions, free space)
+> c:program("sh", { run_ms = 1000, stdout = "d/file\n" }) is_quiet.sh = false wait(243)
+>> fields(get "own/last", "file node completed failed err")
+{completed=1 failed=3 file=d/file node=n1}
+238s run: sh -c exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0" d 7
+239s run: sh -c exec "$@" < "$0" d/file up file
+info: backup: completed {file=d/file}
+metric backup_completed_total 1
+metric backup_last_success_timestamp_seconds 483
+problem app/backup is gone
+> c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2
+>>   or 0 } end) is_quiet.sh = true wait(60)
+error: backup: failed {reason=up failed (2):  retry_in_ms=60000}
+metric backup_failed_total 4
+metric backup_last_duration_seconds 0
+problem app/backup error: application "app": no backup since 2023-11-14T22:22:03Z: up failed (2): . Check the
+    upload command and the leader's backup directory (permissions, free space)
+]=])
+
+observe("bundled:tasks", "tasks rejects invalid settings", [=[
+> start { prefix = "jobs" }
+failed: config: prefix: must begin with "tasks"
+> start { kinds = { a = {} } }
+failed: config: kinds.a must have either argv or handler
+> start { kinds = { a = { argv = { "a" }, label = "gpu" } } }
+failed: config: kinds.a.label: no node has the label 'gpu'; no labels are configured
+> start { nodes = { n1 = { labels = { "ssd" } } }, kinds = { a = { argv = { "a" }, label = "gpu" } } }
+failed: config: kinds.a.label: no node has the label 'gpu'; available: ssd
+> start { handlers_dir = "tests/scenarios/scripts", kinds = { a = { handler = "tasks_handlers.none" } } }
+failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no such function
+]=])
+
+observe("bundled:tasks", "tasks reports results, invalid records and stranded tasks", [=[
+> c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" }) c:program("bad",
+>>   { run_ms = 10, code = 3 })
+>> start { history = 3, nodes = { n2 = { labels = { "gpu" } } }, handlers_dir = "tests/scenarios/scripts",
+>>   kinds = { ok = { argv = { "ok", "{id}" } }, bad = { argv = { "bad" }, retries = 2 },
+>>     sum = { handler = "tasks_handlers.sum" } } } wait(0.3) show(get "tasks/node/n1")
+>> function submit(id, task, seconds) task.state = "queued" set("tasks/task/" .. id,
+>>   task) wait(seconds or 0.1)
+>>   fields(get("tasks/task/" .. id), "state attempt failures code signal error output result") end
+{kinds={bad ok sum} labels={} slots=4}
+info: tasks: controller started {}
+> submit("01", { kind = "ok" }, 3)
+{attempt=1 code=0 output=out err state=done}
+0s run: ok 01
+metric tasks_last_duration_seconds{kind="ok"} 1
+metric tasks_last_success_timestamp_seconds{kind="ok"} 1
+metric tasks_runs_total{kind="ok",outcome="done"} 1
+> submit("02", { kind = "bad" }, 6)
+{attempt=3 code=3 failures=3 output="" state=failed}
+0s run: bad ""
+1s run: bad ""
+3s run: bad ""
+error: tasks: task failed {attempt=3 code=3 id=02}
+history: run_failed error task 2 of kind bad failed
+metric tasks_failed_total 1
+metric tasks_runs_total{kind="bad",outcome="failed"} 1
+problem app/failed/bad warning: application "app": the last task of kind bad failed: exited with code 3. See
+    moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+> submit("03", { kind = "ok", timeout_ms = 100 }, 3)
+{attempt=1 error=timeout_ms exceeded failures=1 output=out err signal=TERM state=failed}
+0s run: ok 03
+error: tasks: task failed {attempt=1 err=timeout_ms exceeded id=03 signal=TERM}
+history: run_failed error task 3 of kind ok failed
+metric tasks_failed_total 2
+metric tasks_last_duration_seconds{kind="ok"} 0
+metric tasks_runs_total{kind="ok",outcome="failed"} 1
+problem app/failed/ok warning: application "app": the last task of kind ok failed: timeout_ms exceeded. See
+    moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+> submit("04", { argv = { "missing" } }, 2)
+{attempt=1 error=not_found: cannot run missing: the scenario has no such program (c:program("missing", { ...
+    })) failures=1 state=failed}
+error: tasks: task failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
+    (c:program("missing", { ... })) id=04}
+history: run_failed error task 4 of kind (none) failed
+metric tasks_failed_total 3
+metric tasks_runs_total{kind="(none)",outcome="failed"} 1
+problem app/failed/(none) warning: application "app": the last task of kind (none) failed: not_found: cannot
+    run missing: the scenario has no such program (c:program("missing", { ... })). See moonkeeper tasks list
+    --state failed, and retry the tasks or delete their keys
+> submit("05", { kind = "other" }) submit("06", {}) submit("07", { argv = {} }) submit("08", { argv = { 1 } })
+>> submit("09", { kind = "ok", retries = "1" }) submit("10", { kind = "ok", label = "ssd" })
+>> set("tasks/task/11", 7) wait(2) show(get "tasks/task/11".error, get "tasks/task/08",
+>>   get "tasks/task/09".state)
+{attempt=0 error=unknown kind 'other'; available: bad, ok, sum state=failed}
+{attempt=0 error=task has neither a kind nor argv state=failed}
+{attempt=0 error=invalid task: argv must be a list of strings state=failed}
+{attempt=0 error=invalid task: argv must be a list of strings state=failed}
+{attempt=0 error=invalid task: retries must be of type integer state=failed}
+{attempt=0 error=no node has the label 'ssd'; available: gpu state=failed}
+invalid task: record must be a table nil failed
+error: tasks: task failed {attempt=0 err=unknown kind 'other'; available: bad, ok, sum id=05}
+error: tasks: task failed {attempt=0 err=task has neither a kind nor argv id=06}
+error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=07}
+error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=08}
+error: tasks: task failed {attempt=0 err=invalid task: retries must be of type integer id=09}
+error: tasks: task failed {attempt=0 err=no node has the label 'ssd'; available: gpu id=10}
+error: tasks: task failed {attempt=0 err=invalid task: record must be a table id=11}
+history: run_failed error task 5 of kind (none) failed
+history: run_failed error task 6 of kind (none) failed
+history: run_failed error task 7 of kind (none) failed
+history: run_failed error task 8 of kind (none) failed
+history: run_failed error task 9 of kind ok failed
+history: run_failed error task 10 of kind ok failed
+history: run_failed error task 11 of kind (none) failed
+metric tasks_failed_total 10
+metric tasks_runs_total{kind="(none)",outcome="failed"} 6
+metric tasks_runs_total{kind="ok",outcome="failed"} 3
+problem app/failed/(none) warning: application "app": the last task of kind (none) failed: invalid task:
+    record must be a table. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+problem app/failed/ok warning: application "app": the last task of kind ok failed: no node has the label
+    'ssd'; available: gpu. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+problem app/failed/bad is gone
+> submit("12", { kind = "ok", label = "gpu" }, 9)
+{state=queued}
+problem app/stranded error: application "app": 1 queued task(s) cannot run on any online node. Start a node
+    with the required label and kind. See moonkeeper tasks list --state queued
+> submit("12", { kind = "ok", label = "gpu", cancel = true }, 3)
+{attempt=0 state=canceled}
+metric tasks_runs_total{kind="ok",outcome="canceled"} 1
+problem app/stranded is gone
+> set("tasks/node/n1", { slots = 1, labels = 7 }) set("tasks/other/a",
+>>   1) wait(0.1) show(get "tasks/node/n1".slots)
+4
+> delete "tasks/node/n1" wait(0.1) show(get "tasks/node/n1".slots)
+4
+]=])
+
+observe("bundled:notify", "notify rejects invalid settings", [=[
+> start {}
+failed: config: exactly one of url (a webhook) and argv (a program) is required
+> start { url = "http://a/", argv = { "a" } }
+failed: config: exactly one of url (a webhook) and argv (a program) is required
+> start { url = "ftp://a/", headers = { ["a b"] = "c" } }
+failed: config: headers: invalid header name a b
+config: url: must begin with http:// or https:// followed by a host
+> start { url = "http://a/", headers = { a = "b\n" } }
+failed: config: headers: the value of a contains a control character
+> start { url = "http://a/", keep = 1 }
+failed: config: keep must be at least rate_limit
+> start { url = "http://a/", forward = { { name = "a", prefix = "not" } } }
+failed: config: forward[1].prefix must not overlap notify/, which notify uses
+> start { url = "http://a/", forward = { { name = "a", prefix = "notify/a" } } }
+failed: config: forward[1].prefix must not overlap notify/, which notify uses
+]=])
+
+observe("bundled:notify", "notify retries, rejects, abandons and summarizes events", [=[
+> function reply(status, headers) c:http_server("http://hook/", { status = status, headers = headers }) end
+>> function add(id) set("own/events/" .. id, { id = id, event = "member_added", text = id, term = 1,
+>>   state = "pending",
+>>   details = { index = 1 }, observed_ms = 1800000000000 }) end
+>> start { prefix = "own", url = "http://hook/", events = { "member_added" }, give_up_ms = 10000,
+>>   retry_max_ms = 4000,
+>>   rate_limit = 2, keep = 2, dead_letters = 1 }
+> reply { 500, 408, 204 } add "a" wait(4) show(get "own/events/a".state, get "own/attempt")
+accepted nil
+0s POST http://hook/ a
+1s POST http://hook/ a
+3s POST http://hook/ a
+warn: notify: delivery failed {id=a reason=status 500 retry_in_ms=1000}
+warn: notify: delivery failed {id=a reason=status 408 retry_in_ms=2000}
+info: notify: event delivered {id=a text=a}
+> reply(400, { ["retry-after"] = "6" }) add "b" wait(13) show(get "own/events/b".state)
+given_up
+0s POST http://hook/ b
+6s POST http://hook/ b
+12s POST http://hook/ b
+warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
+warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
+error: notify: giving up on event {id=b reason=status 400}
+metric notify_given_up_total 1
+> reply(400) add "c" add "d" wait(1) show(get "own/events/d".state, get "own/dead/c", get "own/dead/d".reason)
+rejected nil status 400
+0s POST http://hook/ c
+0s POST http://hook/ d
+error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400}
+error: notify: event rejected permanently {id=d key=own/dead/d reason=status 400}
+metric notify_dead_letters_total 2
+problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
+    then delete the keys under own/dead/.
+> delete "own/dead/d" set("own/events/x", { id = "y" }) wait(1)
+warn: notify: ignoring invalid event record {key=own/events/x}
+problem app/dead_letters is gone
+> reply(200) add "e" wait(1) add "f" add "g" wait(60) show(get "own/events/a", get "own/trimmed")
+nil {index=1 term=0}
+0s POST http://hook/ e
+1s POST http://hook/ f
+60s POST http://hook/ g
+info: notify: event delivered {id=e text=e}
+info: notify: event delivered {id=f text=f}
+info: notify: event delivered {id=g text=g}
+]=])
+
+observe("bundled:notify", "notify forwards changes to a program", [=[
+> c:program("hook", { run_ms = 1, code = 3, stderr = "oh" })
+>> start { argv = { "hook" }, forward = { { name = "f", prefix = "a/" } } }
+> set("a/1", 1) wait(2)
+0s run: hook ""
+1s run: hook ""
+warn: subscription handler failed {err=the receiver did not accept f-6-1: exit code 3 oh retry_in_ms=1000
+    subscription=f}
+warn: subscription handler failed {err=the receiver did not accept f-6-1: exit code 3 oh retry_in_ms=2000
+    subscription=f}
+problem app/subscription:f warning: application "app": cannot deliver subscription f: the receiver did not
+    accept f-6-1: exit code 3 oh. Fix the handler or the service that it calls. The batch is retried.
+> c:program("hook", { run_ms = 1 }) wait(2)
+1s run: hook ""
+problem app/subscription:f is gone
+]=])
+
+observe("bundled:vip", "vip reports why a node cannot hold or announce an address", [=[
+> is_quiet.ip, is_quiet.sh, failing = true, true, "link set"
+>> c:program("ip", function(_, argv)
+>>   if table.concat(argv, " "):find(failing) then return { code = 2, stderr = "not\npermitted\n" } end
+>>   return { stdout = "<UP,LOWER_UP>" }
+>> end)
+>> entry = { address = "10.9.0.1/24", interface = "eth0", prefer = { "n1", "n9" },
+>>   check = { http = "http://app/" } }
+>> start { addresses = { entry } } wait(5)
+problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link set dev eth0` failed
+    with exit status 2: not permitted. Repair the service or the interface; under systemd, install
+    conf/systemd/vip.conf
+> failing = "link show" wait(4)
+warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
+problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip -oneline link show dev
+    eth0` failed with exit status 2: not permitted. Repair the service or the interface; under systemd,
+    install conf/systemd/vip.conf
+problem app/singleton/vip/10.9.0.1 error: application "app": singleton vip/10.9.0.1 is not running on any
+    node; on this node, `ip -oneline link show dev eth0` failed with exit status 2: not permitted. Make sure
+    that the cluster has a quorum and that one node passes the health check
+> failing, entry.check = "none", { argv = { "probe" } } is_quiet.probe = true c:program("probe",
+>>   { run_ms = 1, code = 1 })
+>> c:program("sh", { run_ms = 1, code = 1 }) start { addresses = { entry } } wait(5)
+warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
+problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `probe` failed with exit
+    status 1. Repair the service or the interface; under systemd, install conf/systemd/vip.conf
+problem app/singleton/vip/10.9.0.1 is gone
+> c:program("probe", { run_ms = 1 }) wait(4)
+info: singleton health changed {healthy=true singleton=vip/10.9.0.1}
+info: singleton acquired {singleton=vip/10.9.0.1}
+info: vip: address assigned {address=10.9.0.1/24 interface=eth0}
+history: singleton_acquired info n1 acquired the singleton vip/10.9.0.1
+metric vip_assignments_total{address="10.9.0.1"} 1
+metric vip_healthy{address="10.9.0.1"} 1
+metric vip_held{address="10.9.0.1"} 1
+problem app/10.9.0.1 error: application "app": cannot announce 10.9.0.1: `moonkeeper announce` failed with
+    exit status 1. Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf
+> c:program("sh", { run_ms = 1 }) is_quiet.sh = false wait(9)
+1s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
+3s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
+7s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
+problem app/10.9.0.1 warning: application "app": 10.9.0.1 prefers n9, which is not a member. Use the IDs from
+    moonkeeper members in the prefer setting
+> is_quiet.sh = true start { addresses = { { address = "2001:DB8:0::1/64", interface = "eth0" } } } wait(3)
+info: singleton released {reason=the singleton was stopped singleton=vip/10.9.0.1}
+warn: vip: removing a stale address {address=2001:db8::1 interface=eth0}
+info: singleton health changed {healthy=true singleton=vip/2001:db8::1}
+info: singleton acquired {singleton=vip/2001:db8::1}
+info: vip: address assigned {address=2001:db8::1/64 interface=eth0}
+history: singleton_released info n1 released the singleton vip/10.9.0.1: the singleton was stopped
+history: singleton_acquired info n1 acquired the singleton vip/2001:db8::1
+metric vip_assignments_total{address="2001:db8::1"} 1
+metric vip_healthy{address="2001:db8::1"} 1
+metric vip_held{address="2001:db8::1"} 1
+metric vip_assignments_total{address="10.9.0.1"} is gone
+metric vip_healthy{address="10.9.0.1"} is gone
+metric vip_held{address="10.9.0.1"} is gone
+problem app/10.9.0.1 is gone
+]=])
+
+observe("bundled:demo", "demo logs commits and runs a step every two seconds", [=[
+> start {} wait(0.5)
+info: hook leader_elected: leading {leader=n1}
+info: job: running step 1 {}
+warn: job: step failed {err=not_found: cannot run sleep: the scenario has no such program (c:program("sleep",
+    { ... }))}
+> c:program("sleep", { run_ms = 2000 }) wait(3) show(get "demo/progress")
+{node=n1 step=1}
+0s run: sleep 2
+2s run: sleep 2
+info: job: running step 1 {}
+info: job: running step 2 {}
+]=])
+
+observe("bundled:request", "request maps failures to statuses", [=[
+> start { path = "req" }
+failed: config: path: must begin with a slash
+> start { methods = { "GET", "PUT" }, keep = 1 }
+>> function send(method, path, body, key)
+>>   local response = c:node(1):http(method, path, body, { headers = { ["idempotency-key"] = key } })
+>>   show(response.status, (response.body:gsub("%x%x%x%x+", "INDEX"):gsub("\n", "")))
+>> end
+> send("PUT", "/req?a=1", "x", "k") send("PUT", "/req?a=1", "x", "k") send("PUT", "/req?a=1", "y", "k")
+200 {"key":"request/named/k","ok":true}
+200 {"key":"request/named/k","ok":true}
+409 {"error":{"code":"conflict","message":"another request was stored under this idempotency-key"}}
+> send("PUT", "/req?a=2", "x", "k") send("PUT", "/req?a=1&b", "x", "k") send("GET", "/req?a=1", "x", "k")
+409 {"error":{"code":"conflict","message":"another request was stored under this idempotency-key"}}
+409 {"error":{"code":"conflict","message":"another request was stored under this idempotency-key"}}
+409 {"error":{"code":"conflict","message":"another request was stored under this idempotency-key"}}
+> set("request/named/k", {}) send("PUT", "/req", "", "k")
+409 {"error":{"code":"conflict","message":"another request was stored under this idempotency-key"}}
+> send("PUT", "/req", "", "a b") send("PUT", "/req", "", ("a"):rep(256)) send("HEAD", "/req")
+400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
+400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
+405 {"error":{"code":"invalid","message":"HEAD is not supported; use GET or POST"}}
+> send("PUT", "/req", ("x"):rep(70000)) send("PUT", "/req", "last") wait(11)
+>> show(c:query("kv", "list", { prefix = "request/stored/", count_only = true }).count)
+200 {"key":"request/stored/INDEX","ok":true}
+200 {"key":"request/stored/INDEX","ok":true}
+1
+> c:propose("mk.quota", "set", { bytes = 65536 })
+>> show(c:node(1):http("PUT", "/req", ("x"):rep(70000)).status)
+507
+]=])
