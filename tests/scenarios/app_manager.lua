@@ -258,7 +258,7 @@ t.describe("a participant", function()
 
   t.it("repeats a load that could not be attempted", function()
     local node, participant, app = claim()
-    node.load_results = { { false } }
+    node.load_results, node.apps.app = { { false } }, nil
     t.eq(participant:step(app), RETRY_MS)
     participant:step(app)
     expect_calls(node, "load 2", "load 2")

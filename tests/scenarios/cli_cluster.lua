@@ -390,6 +390,7 @@ t.it("hooks lists hooks or explains why there are none", function()
   local cli = fake_cli.new { members = { member "n1" },
     hooks = { hook("commit", "on", 0), hook("while_leader", "off", 1) },
     status = status("n1", { problems = { problem("slow", "warning") } }) }
+  cli.core.color = true
   cli:run "hooks"
   cli.replies.hooks, cli.replies.status = {}, status("n1", { apps = { {} } })
   cli:run("hooks", "hooks --output=json")
@@ -403,7 +404,7 @@ $ hooks
 NODE|APP|EVENT|HOOK|STATE|>CALLS|>ERRORS|>LAG|>P99 MS|>DROPPED
 n1|app|commit|h|on<good>|2|0<plain>|0|1.5|0
 n1|app|while_leader|h|off<bad>|2|1<warn>|0|-|0
-n1: slow
+^[33mn1: slow^[0m
   warning (slow): fix
 $ hooks
 The scripts have no hooks. A script adds one with mk.on:
@@ -547,7 +548,6 @@ t.it("events selects, formats and follows events", function()
     event("recent", 600, { app = "a" }),
     event("new", 1, { count = 4, first_ms = 0, severity = "error" }) } }
   local cli = fake_cli.new({ events = reply, status = status "n1" }, { color = true })
-  cli.out.write = function(out, text) table.insert(out.parts, (text:gsub("\27", "^"))) end
   cli:run("events", "events --since=1d", "events --since=1m", "events --since=1-", "events --since=5",
     "events --app=a --output=json")
   cli.replies.status.leader = ""

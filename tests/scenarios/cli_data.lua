@@ -14,6 +14,7 @@ local function serve_keys(values)
     for key, value in pairs(values) do
       if key:sub(1, #args.prefix) == args.prefix then items[#items + 1] = { key = key, value = value } end
     end
+    table.sort(items, function(a, b) return a.key < b.key end)
     return { items = items }
   end
 end

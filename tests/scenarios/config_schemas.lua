@@ -6,6 +6,8 @@ local transcript = require "lib.transcript"
 
 t.requires "sim"
 
+fakes.reverse_pairs()
+
 -- Returns mk.config for the settings, and the fake core, whose `reconfigure` applies new settings.
 local function new_config(values)
   local core = fakes.extend("moonkeeper.core", {})
@@ -204,6 +206,7 @@ t.it("a bundle contains the files that its main script names", function()
   local function collect(name, origin)
     local app, paths = bundle.collect(fs, name, origin), {}
     for path in pairs(app.files) do paths[#paths + 1] = path end
+    table.sort(paths)
     return app.path .. ": " .. table.concat(paths, " ")
   end
   t.eq(collect("x", "d/a.lua"), "x/a.lua: x/a.lua x/b/c.lua x/e/init.lua x/m.sm.lua")

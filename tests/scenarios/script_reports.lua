@@ -5,7 +5,8 @@ local observe = require "lib.observer"
 observe("bundled:worker", "worker reports exits, recovery and removal", [=[
 > c:program("w", { run_ms = 1000, code = 3, stderr = "oh\n" })
 >> worker = { name = "w", argv = { "w" }, restart_ms = 1000, give_up_after = 2, well_after_ms = 2000 }
->> start { prefix = "own", workers = { worker } } wait(2.5)
+>> start { prefix = "own", workers = { worker } }
+>> wait(2.5)
 0s run: w ""
 2s run: w ""
 info: worker: started {worker=w}
@@ -27,8 +28,9 @@ history: worker_exited error worker w: exited with code 3
 metric worker_exits_total{name="w"} 2
 problem app/w error: application "app": worker w failed: exited with code 3. See its output with moonkeeper kv
     get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
-> c:program("w", { run_ms = 5000 }) wait(4) fields(get "own/workers/w",
->>   "state failures exits exits_total reason")
+> c:program("w", { run_ms = 5000 })
+>> wait(4)
+>> fields(get "own/workers/w", "state failures exits exits_total reason")
 >> show(get "own/given_up/n1", c:propose("kv", "protect", { prefix = "own/" }) ~= nil)
 {exits=0 exits_total=2 failures=0 state=running}
 nil true
@@ -54,12 +56,16 @@ metric worker_running{name="w"} is gone
 ]=])
 
 observe("bundled:worker", "worker delays and suspends a program that crashes its node", [=[
-> c:program("w", {}) start { avoid_ms = 20000, workers = { { name = "w", argv = { "w" },
->>   give_up_after = 3 } } }
+> c:program("w", {})
+>> start { avoid_ms = 20000, workers = { { name = "w", argv = { "w" }, give_up_after = 3 } } }
 0s run: w ""
 info: worker: started {worker=w}
-> function crash(seconds) c:crash(1) c:start() wait(seconds) fields(get "worker/workers/w",
->>   "state losses") end
+> function crash(seconds)
+>>   c:crash(1)
+>>   c:start()
+>>   wait(seconds)
+>>   fields(get "worker/workers/w", "state losses")
+>> end
 > crash(0.5)
 {losses=1 state=running}
 0s run: w ""
@@ -109,7 +115,8 @@ config: jobs[1].tz: invalid time zone name '../x'; expected a name such as Europ
 > c:program("j", { run_ms = 2000, code = 3 })
 >> job = { name = "j", schedule = "* * * * *", argv = { "j", "{job}", "{attempt}" }, retries = 1,
 >>   retry_ms = 5000 }
->> start { prefix = "own", jobs = { job } } wait(64)
+>> start { prefix = "own", jobs = { job } }
+>> wait(64)
 60s run: j j 1
 info: cron: scheduler started {}
 warn: cron: failed {attempt=1 code=3 job=j slot=2023-11-14T22:15:00Z}
@@ -198,9 +205,10 @@ problem app/j is gone
 ]=])
 
 observe("bundled:cron", "cron reports clock changes and invalid records", [=[
-> c:program("j", { run_ms = 100 }) set("cron/runs/j/edited",
->>   { slot = "a;b", state = "queued", slot_ms = 1, attempt = 0 })
->> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } } wait(1)
+> c:program("j", { run_ms = 100 })
+>> set("cron/runs/j/edited", { slot = "a;b", state = "queued", slot_ms = 1, attempt = 0 })
+>> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } }
+>> wait(1)
 info: cron: scheduler started {}
 warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
 > c:set_wall(nil, 1700000040000 + 4 * 3600000) wait(11) show(get "cron/jobs/j".counts)
@@ -251,7 +259,9 @@ metric backup_failed_total 3
 metric backup_last_duration_seconds 2
 problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup timed
     out. Check the upload command and the leader's backup directory (permissions, free space)
-> c:program("sh", { run_ms = 1000, stdout = "d/file\n" }) is_quiet.sh = false wait(243)
+> c:program("sh", { run_ms = 1000, stdout = "d/file\n" })
+>> is_quiet.sh = false
+>> wait(243)
 >> fields(get "own/last", "file node completed failed err")
 {completed=1 failed=3 file=d/file node=n1}
 238s run: sh -c exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0" d 7
@@ -260,8 +270,9 @@ info: backup: completed {file=d/file}
 metric backup_completed_total 1
 metric backup_last_success_timestamp_seconds 483
 problem app/backup is gone
-> c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2
->>   or 0 } end) is_quiet.sh = true wait(60)
+> c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2 or 0 } end)
+>> is_quiet.sh = true
+>> wait(60)
 error: backup: failed {reason=up failed (2):  retry_in_ms=60000}
 metric backup_failed_total 4
 metric backup_last_duration_seconds 0
@@ -283,14 +294,19 @@ failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no suc
 ]=])
 
 observe("bundled:tasks", "tasks reports results, invalid records and stranded tasks", [=[
-> c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" }) c:program("bad",
->>   { run_ms = 10, code = 3 })
+> c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" })
+>> c:program("bad", { run_ms = 10, code = 3 })
 >> start { history = 3, nodes = { n2 = { labels = { "gpu" } } }, handlers_dir = "tests/scenarios/scripts",
 >>   kinds = { ok = { argv = { "ok", "{id}" } }, bad = { argv = { "bad" }, retries = 2 },
->>     sum = { handler = "tasks_handlers.sum" } } } wait(0.3) show(get "tasks/node/n1")
->> function submit(id, task, seconds) task.state = "queued" set("tasks/task/" .. id,
->>   task) wait(seconds or 0.1)
->>   fields(get("tasks/task/" .. id), "state attempt failures code signal error output result") end
+>>   sum = { handler = "tasks_handlers.sum" } } }
+>> wait(0.3)
+>> show(get "tasks/node/n1")
+>> function submit(id, task, seconds)
+>>   task.state = "queued"
+>>   set("tasks/task/" .. id, task)
+>>   wait(seconds or 0.1)
+>>   fields(get("tasks/task/" .. id), "state attempt failures code signal error output result")
+>> end
 {kinds={bad ok sum} labels={} slots=4}
 info: tasks: controller started {}
 > submit("01", { kind = "ok" }, 3)
@@ -331,10 +347,15 @@ metric tasks_runs_total{kind="(none)",outcome="failed"} 1
 problem app/failed/(none) warning: application "app": the last task of kind (none) failed: not_found: cannot
     run missing: the scenario has no such program (c:program("missing", { ... })). See moonkeeper tasks list
     --state failed, and retry the tasks or delete their keys
-> submit("05", { kind = "other" }) submit("06", {}) submit("07", { argv = {} }) submit("08", { argv = { 1 } })
->> submit("09", { kind = "ok", retries = "1" }) submit("10", { kind = "ok", label = "ssd" })
->> set("tasks/task/11", 7) wait(2) show(get "tasks/task/11".error, get "tasks/task/08",
->>   get "tasks/task/09".state)
+> submit("05", { kind = "other" })
+>> submit("06", {})
+>> submit("07", { argv = {} })
+>> submit("08", { argv = { 1 } })
+>> submit("09", { kind = "ok", retries = "1" })
+>> submit("10", { kind = "ok", label = "ssd" })
+>> set("tasks/task/11", 7)
+>> wait(2)
+>> show(get "tasks/task/11".error, get "tasks/task/08", get "tasks/task/09".state)
 {attempt=0 error=unknown kind 'other'; available: bad, ok, sum state=failed}
 {attempt=0 error=task has neither a kind nor argv state=failed}
 {attempt=0 error=invalid task: argv must be a list of strings state=failed}
@@ -372,8 +393,10 @@ problem app/stranded error: application "app": 1 queued task(s) cannot run on an
 {attempt=0 state=canceled}
 metric tasks_runs_total{kind="ok",outcome="canceled"} 1
 problem app/stranded is gone
-> set("tasks/node/n1", { slots = 1, labels = 7 }) set("tasks/other/a",
->>   1) wait(0.1) show(get "tasks/node/n1".slots)
+> set("tasks/node/n1", { slots = 1, labels = 7 })
+>> set("tasks/other/a", 1)
+>> wait(0.1)
+>> show(get "tasks/node/n1".slots)
 4
 > delete "tasks/node/n1" wait(0.1) show(get "tasks/node/n1".slots)
 4
@@ -399,12 +422,12 @@ failed: config: forward[1].prefix must not overlap notify/, which notify uses
 
 observe("bundled:notify", "notify retries, rejects, abandons and summarizes events", [=[
 > function reply(status, headers) c:http_server("http://hook/", { status = status, headers = headers }) end
->> function add(id) set("own/events/" .. id, { id = id, event = "member_added", text = id, term = 1,
->>   state = "pending",
->>   details = { index = 1 }, observed_ms = 1800000000000 }) end
+>> function add(id)
+>>   set("own/events/" .. id, { id = id, event = "member_added", text = id, term = 1, state = "pending",
+>>     details = { index = 1 }, observed_ms = 1800000000000 })
+>> end
 >> start { prefix = "own", url = "http://hook/", events = { "member_added" }, give_up_ms = 10000,
->>   retry_max_ms = 4000,
->>   rate_limit = 2, keep = 2, dead_letters = 1 }
+>>   retry_max_ms = 4000, rate_limit = 2, keep = 2, dead_letters = 1 }
 > reply { 500, 408, 204 } add "a" wait(4) show(get "own/events/a".state, get "own/attempt")
 accepted nil
 0s POST http://hook/ a
@@ -469,7 +492,8 @@ observe("bundled:vip", "vip reports why a node cannot hold or announce an addres
 >> end)
 >> entry = { address = "10.9.0.1/24", interface = "eth0", prefer = { "n1", "n9" },
 >>   check = { http = "http://app/" } }
->> start { addresses = { entry } } wait(5)
+>> start { addresses = { entry } }
+>> wait(5)
 problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link set dev eth0` failed
     with exit status 2: not permitted. Repair the service or the interface; under systemd, install
     conf/systemd/vip.conf
@@ -481,9 +505,12 @@ problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1:
 problem app/singleton/vip/10.9.0.1 error: application "app": singleton vip/10.9.0.1 is not running on any
     node; on this node, `ip -oneline link show dev eth0` failed with exit status 2: not permitted. Make sure
     that the cluster has a quorum and that one node passes the health check
-> failing, entry.check = "none", { argv = { "probe" } } is_quiet.probe = true c:program("probe",
->>   { run_ms = 1, code = 1 })
->> c:program("sh", { run_ms = 1, code = 1 }) start { addresses = { entry } } wait(5)
+> failing, entry.check = "none", { argv = { "probe" } }
+>> is_quiet.probe = true
+>> c:program("probe", { run_ms = 1, code = 1 })
+>> c:program("sh", { run_ms = 1, code = 1 })
+>> start { addresses = { entry } }
+>> wait(5)
 warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
 problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `probe` failed with exit
     status 1. Repair the service or the interface; under systemd, install conf/systemd/vip.conf
@@ -557,7 +584,9 @@ failed: config: path: must begin with a slash
 400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
 400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
 405 {"error":{"code":"invalid","message":"HEAD is not supported; use GET or POST"}}
-> send("PUT", "/req", ("x"):rep(70000)) send("PUT", "/req", "last") wait(11)
+> send("PUT", "/req", ("x"):rep(70000))
+>> send("PUT", "/req", "last")
+>> wait(11)
 >> show(c:query("kv", "list", { prefix = "request/stored/", count_only = true }).count)
 200 {"key":"request/stored/INDEX","ok":true}
 200 {"key":"request/stored/INDEX","ok":true}

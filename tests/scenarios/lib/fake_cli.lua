@@ -179,13 +179,14 @@ function fake_cli.new(replies, primitives)
   for name, primitive in pairs(primitives or {}) do core[name] = primitive end
   local function new_stream(prefix)
     return { flush = function() return true end, write = function(stream, ...)
-      out:write(prefix .. table.concat { ... })
+      out:write((prefix .. table.concat { ... }):gsub("\27", "^"))
       return stream
     end }
   end
   local print_to_log = print
   _G.io, package.path = { stdout = new_stream "", stderr = new_stream "! " }, package.path .. ";scripts/?.lua"
   fakes.require("moonkeeper.cli", { ["moonkeeper.cli.core"] = core })
+  fakes.reverse_pairs()
   session.print, _G.print = print, print_to_log
   return session
 end

@@ -17,4 +17,18 @@ end
 -- Returns a table with the given members that takes all others from a module.
 function fakes.extend(name, members) return setmetatable(members, { __index = require(name) }) end
 
+-- Makes pairs() run backward. The simulator visits keys in order, which would hide a missing sort.
+function fakes.reverse_pairs()
+  local ordered_pairs = pairs
+  function _G.pairs(map)
+    local keys = {}
+    for key in ordered_pairs(map) do keys[#keys + 1] = key end
+    return function()
+      local key = table.remove(keys)
+      while key ~= nil and map[key] == nil do key = table.remove(keys) end
+      if key ~= nil then return key, map[key] end
+    end
+  end
+end
+
 return fakes
