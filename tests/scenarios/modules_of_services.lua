@@ -1,0 +1,318 @@
+-- Unit tests of the modules of notify, vip and worker that decide policy or read editable records.
+local mk = require "moonkeeper"
+local modules = require "lib.modules"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local check = modules.check
+
+check("notify.backoff", "continues the retry state of an earlier leader", [=[
+> function resume(record)
+>>   node.keys.key = record
+>>   b = m.new({}, { retry_ms = 100, retry_max_ms = 800, give_up_ms = 5000 }, "key", "process")
+>>   return b.pause_ms, b.until_ms - NOW, b.lost
+>> end
+> resume { state = "waiting", pause_ms = 200, until_ms = NOW + 50, lost = 1 }
+200 50 1
+> resume { state = "waiting", pause_ms = 9999, until_ms = 2 * NOW, lost = "x" }
+800 5000 0
+> resume { state = "trying", pause_ms = 200, until_ms = NOW + 50, process = "process" }
+200 -1000000 0
+> resume { state = "trying", pause_ms = 200, until_ms = NOW + 50, id = "a", lost = 4 }
+400 50 5
+> b:begin "a", b:begin "b", node.keys.key
+false true {id=b lost=0 pause_ms=400 process=process state=trying until_ms=1000400}
+> b:close() return node.keys.key.state
+stopped
+> b:failed(9999), b:failed(), b:failed(), node.keys.key
+5000 800 800 {id=b lost=0 pause_ms=800 process=process state=waiting until_ms=1000800}
+> b:close() return node.keys.key.state
+waiting
+> b:begin "b" b:reset() b:close() return node.keys.key.state, b.pause_ms
+trying 100
+]=])
+
+check("notify.events", "classifies and describes events", [=[
+> function health(fields)
+>>   fields.name, fields.severity = "health_change", fields.severity or "critical"
+>>   return fields
+>> end
+> m.is_urgent { name = "quorum_lost" }, m.is_urgent { name = "term_change" }, m.is_urgent(health {})
+true false true
+> m.is_urgent(health { resolved = true }), m.is_urgent(health { severity = "error" })
+false false
+> m.is_urgent(health { code = "no_quorum" }), m.is_urgent(health { code = "no_leader" })
+false false
+> m.describe(health { term = 1, time_ms = 2, seq = 3, cause = "full" })
+{details={cause=full severity=critical} event=health_change id=health_change-1-n1-2-3 observed_by=n1
+    observed_ms=1000000 state=pending term=1 text=n1: critical: full}
+> m.describe(health { term = 1, time_ms = 2, seq = 3, cause = "full", resolved = true }).text
+n1: resolved: full
+> function event(node, ms, code)
+>>   return { observed_by = node, observed_ms = ms, details = { code = code or "app_report" } }
+>> end
+> m.is_duplicate(event("n1", 20), event("n2", 25), 5), m.is_duplicate(event("n1", 20), event("n2", 26), 5)
+true false
+> m.is_duplicate(event("n1", 0), event("n1", 0), 5),
+>>   m.is_duplicate(event("n1", 0), event("n2", 0, "other"), 5)
+false false
+> m.is_duplicate(event("n1", 0, "other"), event("n2", 0, "other"), 5)
+false
+]=])
+
+check("notify.outbox", "caches valid events, limits their rate and trims them", [=[
+> box = m.new({ token = 1, term = 2 }, { give_up_ms = 100, rate_limit = 1, window_ms = 50, keep = 1 },
+>>   { events = "e/", trimmed = "trimmed", attempt = "attempt" })
+>> function node.kv.txn(ops)
+>>   last_ops = ops
+>>   return setmetatable({}, { __index = function() return { version = 99 } end })
+>> end
+>> function event(id, version, fields)
+>>   local value = { id = id, event = "e", text = id, term = version, details = {}, observed_ms = NOW - 70,
+>>     state = "pending" }
+>>   for name, field in pairs(fields or {}) do value[name] = field end
+>>   return { type = "set", key = "e/" .. id, version = version, value = value }
+>> end
+>> function follow(...)
+>>   local events = { ... }
+>>   function node.kv.watch() return function() return table.remove(events, 1) end end
+>>   box:follow(mk.task.event(), function() end)
+>>   local lists = { box:sorted() }
+>>   for _, list in ipairs(lists) do
+>>     for i, item in ipairs(list) do list[i] = item.key .. "@" .. NOW - item.since_ms end
+>>   end
+>>   return box.synced, table.unpack(lists)
+>> end
+> follow(event("a", 1), event("a", 2, { id = "b" }), event("b", 1, { event = 1 }),
+>>   event("c", 1, { text = 1 }), event("d", 1, { term = "1" }), event("e", 1, { details = 1 }),
+>>   event("f", 1, { observed_ms = "1" }), event("g", 1, { state = "accepted" }),
+>>   { type = "set", key = "e/h", value = 7 })
+false {} {}
+> follow(event("z", 1), { type = "synced" }, { type = "gap" })
+false {} {}
+> follow(event("b", 2), event("a", 3, { observed_ms = 2 * NOW }), event("a", 1), event("c", 4),
+>>   { type = "delete", key = "e/c" }, { type = "synced" })
+true {e/b@50 e/a@0} {}
+> box:is_pending "a", box:is_pending "c"
+true nil
+> box:summarize((box:sorted())) return last_ops[3].value, box:is_pending "a"
+{count=2 details={} event=summary events={{id=b text=b time_ms=999930} {id=a text=a time_ms=2000000}}
+    id=summary-2-3 observed_by=n1 observed_ms=1000000 state=pending term=2 text=2 events, most recent: a}
+    false
+> local many = {}
+>> for i = 1, 120 do many[i] = { key = "k", version = i, value = { count = 2, events = { 1, 2, 3 } } } end
+>> box:summarize(many)
+>> return #last_ops, last_ops[101].value.count, #last_ops[101].value.events
+101 200 100
+> function done(id, version, fields)
+>>   fields.state, fields.finished_ms = "accepted", NOW - 10
+>>   return event(id, version, fields)
+>> end
+>> follow({ type = "gap" }, done("a", 1, {}), done("b", 2, { details = { index = 8 } }))
+>> last_ops = nil
+>> box:trim(select(2, box:sorted()))
+>> return last_ops, box:rate_delay_ms(select(2, box:sorted()))
+nil 40
+> follow(done("c", 3, { event = "summary" }), done("d", 4, { event = "health_change" }), done("e", 5, {}))
+>> box:trim(select(2, box:sorted()))
+>> return last_ops[1].value, follow()
+{index=8 term=1} false {} {e/e@10}
+]=])
+
+check("notify.forward", "encodes any change, and resumes a batch after a failure", [=[
+> function node.kv.subscribe(_, _, fn) deliver = fn end
+>> node.kv.retry, node.http, replies = tostring, {}, {}
+>> function node.http.post(_, request)
+>>   table.insert(sent, mk.json.decode(request.body))
+>>   return table.remove(replies, 1) or { status = 200 }
+>> end
+>> m.start({ prefix = "notify", url = "u", give_up_ms = 5000, forward = { { name = "f", prefix = "a/" } } },
+>>   { add = function(_, event) table.insert(sent, "dead " .. event.id) end })
+>> function change(index, fields)
+>>   fields.index, fields.id, fields.type = index, "c" .. index, fields.type or "set"
+>>   return fields
+>> end
+>> function send(...)
+>>   sent = {}
+>>   local start_ms = mk.time.now_ms()
+>>   return deliver({ ... }, {}), mk.time.now_ms() - start_ms, sent
+>> end
+> send(change(1, { key = "a/\255", value = "\255" }),
+>>   change(1, { key = "a/b", err = "too large", last = true }))
+nil 1 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too large id=c1 key=a/b type=set}}
+    count=2 details={index=1 name=f prefix=a/} event=change id=c1 text=keys changed under a/: 2}}
+> replies = { { status = 400 }, { status = 503, retry_after_ms = 9000 } }
+>> first, second = change(2, { key = "a/c", last = true }),
+>>   change(3, { type = "gap", count = 4, last = true })
+>> local failure = send(first, second)
+>> return failure, sent[2]
+the receiver did not accept c3: status 503 dead c2
+> send(first, second)
+nil 5000 {{count=4 details={index=3 name=f prefix=a/} event=gap id=c3 text=changes dropped under a/: 4}}
+]=])
+
+check("notify.dead_letters", "omits large changes", [=[
+> function node.kv.txn() return {} end
+>> letters = m.new { prefix = "p", dead_letters = 9 }
+>> function add(changes)
+>>   node.keys = {}
+>>   letters:add({ id = "a", changes = changes }, "refused", {})
+>>   return node.keys["p/dead/a"]
+>> end
+> add { 1 }
+{changes=[1] id=a reason=refused rejected_ms=1000000}
+> add { ("x"):rep(16384) }
+{changes_omitted=true id=a reason=refused rejected_ms=1000000}
+]=])
+
+check("vip.address", "normalizes addresses", [=[
+> m.parse "10.0.0.1/32"
+{cidr=10.0.0.1/32 ip=10.0.0.1 is_ipv6=false}
+> m.parse "2001:DB8:0:0:1:0:0:1/128"
+{cidr=2001:db8::1:0:0:1/128 ip=2001:db8::1:0:0:1 is_ipv6=true}
+> m.normalize "::", m.normalize "1::", m.normalize "1:0:2:3:4:5:6:7", (m.normalize "1:2:3::5:6:7:8")
+:: 1:: 1:0:2:3:4:5:6:7 1:2:3:0:5:6:7:8
+> m.normalize "1:2:3:4::5:6:7:8", m.normalize "1:2:3", m.normalize "1::g", m.normalize "g::1",
+>>   (m.normalize "1::2::3")
+nil nil nil nil nil
+> m.normalize "10.0.0.256", m.normalize "10.0.0.01", (m.normalize "10.0.0")
+nil nil nil
+> for _, ip in ipairs { "0.0.0.1", "127.0.0.1", "224.0.0.1", "::1", "ff02::1" } do
+>>   assert(m.find_error(ip .. "/8"):find "reserved address")
+>> end
+> m.find_error "x"
+'x' is not an IP address such as 10.0.0.100/24 or 2001:db8::100/64
+> m.find_error "10.0.0.1"
+'10.0.0.1' needs a prefix length from 1 to 32, as in 10.0.0.1/24
+> m.find_error "10.0.0.1/33"
+'10.0.0.1/33' needs a prefix length from 1 to 32, as in 10.0.0.1/24
+> m.find_error "fe80::1/0"
+'fe80::1/0' needs a prefix length from 1 to 128, as in fe80::1/64
+]=])
+
+check("vip.check", "rejects a peer address, a link without carrier and a failing service", [=[
+> node.exec, node.http, link = {}, {}, "<UP,LOWER_UP>"
+>> function node.http.get() return response, { code = "timeout" } end
+>> function node.exec.run(argv)
+>>   if argv[3] == "link" then return result or { code = 0, stdout = link }, "no ip" end
+>>   return { code = 0, stdout = "" }
+>> end
+>> function node.cluster.members()
+>>   return { { id = "n1", addr = "[2001:DB8::1]:1" }, { id = "n2", addr = "host" } }
+>> end
+>> function run(ip, service) return m.new({ ip = ip or "10.0.0.1", interface = "eth0" }, service)() end
+> run "2001:db8::1"
+nil 2001:db8::1 is the peer address of n1
+> run()
+true nil
+> run(nil, { http = "u" })
+nil the HTTP check failed: timeout
+> response = { status = 302 } return run(nil, { http = "u" })
+nil the HTTP check returned status 302
+> response = { status = 204 } return run(nil, { http = "u" })
+true nil
+> link = "<UP>" return run()
+nil the link of eth0 is down
+> result = { timed_out = true } return run()
+nil `ip -oneline link show dev eth0` timed out
+> result = { signal = "KILL" } return run()
+nil `ip -oneline link show dev eth0` failed with SIGKILL
+> m.rule.check {}, m.rule.check { http = "u" }, m.rule.fields.http.check "u"
+must have exactly one of http and argv false must be a URL such as http://127.0.0.1:8080/health
+]=])
+
+check("worker.attempts", "counts only the node failures that it cannot rule out", [=[
+> owner = { token = 1, write = function(op)
+>>   written = op.value
+>>   return { { version = 2 } }
+>> end }
+>> worker = { name = "w", argv = { "w" } }
+>> m.new(owner, "p", worker):begin()
+>> command = written.command
+>> function resume(record)
+>>   record.command, node.keys["p/workers/w"] = record.command or command, record
+>>   state = m.new(owner, "p", worker)
+>>   return state.failures, state.losses, state.exits, state.exits_total, state.suspects,
+>>     state.suspended_until_ms
+>> end
+>> return command
+4b7a77b1055ef0c8
+> resume { command = "other", node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4 }
+0 0 0 4 {} nil
+> resume { node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4, state = "given_up",
+>>   until_ms = 5 }
+1 2 3 4 {} 5
+> resume { node = "n1", failures = -1, losses = "x", suspects = 7, state = "running" }
+0 0 0 0 {} nil
+> resume { node = "n2", failures = 1, state = "running", process = "a", suspects = { n3 = "b" }, losses = 1 }
+0 2 0 0 {n2=a n3=b} nil
+> node.answers = { n2 = { process = "a" }, n3 = { process = "new" } }
+>> state:review_losses()
+>> return state.losses, state.suspects
+1 {}
+> resume { node = "n1", failures = 1, state = "running", process = "process" }
+1 0 0 0 {} nil
+> state:refund() return written.state, written.failures, written.suspects
+stopped 0 nil
+> function is_elsewhere(record)
+>>   record.state = record.state or "running"
+>>   return state:has_other_instance(record)
+>> end
+> node.keys.held = 1
+>> return is_elsewhere { ticket = "held" }, is_elsewhere { ticket = "free" }, is_elsewhere {},
+>>   is_elsewhere { ticket = "held", state = "waiting" }
+true false false false
+> owner.ticket, node.answers.n2.tokens = "own", { w = 8 }
+> is_elsewhere { term = 4 }, is_elsewhere { term = 5, node = "n9" },
+>>   is_elsewhere { term = 5, node = "n2", token = 8 },
+>>   is_elsewhere { term = 5, node = "n2", token = 7 }
+false true true false
+> node.leader_id = false return is_elsewhere { term = 4 }
+true
+]=])
+
+check("worker.monitor", "explains why a worker is not running", [=[
+> m.start "p"
+>> m.add "w"
+>> function node.raft.query() return { version = 1, created = 8 } end
+>> function problem(record)
+>>   node.keys["p/workers/w"] = record
+>>   return node.check().w
+>> end
+> problem(7)
+{after_ms=5000 cause=worker w is not running remedy=Check that every node runs this application and that
+    election_ms suits the network}
+> problem { pid = 1, token = 8, node = "n2", ticket = "held" }
+{after_ms=5000 cause=worker w may not be running; its last node, n2, does not respond remedy=Wait until the
+    lease of n2 expires; the worker then starts automatically}
+> node.answers = { n2 = { tokens = { w = 8 } } } return problem { pid = 1, token = 8, node = "n2" }
+nil
+> problem { pid = 1, token = 7, node = "n2", ticket = "held" }
+{after_ms=5000 cause=worker w is not running remedy=Check that every node runs this application and that
+    election_ms suits the network}
+> problem { token = 8, node = "n2" }.cause
+worker w is not running
+> node.status = { has_leader = false, is_stale = true } return problem {}.remedy
+Restore the quorum, or this node's connection to it. No worker can start without a leader
+> node.status.has_leader = true return problem {}
+nil
+> function node.kv.list() end return node.check()
+nil
+]=])
+
+t.it("worker.probation starts suspect workers one at a time, the least suspect first", function()
+  local probation, started = require "worker.probation", {}
+  mk.task.scope(function()
+    for _, worker in ipairs { { "first", 0, 100 }, { "c", 3, 100 }, { "b", 2, 100 }, { "a", 2, 100 },
+      { "trusted", 1, 50 }, { "hangs", 4, 70000 }, { "last", 5, 0 } } do
+      mk.task.spawn(function()
+        local start_ms = mk.time.now_ms()
+        probation.begin(worker[1], worker[2])
+        table.insert(started, worker[1] .. "@" .. mk.time.now_ms() - start_ms)
+        mk.task.sleep(worker[3])
+      end)
+    end
+  end)
+  t.eq(started, { "first@0", "trusted@0", "a@100", "b@200", "c@300", "hangs@400", "last@60000" })
+end, { timeout_ms = 100000 })
