@@ -1,0 +1,271 @@
+-- Behavior of the scripting API that a single node can show. api_arguments.lua covers invalid arguments.
+local fakes = require "lib.fakes"
+local mk = require "moonkeeper"
+local observe = require "lib.observer"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+-- Loads the code in the setting "source" as the app.
+local SCRIPT = "tests/scenarios/scripts/configured_source.lua"
+
+observe(SCRIPT, "the output of a program is logged by line, and its owner stops it", [=[
+> c:program("print", { stdout = "one\n\ntwo", run_ms = 1 })
+>> c:program("slow", { stop_ms = 300 })
+>> start { source = "mk.exec.spawn { 'print' }:wait()" }
+0s run: print ""
+info: one {program=print stream=stdout}
+info: "" {program=print stream=stdout}
+info: two {program=print stream=stdout}
+> start { source = [[mk.task.scope(function() mk.exec.spawn { "slow", "a" } mk.exec.spawn { "slow",
+>>   "b" } end)]] }
+>> wait(1) for _, run in ipairs(c:programs "slow") do show((run.ended_ms - run.started_ms + 50) // 100 | 0,
+>>   run.code) end
+3 0
+3 0
+0s run: slow a
+0s run: slow b
+info: stopping process because its owner finished {program=slow}
+info: stopping process because its owner finished {program=slow}
+> c:program("stubborn", { ignores_stop = true }) start { source = [[
+>>   local process = mk.exec.spawn({ "stubborn" }, { stop_ms = 200 })
+>>   mk.log.info("stopped", process:stop())
+>>   mk.log.info("timed out", { result = mk.task.with_timeout(100,
+>>   function() mk.exec.spawn { "stubborn" } return 7 end) })]] }
+>> wait(7)
+0s run: stubborn ""
+5s run: stubborn ""
+info: stopped {signal=KILL}
+info: stopping process because its owner finished {program=stubborn}
+warn: killed leftover tasks or processes {reason=canceled: killed: deferred functions timed out}
+info: timed out {result=7}
+]=])
+
+observe(SCRIPT, "a monitor delays, replaces and clears problems", [=[
+> start { source = [[
+>>   mk.health.monitor(function()
+>>     local value = mk.kv.get "problem"
+>>     if value == "unknown" then return nil end
+>>     return { key = value and { cause = value, remedy = "Fix it",
+>>   after_ms = value == "late" and 2500 or nil } }
+>>   end, { interval_ms = 60000, prefix = "problem" })]] }
+> set("problem", "late") wait(2)
+> wait(2)
+problem app/key error: application "app": late. Fix it
+> set("problem", "unknown") wait(2)
+> delete "problem" wait(0.5)
+problem app/key is gone
+> set("problem", "late") wait(2)
+> set("problem", "now") wait(0.5)
+problem app/key error: application "app": now. Fix it
+]=])
+
+observe(SCRIPT, "a subscription retries with backoff and stays deleted", [=[
+> start { source = [[
+>>   mk.kv.subscribe("s", "a/", function(changes)
+>>     for _, change in ipairs(changes) do mk.log.info(change.type,
+>>   { key = change.key, last = change.last }) end
+>>     if mk.kv.get "fail" then return mk.kv.retry "not now" end
+>>   end, { retry_ms = 1000, retry_max_ms = 3000 })]] }
+> c:propose("kv", "txn", { ops = { { op = "set", key = "a/1", value = 1 },
+>>   { op = "set", key = "a/2", value = 1 } } })
+>> wait(1)
+>> local index = c:node(1):last_index()
+>> wait(5)
+>> show("entries while idle:", c:node(1):last_index() - index)
+entries while idle: 0
+info: set {key=a/1 last=false}
+info: set {key=a/2 last=true}
+> set("fail", true) delete "a/1" wait(0.5) set("a/3", 1) wait(3)
+info: delete {key=a/1 last=true}
+warn: subscription handler failed {err=not now retry_in_ms=1000 subscription=s}
+info: delete {key=a/1 last=true}
+warn: subscription handler failed {err=not now retry_in_ms=2000 subscription=s}
+info: delete {key=a/1 last=true}
+warn: subscription handler failed {err=not now retry_in_ms=3000 subscription=s}
+problem app/subscription:s warning: application "app": cannot deliver subscription s: not now. Fix the handler
+    or the service that it calls. The batch is retried.
+> delete "fail" wait(4)
+info: delete {key=a/1 last=true}
+info: set {key=a/3 last=true}
+problem app/subscription:s is gone
+> c:propose("kv", "unsubscribe", { name = "s" }) set("a/4", 1) wait(10)
+problem app/subscription:s warning: application "app": cannot deliver subscription s: not_found: subscription
+    s does not exist. Remove the subscription from the application, or restart the application.
+> c:propose("kv", "subscribe", { name = "s", prefix = "a/", app = "app", max_bytes = 9999, on_full = "drop" })
+>> set("a/5", 1)
+>> wait(4)
+info: set {key=a/5 last=true}
+problem app/subscription:s is gone
+]=])
+
+t.it("a long line of output is split between characters", function()
+  local core = fakes.extend("moonkeeper.core", { lines = {} })
+  local chunks = { "a", "b\n" .. ("x"):rep(8191) .. "é", "y\n", ("z"):rep(8192), "\nend" }
+  function core.process_start() return 1, 1 end
+  function core.process_read() return table.remove(chunks, 1) end
+  function core.process_wait() return 0 end
+  function core.on_end() end
+  function core.log(_, line) table.insert(core.lines, #line > 9 and #line or line) end
+  local process = fakes.require("moonkeeper.exec", { ["moonkeeper.core"] = core })
+    .spawn({ "program" }, { stderr = "drop", tail_bytes = 8199 })
+  process:wait()
+  t.eq(process:tail():sub(1, 6), "...y\nz")
+  t.eq(core.lines, { "ab", 8191, "éy", 8192, "end" })
+end)
+
+t.it("several tasks can wait for a leader", function()
+  local c <close> = t.cluster { n = 2 }
+  c:start(1)
+  t.ok(c:node(1):eval [[
+    results = {}
+    for i, ms in ipairs { 100, 9000, 9000 } do
+      mk.task.spawn(function()
+        local leader, err = mk.raft.wait_leader(ms)
+        results[i] = leader or err.code
+      end)
+    end
+    return true
+  ]])
+  c:run_for(200)
+  c:start()
+  local leader = tostring(c:wait_leader())
+  c:run_for(100)
+  t.eq(c:node(1):eval "results", { "timeout", leader, leader })
+end)
+
+t.describe("mk.sm.load", function()
+  -- Returns the module and a fake core. Status queries return core.statuses in order, and then block.
+  local function new_sm(...)
+    local core = fakes.extend("moonkeeper.core",
+      { statuses = { ... }, health = {}, spawn_shared = mk.task.spawn })
+    function core.read_relative_file() return "source" end
+    function core.request() return { name = "m", version = 1 } end
+    function core.health.report(_, problem) core.problem = problem.cause end
+    function core.health.clear() core.problem = nil end
+    local function query(_, name, _, opts)
+      if name ~= "mk.status" then return name end
+      t.eq(opts.read, "local")
+      core.changed_from = opts.changed_from or core.changed_from
+      while not core.statuses[1] do mk.task.sleep(10) end
+      local status = table.remove(core.statuses, 1)
+      if status.code then return nil, status end
+      return status
+    end
+    local raft = { query = query, propose = query }
+    return fakes.require("moonkeeper.sm", { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = raft }), core
+  end
+
+  local READY, MIGRATING = { state = "ready", version = 1 }, { state = "migrating" }
+  local NEWER = { version = 2, incompatibility = "lacks a command" }
+
+  t.it("waits for a migration", function()
+    local function failure(...) return select(2, new_sm(...).load("m", { timeout_ms = 150 })).message end
+    t.eq(failure(READY, MIGRATING, MIGRATING, MIGRATING), "state machine m is still migrating")
+    t.eq(failure(READY, { state = "migrating", error = "bug" }),
+      "state machine m cannot migrate its data: bug")
+    t.eq(failure(READY, { code = "shutdown", message = "stopping" }), "stopping")
+    t.match(failure(NEWER), "cannot use the newer version 2 of state machine m, which lacks a command")
+    local machine = t.ok(new_sm(READY, MIGRATING, MIGRATING, READY).load "m")
+    t.eq({ machine:propose "a", machine:query "b" }, { "a", "b" })
+    for _, method in ipairs { "propose", "query" } do
+      t.match(select(2, pcall(machine[method], machine, 7)), "must be a string")
+      t.match(select(2, pcall(machine[method], machine, "a", nil, { typo = 1 })), "unknown option")
+    end
+  end)
+
+  t.it("reports a state machine that the app can no longer use", function()
+    local sm, core = new_sm(READY, READY)
+    t.ok(sm.load "m")
+    for _, step in ipairs {
+      { { NEWER, NEWER }, 2, "cannot use" }, { { { code = "timeout" } }, 2, "cannot use" },
+      { { { code = "not_found" } }, 0, "has been removed" }, { { READY, READY }, 1 },
+    } do
+      core.statuses = step[1]
+      mk.task.sleep(1100)
+      t.eq({ core.changed_from, core.problem and core.problem:match(step[3]) }, { step[2], step[3] })
+    end
+  end)
+end)
+
+t.it("a call is repeated only while the node is busy", function()
+  local errors, start_ms = { { code = "busy" }, { code = "busy" }, { code = "other" } }, mk.time.now_ms()
+  local _, err = require "moonkeeper.retry_while_busy"(function() return nil, table.remove(errors, 1) end)
+  t.eq({ err.code, mk.time.now_ms() - start_ms }, { "other", 100 })
+end)
+
+t.it("the renewal interval of a lease follows from its grace period and cleanup", function()
+  local budget = require "moonkeeper.lease.budget"
+  t.eq(budget.interval_ms({ ttl_ms = 11000 }, 0), 3666)
+  t.eq(budget.interval_ms({ ttl_ms = 11000, renew_ms = 7 }, 0), 7)
+  t.eq(budget.interval_ms({ ttl_ms = 11000 }, 450), 1100)
+  t.eq(budget.interval_ms({ ttl_ms = 11000, grace_ms = 6500 }, 450), 500)
+end)
+
+t.describe("an assertion", function()
+  local function failure(assertion, ...)
+    local ok, err = pcall(t[assertion], ...)
+    return ok and "passes" or err.message
+  end
+
+  t.it("fails with a description of the difference", function()
+    local cycle, other, many = {}, {}, {}
+    cycle.self, other.self = cycle, other
+    for i = 1, 100 do many[i] = i end
+    for _, case in ipairs {
+      { "passes", "eq", 0 / 0, 0 / 0 }, { "passes", "eq", { 0 / 0 }, { 0 / 0 } },
+        { "passes", "eq", cycle, other },
+      { "^why: got mk.null, expected 1$", "eq", mk.null, 1, "why" },
+      { '^got { 1, %[3%] = 2, a = { { {...} } }, %["b c"%] = {} }, expected 1$', "eq",
+        { 1, [3] = 2, a = { { {} } }, ["b c"] = {} }, 1 },
+      { "^got { 1, 2, .* 100 }, expected 1$", "eq", many, 1 },
+      { '^got { "x+"... %(300 bytes%), ... }', "eq", { ("x"):rep(300), 1 }, 1 },
+      { "%.a%.b: got 1, expected 2\n  %.c: got nothing, expected 3\n  %.d: got 4, expected nothing$", "eq",
+        { a = { b = 1 }, d = 4 }, { a = { b = 2 }, c = 3 } },
+      { "%[8%]: got 8, expected nothing\n  and 92 more$", "eq", many, {} },
+      { '^line 2 differs\n  got:      "b"\n  expected: %(nothing%)$', "eq", "a\nb", "a" },
+      { '^got "a", expected "b"$', "eq", "a", "b" }, { "^expected a value other than 1$", "ne", 1, 1 },
+      { "^1 is not greater than 1$", "gt", 1, 1 }, { "^1 is not less than 1$", "lt", 1, 1 },
+      { "^1 is not at least 2$", "ge", 1, 2 }, { "^2 is not at most 1$", "le", 2, 1 },
+        { "passes", "lt", "a", "b" },
+      { '^1 cannot be compared with "1"$', "gt", 1, "1" }, { "cannot be compared", "gt", {}, {} },
+      { "^expected a true value, got mk.null$", "ok", mk.null }, { "^why$", "ok", false, "why" },
+      { "but the call succeeded: 1$", "err", "a", 1 },
+        { "^expected the error a, got b$", "err", "a", nil, "b" },
+      { "^expected the error a, got nothing$", "err", "a" },
+        { '^"a" does not match "b"$', "match", "a", "b" },
+      { "does not match", "match", 1, "1" }, { "^failed$", "fail" },
+    } do
+      local message = failure(case[2], case[3], case[4], case[5])
+      assert(message:find(case[1]), ("t.%s: %q does not match %q"):format(case[2], message, case[1]))
+    end
+  end)
+end)
+
+t.it("a test cannot define invalid or nested tests", function()
+  t.match(select(2, pcall(t.it, "name")), "expected a name and a function")
+  t.match(select(2, pcall(t.it, 7, print)), "expected a name and a function")
+  t.match(select(2, pcall(t.it, "name", print)), "cannot be nested")
+  t.match(select(2, pcall(t.describe, "name")), "expected a name and a function")
+  t.match(select(2, pcall(t.describe, 7, print)), "expected a name and a function")
+  t.match(select(2, pcall(t.requires, "both")), "mode must be")
+end)
+
+t.it("a cluster without a running node returns errors", function()
+  local c <close> = t.cluster { n = 1, spares = 1 }
+  local node, quick = c:node(1), { timeout_ms = 10 }
+  t.err("not_leader", c:propose("kv", "set", {}, quick))
+  t.err("not_leader", c:query("kv", "get", {}, quick))
+  t.err("not_leader", c:submit("a", quick))
+  t.ge(c:now_ms(), 30)
+  t.err("not_leader", c:remove(1))
+  t.err("not_leader", c:transfer())
+  for _, method in ipairs { "role", "metrics", "leader" } do t.ok(select(2, node[method](node)), method) end
+  t.ok(select(2, node:eval "1"))
+  t.match(select(2, pcall(c.wait_leader, c, 10)).message, "no leader within 10 ms\n  n1: ")
+  t.match(select(2, pcall(c.allow_errors, c, 7)), "pattern must be a string")
+  t.match(select(2, pcall(node.query, node, "kv")), "must be strings")
+  t.match(select(2, pcall(c.deploy, c, "name")), "must be strings")
+  t.match(select(2, pcall(c.program, c, "a", {}, {})), "third argument")
+  c:close() -- The end of the block closes it again.
+end)

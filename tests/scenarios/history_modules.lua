@@ -1,0 +1,151 @@
+-- Unit tests of the journal and the timeline. event_history.lua tests the history in a cluster.
+local Journal = require "moonkeeper.history.journal"
+local fakes = require "lib.fakes"
+local t = require "moonkeeper.test"
+local timeline = require "moonkeeper.history.timeline"
+local transcript = require "lib.transcript"
+
+t.requires "sim"
+
+local function record(id, time_ms, fields)
+  local result = { id = id, time_ms = time_ms, source = "script", count = 1, node = "n1" }
+  for name, value in pairs(fields or {}) do result[name] = value end
+  return result
+end
+
+local function ids(records)
+  local list = {}
+  for i, item in ipairs(records) do list[i] = item.id end
+  return table.concat(list, " ")
+end
+
+t.describe("a journal", function()
+  t.it("prefers the higher count, then the earlier time, then the lower node", function()
+    local journal = Journal.new()
+    for i, case in ipairs {
+      { true, 5 }, { false, 5 }, { false, 6 }, { true, 4, { node = "n2" } }, { true, 4 },
+        { false, 4, { node = "n3" } },
+      { true, 9, { count = 2 } }, { false, 1 },
+    } do
+      t.eq(journal:add(record("a", case[2], case[3])), case[1], "record " .. i)
+    end
+    t.ok(journal:add(record("b", 1)))
+    t.eq({ ids(journal:list()), ids(journal:list(4)), journal.revision }, { "a b", "b", 5 })
+    t.eq(journal:find_latest(record("c", 1), function() return true end).id, "a")
+  end)
+
+  t.it("evicts the oldest record of the largest stream", function()
+    local journal = Journal.new()
+    for i, app in ipairs { "quiet", "x", "y", "y", "x", "z" } do
+      journal:add(record(app .. i, 10 - i, { app = app, message = ("m"):rep(38000) }))
+    end
+    t.eq(ids(journal:list()), "quiet1 x2 y3 y4 z6")
+    journal:add(record("z6", 1, { app = "other", count = 2 }))
+    t.eq({ journal.streams["script/z"], journal.bytes // 38000 }, { nil, 4 })
+  end)
+end)
+
+t.describe("a timeline", function()
+  local function leader(kind, term, node, time_ms, fields)
+    local result = record(kind .. term, time_ms, fields)
+    result.source, result.kind, result.term, result.subject, result.node = "leader", kind, term, node, "n9"
+    return result
+  end
+
+  t.it("explains each change of leader", function()
+    local out = transcript.new()
+    for _, event in ipairs(timeline.build {
+      leader("leader_elected", 1, "n1", 100), leader("leader_lost", 1, "n1", 110,
+        { reason = "r", cause = "disk" }),
+      leader("leader_lost", 1, "n1", 120, { cause = "crash" }),
+      leader("leader_elected", 2, "n2", 200), leader("leader_lost", 2, "n2", 210, { cause = "crash" }),
+      leader("leader_elected", 3, "n3", 6000), leader("first_term", 1, "n3", 1),
+        leader("first_term", 3, "n3", 2, { stopped = true }),
+      leader("first_term", 2, "n3", 3),
+      leader("leader_elected", 4, "n4", 6100), leader("first_term", 5, "n4", 4),
+      leader("leader_elected", 5, "n5", 6200), leader("leader_elected", 6, "n6", 6150),
+      leader("leader_lost", 6, "n6", 6300), leader("leader_lost", 6, "n6", 6400,
+        { reason = "r", cause = "pause" }),
+      leader("leader_lost", 7, "n7", 6500),
+    }) do
+      out:add(event.time_ms, event.nodes, event.severity, event.previous,
+        event.node or event.reason or event.message)
+    end
+    out:expect [[
+100 {n1} nil nil n1 became leader in term 1
+200 {n2} warning n1 n2 became leader in term 2 after n1 had a full, stalled or failed disk (cause: disk)
+210 {n2} warning nil the leader n2 crashed (cause: crash)
+6000 {n3} warning n2 n3 became leader in term 3 after n2 crashed (cause: crash)
+6100 {n4} info n3 n4 became leader in term 4 after n3 gave up leadership (cause: transfer)
+6150 {n6} warning n5 n6 became leader in term 6 after n5 was lost for an unknown reason (cause: unknown)
+6200 {n5} warning n4 n5 became leader in term 5 after n4 crashed (cause: crash)
+6400 {n6} warning nil the leader n6 was paused (cause: pause)
+]]
+  end)
+
+  t.it("merges the reports of one problem by different nodes", function()
+    local function problem(id, node, time_ms, fields)
+      local result = record(id, time_ms, fields)
+      result.source, result.node, result.code, result.subject = "health", node, "code", ""
+      return result
+    end
+    local events = timeline.build { problem("a", "n3", 100000), problem("b", "n1", 100001),
+      problem("c", "n2", 130000),
+      problem("same-node", "n2", 130001), problem("late", "n1", 160002),
+        problem("kind", "n2", 160003, { kind = "k" }),
+      problem("count", "n3", 160004, { kind = "k", count = 2 }),
+      problem("severity", "n1", 160005, { kind = "k", count = 2, severity = "error" }) }
+    t.eq(ids(events), "a same-node late kind count severity")
+    t.eq({ events[1].nodes, events[1].merged_ids }, { { "n1", "n2", "n3" }, { "b", "c" } })
+  end)
+
+  t.it("keeps the newest events that fit in one message", function()
+    local records = {}
+    for i = 1, 3 do records[i] = record("e" .. i, i, { message = ("m"):rep(100000) }) end
+    t.eq(ids(timeline.build(records)), "e2 e3")
+  end)
+end)
+
+t.it("a reader sees an event again only if it recurs or gains a cause", function()
+  local is_new = require "moonkeeper.history.changes"()
+  for i, case in ipairs {
+    { true, "a", 2 }, { false, "a", 1 }, { false, "a", 2, "unknown" }, { true, "a", 2, "crash" },
+      { false, "a", 2, "crash" },
+    { true, "a", 3, "crash" }, { false, "b", 3, nil, { "a" } }, { false, "b", 3 },
+  } do
+    t.eq(is_new { id = case[2], count = case[3], cause = case[4], merged_ids = case[5] }, case[1],
+      "event " .. i)
+  end
+end)
+
+t.it("deployment events are derived from successive lists", function()
+  local out, core = transcript.new(), fakes.extend("moonkeeper.core", {})
+  local one, two = { id = 10, version = 1, state = "accepted" },
+    { id = 20, version = 2, state = "accepted", user = "ann" }
+  local three = { id = 30, version = 3, state = "failed", failure = "broken", wall_ms = 5 }
+  function core.request() return { versions = { one, two, three } } end
+  function core.is_leader() return true end
+  local observe = fakes.require("moonkeeper.history.deployments", { ["moonkeeper.core"] = core,
+    ["moonkeeper.history.store"] = { record = function(fields) out:add(fields) end } })
+  for _, app in ipairs { { current = one }, { current = one, candidate = two },
+    { current = one, candidate = two },
+    { current = two, candidate = three }, { current = two }, { current = one }, false, { candidate = one },
+      false, {}, false } do
+    observe { app = app or nil }
+  end
+  out:expect [[
+{app=app id=deploy_started/20 kind=deploy_started message=the rollout of version 2 of app was started by ann
+    source=deployment}
+{app=app id=deploy_succeeded/20 kind=deploy_succeeded message=version 2 of app passed its trial
+    source=deployment}
+{app=app id=deploy_started/30 kind=deploy_started message=the rollout of version 3 of app was started
+    source=deployment time_ms=5}
+{app=app id=deploy_failed/30 kind=deploy_failed message=version 3 of app was rolled back: broken
+    severity=error source=deployment}
+{app=app kind=rollback message=app was switched from version 2 to version 1 source=deployment subject=1}
+{app=app id=app_removed/10 kind=app_removed message=app was removed source=deployment}
+{app=app id=deploy_started/10 kind=deploy_started message=the rollout of version 1 of app was started
+    source=deployment}
+{app=app id=app_removed/10 kind=app_removed message=app was removed source=deployment}
+]]
+end)
