@@ -175,21 +175,26 @@ check("runs transactions", [=[
     version=1}}}} {response_put={header=2}} {response_delete_range={deleted=1 header=2
     prev_kvs={{create_revision=1 key=b mod_revision=1 version=1}}}} {response_range={count=2 header=2}}
     {response_range={count=1 header=2 kvs={{create_revision=1 key=a mod_revision=1 value=1 version=1}}}}}}
+> kv/compaction { revision = 2 }
+{header=3}
+> kv/txn { success = { { request_range = { key = "a", revision = 1 } } },
+>>   failure = { { request_range = { key = "a", revision = 99 } } } }
+400 11 etcdserver: mvcc: required revision has been compacted
 > kv/txn { success = { { request_put = { key = "x" } }, { request_range = { key = "a", revision = 99 } } } }
 400 11 etcdserver: mvcc: required revision is a future revision
 > kv/txn { success = { { request_delete_range = { key = "x" } },
 >>   { request_delete_range = { key = "a", range_end = "b", prev_kv = true } },
 >>   { request_range = { key = "a", range_end = "d", count_only = true } },
 >>   { request_delete_range = { key = "c", range_end = "\0" } } } }
-{header=4 responses={{response_delete_range={header=4}} {response_delete_range={deleted=1 header=4
-    prev_kvs={{create_revision=1 key=a mod_revision=2 version=2}}}} {response_range={count=1 header=4}}
-    {response_delete_range={deleted=1 header=4}}} succeeded=true}
+{header=5 responses={{response_delete_range={header=5}} {response_delete_range={deleted=1 header=5
+    prev_kvs={{create_revision=1 key=a mod_revision=2 version=2}}}} {response_range={count=1 header=5}}
+    {response_delete_range={deleted=1 header=5}}} succeeded=true}
 > kv/txn { success = { { request_txn = { success = { { request_put = { key = "a" } } },
 >>   failure = { { request_put = { key = "a" } } } } },
 >>   { request_delete_range = { key = "b", range_end = "c" } },
 >>   { request_put = { key = "c" } } } }
-{header=5 responses={{response_txn={header=5 responses={{response_put={header=5}}} succeeded=true}}
-    {response_delete_range={header=5}} {response_put={header=5}}} succeeded=true}
+{header=6 responses={{response_txn={header=6 responses={{response_put={header=6}}} succeeded=true}}
+    {response_delete_range={header=6}} {response_put={header=6}}} succeeded=true}
 ]=])
 
 check("rejects invalid transactions, even in a branch that is not taken", [=[
@@ -329,6 +334,31 @@ check("ends watches that are canceled, invalid or compacted", [=[
 {result={created=true header=3}}
 {result={canceled=true compact_revision=2 header=3}}
 ]=])
+
+t.it("handles ranges, lease lists and responses that exceed one page", function()
+  local c <close> = start()
+  local function call(path, request)
+    local body = mk.json.encode(convert_fields(request, nil, { bytes = mk.base64.encode }))
+    return mk.json.decode(t.ok(c:node(1):http("POST", "/v3/" .. path, body)).body)
+  end
+  t.ok(c:node(1):eval [[
+    local ids = {}
+    for id = 1, 1001 do ids[id] = id end
+    return mk.task.map(ids, 100, function(id)
+      assert(mk.raft.propose("kv", "lease_grant", { id = id, ttl_ms = 60000 }))
+      return assert(mk.kv.set(("k%04d"):format(id), ("v"):rep(100)))
+    end) and true
+  ]])
+  local all = { key = "k", range_end = "l", prev_kv = true }
+  t.eq(#call("lease/leases", {}).leases, 1001)
+  t.eq(#call("kv/range", all).kvs, 1001)
+  t.eq(#call("kv/txn", { success = { { request_range = all } } }).responses[1].response_range.kvs, 1001)
+  t.eq(call("kv/txn", { success = { { request_delete_range = all } } }).message,
+    "etcdserver: request is too large")
+  local deleted = call("kv/deleterange", all)
+  t.eq({ deleted.deleted, #deleted.prev_kvs, mk.base64.decode(deleted.prev_kvs[1001].key) },
+    { "1001", 1001, "k1001" })
+end)
 
 t.it("describes the cluster and its health", function()
   local c <close> = start { n = 2 }

@@ -1,0 +1,252 @@
+-- The parts of bundled:etcd that the JSON gateway cannot show in a finished response, called on a node.
+local fakes = require "lib.fakes"
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+local transcript = require "lib.transcript"
+
+t.requires "sim"
+
+-- open() starts a watch stream and returns a function that sends it a request, if one is given, and
+-- returns the responses that follow. Their revisions are relative to `base`.
+local PRELUDE = [[
+  package.path = "scripts/?.lua"
+  base = mk.kv.delete("first").index
+  local function describe(response)
+    local parts = { ("%d@%d"):format(response.watch_id, response.header.revision - base) }
+    for _, flag in ipairs { "created", "canceled", "fragment" } do
+      parts[#parts + 1] = response[flag] and flag or nil
+    end
+    parts[#parts + 1] = response.cancel_reason
+    for _, event in ipairs(response.events or {}) do
+      parts[#parts + 1] = (event.type == 1 and "-" or "+") .. event.kv.key
+        .. (event.prev_kv and "<" .. event.prev_kv.value or "")
+    end
+    return table.concat(parts, " ")
+  end
+  function open()
+    local protobuf, requests, responses = require "moonkeeper.protobuf", mk.task.channel(9), {}
+    local function write(_, response)
+      local encoded, parts = protobuf.encode("protobuf", "WatchResponse", response), {}
+      while type(encoded) ~= "string" and #encoded > 0 do parts[#parts + 1] = encoded:read() end
+      local decoded = protobuf.decode("WatchResponse", parts[1] and table.concat(parts) or encoded)
+      decoded.watch_id = decoded.watch_id or 0
+      table.insert(responses, describe(decoded))
+    end
+    local stream = { req = { format = "protobuf" }, receive = function() return requests:recv() end,
+      lock = function() end, write = write, send = write }
+    mk.task.spawn(require("etcd.watch").serve, stream, 1000)
+    return function(request, ms)
+      if request then requests:send(request) end
+      mk.task.sleep(ms or 10)
+      local text = table.concat(responses, ", ")
+      responses = {}
+      return text
+    end
+  end
+  function set(...)
+    local ops = {}
+    for i, key in ipairs { ... } do ops[i] = { op = "set", key = key, value = "v" } end
+    assert(mk.kv.txn(ops))
+  end
+  return true
+]]
+
+local function check(name, text)
+  t.it(name, function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    t.ok(c:wait_leader():eval(PRELUDE))
+    transcript.check_lua(c:node(1), text)
+  end)
+end
+
+check("a watch selects keys by range and filter", [=[
+> send = open()
+> send { create_request = { key = "a" } }
+0@0 created
+> send { create_request = { key = "a/", range_end = "a0", prev_kv = true } }
+1@0 created
+> send { create_request = { key = "a/2", range_end = "b", filters = { 1, 7 } } }
+2@0 created
+> send { create_request = { key = "b", range_end = "\0", filters = { 0 } } }
+3@0 created
+> set("a", "a/1", "a/2", "a0", "b") return send()
+0@1 +a, 2@1 +a/2 +a0, 1@1 +a/1 +a/2
+> set "a/1" return send()
+1@2 +a/1<v
+> mk.kv.delete_range "" return send()
+0@3 -a, 3@3 -b, 1@3 -a/1<v -a/2<v
+> send { cancel_request = { watch_id = 1 } }
+1@3 canceled
+> set "a/1" return send()
+""
+> send { create_request = { key = "a/1", start_revision = base + 2 } }
+4@4 created, 4@4 +a/1 -a/1 +a/1
+> send { create_request = { key = "z", start_revision = base + 7 } }
+5@4 created
+> set "z" set "z" set "z" return send()
+5@7 +z
+]=])
+
+check("a watch reports its progress only while it is quiet", [=[
+> send = open()
+> send { create_request = { key = "a", progress_notify = true } }, send { create_request = { key = "b" } }
+0@0 created 1@0 created
+> set "other" return send(nil, 1000)
+0@1
+> set "a" return send(nil, 1000)
+0@2 +a
+> send(nil, 1000)
+0@2
+> set "other" return send { progress_request = {} }
+-1@3
+]=])
+
+check("a user may hold only as much capacity as remains free", [=[
+> capacity = require "etcd.capacity"
+> capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
+>>   range_end = ("a"):rep(1024) }
+1 3
+> function admits(user) return (pcall(capacity.check, user)) end
+> local _ <close> = capacity.claim("ann", 4000)
+>> local before = admits "ann"
+>> local _ <close> = capacity.claim("ann", 96)
+>> local after = { admits "ann", admits "bob" }
+>> local _ <close> = capacity.claim(nil, 4096)
+>> return { before, after, admits "bob", admits() }
+{true {false true} false false}
+> admits "ann"
+true
+]=])
+
+check("responses are estimated from their records and bytes", [=[
+> messages, size = require "etcd.messages", { bytes = 300, records = 2 }
+> messages.estimate_bytes({ format = "json" }, size), messages.estimate_bytes({ format = "protobuf" }, size)
+620 332
+> messages.try(messages.check_buffered, nil, { code = "too_large" })
+nil {grpc_code=8 message=cannot send the response: it exceeds 128 MiB; request fewer keys}
+> messages.try(messages.check_buffered, nil, { code = "busy" })
+nil {grpc_code=8 message=etcdserver: too many requests}
+> messages.try(error, "other", 0)
+raises other
+> messages.id_of "a"
+3414815163700866188
+]=])
+
+-- Returns the transport module and a fake of its API, whose health status is `api.status`.
+local function new_transport()
+  local api = fakes.extend("moonkeeper", { config = {}, health = {}, http = {}, status = {}, polls = 0 })
+  function api.config.get() return 1000 end
+  function api.health.status()
+    api.polls = api.polls + 1
+    return api.status
+  end
+  function api.http.user_of(token)
+    if token == "valid" then return "ann" end
+    return nil, { code = token, message = "cannot check the token" }
+  end
+  package.path = package.path .. ";scripts/?.lua"
+  return fakes.require("etcd.transport", { moonkeeper = api }), api
+end
+
+local function failure_of(fn, ...)
+  local _, err = require("etcd.messages").try(fn, ...)
+  return err and err.grpc_code .. " " .. err.message
+end
+
+t.describe("the transport", function()
+  t.it("tells clients whether a token is invalid or cannot be checked yet", function()
+    local transport = new_transport()
+    for token, expected in pairs {
+      valid = "14 cannot verify the token yet: the node was catching up",
+        timeout = "14 cannot check the token",
+      denied = "7 etcdserver: permission denied", invalid = "7 etcdserver: permission denied",
+      too_large = "7 etcdserver: permission denied",
+    } do
+      t.eq(failure_of(transport.admit, {}, { headers = { authorization = "Bearer " .. token } }), expected)
+    end
+    local req = { headers = {}, query = {} }
+    t.eq({ failure_of(transport.admit, { is_public = true }, req), req.query }, {})
+  end)
+
+  t.it("does not report a failure after a commit as a rejection, and releases the request", function()
+    local transport, cleared = new_transport(), 0
+    local req = { body = "", headers = {} }
+    local method = { input = "EmptyRequest", unary = function()
+      req.lists[1], req.committed_at = { clear = function() cleared = cleared + 1 end }, 7
+      require("etcd.messages").fail(8, "too large")
+    end }
+    t.eq(failure_of(transport.call, method, req),
+      "14 cannot complete the request, although it changed keys at revision 7: too large")
+    t.eq({ cleared, req.body, req.headers }, { 1 })
+  end)
+
+  t.it("ends streams that require a leader when the node is stale, with one poll for all", function()
+    local transport, api = new_transport()
+    local errors, method = {}, { stream = function() mk.task.sleep(3000) end }
+    t.eq(transport.run_stream(method, { requires_leader = true }), nil)
+    api.polls = 0
+    for i = 1, 2 do
+      mk.task.spawn(function() errors[i] = transport.run_stream(method,
+        { requires_leader = true }).message end)
+    end
+    mk.task.sleep(1200)
+    t.eq({ errors, api.polls }, { {}, 2 })
+    api.status = { is_stale = true }
+    mk.task.sleep(500)
+    t.eq(errors, { "etcdserver: no leader", "etcdserver: no leader" })
+  end)
+end)
+
+t.it("the transport sends a large response in chunks and gives up on a client that stalls", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  transcript.check_lua(c:wait_leader(), [=[
+> package.path = "scripts/?.lua"
+>> function mk.config.get() return 1000 end
+>> function encode(count)
+>>   local list = require("moonkeeper.protobuf").list("protobuf", "RangeResponse", "kvs")
+>>   for _ = 1, count do list:add { { value = ("v"):rep(1000) } } end
+>>   req = { format = "protobuf" }
+>>   return require("etcd.transport").encode(req, "RangeResponse", { kvs = list }, function() return "<",
+>>     ">" end)
+>> end
+> #encode(1)
+1008
+> local chunks = {}
+>> encode(300)(function(chunk) table.insert(chunks, chunk) end)
+>> local text = table.concat(chunks)
+>> return { #chunks > 2, #text, (text:gsub("[^<>]", "")) }
+{true 301802 <>}
+> local send, start_ms = encode(300), mk.time.now_ms()
+>> req.task = mk.task.spawn(send, function() mk.task.sleep(9000) end)
+>> return { select(2, req.task:join()).message, (mk.time.now_ms() - start_ms) // 100 }
+{cannot send a large response: timed out after 1000 ms 10}
+]=])
+end)
+
+t.it("only a few conversions to JSON pause at once, and none runs for more than 250 ms", function()
+  local now_ms, paused, gate = 0, 0, mk.task.event()
+  local core = fakes.extend("moonkeeper.core", { json = {} })
+  local api = fakes.extend("moonkeeper", { time = { now_ms = function() return now_ms end }, task = {} })
+  function core.json.converter(steps)
+    return function()
+      now_ms, steps = now_ms + 10, steps - 1
+      return steps == 0 and "text" or nil
+    end
+  end
+  function api.task.checkpoint()
+    paused, now_ms = paused + 1, now_ms + 10
+    gate:wait()
+  end
+  package.path = package.path .. ";scripts/?.lua"
+  local messages = fakes.require("etcd.messages", { moonkeeper = api, ["moonkeeper.core"] = core })
+  local tasks = {}
+  for i = 1, 10 do tasks[i] = mk.task.spawn(messages.to_json, i == 9 and 20 or 30) end
+  mk.task.sleep(1)
+  t.eq({ paused, tasks[9]:done(), tasks[10]:done() }, { 9, true, false })
+  gate:set()
+  mk.task.sleep(1)
+  paused = 0
+  t.eq({ messages.to_json(3), paused }, { "text", 3 })
+end)
