@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A read-only user, a user with one write prefix and an unauthenticated client attack every listener of the
-leader and a follower. There must be no election, restart or lost singleton, and memory and disk usage must stay
-within the documented limits. Every request of an administrator and of a fourth user must succeed.
+leader and a follower. There must be no election, restart, lost singleton or script error, and memory and disk
+usage must stay within the documented limits. Every request of an administrator and of a fourth user must succeed.
 
 MK_ATTACK_SECONDS sets the duration (default: 60)."""
 import base64
@@ -24,6 +24,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import node_log  # noqa: E402
 from cluster import raise_file_limit, wait_until  # noqa: E402
 from command import main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
@@ -219,15 +220,19 @@ class Bystander:
 
 
 def repeat_concurrently(actions, seconds):
-    """Repeats each action in its own thread, ten times per second at most."""
+    """Repeats each action in its own thread, ten times per second at most. Returns the seconds that the slowest
+    run took."""
     end = time.monotonic() + seconds
 
     def run(action):
-        while time.monotonic() < end:
+        slowest = 0
+        while (start := time.monotonic()) < end:
             action()
+            slowest = max(slowest, time.monotonic() - start)
             time.sleep(0.1)
+        return slowest
     with ThreadPoolExecutor(len(actions)) as pool:
-        list(pool.map(run, actions))  # Raises the first failure.
+        return max(pool.map(run, actions))  # Raises the first failure.
 
 
 class Attack(unittest.TestCase):
@@ -280,13 +285,18 @@ class Attack(unittest.TestCase):
             bystander = self.enterContext(contextlib.closing(Bystander(node, service)))
             actions += [bystander.renew, bystander.work, functools.partial(self.administer, node, admin)]
         with under_attack(targets, attackers):
-            repeat_concurrently(actions, SECONDS)
+            slowest = repeat_concurrently(actions, SECONDS)
         disk_peak_mib = max(disk_samples_mib)
         memory_peak_mib = max(node.peak_mib() for node in cluster.nodes)
-        print(f"at most {memory_peak_mib} MiB of memory and {disk_peak_mib} MiB of disk")
+        print(f"at most {memory_peak_mib} MiB of memory and {disk_peak_mib} MiB of disk; "
+              f"the slowest sequence of calls took {slowest:.1f} s")
         self.assertEqual((singleton_token(), terms_and_pids()), before)
         self.assertLess(memory_peak_mib, MEMORY_MAX_MIB)
         self.assertLess(disk_peak_mib, DISK_MAX_MIB)
+        for node in cluster.nodes:
+            self.assertEqual(node_log.lines(node, "script error"), [])
+            problems = {problem["code"] for problem in node.status(TIMEOUT)["problems"]}
+            self.assertFalse(problems & {"script_error", "scripts_blocked", "task_died", "app_failed"})
 
 
 if __name__ == "__main__":

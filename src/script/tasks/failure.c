@@ -19,11 +19,23 @@ static struct task *find_joiner(const struct task *task)
     return NULL;
 }
 
+static bool is_in_scope(const struct task *task)
+{
+    return task->parent != NULL && task->parent->fails_with_child;
+}
+
 static bool fails_its_scope(const struct task *task)
 {
-    const struct task *parent = task->parent;
-    return parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK &&
+    return is_in_scope(task) && task->parent->canceled == ERR_OK && !task->is_block &&
            (task->is_work || find_joiner(task) == NULL);
+}
+
+/* Returns true for an error that belongs to the caller of a block, even if that caller has stopped
+ * waiting. Otherwise, a client could turn a handled error into an uncaught one by disconnecting. */
+static bool belongs_to_caller(const struct task *task)
+{
+    return task->has_own_error && task->outcome != TASK_WAS_KILLED &&
+           (task->is_block || is_in_scope(task));
 }
 
 /* Returns true if the error at index has been reported on its way to the task. Stack: [-0, +0]. */
@@ -83,7 +95,7 @@ static struct task *find_final_task(struct task *task)
         if (fails_its_scope(task)) {
             task = task->parent;
         } else if (joiner == NULL) {
-            return task;
+            return task->is_block ? NULL : task;
         } else if (task->is_block && !may_catch(joiner)) {
             task = joiner;
         } else {
@@ -114,6 +126,7 @@ static int report_early(lua_State *L)
 
 void failure_before_unwind(lua_State *L, struct task *task, int index)
 {
+    task->has_own_error |= !task->is_unwinding;
     call_protected(L, report_early, task, index);
 }
 
@@ -178,8 +191,10 @@ static bool propagate(lua_State *L, struct task *task, int index)
 {
     bool has_lost_lease = task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded;
     if (fails_its_scope(task)) {
+        task->parent->has_own_error = true;
         cancel_ancestor(L, task->parent, index, "a task in the scope failed");
-    } else if (task->kind == TASK_EVAL || find_joiner(task) != NULL || has_lost_lease) {
+    } else if (task->kind == TASK_EVAL || find_joiner(task) != NULL || has_lost_lease ||
+               belongs_to_caller(task)) {
         return false;
     } else {
         report_uncaught(L, task, index);

@@ -3,7 +3,9 @@
  * 1. If the parent is an mk.task.scope, the scope is canceled and raises the error. This excludes
  *    helper tasks that are being joined, such as a nested scope, whose caller raises the error.
  * 2. If another task is joining the failed task, that task receives the error.
- * 3. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
+ * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled. This
+ *    excludes errors that a task raises in response to the cancellation.
+ * 4. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
  *    canceled and fails with the same error.
  *
  * An owner is the root task of leader-only work, of the work under a lease, or of a callback that

@@ -389,6 +389,7 @@ void task_check_canceled(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
     if (task != NULL && task->canceled != ERR_OK && !task->shielded) {
+        task->is_unwinding = true;
         report_raise(L, task->canceled, task->cancel_reason);
     }
 }

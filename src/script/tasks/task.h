@@ -117,6 +117,7 @@ struct task {
     /* Cancellation. */
     enum err canceled; /* ERR_OK if not canceled */
     char cancel_reason[TASK_WHERE_MAX];
+    bool is_unwinding;   /* the cancellation has been raised in the task */
     bool shielded;       /* running deferred functions, which may block despite cancellation */
     bool kill_requested; /* close the task instead of resuming it */
     bool raising;        /* killed while unable to yield; every instruction raises an error */
@@ -140,6 +141,7 @@ struct task {
 
     uint32_t arguments;        /* argument count for the first resume */
     bool failed;               /* function raised an error, stored as the result */
+    bool has_own_error;        /* it or a task in its scope raised an error before is_unwinding */
     bool error_is_propagated;  /* that error has been reported or passed to a scope */
     bool has_reported_error;   /* TASK_UV_REPORTED_ERROR was reported on its way to this task */
     bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */

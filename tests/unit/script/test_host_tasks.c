@@ -242,6 +242,51 @@ static void with_timeout_bounds_cleanup_time(void **state)
            "canceled: killed: exceeded the CPU time limit", "its caller at 11", "called at 11");
 }
 
+/* Runs `call` in a task that is canceled after 20 ms. Returns true if an error was uncaught. */
+static bool is_uncaught_if_canceled(const char *call)
+{
+    struct fixture f;
+    struct buffer text = {0};
+    fixture_open(&f);
+    buffer_add_format(&text,
+                      MK SLOW "local function fail() task.sleep(10) error 'failed' end\n"
+                              "local caller = task.spawn(function() %s end)\n"
+                              "task.sleep(20) caller:cancel()",
+                      call);
+    load(&f, buffer_text(&text));
+    run_for(&f, 200);
+    bool is_uncaught = was_logged(&f, "script error");
+    buffer_close(&text);
+    fixture_close(&f);
+    return is_uncaught;
+}
+
+static void canceling_a_caller_does_not_make_the_error_of_its_block_uncaught(void **state)
+{
+    (void)state;
+    static const char *const calls[] = {
+        "pcall(task.scope, function() task.spawn(slow, 50, '') fail() end)",
+        "pcall(task.scope, function() task.spawn(slow, 50, '') task.spawn(fail) end)",
+        "pcall(task.scope, task.scope, function() task.spawn(fail) slow(50, '') end)",
+        "pcall(task.with_timeout, 100, function() task.spawn(slow, 50, '') fail() end)",
+        /* The block fails after the timeout has woken the caller, but before the caller runs. */
+        "task.spawn(function() task.sleep(9) for _ = 1, 400000 do end end)\n"
+        "pcall(task.with_timeout, 11, fail)",
+        /* The cancellation arrives between two waits, as it does for a preempted task. */
+        "local me = require('moonkeeper.core').current()\n"
+        "pcall(task.scope, task.spawn, function() me:cancel() error() end)",
+    };
+    for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
+        if (is_uncaught_if_canceled(calls[i])) {
+            fail_msg("uncaught error in %s", calls[i]);
+        }
+    }
+    assert_true(
+        is_uncaught_if_canceled("task.scope(function() task.spawn(fail) slow(50, '') end)"));
+    assert_true(
+        is_uncaught_if_canceled("pcall(task.scope, function() pcall(task.sleep, 99) error() end)"));
+}
+
 static void map_preserves_order_and_limits_concurrency(void **state)
 {
     (void)state;
@@ -606,6 +651,7 @@ int main(void)
         cmocka_unit_test(with_timeout_cancels_slow_function),
         cmocka_unit_test(with_timeout_waits_for_cleanup),
         cmocka_unit_test(with_timeout_bounds_cleanup_time),
+        cmocka_unit_test(canceling_a_caller_does_not_make_the_error_of_its_block_uncaught),
         cmocka_unit_test(map_preserves_order_and_limits_concurrency),
         cmocka_unit_test(map_returns_the_errors_of_failed_calls),
         cmocka_unit_test(events_and_channels_wake_waiters),
