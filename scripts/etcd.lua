@@ -4,7 +4,7 @@
 --   etcd.grpc       the gRPC protocol
 --   etcd.json       the JSON gateway protocol
 --   etcd.transport  call handling for both protocols
---   etcd.capacity   limits on streams and watches
+--   etcd.capacity   limits on the memory of streams, watches and calls
 --   etcd.messages   errors and parts of responses
 --   etcd.range      range reads and compaction
 --   etcd.txn        put, delete and transactions

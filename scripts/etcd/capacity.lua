@@ -1,14 +1,16 @@
--- Limits the number of open streams and watches, so that they cannot exhaust the script's memory.
+-- Limits the streams, watches and calls of each user, so that they cannot exhaust the script's memory.
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 
 local capacity = {}
 
 local UNITS_MAX = 8192 -- One unit corresponds to about 6 KiB of memory.
-capacity.STREAM = 3
+
+--- Returns the units of a stream. A stream that requires a leader has two more tasks.
+function capacity.stream_units(req) return req.requires_leader and 5 or 3 end
 
 --- Returns the units of a watch, which retains its range and the common prefix of the bounds.
-function capacity.watch_units(request) return 1 + (2 * #request.key + #(request.range_end or "")) // 1024 end
+function capacity.watch_units(request) return 1 + (2 * #request.key + #(request.range_end or "")) // 512 end
 
 local total, totals_by_user = 0, {}
 
@@ -34,6 +36,15 @@ function capacity.claim(user, units)
   local claim = setmetatable({ user = user, units = units }, Claim)
   core.call_atomic(add_units, user, units)
   return claim
+end
+
+local HEAP_CLAIM = setmetatable({}, { __close = core.release_heap })
+
+--- Charges the allocations of the current task to its user, whose other claims wait while it uses too much
+--- of the heap. The result must be assigned to a <close> variable. Its holder may wait only for the node.
+function capacity.claim_heap()
+  core.claim_heap()
+  return HEAP_CLAIM
 end
 
 return capacity

@@ -93,37 +93,14 @@ function messages.header(index)
     raft_term = term }
 end
 
--- A conversion that waits keeps its input in memory, so only this many let other requests run. Any
--- further one runs to its end, unless it takes so long that it could exceed the CPU time limit.
-local PAUSED_MAX = 8
-local PAUSE_INTERVAL_MS, UNPAUSED_MAX_MS = 2, 250
-local paused, next_pause_ms = 0, 0
-local unpaused_task, unpaused_until_ms
-
-local PAUSE = setmetatable({}, { __close = function() paused = paused - 1 end })
-
-local function pause_if_due()
-  if mk.time.now_ms() < next_pause_ms then return end
-  if paused < PAUSED_MAX then
-    paused = paused + 1
-    local _ <close> = PAUSE
-    mk.task.checkpoint()
-  elseif unpaused_task ~= core.current() then
-    unpaused_task, unpaused_until_ms = core.current(), mk.time.now_ms() + UNPAUSED_MAX_MS
-  elseif mk.time.now_ms() >= unpaused_until_ms then
-    unpaused_task = nil
-    mk.task.checkpoint()
-  end
-  next_pause_ms = mk.time.now_ms() + PAUSE_INTERVAL_MS
-end
-
--- Converts any MessagePack value to JSON, approximating what JSON cannot represent. Yields as needed to stay
--- within the CPU budget.
-function messages.to_json(encoded)
-  local step = core.json.converter(encoded, 0, true)
+-- Converts any MessagePack value to JSON, approximating what JSON cannot represent. The text can be six times
+-- as large as the value, so it is returned in a buffer outside the Lua heap, which can be encoded once.
+-- Yields after each time slice, so the caller must hold capacity.claim_heap().
+local function to_json(encoded)
+  local step = core.json.converter(encoded, 0, true, true)
   local text
   repeat
-    pause_if_due()
+    core.reset_budget()
     text = step()
   until text
   return text
@@ -134,9 +111,9 @@ end
 function messages.record(item, key)
   local value = item.value
   if type(value) == "table" then
-    value = messages.to_json(value[1])
+    value = to_json(value[1])
   elseif value ~= nil and type(value) ~= "string" then
-    value = messages.to_json(mk.msgpack.encode(value))
+    value = to_json(mk.msgpack.encode(value))
   end
   return { key = key or item.key, value = value, create_revision = item.created,
     mod_revision = item.version, version = item.changes, lease = item.lease }

@@ -82,6 +82,7 @@ end
 --- Runs a unary method and returns its response as transport.encode does. A handler sets
 --- req.committed_at after it commits a write, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
+  local _ <close> = capacity.claim_heap()
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
   local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
@@ -126,7 +127,7 @@ end
 
 local function run_handler(method, stream)
   capacity.check(stream.req.user)
-  local _ <close> = capacity.claim(stream.req.user, capacity.STREAM)
+  local _ <close> = capacity.claim(stream.req.user, capacity.stream_units(stream.req))
   if method.stream then
     mk.task.scope(method.stream, stream)
   else -- A scope would start a new task, so later calls could be handled before this call's first request.

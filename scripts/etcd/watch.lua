@@ -78,6 +78,7 @@ end
 -- and whether it is the last change in that revision. Returns nil after a gap, or nil and an error if no
 -- change is available.
 local function add_next_event(watcher, events)
+  local _ <close> = capacity.claim_heap()
   local change, err = watcher.changes:next(0)
   if not change or change.type == "gap" then return nil, err end
   if #events == 0 then skip_to(watcher, change.index) end

@@ -26,6 +26,7 @@
 #include "script/script.h"
 #include "script/sources.h"
 #include "script/tasks/deadlines.h"
+#include "script/tasks/heap_claims.h"
 #include "script/tasks/lead.h"
 #include "script/tasks/process.h"
 #include "script/tasks/request_table.h"
@@ -95,6 +96,7 @@ struct app {
     struct log_limit failures;   /* rate limit for app_protect() errors */
     struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
     struct app_schedule schedule;
+    struct heap_users heap_users;
     struct task_list tasks;        /* live tasks, oldest first */
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */

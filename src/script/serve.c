@@ -527,14 +527,15 @@ static bool is_starting(const struct script_host *host)
     return manager_is_catching_up(host);
 }
 
-/* All users share the heap of an app, where a failed allocation could hit any of them. A large body
- * therefore stays outside the heap until its user's earlier requests have finished. */
+/* All users share the heap of an app, where a failed allocation could hit any of them. A large
+ * request therefore stays outside the heap until its user's earlier requests have finished. */
 static bool claim_heap(struct script_host *host, struct served *s)
 {
     const uint64_t bytes_max = host->options.limits.memory_bytes / BODIES_MEMORY_DIVISOR;
-    if (s->body.size <= BUDGET_SMALL_BYTES ||
+    const size_t bytes = s->body.size + s->fields.size + strlen(s->path) + strlen(s->query);
+    if (bytes <= BUDGET_SMALL_BYTES ||
         (share_held(&host->bodies, s->user_id) < bytes_max &&
-         share_acquire(&host->bodies, s->user_id, s->body.size, &s->heap_claim))) {
+         share_acquire(&host->bodies, s->user_id, bytes, &s->heap_claim))) {
         return true;
     }
     s->deferred_us = s->deferred_us != 0 ? s->deferred_us : host_now_us(host);

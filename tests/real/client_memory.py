@@ -102,12 +102,17 @@ class ClientMemory(unittest.TestCase):
             pass
         self.assert_other_user_is_served()
 
-    def test_concurrent_conversions_to_json_fit_in_the_heap_of_the_script(self):
-        self.client.call("propose", "kv", "set", {"key": "app/numbers", "value": [i / 7 for i in range(30000)]})
-        etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
-        with contextlib.suppress(GrpcError, OSError):  # The user may exceed its budget.
-            for call in [etcd.open("Range").send(end=True, key=b"app/numbers") for _ in range(100)]:
-                call.receive()
+    def test_concurrent_etcd_calls_fit_in_the_heap_of_the_script(self):
+        self.client.call("propose", "kv", "set", {"key": "app/table", "value": ["\1" * 900000]})
+        self.client.call("propose", "kv", "set", {"key": "app/text", "value": "x" * 900000})
+        table, text = ({"request_range": {"key": key}} for key in (b"app/table", b"app/text"))
+        count = {"request_range": {"key": b"app/a", "range_end": b"app/b", "count_only": True}}
+        # The first waits during a conversion to JSON. The second waits for a cursor while it holds a value.
+        for operations in [table], [text, count]:
+            etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
+            for call in [etcd.open("Txn").send(end=True, success=operations) for _ in range(24)]:
+                with contextlib.suppress(GrpcError, OSError):  # The user may exceed its budget.
+                    call.receive()
         self.assertNotIn("not enough memory", pathlib.Path(self.node.log).read_text())
 
     def test_watches_on_one_stream_hold_one_batch_at_a_time(self):

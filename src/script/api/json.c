@@ -24,23 +24,30 @@ static int converter_step(lua_State *L)
     if (!is_done) {
         return 0;
     }
+    if (lua_toboolean(L, lua_upvalueindex(4))) {
+        lua_pushvalue(L, lua_upvalueindex(3));
+        return 1;
+    }
     lua_pushlstring(L, (const char *)text->data, text->size);
     buffer_close(text);
     return 1;
 }
 
-/* converter(msgpack, indent, is_lenient) -> step. Stack: [-3, +1]. */
+/* converter(msgpack, indent, is_lenient, as_buffer) -> step. With as_buffer, the text stays outside
+ * the Lua heap, in a userdata for moonkeeper.protobuf. Stack: [-4, +1]. */
 static int json_converter(lua_State *L)
 {
     size_t size;
     const char *value = luaL_checklstring(L, 1, &size);
     const struct json_style style = {.indent = (unsigned)luaL_checkinteger(L, 2),
                                      .lenient = lua_toboolean(L, 3)};
+    bool as_buffer = lua_toboolean(L, 4);
     lua_settop(L, 1); /* The closure keeps the input alive. */
     struct json_writer *writer = lua_newuserdatauv(L, sizeof *writer, 0);
     *writer = (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style = style};
     value_buffer_push(L);
-    lua_pushcclosure(L, converter_step, 3);
+    lua_pushboolean(L, as_buffer);
+    lua_pushcclosure(L, converter_step, 4);
     return 1;
 }
 

@@ -292,6 +292,22 @@ static int core_reset_budget(lua_State *L)
     return 0;
 }
 
+/* claim_heap(): charges the task's allocations to its user until release_heap(), and waits if that
+ * user is at its limit. See tasks/heap_claims.h. */
+static int core_claim_heap(lua_State *L)
+{
+    struct task *task = task_require_waitable(L);
+    heap_claim_acquire(task);
+    return heap_claim_wait_queue(task) != NULL ? task_yield(L, on_woken) : 0;
+}
+
+/* release_heap() */
+static int core_release_heap(lua_State *L)
+{
+    heap_claim_release(thread_app(L)->host->current);
+    return 0;
+}
+
 /* call_atomic(fn, ...) -> results of fn. Postpones a kill of the task until fn has returned, so that
  * state shared with other tasks is never left half updated. fn must be short and must not block. */
 static int core_call_atomic(lua_State *L)
@@ -636,6 +652,8 @@ void api_task_add(lua_State *L)
         {"wake", core_wake},
         {"check", core_check},
         {"reset_budget", core_reset_budget},
+        {"claim_heap", core_claim_heap},
+        {"release_heap", core_release_heap},
         {"call_atomic", core_call_atomic},
         {"watch_exit", core_watch_exit},
         {"next_exit", core_next_exit},

@@ -5,6 +5,7 @@
 
 #include "base/base64.h"
 #include "base/json_text.h"
+#include "lua/value.h"
 #include "wire/reader.h"
 
 enum { VARINT_BYTES_MAX = 10 };
@@ -238,6 +239,10 @@ static void add_value(lua_State *L, struct protobuf_encoder *e,
         const struct mark start = begin_nested(e, field);
         add_fields(L, e, field->descriptor);
         end_nested(e, start);
+    } else if (is_text(field) && lua_isuserdata(L, -1)) {
+        struct buffer *text = luaL_checkudata(L, -1, VALUE_BUFFER_TYPE);
+        add_scalar(e, field, (struct scalar){.text = buffer_bytes(text)});
+        buffer_close(text);
     } else if (is_text(field)) {
         add_scalar(e, field, (struct scalar){.text = to_bytes(L, field)});
     } else {

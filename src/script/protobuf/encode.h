@@ -1,8 +1,9 @@
 /* Encodes Lua tables in the Protocol Buffers wire format or its JSON mapping.
  *
  * Tables have the shape that protobuf_decode() produces, but may contain default values. A repeated
- * field may also be a spool of elements that were encoded earlier. The encoder writes directly from
- * the descriptors, because protobuf-c can pack only a complete message in one step. */
+ * field may also be a spool of elements that were encoded earlier, and a string may be a buffer
+ * from value_buffer_push(), which is emptied. The encoder writes directly from the descriptors,
+ * because protobuf-c can pack only a complete message in one step. */
 #ifndef MK_SCRIPT_PROTOBUF_ENCODE_H
 #define MK_SCRIPT_PROTOBUF_ENCODE_H
 

@@ -41,6 +41,7 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     if (block == NULL && new_size > 0) {
         return NULL;
     }
+    m->allocated_bytes += new_size > held ? new_size - held : 0;
     m->used_bytes = m->used_bytes - held + new_size;
     return block;
 }

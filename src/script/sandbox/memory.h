@@ -12,6 +12,7 @@ struct memory {
     struct heap heap;
     size_t used_bytes; /* total size of Lua's live allocations, excluding overhead */
     size_t limit_bytes;
+    uint64_t allocated_bytes; /* total of all allocations and growth; never decreases */
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */
     uint64_t fail_after;

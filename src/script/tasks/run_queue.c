@@ -37,9 +37,13 @@ bool run_queue_admit(struct task *task)
     run_queue_remove(task);
     if (!may_run) {
         task->queue = &s->postponed;
+    } else if (task != s->preempted) {
+        task->queue = heap_claim_wait_queue(task);
+    }
+    if (task->queue != NULL) {
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
     }
-    return may_run;
+    return task->queue == NULL;
 }
 
 /* Returns the postponed tasks to the front of the host's queues, which preserves their order. */

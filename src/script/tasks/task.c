@@ -515,6 +515,7 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
         task->canceled = code;
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);
+        heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
         if (!task->shielded && !task_is_awaiting_children(task)) {
             task_wake(task, WAKE_CANCEL);
         }
@@ -543,6 +544,7 @@ void task_kill(struct task *task, const char *reason)
     }
     if (task->state != TASK_RUNNING) {
         task_clear_wait(task);
+        heap_claim_release(task);
         task_make_ready(task);
     }
 }

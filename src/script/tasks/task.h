@@ -71,6 +71,7 @@ struct task {
     struct slice principal;
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct budget_account *account; /* that client's account, or NULL */
+    struct heap_claim heap;
     bool is_anonymous; /* serves a request without a token; inherited from the creator */
     struct task *parent;
     struct task_list children;

@@ -153,6 +153,7 @@ static void drop_resources(struct task *task)
     struct script_host *host = task->app->host;
     task_clear_wait(task);
     deadline_clear(&host->deadlines, &task->kill_deadline);
+    heap_claim_release(task);
     run_queue_remove(task);
     run_queue_set_urgent(task, false);
     slice_close(&task->reply);
@@ -406,9 +407,11 @@ void task_run(struct task *task)
     task->arguments = 0;
     int results = 0;
     observe_leader_work(task);
+    uint64_t allocated_bytes = app->memory.allocated_bytes;
     preempt_begin(task);
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
+    heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
     warn_if_slow(task);
     if (status != LUA_YIELD || app->host->yield != YIELD_PREEMPT) {
         run_queue_end_burst(task);

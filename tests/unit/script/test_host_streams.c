@@ -249,6 +249,45 @@ static void body_that_waits_longer_than_the_route_timeout_is_rejected(void **sta
     fixture_close(&f);
 }
 
+static void heap_claims_delay_only_their_own_user(void **state)
+{
+    (void)state;
+    enum { GREEDY = 30 }; /* Together, these requests would not fit in the heap. */
+    struct fixture f;
+    struct stream_reader readers[GREEDY + 1] = {0};
+    fixture_open(&f);
+    load(&f, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
+             "mk.http.route('POST', '/b', function()\n"
+             "  core.claim_heap() local held = ('x'):rep(3 << 20) mk.task.sleep(100) return {}\n"
+             "end)");
+    for (int i = 0; i <= GREEDY; i++) {
+        submit_as(&f, i < GREEDY ? "greedy" : "other", (struct bytes){0}, &readers[i]);
+    }
+    run_for(&f, 150);
+    assert_true(readers[0].done && !readers[GREEDY - 1].done && readers[GREEDY].done);
+    run_for(&f, 100 * GREEDY);
+    assert_true(readers[GREEDY - 1].done);
+    assert_not_logged(&f, "script error");
+    fixture_close(&f);
+}
+
+static void task_that_waits_for_the_heap_unwinds_when_canceled(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
+             "local function hoard()\n"
+             "  core.claim_heap() local held = ('x'):rep(8 << 20) mk.task.sleep(60000)\n"
+             "end\n"
+             "mk.task.spawn(hoard) mk.task.spawn(hoard)\n"
+             "local waiter = mk.task.spawn(function() core.claim_heap() error 'ran' end)\n"
+             "mk.task.sleep(10) waiter:cancel('enough') mk.log.info(select(2, waiter:join()))");
+    run_for(&f, 20);
+    assert_logged(&f, "enough");
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -256,6 +295,8 @@ int main(void)
         cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),
         cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
         cmocka_unit_test(body_that_waits_longer_than_the_route_timeout_is_rejected),
+        cmocka_unit_test(heap_claims_delay_only_their_own_user),
+        cmocka_unit_test(task_that_waits_for_the_heap_unwinds_when_canceled),
         cmocka_unit_test(send_blocks_when_window_is_full),
         cmocka_unit_test(disconnect_cancels_task),
         cmocka_unit_test(shutdown_marks_response_incomplete),

@@ -1,0 +1,85 @@
+#include "script/tasks/heap_claims.h"
+
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "script/tasks/task.h"
+
+enum { HEAP_DIVISOR = 16 };
+
+/* Exists while the user has a claim. */
+struct heap_user {
+    share_id id;
+    size_t bytes;             /* sum of the claims */
+    struct task_list holders; /* oldest claim first */
+    struct task_list waiting; /* holders that are ready, but may not run */
+    LIST_ENTRY(heap_user) link;
+};
+
+static struct heap_user *find_or_add_user(struct app *app, share_id id)
+{
+    struct heap_user *user;
+    LIST_FOREACH (user, &app->heap_users, link) {
+        if (user->id == id) {
+            return user;
+        }
+    }
+    user = NEW(struct heap_user);
+    user->id = id;
+    TAILQ_INIT(&user->holders);
+    TAILQ_INIT(&user->waiting);
+    LIST_INSERT_HEAD(&app->heap_users, user, link);
+    return user;
+}
+
+void heap_claim_acquire(struct task *task)
+{
+    if (task->heap.user == NULL) {
+        task->heap.user = find_or_add_user(task->app, task->user);
+        TAILQ_INSERT_TAIL(&task->heap.user->holders, task, heap.link);
+    }
+}
+
+void heap_claim_charge(struct task *task, size_t bytes)
+{
+    if (task->heap.user != NULL) {
+        task->heap.bytes += bytes;
+        task->heap.user->bytes += bytes;
+    }
+}
+
+void heap_claim_release(struct task *task)
+{
+    struct heap_user *user = task->heap.user;
+    if (user == NULL) {
+        return;
+    }
+    TAILQ_REMOVE(&user->holders, task, heap.link);
+    user->bytes -= task->heap.bytes;
+    task->heap = (struct heap_claim){0};
+    struct task *waiter;
+    while ((waiter = TAILQ_FIRST(&user->waiting)) != NULL) {
+        run_queue_remove(waiter);
+        run_queue_add(waiter);
+    }
+    if (TAILQ_EMPTY(&user->holders)) {
+        LIST_REMOVE(user, link);
+        free(user);
+    }
+}
+
+struct task_list *heap_claim_wait_queue(const struct task *task)
+{
+    struct heap_user *user = task->heap.user;
+    if (user == NULL || task == TAILQ_FIRST(&user->holders)) {
+        return NULL;
+    }
+    /* The charges include garbage, such as the pages that a large range has already copied. Such a
+     * request should not delay others, so the oldest one is not counted, and nothing waits while
+     * the whole heap is smaller than two shares. */
+    const struct memory *memory = &task->app->memory;
+    size_t share_bytes = memory->limit_bytes / HEAP_DIVISOR;
+    size_t charged_bytes = user->bytes - TAILQ_FIRST(&user->holders)->heap.bytes;
+    bool must_wait = charged_bytes >= share_bytes && memory->used_bytes >= 2 * share_bytes;
+    return must_wait ? &user->waiting : NULL;
+}

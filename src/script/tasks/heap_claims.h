@@ -1,0 +1,36 @@
+/* Divides the Lua heap of an app among the users that it serves.
+ *
+ * The heap does not record who keeps an object alive, but a task cannot keep more than it has
+ * allocated. A task that holds a claim is therefore charged for all of its allocations until it
+ * releases the claim. While the claims of a user exceed a sixteenth of the heap, only the oldest
+ * of them runs. The others wait with their replies still encoded and charged to the user's budget.
+ *
+ * A task must not wait for its client or for another task while it holds a claim. Clients that are
+ * exempt from other per-user limits count as one user. */
+#ifndef MK_SCRIPT_TASKS_HEAP_CLAIMS_H
+#define MK_SCRIPT_TASKS_HEAP_CLAIMS_H
+
+#include <stddef.h>
+#include <sys/queue.h>
+
+struct task;
+struct task_list;
+LIST_HEAD(heap_users, heap_user);
+
+/* A zeroed claim is not held. */
+struct heap_claim {
+    struct heap_user *user;
+    size_t bytes;
+    TAILQ_ENTRY(task) link;
+};
+
+/* Does nothing if the task already holds a claim. */
+void heap_claim_acquire(struct task *task);
+/* These functions do nothing if the task holds no claim. */
+void heap_claim_charge(struct task *task, size_t bytes);
+void heap_claim_release(struct task *task);
+
+/* Returns the queue in which a ready task must wait, or NULL if it may run. */
+struct task_list *heap_claim_wait_queue(const struct task *task);
+
+#endif
