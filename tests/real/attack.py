@@ -219,20 +219,25 @@ class Bystander:
         assert status == 200, body
 
 
-def repeat_concurrently(actions, seconds):
-    """Repeats each action in its own thread, ten times per second at most. Returns the seconds that the slowest
-    run took."""
-    end = time.monotonic() + seconds
+def repeat_until(is_done, action):
+    """Repeats an action, ten times per second at most. Returns the seconds that the slowest run took."""
+    slowest = 0
+    while not is_done():
+        start = time.monotonic()
+        action()
+        slowest = max(slowest, time.monotonic() - start)
+        time.sleep(0.1)
+    return slowest
 
-    def run(action):
-        slowest = 0
-        while (start := time.monotonic()) < end:
-            action()
-            slowest = max(slowest, time.monotonic() - start)
-            time.sleep(0.1)
-        return slowest
-    with ThreadPoolExecutor(len(actions)) as pool:
-        return max(pool.map(run, actions))  # Raises the first failure.
+
+def repeat_concurrently(actions, renewals, seconds):
+    """Repeats each function in its own thread. The renewals continue until the last action has ended, because
+    that action may still need its lease."""
+    end = time.monotonic() + seconds
+    with ThreadPoolExecutor(len(actions) + len(renewals)) as pool:
+        runs = [pool.submit(repeat_until, lambda: time.monotonic() >= end, action) for action in actions]
+        renewers = [pool.submit(repeat_until, lambda: all(run.done() for run in runs), renew) for renew in renewals]
+        return max(run.result() for run in renewers + runs)  # Raises the first failure.
 
 
 class Attack(unittest.TestCase):
@@ -281,11 +286,13 @@ class Attack(unittest.TestCase):
         wait_until(singleton_token, TIMEOUT, "a node to acquire the singleton")
         before, disk_samples_mib = (singleton_token(), terms_and_pids()), []
         actions = [lambda: disk_samples_mib.extend(map(disk_mib, cluster.nodes))]
+        renewals = []
         for node in targets:
             bystander = self.enterContext(contextlib.closing(Bystander(node, service)))
-            actions += [bystander.renew, bystander.work, functools.partial(self.administer, node, admin)]
+            renewals.append(bystander.renew)
+            actions += [bystander.work, functools.partial(self.administer, node, admin)]
         with under_attack(targets, attackers):
-            slowest = repeat_concurrently(actions, SECONDS)
+            slowest = repeat_concurrently(actions, renewals, SECONDS)
         disk_peak_mib = max(disk_samples_mib)
         memory_peak_mib = max(node.peak_mib() for node in cluster.nodes)
         print(f"at most {memory_peak_mib} MiB of memory and {disk_peak_mib} MiB of disk; "
