@@ -28,6 +28,8 @@ struct budget {
     size_t capacity_bytes;
     atomic_size_t users_bytes, exempt_bytes;
     struct budget_account *accounts;
+    budget_eviction_fn *on_eviction;
+    void *ctx;
 };
 
 struct budget *budget_new(size_t capacity_bytes)
@@ -124,6 +126,19 @@ bool budget_requires_eviction(const struct budget_account *a, uint64_t stalled_u
     bool is_shared = budget_user(a) == SHARE_EXEMPT || budget_user(a) == SHARE_UNAUTHENTICATED;
     uint64_t stall_us_max = is_shared ? SHARED_STALL_US : USER_STALL_US;
     return budget_is_exceeded(a) || (budget_is_spent(a) && stalled_us >= stall_us_max);
+}
+
+void budget_on_eviction(struct budget *b, budget_eviction_fn *fn, void *ctx)
+{
+    b->on_eviction = fn;
+    b->ctx = ctx;
+}
+
+void budget_report_eviction(const struct budget *b, share_id user, const char *client)
+{
+    if (b->on_eviction != NULL) {
+        b->on_eviction(b->ctx, user, client);
+    }
 }
 
 /* ---- Charges --------------------------------------------------------------------------------- */

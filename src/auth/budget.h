@@ -63,6 +63,13 @@ bool budget_is_exceeded(const struct budget_account *a);
  * for stalled_us, must be closed. Listeners check the connection with the longest stall first. */
 bool budget_requires_eviction(const struct budget_account *a, uint64_t stalled_us);
 
+/* Sets the function that budget_report_eviction() calls, or NULL for none. client is an address. */
+typedef void budget_eviction_fn(void *ctx, share_id user, const char *client);
+void budget_on_eviction(struct budget *b, budget_eviction_fn *fn, void *ctx);
+/* Reports that a listener closes a connection because of budget_requires_eviction(). Must be called
+ * from the thread that calls budget_account(). */
+void budget_report_eviction(const struct budget *b, share_id user, const char *client);
+
 /* These functions record memory that is already held or allowed. They do not check the limits. */
 void budget_add(struct budget_account *a, size_t bytes);
 void budget_subtract(struct budget_account *a, size_t bytes);

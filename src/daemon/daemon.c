@@ -491,6 +491,12 @@ static uint32_t message_bytes_max(const struct daemon *d)
     return (uint32_t)(message < MESSAGE_BYTES_MIN ? MESSAGE_BYTES_MIN : message);
 }
 
+static void on_eviction(void *ctx, share_id user, const char *client)
+{
+    const struct daemon *d = ctx;
+    node_record_eviction(d->node, user, client);
+}
+
 static struct budget *new_budget(const struct daemon *d)
 {
     enum { MESSAGES_MIN = 8 }; /* A request is held in several forms on its way to the log. */
@@ -629,6 +635,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     d->clock = loop_clock();
     d->loop = loop_new();
     d->budget = new_budget(d);
+    budget_on_eviction(d->budget, on_eviction, d);
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
         e = err_format(errmsg, ERR_IO, "cannot start the disk thread");
@@ -703,6 +710,7 @@ static void close_all(struct daemon *d)
     daemon_reload_free(d->reload);
     daemon_control_close(d->control);
     d->control = NULL;
+    budget_on_eviction(d->budget, NULL, NULL); /* The listeners outlive the node. */
     node_free(d->node);
     daemon_http_close(d->http);
     rpc_server_close(d->rpc);

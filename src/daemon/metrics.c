@@ -299,6 +299,9 @@ static void process_metrics(struct metrics *m, const struct daemon_metrics_sourc
     gauge(m, "clients", "Open RPC connections.", (double)rpc_server_connections(sources->clients));
     gauge(m, "client_memory_bytes", "Memory held for clients; see limits.client_bytes.",
           (double)budget_used_bytes(sources->budget));
+    counter(m, "clients_evicted_total",
+            "Client connections closed because their user exceeded limits.client_bytes.",
+            (double)node_counters(sources->node)->clients_evicted);
     counter(m, "clients_refused_total",
             "Client connections rejected because of the connection limit.",
             (double)rpc_server_rejected_total(sources->clients));

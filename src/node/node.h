@@ -245,6 +245,9 @@ enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
 /* Returns a counter that changes whenever users may have changed. Use it to invalidate cached
  * node_find_user() results. */
 uint64_t node_users_generation(const struct node *n);
+/* Logs and counts a connection that was closed to enforce the budget, and raises a problem. client
+ * is the connection's address. */
+void node_record_eviction(struct node *n, share_id user, const char *client);
 /* Logs which user called an administrative method. member is the affected member or empty. */
 void node_log_admin_request(struct node *n, const char *method, struct bytes member,
                             const struct user *user);
@@ -283,6 +286,7 @@ struct node_counters {
     /* Script messages, calls and replies between nodes. */
     uint64_t messages_sent, messages_received;
     uint64_t messages_dropped; /* Dropped because a queue was full. */
+    uint64_t clients_evicted;  /* See node_record_eviction(). */
 };
 /* Borrowed. */
 const struct node_counters *node_counters(const struct node *n);

@@ -31,6 +31,7 @@
 #include "node/events/hook_events.h"
 #include "node/events/presence.h"
 #include "node/events/script_messages.h"
+#include "node/health/evictions.h"
 #include "node/health/health.h"
 #include "node/membership/bootstrap.h"
 #include "node/membership/change.h"
@@ -111,6 +112,7 @@ struct node {
     struct catch_up catch_up;
     struct health health;
     struct users users;
+    struct evictions evictions;
     struct kv_history history;
     struct kv_ranges ranges;
     struct snapshot_take snapshot_take;

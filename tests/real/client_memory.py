@@ -44,10 +44,12 @@ class ClientMemory(unittest.TestCase):
     def keep(self, connection):
         return self.enterContext(contextlib.closing(connection))
 
-    def used_mib(self):
+    def metric(self, name):
         metrics = request(self.node, "GET", "/metrics", token=self.observer)[1].decode()
-        return next(float(line.split()[1]) for line in metrics.splitlines()
-                    if line.startswith("moonkeeper_client_memory_bytes")) / (1 << 20)
+        return next(float(line.split()[1]) for line in metrics.splitlines() if line.startswith("moonkeeper_" + name))
+
+    def used_mib(self):
+        return self.metric("client_memory_bytes") / (1 << 20)
 
     def await_spent_budget(self):
         wait_until(lambda: self.used_mib() >= BUDGET_MIB / 3, TIMEOUT, "the user to use up its budget")
@@ -73,8 +75,11 @@ class ClientMemory(unittest.TestCase):
                                                 headers=bearer(self.token))
         self.await_spent_budget()
         self.assert_other_user_is_served()
-        warning = 'exceeds limits.client_bytes" client=127.0.0.1:'
+        warning = "user=greedy client=127.0.0.1:"
         wait_until(lambda: warning in pathlib.Path(self.node.log).read_text(), TIMEOUT, "the log to name the client")
+        problems = {problem["code"]: problem["cause"] for problem in self.node.status(TIMEOUT)["problems"]}
+        self.assertIn("user greedy", problems["clients_evicted"])
+        self.assertGreater(self.metric("clients_evicted_total"), 0)
 
     def test_unread_etcd_watches_at_a_past_revision(self):
         etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, window=1000))

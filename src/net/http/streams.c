@@ -295,7 +295,8 @@ static void enforce_budget(struct http_streams *set)
 {
     struct connection *s;
     while ((s = find_oldest(set, over_budget_since)) != NULL) {
-        evict(s, "its user exceeds limits.client_bytes");
+        budget_report_eviction(set->options.budget, s->user, http_streams_remote(set, s->bev));
+        shut_down(s);
     }
 }
 

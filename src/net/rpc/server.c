@@ -160,12 +160,8 @@ static void enforce_budget(struct rpc_server *s)
     uint64_t now_us = clock_now_us(&s->clock);
     struct rpc_connection *c;
     while ((c = find_connection_to_evict(s, now_us)) != NULL) {
-        if (log_limit_allows(&s->warnings, now_us)) {
-            log_warn(s->log, "client connection closed",
-                     log_text("reason", "its user exceeds limits.client_bytes"),
-                     log_text("client", rpc_call_client(&(struct rpc_call){.connection = c})),
-                     log_u64("suppressed", s->warnings.last_suppressed));
-        }
+        budget_report_eviction(s->options.budget, c->user,
+                               rpc_call_client(&(struct rpc_call){.connection = c}));
         rpc_connection_close(c);
     }
     s->is_over_budget = false;

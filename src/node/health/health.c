@@ -52,6 +52,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     health_check_clock,
     margins_check_health,
     quota_check_health,
+    evictions_check_health,
     check_apps,
     backlogs_check_health,
     health_check_machines,

@@ -210,6 +210,20 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
     return e;
 }
 
+struct bytes users_describe(const struct node *n, share_id id)
+{
+    if (id == SHARE_EXEMPT) {
+        return bytes_of_string("(administrators and clients that need no token)");
+    }
+    /* A user with a connection has been looked up, so even an outdated cache contains it. */
+    for (uint32_t i = 0; i < n->users.count; i++) {
+        if (share_id_of(&n->users.all[i].user) == id) {
+            return n->users.all[i].user.name;
+        }
+    }
+    return bytes_of_string("(unauthenticated)");
+}
+
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
                         struct errmsg *errmsg)
 {

@@ -4,6 +4,7 @@
 #define MK_NODE_REQUESTS_USERS_H
 
 #include "auth/permissions.h"
+#include "auth/share.h"
 #include "base/bytes.h"
 
 struct node;
@@ -36,6 +37,9 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
 void users_machine_changed(struct node *n, struct bytes machine);
 /* Logs a successfully applied command if it belongs to the users state machine. */
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
+/* Returns the name of the user with this ID, or a description in parentheses. The result is valid
+ * until the user table changes. */
+struct bytes users_describe(const struct node *n, share_id id);
 /* Finds a user by name. out is valid until the user table changes. Errors: same as
  * node_find_user(). */
 enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,

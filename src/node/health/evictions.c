@@ -1,0 +1,25 @@
+#include "node/health/evictions.h"
+
+#include "node/node_internal.h"
+#include "wire/problem.h"
+
+enum { SHOWN_US = 60000000 };
+
+void node_record_eviction(struct node *n, share_id user, const char *client)
+{
+    n->counters.clients_evicted++;
+    n->evictions = (struct evictions){.user = user, .shown_until_us = node_now(n) + SHOWN_US};
+    log_warn(n->ports.log, "client connection closed: its user exceeds limits.client_bytes",
+             log_raw("user", users_describe(n, user)), log_text("client", client));
+}
+
+void evictions_check_health(struct node *n, struct problems *out)
+{
+    if (node_now(n) < n->evictions.shown_until_us) {
+        struct bytes name = users_describe(n, n->evictions.user);
+        problems_add(out, PROBLEM_CLIENTS_EVICTED, "",
+                     "a connection of user %.*s was closed because the user exceeded "
+                     "limits.client_bytes",
+                     (int)name.size, (const char *)name.data);
+    }
+}
