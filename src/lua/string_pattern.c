@@ -306,8 +306,10 @@ int string_pattern_gsub(lua_State *L, const struct string_budget *budget)
         } else {
             add_bytes(&s, bytes_of(copied, (size_t)(match.start - copied)));
             if (type == LUA_TSTRING || type == LUA_TNUMBER) {
+                meter_spend(c.meter, budget->template_units); /* add_bytes() checks the meter. */
                 add_template(&s, &match);
             } else {
+                meter_spend(c.meter, budget->lookup_units);
                 add_replacement(&s, &match);
             }
             times++;

@@ -21,6 +21,8 @@ struct string_budget {
     bool (*is_table)(lua_State *L, int index);
     /* See pattern.skips. False for state machines, whose costs must be equal in all releases. */
     bool skips;
+    /* Additional cost of each match in gsub, with a string and with any other replacement. */
+    uint32_t template_units, lookup_units;
 };
 
 /* Lua functions (manual §6.4). [-n, +m, e] */

@@ -6,7 +6,7 @@
 
 enum {
     PROTOBUF_DEPTH_MAX = 24,       /* maximum message nesting depth, like JSON_DEPTH_MAX */
-    PROTOBUF_VALUES_MAX = 1 << 16, /* field values in a decoded message, at all levels */
+    PROTOBUF_VALUES_MAX = 1 << 14, /* field values in a decoded message, at all levels */
 };
 
 /* NULL-terminated. */

@@ -1,7 +1,8 @@
-/* Bounded string.find, match, gmatch, gsub and rep for apps. The standard matcher cannot be
+/* Bounded string.find, match, gmatch, gsub, format and rep for apps. The standard matcher cannot be
  * interrupted, so it is used only when the worst case is cheap. Patterns that may backtrack
  * excessively use a matcher with a step limit. */
 #include <lauxlib.h>
+#include <string.h>
 
 #include "lua/string_pattern.h"
 #include "script/host.h"
@@ -12,6 +13,10 @@
 /* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets the time of one
  * call, whatever the size of the subject. */
 enum { STEPS_FAST_MAX = 1000000, STEPS_PER_UNIT = 2 };
+/* Each byte of a subject can be a match, and replacing it costs much more than a step. */
+enum { GSUB_FAST_BYTES_MAX = 32 << 10 };
+/* Cost of one control character for %q, which calls snprintf(). */
+enum { ESCAPE_UNITS = 10 };
 
 /* Estimates whether the standard matcher could be slow. It can compare the whole pattern at every
  * position, even in a plain search. Each repetition multiplies the cost by the
@@ -64,7 +69,9 @@ static size_t string_bytes_max(lua_State *L)
 static const struct string_budget budget = {.meter = reset_meter,
                                             .exhausted = on_exhausted,
                                             .string_bytes_max = string_bytes_max,
-                                            .skips = true};
+                                            .skips = true,
+                                            .template_units = 4,
+                                            .lookup_units = 24};
 
 /* Selects the standard or bounded matcher. Upvalue: the original function, which reports argument
  * errors. */
@@ -100,7 +107,39 @@ static int gmatch(lua_State *L)
 
 static int gsub(lua_State *L)
 {
+    if (lua_type(L, 1) == LUA_TSTRING && lua_rawlen(L, 1) > GSUB_FAST_BYTES_MAX) {
+        return string_pattern_gsub(L, &budget);
+    }
     return dispatch_matcher(L, string_pattern_gsub);
+}
+
+static uint64_t count_control_bytes(lua_State *L, int index)
+{
+    size_t size = 0;
+    const char *text = lua_type(L, index) == LUA_TSTRING ? lua_tolstring(L, index, &size) : NULL;
+    uint64_t count = 0;
+    for (size_t i = 0; i < size; i++) {
+        count += (uint8_t)text[i] < ' ' || text[i] == 0x7f;
+    }
+    return count;
+}
+
+/* If the format contains %q, all strings are assumed to be quoted. */
+static int format(lua_State *L)
+{
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    if (memmem(text, size, "%q", 2) != NULL) {
+        uint64_t escapes = 0;
+        for (int i = 2; i <= lua_gettop(L); i++) {
+            escapes += count_control_bytes(L, i);
+        }
+        if (escapes * ESCAPE_UNITS > preempt_call_units(L)) {
+            return luaL_error(L,
+                              "too many control characters for '%%q'; quote the string in parts");
+        }
+    }
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
 /* Short-circuits empty strings, for which the standard version would still loop count times. */
@@ -117,6 +156,7 @@ static int rep(lua_State *L)
 void string_bounded_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {{"find", find}, {"match", match}, {"gmatch", gmatch},
-                                         {"gsub", gsub}, {"rep", rep},     {NULL, NULL}};
+                                         {"gsub", gsub}, {"rep", rep},     {"format", format},
+                                         {NULL, NULL}};
     sandbox_wrap(L, functions);
 }

@@ -311,6 +311,8 @@ static void pattern_limit_does_not_grow_with_the_subject(void **state)
     (void)state;
     skip_under_tsan();
     expect_killed("string.gsub(('a'):rep(2 << 20), '.', '')", "exceeded the step limit");
+    expect_killed("string.gsub(('a'):rep(400000), '.', {})", "exceeded the step limit");
+    expect_killed("string.format('%q', ('\\1'):rep(400000))", "too many control characters");
     expect_killed("string.find(('a'):rep(2 << 20), 'a?[b]')", "exceeded the step limit");
     struct fixture f;
     fixture_open(&f);
