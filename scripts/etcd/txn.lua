@@ -1,4 +1,5 @@
 -- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands.
+local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 local plan = require "etcd.plan"
@@ -63,6 +64,7 @@ local function check_duplicates(ops)
   local puts, deletes = {}, {}
   local function add(key, exclusive)
     if exclusive and exclusive[key] then return end
+    core.reset_budget() -- Lua compares strings with many NUL bytes slowly.
     if puts[key] or is_deleted(deletes, key) then
       messages.fail(3, "etcdserver: duplicate key given in txn request")
     end

@@ -110,6 +110,15 @@ class HostileInput(unittest.TestCase):
                 while call.receive():
                     pass
 
+    def test_validating_long_keys_does_not_exceed_the_cpu_time_limit(self):
+        cluster = Cluster(BINARY, n=1, apps=APPS, extra="limits = { script_budget_ms = 100 },")
+        grpc = self.enterContext(contextlib.closing(EtcdClient(self.enterContext(cluster).wait_settled().http)))
+        stem = bytes(4000)
+        deletes = [{"request_delete_range": {"key": stem + b"a", "range_end": stem + b"b"}}] * 64
+        puts = [{"request_put": {"key": stem + b"c%d" % i}} for i in range(64)]
+        with self.assertRaisesRegex(GrpcError, "status 3"):
+            grpc.call("Txn", success=deletes + puts)
+
     def test_notify_forwards_a_value_that_is_expensive_to_encode(self):
         path = os.path.join(self.enterContext(tempfile.TemporaryDirectory()), "received")
         app = """{ script = "bundled:notify", config = { argv = { "sh", "-c", "cat >> %s" },
