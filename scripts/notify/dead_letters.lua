@@ -6,6 +6,7 @@ local receiver = require "notify.receiver"
 local CHANGES_BYTES_MAX = 16 << 10 -- per record
 local DELETE_MAX = 100 -- maximum number of records that one command deletes
 local CHECK_MS = 60000
+local LOG_INTERVAL_MS = 1000 -- Any writer of a forwarded prefix can cause rejections.
 
 local rejected = mk.metrics.counter("notify_dead_letters_total", nil,
   { help = "Number of events that the receiver rejected permanently." })
@@ -16,7 +17,8 @@ DeadLetters.__index = DeadLetters
 local dead_letters = {}
 
 function dead_letters.new(settings)
-  return setmetatable({ prefix = settings.prefix .. "/dead/", limit = settings.dead_letters }, DeadLetters)
+  return setmetatable({ prefix = settings.prefix .. "/dead/", limit = settings.dead_letters,
+    next_log_ms = 0 }, DeadLetters)
 end
 
 local function to_record(event, reason)
@@ -35,7 +37,10 @@ function DeadLetters:add(event, reason, lead)
   local options = { fence = lead.token, reserve = true }
   assert(mk.kv.set(key, to_record(event, reason), options))
   rejected:add()
-  mk.log.error("notify: event rejected permanently", { id = event.id, reason = reason, key = key })
+  if mk.time.now_ms() >= self.next_log_ms then
+    self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
+    mk.log.error("notify: event rejected permanently", { id = event.id, reason = reason, key = key })
+  end
   local items, ops = assert(mk.kv.list(self.prefix, { keys_only = true })), {}
   table.sort(items, function(a, b) return a.version < b.version end)
   for i = 1, math.min(#items - self.limit, DELETE_MAX) do ops[i] = { op = "delete", key = items[i].key } end
