@@ -22,6 +22,7 @@ BUDGET_MIB, SCRIPT_MIB = 32, 16
 LIMITS = f"limits = {{ client_bytes = {BUDGET_MIB} << 20, script_memory_bytes = {SCRIPT_MIB} << 20 }},"
 # The allowance is for connections, the copies of one reply, and the allocator.
 GROWTH_MAX_MIB = BUDGET_MIB + SCRIPT_MIB + 64
+SEND_QUEUE_BYTES_MAX = 256 << 10  # 32 KiB and the segments in transit. The default is several MiB.
 MEGABYTE = "x" * 1000000
 DELETED_KEYS = 4
 
@@ -54,6 +55,11 @@ class ClientMemory(unittest.TestCase):
     def await_spent_budget(self):
         wait_until(lambda: self.used_mib() >= BUDGET_MIB / 3, TIMEOUT, "the user to use up its budget")
 
+    def largest_send_queue_bytes(self):
+        rows = [line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines()[1:]]
+        return max(int(row[4].split(":")[0], 16) for row in rows
+                   if int(row[1].split(":")[1], 16) in (self.node.client, self.node.http))
+
     def assert_other_user_is_served(self):
         self.other.call("propose", "kv", "lease_keep", {"id": self.lease})
         self.assertEqual(self.other.call("query", "kv", "get", {"key": "svc/large"})["value"], MEGABYTE)
@@ -61,6 +67,7 @@ class ClientMemory(unittest.TestCase):
         etcd = self.keep(EtcdClient(self.node.http, self.other_token, tls=True))
         self.assertEqual(etcd.call("Range", key=b"svc/large")["kvs"][0]["value"], MEGABYTE.encode())
         self.assertLess(self.node.peak_mib() - self.before_mib, GROWTH_MAX_MIB)
+        self.assertLess(self.largest_send_queue_bytes(), SEND_QUEUE_BYTES_MAX)
 
     def test_unread_rpc_replies(self):
         for _ in range(60):

@@ -7,6 +7,7 @@ import os
 import ssl
 import struct
 import sys
+import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
@@ -21,11 +22,22 @@ TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 320
 PING = h2.frame(h2.PING, 0, 0, bytes(8))
 BUDGET = "limits = { client_bytes = 48 << 20 },"  # A user is disconnected above 32 MiB.
 
+ENDLESS_CALL = """
+local mk = require "moonkeeper"
+mk.http.route("GRPC", "/test/endless", function()
+  return { body = function(send) send "\\0\\0\\0\\0\\0" mk.task.event():wait() end }
+end, { permission = "public" })
+"""
+
 
 class Floods(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.node = cls.enterClassContext(secured_cluster(TIMING + BUDGET)).wait_leader()
+        script = cls.enterClassContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
+        script.write(ENDLESS_CALL)
+        script.flush()
+        app = f'{{ name = "endless", script = "{script.name}" }}'
+        cls.node = cls.enterClassContext(secured_cluster(TIMING + BUDGET, app)).wait_leader()
         cls.token = users(cls.node, "add", "reader", "--read", "a")
         cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
         cls.addClassCleanup(cls.admin.close)
@@ -101,6 +113,24 @@ class Floods(unittest.TestCase):
                 client.open("Put").stream.write(h2.prefixed(bytes(16000))[:-1])
             client.call("MemberList")
         self.assert_some_are_disconnected(3, attack)
+
+    def test_calls_are_limited_per_connection_and_per_user(self):
+        token = users(self.node, "add", "caller", "--read", "a")
+
+        def start(client, count):
+            streams = [client.channel.open("/test/endless", {"token": token}) for _ in range(count)]
+            for stream in streams:
+                stream.write(h2.prefixed(b""), end=True)
+            for stream in streams:
+                self.assertEqual(stream.receive(), b"")
+        clients = [self.connect(token) for _ in range(3)]
+        start(clients[0], 1024)
+        start(clients[1], 1024)
+        with self.assertRaisesRegex(h2.GrpcError, "per-user limit"):
+            start(clients[2], 1)
+        self.connect(self.token).call("Range", key=b"a")
+        with self.assertRaises(OSError):  # Exceeding the advertised limit is a protocol error.
+            start(clients[0], 1)
 
     def test_burst_of_calls_is_queued(self):
         """The burst exceeds the user's pending requests and, for its responses, the output limit."""
