@@ -15,6 +15,7 @@ struct fixture {
     struct scenario_case cases[3];
     struct scenario_file file;
     struct suite_case runs[3];
+    struct scenario_result failure;
     struct suite suite;
 };
 
@@ -25,8 +26,9 @@ static void fixture_init(struct fixture *f)
                   {.name = "it's < \"all\" & more # 1", .line = 9, .sim = true, .seeds = 20},
                   {.name = "disks > full", .line = 30, .sim = true, .seeds = 1}},
         .runs = {{.number = 0, .runs = 2, .done = 2, .passed = 2, .simulated_us = 3000000},
-                 {.number = 1, .runs = 20, .done = 20, .passed = 18, .failed = 2, .seed = 7},
-                 {.number = 2, .runs = 1, .done = 1, .skipped = 1, .seed = 1}},
+                 {.number = 1, .runs = 20, .done = 20, .passed = 18, .failed = 2},
+                 {.number = 2, .runs = 1, .done = 1, .skipped = 1}},
+        .failure = {.outcome = SCENARIO_FAILED, .seed = 7},
     };
     f->file = (struct scenario_file){.path = "tests/a.lua", .cases = f->cases, .count = 3};
     for (int i = 0; i < 3; i++) {
@@ -36,16 +38,17 @@ static void fixture_init(struct fixture *f)
     struct suite_case *failed = &f->runs[1];
     failed->failed_seeds[0] = 7;
     failed->failed_seeds[1] = 19;
-    failed->result.outcome = SCENARIO_FAILED;
-    set(&failed->result.where, "tests/a.lua:12");
-    set(&failed->result.message, "got 1, expected <2>\nas it was");
-    set(&failed->result.trace, "stack traceback:\n\t[C]: in function 'error'\n"
-                               "\ttests/a.lua:12: in local 'check'\n"
-                               "\tmoonkeeper/test/cases.lua:80: in function 'run'\n"
-                               "\ttests/a.lua:9: in function <tests/a.lua:9>\n");
-    set(&failed->result.log, "here: \x01 \xc3\xa9 \xff\n");
-    set(&failed->result.timeline, "  9.900000  n1 started\n 10.200000  n1 leads\n");
-    set(&f->runs[2].result.message, "needs mode \"real\"");
+    failed->failures = &f->failure;
+    failed->failures_count = 1;
+    set(&f->failure.where, "tests/a.lua:12");
+    set(&f->failure.message, "got 1, expected <2>\nas it was");
+    set(&f->failure.trace, "stack traceback:\n\t[C]: in function 'error'\n"
+                           "\ttests/a.lua:12: in local 'check'\n"
+                           "\tmoonkeeper/test/cases.lua:80: in function 'run'\n"
+                           "\ttests/a.lua:9: in function <tests/a.lua:9>\n");
+    set(&f->failure.log, "here: \x01 \xc3\xa9 \xff\n");
+    set(&f->failure.timeline, "  9.900000  n1 started\n 10.200000  n1 leads\n");
+    set(&f->runs[2].skip_reason, "needs mode \"real\"");
     f->suite = (struct suite){.files = &f->file,
                               .files_count = 1,
                               .cases = f->runs,
@@ -55,9 +58,8 @@ static void fixture_init(struct fixture *f)
 
 static void fixture_close(struct fixture *f)
 {
-    for (int i = 0; i < 3; i++) {
-        scenario_result_close(&f->runs[i].result);
-    }
+    scenario_result_close(&f->failure);
+    buffer_close(&f->runs[2].skip_reason);
 }
 
 static void tap_is_version_14_with_yaml_block_for_each_failure(void **state)
@@ -187,7 +189,8 @@ static void real_mode_rerun_command_has_no_seed(void **state)
     struct fixture f;
     fixture_init(&f);
     struct buffer out = {0};
-    report_rerun(&f.runs[1], &(struct report_style){.program = "mk", .real = true}, &out);
+    report_rerun(&f.runs[1], &f.failure, &(struct report_style){.program = "mk", .real = true},
+                 &out);
     assert_string_equal(buffer_text(&out),
                         "mk test tests/a.lua --filter 'it'\\''s < \"all\" & more # 1' --real");
     buffer_close(&out);
