@@ -1,7 +1,9 @@
 /* Exposes mock programs (sim/sim_programs.h) to scenarios. */
 #include <signal.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/min.h"
 #include "scenario/sim/internal.h"
 #include "sim/sim_programs.h"
@@ -69,20 +71,32 @@ static bool is_overridden(char *const *env)
     return false;
 }
 
+static int compare_strings(const void *a, const void *b)
+{
+    return strcmp(*(const char *const *)a, *(const char *const *)b);
+}
+
+/* Sorts the variables, because their order comes from a Lua table and differs between runs. */
 static void write_environment(struct buffer *out, char *const *env)
 {
+    const char **variables = NULL;
     uint32_t count = 0;
     for (size_t i = 0; env[i] != NULL; i++) {
-        count += !is_overridden(env + i);
-    }
-    write_map(out, count);
-    for (size_t i = 0; env[i] != NULL; i++) {
         if (!is_overridden(env + i)) {
-            size_t name_size = strcspn(env[i], "=");
-            write_str(out, bytes_of(env[i], name_size));
-            write_bin(out, bytes_of_string(env[i] + name_size + 1));
+            variables = alloc_resize(variables, count + 1, sizeof *variables);
+            variables[count++] = env[i];
         }
     }
+    if (variables != NULL) {
+        qsort(variables, count, sizeof *variables, compare_strings);
+    }
+    write_map(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        size_t name_size = strcspn(variables[i], "=");
+        write_str(out, bytes_of(variables[i], name_size));
+        write_bin(out, bytes_of_string(variables[i] + name_size + 1));
+    }
+    free(variables);
 }
 
 static void write_run(struct buffer *out, const struct sim_run *run)
