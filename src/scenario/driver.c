@@ -225,6 +225,9 @@ static void collect_timelines(struct driver *d)
 static void free_clusters(struct driver *d)
 {
     for (uint32_t i = 0; i < d->clusters_count; i++) {
+        if (d->clusters[i]->target != NULL) {
+            driver_cluster_save_recording(d, d->clusters[i]);
+        }
         driver_cluster_free(d->clusters[i]);
         free(d->clusters[i]);
     }

@@ -9,6 +9,7 @@
 
 #include "base/log.h"
 #include "base/rng.h"
+#include "scenario/recording.h"
 #include "scenario/scenario.h"
 #include "scenario/target.h"
 #include "scenario/test_history.h"
@@ -19,6 +20,7 @@ struct driver_cluster {
     struct target_options options;
     struct target *target; /* NULL: closed */
     struct test_history *history;
+    struct recording recording;
     struct target_options
         *reloaded[TARGET_NODES_MAX]; /* script override for node i at [i - 1], or NULL */
     bool has_other_writers; /* scripts or eval may write to kv, so the history is incomplete */
@@ -76,6 +78,8 @@ void driver_cluster_finish(struct driver *d, struct driver_cluster *c,
                            void (*done)(void *ctx, const char *errmsg), void *ctx);
 /* Closes finished clusters. Must not be called from a target's reply callback. */
 void driver_close_finished(struct driver *d);
+/* Adds the recording of an open cluster to the result, if the run is recorded. */
+void driver_cluster_save_recording(struct driver *d, const struct driver_cluster *c);
 /* Preserves a failed test's cluster data for inspection. */
 void driver_cluster_preserve(struct driver_cluster *c);
 /* Frees the cluster immediately. */

@@ -74,6 +74,15 @@ static bool find_cluster(struct test_request *a)
     return true;
 }
 
+static void record_request(const struct test_request *a, const struct script_request *request)
+{
+    const struct stage *stage = a->driver->stage;
+    if (a->cluster != NULL && a->driver->run->records) {
+        recording_add_request(&a->cluster->recording, stage->vtable->now_us(stage), request->method,
+                              slice_bytes(request->params));
+    }
+}
+
 static bool resolve_scope(struct test_request *a, int scope)
 {
     if (scope >= CLUSTER && !find_cluster(a)) {
@@ -92,11 +101,13 @@ static bool resolve_scope(struct test_request *a, int scope)
     return true;
 }
 
-static void dispatch_action(struct test_request *a, const char *method)
+static void dispatch_action(struct test_request *a, const struct script_request *request)
 {
+    const char *method = request->method;
     for (size_t i = 0; i < sizeof table / sizeof table[0]; i++) {
         if (strcmp(method, table[i].method) == 0) {
             if (resolve_scope(a, (int)table[i].scope)) {
+                record_request(a, request);
                 table[i].handler(a);
             }
             return;
@@ -113,6 +124,6 @@ void driver_request(void *ctx, struct script_request *request)
     a->id = request->id;
     a->params = reader_of(slice_bytes(request->params));
     read_array(&a->params);
-    dispatch_action(a, request->method);
+    dispatch_action(a, request);
     script_request_free(request);
 }

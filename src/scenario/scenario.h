@@ -47,6 +47,7 @@ struct scenario_run {
     const char *tmp_dir;               /* real mode: parent of cluster directories; NULL for /tmp */
     uint32_t timeout_scale;            /* real mode: timeout multiplier; 0 for none */
     enum line_coverage_scope coverage; /* simulation only */
+    bool records;                      /* fill in scenario_result.recordings */
     /* Optional callback for each timeline line. */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
@@ -56,14 +57,15 @@ enum scenario_outcome { SCENARIO_PASSED, SCENARIO_FAILED, SCENARIO_SKIPPED };
 
 struct scenario_result {
     enum scenario_outcome outcome;
-    struct buffer message;  /* failure message or skip reason */
-    struct buffer where;    /* "file.lua:12", or empty */
-    struct buffer trace;    /* Lua's traceback; may be empty */
-    struct buffer timeline; /* FAILED: recent events */
-    struct buffer log;      /* FAILED: test output */
-    struct buffer coverage; /* input for line_coverage_merge() */
-    struct buffer faults;   /* a line of text for each aimed fault */
-    struct buffer actions;  /* lines of text: what the scripts did around those faults */
+    struct buffer message;    /* failure message or skip reason */
+    struct buffer where;      /* "file.lua:12", or empty */
+    struct buffer trace;      /* Lua's traceback; may be empty */
+    struct buffer timeline;   /* FAILED: recent events */
+    struct buffer log;        /* FAILED: test output */
+    struct buffer coverage;   /* input for line_coverage_merge() */
+    struct buffer recordings; /* output of recording_write() for each cluster */
+    struct buffer faults;     /* a line of text for each aimed fault */
+    struct buffer actions;    /* lines of text: what the scripts did around those faults */
     /* The MessagePack report of c:explore for the search, or empty if the test did not explore. */
     struct buffer exploration;
     /* Copied from the run by scenario_result_of_job(). */

@@ -31,6 +31,7 @@ void suite_close(struct suite *s)
             scenario_result_close(&c->failures[failure]);
         }
         free(c->failures);
+        scenario_result_close(&c->first_result);
         buffer_close(&c->skip_reason);
         buffer_close(&c->exploration);
         buffer_close(&c->search_summary);
@@ -166,6 +167,7 @@ static struct scenario_run make_run(const struct runner *r, const struct suite_c
         .tmp_dir = r->options->tmp_dir,
         .timeout_scale = r->options->timeout_scale,
         .coverage = r->options->coverage,
+        .records = r->options->records,
     };
 }
 
@@ -265,6 +267,10 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
     switch (result.outcome) {
     case SCENARIO_PASSED:
         c->passed++;
+        if (run.records && number == 0) {
+            c->first_result = result;
+            result = (struct scenario_result){0};
+        }
         break;
     case SCENARIO_FAILED:
         add_failed_seed(c, &result);

@@ -18,6 +18,7 @@ struct suite_options {
     uint64_t limit_ms;      /* real-time limit per run; 0 for the default */
     uint32_t timeout_scale; /* see struct scenario_run */
     enum line_coverage_scope coverage;
+    bool records; /* see struct scenario_run */
 };
 
 enum { SUITE_FAILED_SEEDS = 8 };
@@ -34,6 +35,7 @@ struct suite_case {
     /* The result of the lowest failing seed, or the distinct failures that a search found. */
     struct scenario_result *failures;
     uint32_t failures_count;
+    struct scenario_result first_result; /* of the first seed, if it passed and was recorded */
     struct buffer skip_reason;
     struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
     uint64_t exploration_seed;

@@ -23,6 +23,7 @@
 #include "node/node.h"
 #include "script/script.h"
 #include "sim/http_servers.h"
+#include "sim/node_marks.h"
 #include "sim/script_actions.h"
 
 struct target;
@@ -62,6 +63,7 @@ struct target_options {
     struct target_script scripts[TARGET_SCRIPTS_MAX];
     uint32_t scripts_count;
     struct target_log logs[TARGET_NODES_MAX]; /* node i is at [i - 1] */
+    struct node_marks *marks;                 /* borrowed; NULL unless the run is recorded */
 };
 /* Accepts a zeroed object. */
 void target_options_close(struct target_options *o);

@@ -208,6 +208,7 @@ struct cluster *cluster_new(const struct cluster_options *options)
                                .leader_work = options->leases,
                                .script_limits = options->script_limits,
                                .limits = make_safety_limits(options),
+                               .marks = options->marks,
                                .promised = options->promised,
                                .ctx = options->promised_ctx,
                                .in_transfer = options->in_transfer,

@@ -50,6 +50,7 @@ struct cluster_options {
     bool evals; /* enable sim_process_eval() even without scripts */
     bool event_history;
     struct coverage *coverage; /* counts the lines of Lua that run; may be NULL */
+    struct node_marks *marks;  /* may be NULL */
     /* Clock rates of the hosts. */
     int32_t rate_ppm[SIM_NET_HOSTS_MAX];
     bool leases; /* check lease exclusivity; clock rates must be within the drift bound */

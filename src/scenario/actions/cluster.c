@@ -17,6 +17,24 @@ void driver_cluster_preserve(struct driver_cluster *c)
     }
 }
 
+void driver_cluster_save_recording(struct driver *d, const struct driver_cluster *c)
+{
+    if (d->run->records) {
+        recording_write(&c->recording, c->target, d->stage->vtable->now_us(d->stage),
+                        &d->result->recordings);
+    }
+}
+
+static void start_recording(struct driver *d, struct driver_cluster *c)
+{
+    c->recording.number = d->clusters_count;
+    c->recording.nodes = c->options.nodes + c->options.spares;
+    c->recording.start_us = d->stage->vtable->now_us(d->stage);
+    if (c->target->vtable->actions != NULL) {
+        script_actions_record_all(c->target->vtable->actions(c->target));
+    }
+}
+
 void driver_cluster_free(struct driver_cluster *c)
 {
     if (c->target != NULL) {
@@ -30,6 +48,7 @@ void driver_cluster_free(struct driver_cluster *c)
     test_history_free(c->history);
     c->history = NULL;
     buffer_close(&c->closed);
+    recording_close(&c->recording);
     for (uint32_t i = 0; i < TARGET_NODES_MAX; i++) {
         target_options_free(c->reloaded[i]);
     }
@@ -50,6 +69,7 @@ void action_open(struct test_request *a)
     enum err err = options_read(read_raw(&a->params), d->run->seed, &c->options, &errmsg);
     if (err == ERR_OK) {
         c->options.node.coverage = d->coverage;
+        c->options.marks = d->run->records ? &c->recording.marks : NULL;
         err = d->stage->vtable->open(d->stage, &c->options, &c->target, &errmsg);
     }
     if (err != ERR_OK) {
@@ -63,6 +83,9 @@ void action_open(struct test_request *a)
     c->target->vtable->set_live(c->target, d->run->live, d->run->live_ctx);
     d->clusters = alloc_resize(d->clusters, d->clusters_count + 1, sizeof *d->clusters);
     d->clusters[d->clusters_count++] = c;
+    if (d->run->records) {
+        start_recording(d, c);
+    }
     struct buffer out = {0};
     write_map(&out, 4);
     write_u64_field(&out, "election_ms", c->options.node.raft.election_max_us / 1000);
@@ -130,6 +153,7 @@ void driver_close_finished(struct driver *d)
             c->target->vtable->timeline(c->target, CLOSED_LINES, &c->closed);
             d->result->trace_hash =
                 d->result->trace_hash * 31 + c->target->vtable->trace_hash(c->target);
+            driver_cluster_save_recording(d, c);
             c->target->vtable->close(c->target);
             c->target = NULL;
         }

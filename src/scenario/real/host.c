@@ -50,8 +50,14 @@ static bool begin_request(struct host *h, node_reply_fn reply, void *ctx)
 
 /* ---- the node ------------------------------------------------------------------------------- */
 
+static struct node_mark_at mark_position(const struct host *h)
+{
+    return (struct node_mark_at){.time_us = target_real_now_us(h->target), .node = h->node};
+}
+
 static void detach_node(struct host *h)
 {
+    node_marks_add_down(h->target->options->marks, mark_position(h), "process exited");
     rpc_channel_close(h->control);
     rpc_channel_close(h->calls);
     process_watch_free(h->watch);
@@ -127,6 +133,7 @@ static void on_control_connected(void *ctx)
     const struct rpc_channel_callbacks none = {.ctx = h};
     h->calls = rpc_channel_open(h->target->stage->loop, &h->client, &none);
     target_real_note(h->target, h->node, "running (pid %d)", (int)h->pid);
+    node_marks_add_up(h->target->options->marks, mark_position(h));
     complete_request(h, ERR_OK, NULL);
 }
 
@@ -225,6 +232,7 @@ static void on_line(void *ctx, const char *text)
 {
     struct host *h = ctx;
     real_timeline_log(h->target->timeline, target_real_now_us(h->target), h->node, text);
+    node_marks_add_log(h->target->options->marks, mark_position(h), text);
     if (strstr(text, "level=error") != NULL || strstr(text, "assertion") != NULL) {
         snprintf(h->last_error, sizeof h->last_error, "%s", text);
     }

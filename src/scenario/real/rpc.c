@@ -77,6 +77,9 @@ void target_real_record_event(struct target_real *t, uint32_t node, struct bytes
     }
     event.time_us = time_us > t->stage->started_us ? time_us - t->stage->started_us : 0;
     event.fields = slice_copy(fields);
+    node_marks_add_event(t->options->marks,
+                         (struct node_mark_at){.time_us = event.time_us, .node = node}, event.name,
+                         event.term, fields);
     if (t->events_count == t->events_capacity) {
         t->events_capacity = t->events_capacity == 0 ? 256 : t->events_capacity * 2;
         t->events = alloc_resize(t->events, t->events_capacity, sizeof *t->events);

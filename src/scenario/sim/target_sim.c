@@ -252,6 +252,7 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.proposal_bytes_max = o->node.proposal_bytes_max;
     c.snapshot = o->node.snapshot;
     c.coverage = o->node.coverage;
+    c.marks = o->marks;
     c.script_limits = o->script_limits;
     c.leases = true;
     c.net = (struct sim_net_rule){

@@ -128,6 +128,11 @@ struct safety {
     struct safety_stats stats;
 };
 
+static inline struct node_mark_at safety_mark_position(const struct safety *s, uint32_t host)
+{
+    return (struct node_mark_at){.time_us = world_now_us(s->world), .node = host + 1};
+}
+
 uint64_t safety_hash(uint64_t a, uint64_t b);
 
 /* time.c: checks cluster time after each step. */

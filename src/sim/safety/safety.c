@@ -107,6 +107,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     h->updated_peers = 0;
     timeline_note(s->timeline, timeline_position(s, host), "started: term %llu, last entry %llu",
                   (unsigned long long)h->term, (unsigned long long)raft_last_index(core));
+    node_marks_add_up(s->options.marks, safety_mark_position(s, host));
     safety_log_started(s, host);
     safety_durable_started(s, host);
     safety_scripts_started(s, host);
@@ -120,6 +121,7 @@ static void on_exited(void *ctx, uint32_t host, const struct node *n, enum sim_e
     s->hosts[host].role = RAFT_FOLLOWER;
     s->stats.ends[how]++;
     timeline_note(s->timeline, timeline_position(s, host), "%s", sim_end_name(how));
+    node_marks_add_down(s->options.marks, safety_mark_position(s, host), sim_end_name(how));
 }
 
 static void on_start_failed(void *ctx, uint32_t host, enum err err, const char *errmsg)

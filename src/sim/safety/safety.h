@@ -29,6 +29,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "sim/node_marks.h"
 #include "sim/process/process.h"
 #include "sim/timeline.h"
 #include "sim/world.h"
@@ -59,6 +60,7 @@ struct safety_options {
     bool leader_work; /* also check exclusivity of leader-only tasks */
     struct script_limits script_limits;
     struct safety_limits limits;
+    struct node_marks *marks; /* borrowed, may be NULL */
     /* Optional callback that runs after a host sends a vote or acknowledgment, which is a good time
      * to inject a fault. The callback must schedule the fault rather than inject it directly. */
     void (*promised)(void *ctx, uint32_t host);

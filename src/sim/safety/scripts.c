@@ -32,6 +32,7 @@ static void on_script_log(void *ctx, uint32_t host, const char *line)
 {
     struct safety *s = ctx;
     timeline_note(s->timeline, timeline_position(s, host), "script: %s", line);
+    node_marks_add_log(s->options.marks, safety_mark_position(s, host), line);
 }
 
 static void on_script_load_failed(void *ctx, uint32_t host, const char *errmsg)
@@ -182,6 +183,7 @@ static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
                      struct bytes fields)
 {
     struct safety *s = ctx;
+    node_marks_add_event(s->options.marks, safety_mark_position(s, host), name, term, fields);
     record_election_event(&s->hosts[host], name, term);
     if (strcmp(name, "gap") == 0) {
         record_gap(s, host, fields);
