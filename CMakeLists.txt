@@ -113,6 +113,8 @@ mk_library(backup mk_node)
 mk_library(checker mk_base)
 mk_library(sim mk_checker mk_node mk_store mk_state mk_raft mk_wire mk_port mk_base)
 mk_library(scenario mk_sim mk_checker mk_net mk_node mk_script)
+file(GLOB report_page_files CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}/src/scenario/page src/scenario/page/*)
+mk_embed(mk_scenario report_page_files ${CMAKE_SOURCE_DIR}/src/scenario/page ${report_page_files})
 mk_library(guardian mk_net mk_wire mk_port mk_base PkgConfig::EVENT PkgConfig::MD)
 mk_library(daemon mk_guardian mk_node mk_net mk_script)
 file(GLOB dashboard_files CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}/src/daemon/dashboard
@@ -138,7 +140,8 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/dashboard.png conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
-             conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md SECURITY.md COMPATIBILITY.md)
+             conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md tests/report.png SECURITY.md
+             COMPATIBILITY.md)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()

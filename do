@@ -305,7 +305,7 @@ do_package() {
     mkdir -p "$tree/tests"
     cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md \
         COMPATIBILITY.md LICENSE src lua scripts conf "$tree"
-    cp tests/README.md "$tree/tests"
+    cp tests/README.md tests/report.png "$tree/tests"
     mv "$tree/conf/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"
     sed "s/@MAINTAINER@/$maintainer/" "$tree/debian/control.in" >"$tree/debian/control"

@@ -18,7 +18,9 @@ add_test(NAME scenarios/runner
 set_tests_properties(scenarios/runner PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
 add_test(NAME scenarios/line_coverage
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/line_coverage.py $<TARGET_FILE:moonkeeper>)
-set_tests_properties(scenarios/line_coverage PROPERTIES TIMEOUT ${scenarios_timeout})
+add_test(NAME scenarios/report_page
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/report_page.py $<TARGET_FILE:moonkeeper>)
+set_tests_properties(scenarios/line_coverage scenarios/report_page PROPERTIES TIMEOUT ${scenarios_timeout})
 
 # The default suite runs each scenario with one seed; ./do test --long runs all seeds.
 set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner

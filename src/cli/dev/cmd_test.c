@@ -9,6 +9,7 @@
 #include "cli/dev/test_swarm.h"
 #include "scenario/jobs.h"
 #include "scenario/report.h"
+#include "scenario/report_page.h"
 #include "scenario/suite.h"
 
 enum { TIMEOUT_SCALE_MAX = 100 };
@@ -20,7 +21,7 @@ enum format { FORMAT_TEXT, FORMAT_TAP, FORMAT_JUNIT };
 struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
-    const char *coverage_path;
+    const char *coverage_path, *report_path;
     bool coverage_builtin;
     bool list;
     bool shows_progress;
@@ -214,12 +215,20 @@ static int write_coverage(const struct test *t, const struct suite *s)
     return err == ERR_OK ? EXIT_OK : cli_fail(t->cli, err, errmsg.text, NULL);
 }
 
+static int write_report(const struct test *t, const struct suite *s)
+{
+    struct errmsg errmsg = {""};
+    enum err err = report_page_write(s, &t->style, t->report_path, &errmsg);
+    return err == ERR_OK ? EXIT_OK : cli_fail(t->cli, err, errmsg.text, NULL);
+}
+
 static int run(struct test *t, struct suite *s)
 {
     struct buffer text = {0};
     struct errmsg errmsg = {""};
     if (begin_output(t, t->options.trace) != EXIT_OK ||
-        begin_output(t, t->coverage_path) != EXIT_OK) {
+        begin_output(t, t->coverage_path) != EXIT_OK ||
+        begin_output(t, t->report_path) != EXIT_OK) {
         return EXIT_USAGE;
     }
     if (t->format == FORMAT_TAP) {
@@ -238,7 +247,8 @@ static int run(struct test *t, struct suite *s)
     }
     print(&text);
     buffer_close(&text);
-    if (t->coverage_path != NULL && write_coverage(t, s) != EXIT_OK) {
+    if ((t->report_path != NULL && write_report(t, s) != EXIT_OK) ||
+        (t->coverage_path != NULL && write_coverage(t, s) != EXIT_OK)) {
         return EXIT_USAGE;
     }
     if (any_failed(s)) {
@@ -296,6 +306,9 @@ static int run_swarm(struct test *t, int count)
             t->cli, "--real, --filter, --list and --format are for test files; --swarm "
                     "accepts --seeds, --seed, --jobs, --trace, --liveness, --twice and --knobs");
     }
+    if (t->report_path != NULL) {
+        return cli_usage_error(t->cli, "--report is for test files; use --trace with --swarm");
+    }
     if (begin_output(t, o->trace) != EXIT_OK) {
         return EXIT_USAGE;
     }
@@ -323,6 +336,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
         {"filter", 'f', "TEXT", "run only tests whose name contains TEXT", &t.options.filter, NULL},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
+         NULL},
+        {"report", 0, "FILE", "write an HTML page with a timeline of each node", &t.report_path,
          NULL},
         {"coverage", 0, "FILE", "list the lines of scripts that never ran, and write an lcov file",
          &t.coverage_path, NULL},
@@ -365,6 +380,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     if (t.options.schedule != NULL && (t.swarm || t.options.real)) {
         return cli_usage_error(cli, "--schedule works only for test files in simulation");
     }
+    t.options.records = t.report_path != NULL;
     t.options.tmp_dir = getenv("TMPDIR");
     t.style = (struct report_style){.color = cli->color,
                                     .real = t.options.real,
