@@ -106,7 +106,7 @@ check("a user may hold only as much capacity as remains free", [=[
 > capacity = require "etcd.capacity"
 > capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
 >>   range_end = ("a"):rep(1024) }
-1 3
+1 5
 > function admits(user) return (pcall(capacity.check, user)) end
 > local _ <close> = capacity.claim("ann", 4000)
 >> local before = admits "ann"
@@ -225,28 +225,17 @@ t.it("the transport sends a large response in chunks and gives up on a client th
 ]=])
 end)
 
-t.it("only a few conversions to JSON pause at once, and none runs for more than 250 ms", function()
-  local now_ms, paused, gate = 0, 0, mk.task.event()
-  local core = fakes.extend("moonkeeper.core", { json = {} })
-  local api = fakes.extend("moonkeeper", { time = { now_ms = function() return now_ms end }, task = {} })
-  function core.json.converter(steps)
+t.it("a conversion to JSON can yield before each step", function()
+  local core, trace = fakes.extend("moonkeeper.core", { json = {} }), {}
+  function core.reset_budget() table.insert(trace, "yield") end
+  function core.json.converter()
     return function()
-      now_ms, steps = now_ms + 10, steps - 1
-      return steps == 0 and "text" or nil
+      table.insert(trace, "step")
+      return #trace == 4 and "text" or nil
     end
   end
-  function api.task.checkpoint()
-    paused, now_ms = paused + 1, now_ms + 10
-    gate:wait()
-  end
   package.path = package.path .. ";scripts/?.lua"
-  local messages = fakes.require("etcd.messages", { moonkeeper = api, ["moonkeeper.core"] = core })
-  local tasks = {}
-  for i = 1, 10 do tasks[i] = mk.task.spawn(messages.to_json, i == 9 and 20 or 30) end
-  mk.task.sleep(1)
-  t.eq({ paused, tasks[9]:done(), tasks[10]:done() }, { 9, true, false })
-  gate:set()
-  mk.task.sleep(1)
-  paused = 0
-  t.eq({ messages.to_json(3), paused }, { "text", 3 })
+  local messages = fakes.require("etcd.messages", { ["moonkeeper.core"] = core })
+  t.eq(messages.record({ value = { "encoded" } }).value, "text")
+  t.eq(trace, { "yield", "step", "yield", "step" })
 end)

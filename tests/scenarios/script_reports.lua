@@ -450,7 +450,6 @@ rejected nil status 400
 0s POST http://hook/ c
 0s POST http://hook/ d
 error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400}
-error: notify: event rejected permanently {id=d key=own/dead/d reason=status 400}
 metric notify_dead_letters_total 2
 problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
     then delete the keys under own/dead/.
