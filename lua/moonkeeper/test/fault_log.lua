@@ -10,7 +10,7 @@ local ACTIONS_BEFORE, ACTIONS_AFTER = 3, 6
 
 local fault_log = {}
 
---- The faults so far, in order: { fault, node, action?, time_ms, healed_ms?, heal_action? }.
+--- The faults so far, in order: { fault, node, action?, time_ms, was_leader, healed_ms?, heal_action? }.
 fault_log.entries = {}
 
 local followed = {}    -- set of clusters
@@ -38,7 +38,7 @@ local function describe_fault(entry)
     local format = kind.loses == "reply" and "%s lost the reply to %s%s" or "%s lost the request %s%s"
     return format:format(entry.node, actions.describe(action), actions.describe_location(action))
   end
-  local parts = { ("%s %s"):format(entry.node, kind.verb) }
+  local parts = { ("%s %s"):format(entry.node, entry.was_leader and kind.leader_verb or kind.verb) }
   if fault.by_ms then parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms)) end
   if action then parts[1] = parts[1] .. " " .. describe_moment(action, entry.node, fault.delay_ms) end
   if entry.healed_ms then table.insert(parts, "for " .. format_ms(entry.healed_ms - entry.time_ms)) end
@@ -125,7 +125,8 @@ end
 
 --- Records the beginning of a fault and returns its entry.
 function fault_log.add(fault, node, action)
-  local entry = { fault = fault, node = node, action = action, time_ms = core.now_ms() }
+  local entry = { fault = fault, node = node, action = action, time_ms = core.now_ms(),
+    was_leader = node == node.cluster:leader() }
   table.insert(fault_log.entries, entry)
   show_event(("%s ! %s"):format(node, fault.fault))
   return entry

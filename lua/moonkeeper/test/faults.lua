@@ -1,7 +1,7 @@
 -- The faults that c:inject and c:explore aim at actions.
 --
 -- Each kind has these fields:
---   verb       What happened to the node, for reports.
+--   verb       What happened to the node, for reports. leader_verb replaces it if the node was the leader.
 --   layer      Two faults of one layer never affect a node at the same time.
 --   loses      "request" or "reply" if the fault affects the action instead of a node.
 --   has_length Whether the fault lasts for_ms.
@@ -84,7 +84,8 @@ faults.KINDS = {
     end },
 
   -- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
-  transfer = { verb = "took part in a leadership transfer", layer = "leadership",
+  transfer = { verb = "was given the leadership", leader_verb = "gave up the leadership",
+    layer = "leadership",
     inject = function(c, node) c:transfer(c:leader() ~= node and node.id or nil) end },
 
   redeploy = { verb = "had its apps redeployed", layer = "apps",

@@ -5,7 +5,8 @@ local core = require "moonkeeper.core"
 local script_errors = {}
 
 -- Injected faults can make a correct script exceed the time limits for stopping a task.
-local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred functions timed out" }
+local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred functions timed out",
+  "^child processes did not stop in time" }
 
 -- The codes of errors that a fault can cause in a correct call.
 local TRANSIENT_CODES = { "fenced", "not_leader", "outcome_unknown", "shutdown", "timeout", "unreachable" }
@@ -22,10 +23,11 @@ end
 function script_errors.allow(c, pattern) table.insert(allowed[c], pattern) end
 
 -- Allows transient errors in while_leader and singleton functions. Raising one is the documented way to have
--- such a function restarted.
+-- such a function restarted. Also allows hooks and callbacks to time out, which any long pause can cause.
 function script_errors.allow_transient(c) is_faulty[c] = true end
 
 local function is_transient(event)
+  if event.message:find "^timed out" or event.message:find "exceeded .*timeout_ms$" then return true end
   if not event.where:find "^while_leader " and not event.where:find "^singleton " then return false end
   for _, code in ipairs(TRANSIENT_CODES) do
     if event.message:find("%f[%w_]" .. code .. ": ") then return true end
