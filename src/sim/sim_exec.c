@@ -294,7 +294,10 @@ static bool has_processes(void *ctx, uint64_t scope)
 {
     const struct child *self = ctx, *c;
     LIST_FOREACH (c, &self->exec->children, link) {
-        for (uint32_t i = 0; c->state <= CHILD_RUNNING && i < c->scopes.count; i++) {
+        /* A paused node has not started its pending programs, so a cleanup does not wait for them. */
+        bool exists =
+            c->state == CHILD_RUNNING || (c->state == CHILD_STARTING && !c->exec->process->paused);
+        for (uint32_t i = 0; exists && i < c->scopes.count; i++) {
             if (c->scopes.ids[i] == scope) {
                 return true;
             }
