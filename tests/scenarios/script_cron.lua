@@ -1,4 +1,4 @@
--- Guarantees of the bundled cron script. See chaos/cron.lua for tests under random faults.
+-- Guarantees of the bundled cron script. See explore/cron.lua for tests under faults.
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 

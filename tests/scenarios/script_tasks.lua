@@ -1,4 +1,4 @@
--- Guarantees of the bundled tasks script. See chaos/tasks.lua for tests under random faults.
+-- Guarantees of the bundled tasks script. See explore/tasks.lua for tests under faults.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local tasks = require "lib.tasks"

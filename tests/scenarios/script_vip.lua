@@ -1,5 +1,6 @@
--- Tests bundled:vip with the default timeouts against a model of `ip` and the kernel.
+-- Tests bundled:vip with the default timeouts.
 local t = require "moonkeeper.test"
+local Network = require "lib.vip_network"
 
 t.requires "sim" -- for c:program()
 
@@ -13,94 +14,11 @@ local function entry(address, settings)
   return settings
 end
 
-local Network = {}
-Network.__index = Network
-
-function Network:__close() self.c:close() end
-
--- Returns the current assignment of an address to a node as { node, address, from_ms, until_ms }, or nil.
-function Network:find(address, node)
-  for _, period in ipairs(self.periods) do
-    if period.address == address and period.node == (node or period.node)
-      and self.c:now_ms() < period.until_ms then
-      return period
-    end
-  end
-end
-
-function Network:assign(node, address, lifetime_ms)
-  local period = self:find(address, node) or { node = node, address = address, from_ms = self.c:now_ms() }
-  if not period.until_ms then table.insert(self.periods, period) end
-  period.until_ms = self.c:now_ms() + lifetime_ms
-end
-
-function Network:run_ip(node, argv)
-  local command, result = table.concat(argv, " "), { run_ms = { 1, 3 } }
-  local address = command:match " to (%S+)$" or command:match "replace (%S+)/"
-  local period = address and self:find(address, node)
-  if self.failing[node] and command:find(self.failing[node]) then
-    result.code, result.stderr = 2, "RTNETLINK answers: Operation not permitted\n"
-  elseif command:find "link show" then
-    result.stdout = self.link_down[node] and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
-  elseif command:find "address show" then
-    result.stdout = period and "2: eth0 " .. address or ""
-  elseif command:find "address flush" and period then
-    period.until_ms = self.c:now_ms()
-  elseif command:find "address replace" then
-    self:assign(node, address, 1000 * command:match "valid_lft (%d+)" + self.late_ms)
-  end
-  return result
-end
-
--- Returns the number of times that the address was added, after checking that no two periods overlap.
-function Network:count_periods(address)
-  local count, previous = 0, nil
-  for _, period in ipairs(self.periods) do
-    if period.address == address then
-      t.le(previous and previous.until_ms or 0, period.from_ms,
-        "the previous holder no longer has " .. address)
-      count, previous = count + 1, period
-    end
-  end
-  return count
-end
-
--- Waits until the node has the address and has announced it.
-function Network:wait_holder(address, node, timeout_ms)
-  self.c:run_until(function()
-    local period, last = self:find(address, node), self.announced[address]
-    return period and last and last.node == node and last.at_ms >= period.from_ms
-  end, timeout_ms, ("n%d announces %s"):format(node, address))
-  self:count_periods(address)
-end
-
-function Network:problems(node)
-  local causes = {}
-  for _, problem in ipairs(t.ok(self.c:node(node):status()).problems) do
-    causes[#causes + 1] = problem.cause:gsub('^application "vip": ', "")
-  end
-  return table.concat(causes, "\n")
-end
-
-function Network:metric(node, name, address)
-  return t.ok(self.c:node(node):metrics())[
-    ('moonkeeper_script_vip_%s{app="vip",address="%s"}'):format(name, address)]
-end
-
-local function new_network(addresses, app)
-  local c = t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } }
-  local net = setmetatable({ c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
-    Network)
-  c:program("ip", function(node, argv) return net:run_ip(node.id, argv) end)
-  c:program("sh", function(node, argv) net.announced[argv[4]] = { node = node.id, at_ms = c:now_ms() } end)
-  return net
-end
-
 -- Returns a network in which n1 holds A, and n2 is the next preferred node.
 local function start(settings, other, app)
   settings = settings or {}
   settings.prefer = { "n1", "n2" }
-  local net = new_network({ entry(A, settings), other }, app)
+  local net = Network.new({ entry(A, settings), other }, app)
   net.c:http_server("http://service/",
     function(node) return { status = net.sick == node.id and 503 or 200 } end)
   net.c:program("probe", function(node) return { code = net.sick == node.id and 3 or 0, stderr = "sick" } end)
@@ -197,14 +115,14 @@ t.describe("vip", function()
   end
 
   t.it("removes a stale address even if there is no quorum", function()
-    local net <close> = new_network { entry(B) }
+    local net <close> = Network.new { entry(B) }
     net:assign(3, B, math.huge)
     t.ok(net.c:start(3))
     net.c:run_until(function() return not net:find(B) end, 1000, "the removal")
   end)
 
   t.it("reports missing privileges and unknown preferred nodes", function()
-    local net <close> = new_network { entry(A, { prefer = { "n1", "n2", "m3" } }) }
+    local net <close> = Network.new { entry(A, { prefer = { "n1", "n2", "m3" } }) }
     local c = net.c
     net.failing[1] = "link set"
     c:program("sh", { code = 1, stderr = "no raw socket", run_ms = 1 })

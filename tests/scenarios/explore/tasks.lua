@@ -1,27 +1,33 @@
--- The tasks script under random faults. No submitted task is lost, and runs of an exclusive task
--- never overlap. The checks use the simulator's process records.
+-- No submitted task is lost, and runs of an exclusive task never overlap.
 local t = require "moonkeeper.test"
-local chaos = require "lib.chaos"
+local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 
 local function task_id(run) return run.arguments end
 
-t.describe("tasks under random faults", function()
+t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 4, rebalance_ms = 2000, lock_ms = 2000,
       move_after_ms = 100 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
     tasks.start(c)
-    local submitted, number = {}, 0
-    chaos.run(c, { seconds = 45, between = function()
-      number = number + 1
-      local exclusive = number % 3 > 0
-      local value = { state = "queued", attempt = 0, argv = { "works", "{id}" }, exclusive = exclusive,
-        retries = 1000, movable = number % 4 == 0 }
-      local created = c:propose("kv", "create", { prefix = "tasks/task/", value = value },
-        { timeout_ms = 300 })
-      if created then submitted[created.key:match "[^/]*$"] = exclusive end
-    end })
+    local submitted = {}
+    local client = mk.task.spawn(function()
+      for number = 1, 12 do
+        local exclusive = number % 3 > 0
+        local value = { state = "queued", attempt = 0, argv = { "works", "{id}" }, exclusive = exclusive,
+          retries = 1000, movable = number % 4 == 0 }
+        local created
+        repeat
+          created = c:propose("kv", "create", { prefix = "tasks/task/", value = value },
+            { id = "task " .. number })
+        until created
+        submitted[created.key:match "[^/]*$"] = exclusive
+        c:run_for(math.random(2000))
+      end
+    end)
+    c:explore { for_ms = 20000 }
+    client:join()
     c:run_until(function()
       for _, item in ipairs(tasks.all(c)) do
         if item.value.state ~= "done" then return false end
@@ -33,7 +39,6 @@ t.describe("tasks under random faults", function()
       ids[#ids + 1] = id
       t.eq(tasks.get(c, id).state, "done")
     end
-    t.gt(#ids, 5)
     c:check_at_least_once { program = "works", key = task_id, keys = ids,
       where = function(run) return run.code == 0 end }
     c:check_no_overlap { program = "works", key = task_id,

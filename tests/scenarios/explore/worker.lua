@@ -1,0 +1,28 @@
+-- A worker never runs on two nodes at once, and always runs again after the faults.
+local t = require "moonkeeper.test"
+local singleton = require "lib.singleton"
+
+t.requires "sim"
+
+for _, sticky in ipairs { false, true } do
+  t.it(sticky and "sticky workers are exclusive" or "workers on the leader are exclusive", function()
+    local workers = {
+      { name = "a", argv = { "a" }, stop_ms = 300, restart_ms = 50, well_after_ms = 2000, sticky = sticky },
+      { name = "b", argv = { "b" }, stop_ms = 300, restart_ms = 50, restart_max_ms = 1000, give_up_after = 4,
+        sticky = sticky },
+    }
+    -- Leader crashes in quick succession can be attributed to a worker, so keep avoid_ms short.
+    local c <close> = t.cluster { scripts = { "bundled:worker" },
+      config = { workers = workers, avoid_ms = 10000 } }
+    c:program("a", { ignores_stop = math.random(3) == 1 })
+    c:program("b", { run_ms = { 10, 5000 }, stop_ms = 200 })
+    c:program("b", { run_ms = 10, code = 1, node = math.random(3) })
+    c:start()
+    c:explore { for_ms = 20000 }
+    for _, name in ipairs { "a", "b" } do
+      singleton.wait_for(c, name)
+      c:check_no_overlap { program = name }
+      c:check_token_order { program = name }
+    end
+  end, { seeds = 3 })
+end
