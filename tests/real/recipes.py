@@ -18,7 +18,7 @@ from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 
 READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|show)\b")
-FAILURE = re.compile(r"^moonkeeper [a-z ]+: ", re.MULTILINE)
+FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
 DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)
 PAGES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lua")
 
