@@ -19,6 +19,7 @@ from command import BINARY, environment, main  # noqa: E402
 
 READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|show)\b")
 FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
+PROGRESS = re.compile(r"^  exploring .*\n", re.MULTILINE)
 DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)
 PAGES = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lua")
 
@@ -96,7 +97,7 @@ class Recipe:
             return last.returncode == code and (matches() or not READS.search(command))
 
         def matches():
-            return pattern(expected).fullmatch(last.stdout.strip())
+            return pattern(expected).fullmatch(PROGRESS.sub("", last.stdout).strip())
         try:
             wait_until(is_final, 30, "the expected output")
         except AssertionError:

@@ -39,8 +39,11 @@ SHIPPED = '\nc:run_for(3000)\nt.ge(#c:programs(), 1, "shipments")'
 
 
 def run(*arguments, cwd=None):
-    return subprocess.run([BINARY, "test", *arguments], cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                          text=True, timeout=900, env=environment())
+    """Returns the result with all output in `stdout`, except for the progress lines."""
+    result = subprocess.run([BINARY, "test", *arguments], cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                            text=True, timeout=900, env=environment())
+    result.stdout = re.sub(r"(?m)^  exploring .*\n", "", result.stdout)
+    return result
 
 
 def list_schedules(output):

@@ -7,12 +7,13 @@
 
 #include "cli/cli.h"
 #include "cli/dev/test_swarm.h"
+#include "os/loop.h"
 #include "scenario/jobs.h"
 #include "scenario/report.h"
 #include "scenario/report_page.h"
 #include "scenario/suite.h"
 
-enum { TIMEOUT_SCALE_MAX = 100 };
+enum { TIMEOUT_SCALE_MAX = 100, PROGRESS_INTERVAL_US = 5000000 };
 
 #define ERASE_LINE "\r\033[K"
 
@@ -24,7 +25,8 @@ struct test {
     const char *coverage_path, *report_path;
     bool coverage_builtin;
     bool list;
-    bool shows_progress;
+    bool shows_progress;      /* the terminal displays a progress line */
+    uint64_t progress_due_us; /* time of the next progress line in a log; 0 before a search */
     bool swarm;
     bool liveness, twice, knobs; /* These require swarm. */
     uint64_t seed;
@@ -119,7 +121,7 @@ static void print(struct buffer *text)
     buffer_clear(text);
 }
 
-/* Overwrites the previous progress line on a terminal. In a log, that would be unreadable. */
+/* Overwrites the previous progress line on a terminal. A log gets an occasional line instead. */
 static void on_progress(void *ctx, const struct suite_case *c, const char *text)
 {
     struct test *t = ctx;
@@ -127,13 +129,24 @@ static void on_progress(void *ctx, const struct suite_case *c, const char *text)
         /* A line that wrapped could not be overwritten, so the name is abbreviated. */
         fprintf(stderr, ERASE_LINE "  exploring %.24s: %s", suite_case_definition(c)->name, text);
         t->shows_progress = true;
+        return;
     }
+    struct clock_port clock = loop_clock();
+    uint64_t now_us = clock_now_us(&clock);
+    if (t->progress_due_us != 0 && now_us < t->progress_due_us) {
+        return;
+    }
+    if (t->progress_due_us != 0) {
+        fprintf(stderr, "  exploring %s: %s\n", suite_case_definition(c)->name, text);
+    }
+    t->progress_due_us = now_us + PROGRESS_INTERVAL_US;
 }
 
 static void on_case(void *ctx, const struct suite *s, const struct suite_case *c)
 {
     struct test *t = ctx;
     struct buffer text = {0};
+    t->progress_due_us = 0;
     if (t->shows_progress) {
         fputs(ERASE_LINE, stderr);
         t->shows_progress = false;
