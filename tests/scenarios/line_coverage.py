@@ -115,7 +115,7 @@ class Coverage(unittest.TestCase):
 
     def test_counts_are_summed_over_runs_that_crash_and_fail(self):
         self.write_app("app")
-        result = self.run_test("--coverage", "lcov.info", options='scripts = { "./app/main.lua" }', seeds=2,
+        result = self.run_test("--coverage", options='scripts = { "./app/main.lua" }', seeds=2,
                                body='c:crash(1, { host = true }); t.fail "on purpose"', code=1)
         files = self.counts()
         self.assertEqual(list(files), ["app/counter.sm.lua", "app/main.lua", "app/util.lua"])
@@ -128,7 +128,7 @@ class Coverage(unittest.TestCase):
         self.write_app("v1", 1)
         self.write_app("v2", 2)
         self.write("v2/unused.lua", "return 1\n")
-        self.run_test("--coverage", "lcov.info", body="""
+        self.run_test("--coverage", body="""
           t.ok(c:deploy("app", "v1/main.lua", { trial_ms = 100 }))
           t.ok(c:deploy("app", "v2", { trial_ms = 100 }))
           c:propose("counter", "reset")""")
@@ -140,10 +140,10 @@ class Coverage(unittest.TestCase):
 
     def test_embedded_files_are_copied_and_the_library_is_optional(self):
         cron = 'scripts = { "bundled:cron" }, config = { jobs = {} }'
-        self.run_test("--coverage", "lcov.info", options=cron)
+        self.run_test("--coverage", options=cron)
         self.assertEqual({os.path.dirname(path) for path in self.counts()},
                          {"lcov.info.sources/scripts", "lcov.info.sources/scripts/cron"})
-        result = self.run_test("--coverage", "lcov.info", "--coverage-builtin", "--format", "tap", options=cron)
+        result = self.run_test("--coverage-builtin", "--format", "tap", options=cron)
         self.assertNotIn("never ran", result.stdout)
         self.assertIn("never ran", result.stderr)
         files = self.counts()
@@ -155,7 +155,7 @@ class Coverage(unittest.TestCase):
         self.write("busy.lua", BUSY)
         self.write("spin.sm.lua", SPIN)
         traces = []
-        for flags in [], ["--coverage", "lcov.info"]:
+        for flags in [], ["--coverage"]:
             result = self.run_test("--trace", "trace.txt", *flags, options='scripts = { "busy.lua" }')
             with open(os.path.join(self.directory, "trace.txt")) as f:
                 traces.append((re.search(r"trace hash (\w+)", result.stdout)[1], f.read()))
@@ -164,9 +164,9 @@ class Coverage(unittest.TestCase):
         self.assertEqual(self.counts()["busy.lua"][5], 2 * 1000003)
 
     def test_usage_errors(self):
-        for flags, message in ((["--coverage", "lcov.info", "--real"], "remove --real"),
-                               (["--coverage-builtin"], "requires --coverage"),
-                               (["--coverage", "missing/lcov.info"], "missing/lcov.info: No such file")):
+        for flags, message in ((["--coverage", "--real"], "remove --real"),
+                               (["--coverage-file", "test.lua"], "cannot use test.lua as an output file"),
+                               (["--coverage-file", "missing/lcov.info"], "missing/lcov.info: No such file")):
             result = self.run_test(*flags, code=2)
             self.assertIn(message, result.stderr)
             self.assertEqual(result.stdout, "")

@@ -23,7 +23,7 @@ struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
     const char *coverage_path, *report_path;
-    bool coverage_builtin;
+    bool coverage, coverage_builtin;
     bool list;
     bool shows_progress;      /* the terminal displays a progress line */
     uint64_t progress_due_us; /* time of the next progress line in a log; 0 before a search */
@@ -97,11 +97,11 @@ static bool parse_flags(struct test *t, int *exit_code)
 
 static bool parse_coverage_flags(struct test *t)
 {
+    if (!t->coverage && !t->coverage_builtin && t->coverage_path == NULL) {
+        return true;
+    }
     if (t->coverage_path == NULL) {
-        if (t->coverage_builtin) {
-            cli_usage_error(t->cli, "--coverage-builtin requires --coverage FILE");
-        }
-        return !t->coverage_builtin;
+        t->coverage_path = "lcov.info";
     }
     if (t->options.real || t->swarm) {
         cli_usage_error(t->cli, "--coverage works only for test files in simulation; remove %s",
@@ -204,6 +204,12 @@ static int begin_output(const struct test *t, const char *path)
 {
     if (path == NULL) {
         return EXIT_OK;
+    }
+    /* In `--report *_test.lua`, the first test would become the output file. */
+    const char *extension = strrchr(path, '.');
+    if (extension != NULL && strcmp(extension, ".lua") == 0) {
+        return cli_usage_error(
+            t->cli, "cannot use %s as an output file; specify a file that is not Lua source", path);
     }
     FILE *file = fopen(path, "w");
     if (file == NULL) {
@@ -352,10 +358,12 @@ int cmd_test(struct cli *cli, int argc, char **argv)
          NULL},
         {"report", 0, "FILE", "write an HTML page with a timeline of each node", &t.report_path,
          NULL},
-        {"coverage", 0, "FILE", "list the lines of scripts that never ran, and write an lcov file",
-         &t.coverage_path, NULL},
-        {"coverage-builtin", 0, NULL, "with --coverage, include moonkeeper's own Lua modules", NULL,
-         &t.coverage_builtin},
+        {"coverage", 0, NULL, "list the lines of scripts that never ran, and write lcov.info", NULL,
+         &t.coverage},
+        {"coverage-file", 0, "FILE", "like --coverage, but write this file", &t.coverage_path,
+         NULL},
+        {"coverage-builtin", 0, NULL, "like --coverage, but include moonkeeper's own Lua modules",
+         NULL, &t.coverage_builtin},
         {"jobs", 'j', "N", "number of parallel processes (default: one per CPU)", &t.jobs_text,
          NULL},
         {"timeout-scale", 0, "N", "with --real, multiply timeouts by N for slow hosts",
