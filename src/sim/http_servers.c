@@ -178,6 +178,7 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
         .fields = slice_copy(request->fields),
         .at_us = now_us,
         .status = status,
+        .is_served = is_served,
         .is_pending = is_pending,
     };
     return all->count++;

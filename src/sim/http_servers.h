@@ -57,6 +57,7 @@ struct http_received {
     struct slice fields; /* MessagePack header list */
     uint64_t at_us;
     int status;            /* response status, or 0 if none was sent */
+    bool is_served;        /* the server processed the request, as opposed to failing */
     bool replied;          /* the response reached a waiting client */
     bool is_pending;       /* the handler has not returned yet */
     struct slice response; /* encoded result of the handler, or empty */

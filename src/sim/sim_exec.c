@@ -39,9 +39,10 @@ struct child {
     enum child_state { CHILD_STARTING, CHILD_RUNNING, CHILD_DEFERRED, CHILD_EXITED } state;
     struct process_scopes scopes;
     struct sim_cleanup *cleanup; /* NULL for an ordinary process */
-    uint64_t run;                /* in sim_programs */
-    uint64_t end_us;             /* scheduled exit in true time, or NEVER */
-    int status;                  /* scheduled or actual exit status */
+    bool has_started;
+    uint64_t run;    /* in sim_programs; valid if has_started */
+    uint64_t end_us; /* scheduled exit in true time, or NEVER */
+    int status;      /* scheduled or actual exit status */
     struct slice texts[PROCESS_STREAMS];
     uint64_t read_call[PROCESS_STREAMS], wanted[PROCESS_STREAMS];
     STAILQ_HEAD(, waiter) waiters;
@@ -270,6 +271,7 @@ static void on_spawn(void *ctx, uint64_t key)
     }
     uint64_t now_us = world_now_us(p->world);
     c->state = CHILD_RUNNING;
+    c->has_started = true;
     c->run = sim_process_begin_run(p, &c->command, c->token);
     const struct sim_run *run = sim_programs_run(p->options.programs, c->run);
     c->end_us = NEVER;
@@ -403,11 +405,17 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
 static void port_write(void *ctx, uint64_t call, uint64_t id, struct bytes data)
 {
     struct child *c = find_or_fail(ctx, call, id);
-    if (c != NULL && c->state != CHILD_RUNNING) {
-        reply_error(ctx, call, ERR_IO, "the process has closed its input");
-    } else if (c != NULL) {
+    if (c == NULL) {
+        return;
+    }
+    /* A test must also see the input of a mock that has exited without reading it. */
+    if (c->has_started) {
         sim_programs_write_input(c->exec->process->options.programs, c->run, data);
+    }
+    if (c->state == CHILD_RUNNING) {
         reply_error(ctx, call, ERR_OK, NULL);
+    } else {
+        reply_error(ctx, call, ERR_IO, "the process has closed its input");
     }
 }
 

@@ -137,3 +137,21 @@ t.it("a check rejects options that would let it pass vacuously", function()
     t.match(failure(c, case[1], case[2]), case[3])
   end
 end)
+
+t.it("requests count only if the server processed them", function()
+  local c <close> = cluster()
+  local served = {}
+  c:http_server(URL, function(_, request) table.insert(served, request.body) end, { failure_rate = 1 })
+  for i = 1, 40 do c:node(1):eval("mk.http.post(...)", URL, { body = tostring(i), timeout_ms = 100 }) end
+  local counted = {}
+  for i, request in ipairs(c:check_at_most_once { url = URL }) do counted[i] = request.body end
+  t.gt(#served, 0)
+  t.eq(counted, served)
+end)
+
+t.it("a run has its input even if the program exits without reading it", function()
+  local c <close> = cluster()
+  c:program("quick", function() end)
+  t.ok(c:node(1):eval 'return mk.exec.run({ "quick" }, { stdin = "secret" })')
+  t.eq(c:programs("quick")[1].stdin, "secret")
+end)

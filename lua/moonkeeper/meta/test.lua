@@ -311,9 +311,10 @@ function Cluster:programs(name) end
 ---@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes.
 function Cluster:http_server(url, behavior, opts) end
 
----@alias t.ReceivedRequest {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, delivered: boolean}
+---@alias t.ReceivedRequest {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, served: boolean, delivered: boolean}
 
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
+---`served` is false if `failure_rate` kept the server from processing the request,
 ---and `delivered` is true if the response reached a client that was still waiting.
 ---@param url string?
 ---@return t.ReceivedRequest[]
@@ -324,7 +325,7 @@ function Cluster:http_requests(url) end
 ---Selects the program runs or requests so far that a check examines. The check returns them in time order.
 ---@class t.Effects
 ---@field program string|string[]|nil Runs of these mock programs, whatever their outcome.
----@field url string? Requests with this URL prefix, except those with a response status of 400 or more.
+---@field url string? Requests with this URL prefix, if they were served with a status below 400.
 ---@field where (fun(effect: t.Effect): any)? Selects only the effects for which it returns a true value.
 ---@field key (fun(effect: t.Effect): string|number)? Groups the effects, for example by job ID.
 

@@ -56,14 +56,14 @@ local function has_server(c, url)
   return false
 end
 
--- Omits the requests that the server rejected, because they had no effect.
+-- Omits the requests that the server rejected or never processed, because they had no effect.
 function requests.list(c, method, opts)
   if not has_server(c, opts.url) then
     expect.usage_error(("%s: no server receives %s; define one with c:http_server"):format(method, opts.url))
   end
   local found = {}
   for _, request in ipairs(c:http_requests()) do
-    local is_rejected = request.status and request.status >= 400
+    local is_rejected = not request.served or request.status and request.status >= 400
     if has_prefix(request.url, opts.url) and not is_rejected then found[#found + 1] = request end
   end
   return found, opts.url

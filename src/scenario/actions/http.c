@@ -128,7 +128,7 @@ void action_http_response(struct test_request *a)
 
 static void write_received(struct buffer *out, const struct http_received *r)
 {
-    write_map(out, r->status != 0 ? 8 : 7);
+    write_map(out, r->status != 0 ? 9 : 8);
     write_text(out, "at_ms");
     write_f64(out, (double)r->at_us / (double)US_PER_MS);
     write_text(out, "node");
@@ -141,6 +141,7 @@ static void write_received(struct buffer *out, const struct http_received *r)
     write_raw(out, slice_bytes(r->fields));
     write_text(out, "body");
     write_bin(out, bytes_of(r->body, r->body_size));
+    write_bool_field(out, "served", r->is_served);
     write_text(out, "delivered");
     write_bool(out, r->replied);
     if (r->status != 0) {
