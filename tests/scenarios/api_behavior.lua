@@ -134,6 +134,55 @@ t.it("several tasks can wait for a leader", function()
   t.eq(c:node(1):eval "results", { "timeout", leader, leader })
 end)
 
+t.it("a watch fails on a permanent error and retries other errors", function()
+  local core, errors = fakes.extend("moonkeeper.core", {}), nil
+  local function fail() return nil, { code = table.remove(errors, 1) } end
+  function core.changes(prefix)
+    if not prefix then mk.task.event():wait() end -- The follower receives no changes.
+    return fail()
+  end
+  function core.next_index() return 9 end
+  local watch = fakes.require("moonkeeper.watch",
+    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { query = fail } })
+  for _, options in ipairs { { initial = true }, { from = 1 } } do
+    errors = { "busy", "busy", "denied" }
+    local changes, start_ms = watch("a", options), mk.time.now_ms()
+    t.match(select(2, changes(0)).message, "cannot be read yet")
+    changes:wait()
+    t.eq({ changes:progress() }, {})
+    t.err("denied", changes:next())
+    t.eq({ mk.time.now_ms() - start_ms, pcall(changes) }, { 200, false, { code = "denied" } })
+  end
+end)
+
+t.it("only the waiters near the front of a lock's queue renew their leases often", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local node = c:wait_leader()
+  t.ok(node:eval [[
+    order = {}
+    first = mk.lock.acquire "a"
+    for i = 1, 25 do
+      mk.task.spawn(mk.lock.with, "a", { ttl_ms = 3000 }, function(lock)
+        table.insert(order, lock:remaining_ms() <= 3000 and i or -i)
+      end)
+      mk.task.sleep(10)
+    end
+    mk.task.sleep(4000)
+    ttls = {}
+    for _, ticket in ipairs(mk.kv.list "lock/a/") do
+      local ttl_ms = mk.lease.get(ticket.lease).ttl_ms
+      ttls[tostring(ttl_ms)] = (ttls[tostring(ttl_ms)] or 0) + 1
+    end
+    first:release()
+    mk.task.sleep(1000)
+    return true
+  ]])
+  t.eq(node:eval "ttls", { ["10000"] = 1, ["3000"] = 19, ["60000"] = 6 })
+  local order = node:eval "order"
+  for i = 1, 25 do t.eq(order[i], i, "waiters hold the lock in order, with the requested TTL") end
+end)
+
 t.describe("mk.sm.load", function()
   -- Returns the module and a fake core. Status queries return core.statuses in order, and then block.
   local function new_sm(...)
@@ -215,6 +264,8 @@ t.describe("an assertion", function()
     for _, case in ipairs {
       { "passes", "eq", 0 / 0, 0 / 0 }, { "passes", "eq", { 0 / 0 }, { 0 / 0 } },
         { "passes", "eq", cycle, other },
+      { "^got 1, expected ", "eq", 1, 0 / 0 }, { "expected 1$", "eq", 0 / 0, 1 },
+      { "differ", "eq", { 1 }, { 0 / 0 } }, { "differ", "eq", { 0 / 0 }, { 1 } },
       { "^why: got mk.null, expected 1$", "eq", mk.null, 1, "why" },
       { '^got { 1, %[3%] = 2, a = { { {...} } }, %["b c"%] = {} }, expected 1$', "eq",
         { 1, [3] = 2, a = { { {} } }, ["b c"] = {} }, 1 },
@@ -251,7 +302,7 @@ t.it("a test cannot define invalid or nested tests", function()
   t.match(select(2, pcall(t.requires, "both")), "mode must be")
 end)
 
-t.it("a cluster without a running node returns errors", function()
+t.it("a cluster rejects invalid arguments, and returns errors if no node is running", function()
   local c <close> = t.cluster { n = 1, spares = 1 }
   local node, quick = c:node(1), { timeout_ms = 10 }
   t.err("not_leader", c:propose("kv", "set", {}, quick))
@@ -267,5 +318,27 @@ t.it("a cluster without a running node returns errors", function()
   t.match(select(2, pcall(node.query, node, "kv")), "must be strings")
   t.match(select(2, pcall(c.deploy, c, "name")), "must be strings")
   t.match(select(2, pcall(c.program, c, "a", {}, {})), "third argument")
+  for _, call in ipairs {
+    { "the same node", "delay", 1, 1, 5 }, { "unknown node", "delay", 3, nil, 5 },
+      { "unknown node", "drop", nil, 3, 1 },
+    { "min_ms must be", "delay", 1, 2, -1, 1 }, { "max_ms must be", "delay", 1, 2, 1, -1 },
+    { "unknown node", "events", { node = 3 } }, { "unknown node", "rpcs", { node = 3 } },
+    { "unknown node", "leader", { among = { 3 } } }, { "unknown node", "partition", { 1 }, { 3 } },
+    { "unknown option", "submit", "a", { typo = 1 } }, { "unknown option", "add", 2, { typo = 1 } },
+    { "unknown option", "transfer", 1, { typo = 1 } },
+      { "unknown option", "propose", "a", "b", 1, { typo = 1 } },
+    { "unknown option", "query", "a", "b", 1, { typo = 1 } },
+  } do
+    t.match(select(2, pcall(c[call[2]], c, call[3], call[4], call[5], call[6])), call[1], call[2])
+  end
   c:close() -- The end of the block closes it again.
+end)
+
+t.it("a cluster is closed at the end of its block", function()
+  local closed
+  do
+    local c <close> = t.cluster { n = 1 }
+    closed = c
+  end
+  t.eq(pcall(closed.start, closed), false)
 end)

@@ -1,6 +1,7 @@
 -- Unit tests of the journal and the timeline. event_history.lua tests the history in a cluster.
 local Journal = require "moonkeeper.history.journal"
 local fakes = require "lib.fakes"
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local timeline = require "moonkeeper.history.timeline"
 local transcript = require "lib.transcript"
@@ -148,4 +149,93 @@ t.it("deployment events are derived from successive lists", function()
     source=deployment}
 {app=app id=app_removed/10 kind=app_removed message=app was removed source=deployment}
 ]]
+end)
+
+t.describe("the store", function()
+  -- Returns the started store of n1 and a fake core, which has the members n1 and n2.
+  local function start_store(file)
+    local core = fakes.extend("moonkeeper.core",
+      { fs = {}, sent = {}, file = file, spawn_work = mk.task.spawn,
+      spawn_shared = mk.task.spawn, writes = 0 })
+    function core.info() return { id = "n1" } end
+    function core.members()
+      return { { id = "n1", is_self = true }, not core.is_alone and { id = "n2" } or nil }
+    end
+    function core.handle(_, fn) core.receive = fn end
+    function core.log(_, message) core.logged = message end
+    function core.fs.read() return core.file, { code = "not_found" } end
+    function core.fs.write(_, data)
+      core.writes = core.writes + 1
+      if core.is_failing then return nil, "disk full" end
+      core.file = data
+      return true
+    end
+    function core.cluster_call(id, _, message)
+      table.insert(core.sent, id .. ":" .. ids(message.records))
+      return not core.is_failing
+    end
+    local host = { INSPECT_PREFIX = "", set_problem = function(_, _, cause) core.problem = cause end }
+    local store = fakes.require("moonkeeper.history.store",
+      { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host })
+    store.start()
+    store.wait_loaded()
+    return store, core
+  end
+
+  local function add(store, id) store.record { id = id, source = "script", message = "" } end
+
+  t.it("batches changes, and retries writes and messages that fail", function()
+    local store, core = start_store()
+    add(store, "a")
+    mk.task.sleep(20)
+    add(store, "b")
+    mk.task.sleep(3000)
+    add(store, "a")
+    store.share()
+    mk.task.sleep(3000)
+    t.eq({ core.sent, core.writes, core.logged }, { { "n2:a b" }, 1 })
+    core.is_failing = true
+    add(store, "c")
+    mk.task.sleep(4000)
+    t.eq({ core.sent, core.writes }, { { "n2:a b", "n2:c" }, 2 })
+    t.eq(core.problem, "cannot save the event history: disk full")
+    core.is_failing = false
+    mk.task.sleep(9000)
+    t.eq({ core.sent, core.writes, core.problem }, { { "n2:a b", "n2:c", "n2:c" }, 3 })
+    core.is_alone, core.sent = true, {}
+    add(store, "d")
+    store.flush()
+    t.eq({ core.sent, ids(start_store(core.file).journal:list()) }, { {}, "a b c d" })
+  end)
+
+  t.it("sends all records again to a member that has restarted", function()
+    local store, core = start_store()
+    for _, message in ipairs { { "one", { record("a", 1) } }, { "one", { record("a", 1) } },
+      { "one", { record("b", 1), record("a", 1) } }, { "two", {} } } do
+      t.ok(core.receive({ incarnation = message[1], records = message[2] }, "n2"))
+      mk.task.sleep(2000)
+    end
+    add(store, "c")
+    store.flush()
+    t.eq({ core.sent, core.writes }, { { "n2:a", "n2:b", "n2:a b", "n2:c" }, 3 })
+  end)
+
+  t.it("replaces a file in an unknown format", function()
+    local store, core = start_store(mk.msgpack.encode { format = 2, records = { record("a", 1) } })
+    t.eq({ ids(store.journal:list()), core.logged }, { "", "cannot read the event history; replacing it" })
+  end)
+
+  t.it("merges an event that recurs more than three times", function()
+    local store = start_store()
+    for minute, fields in ipairs { {}, {}, {}, {}, {}, {}, { subject = "s" }, { kind = "k" }, { code = "c" },
+      { severity = "error" }, { time_ms = 22 * 60000 } } do
+      fields.source, fields.message, fields.time_ms = "script", "", fields.time_ms or minute * 60000
+      store.record(fields)
+    end
+    local counts = {}
+    for i, stored in ipairs(store.journal:list()) do
+      counts[i] = stored.count .. "/" .. (stored.first_ms or "-")
+    end
+    t.eq(table.concat(counts, " "), "1/- 1/- 1/- 3/240000 1/- 1/- 1/- 1/- 1/-")
+  end)
 end)

@@ -367,6 +367,12 @@ failed null result exceeds 65536 bytes
 failed null refused
 > run(function() error("broken", 0) end)
 failed null broken
+> local attempt = mk.task.spawn(function() outcome = run(function() mk.task.sleep(100) end) end)
+>> mk.task.sleep(10)
+>> attempt:cancel()
+>> mk.task.sleep(10)
+>> return outcome
+nil
 ]=])
 
 t.it("tasks.controller suspends stale nodes and keeps the tasks of nodes that answer probes", function()
