@@ -55,19 +55,16 @@ def related_tests(mutant, tests):
 
 def detects(tree, test, mutant):
     """Returns whether the test fails because of the mutant's behavior."""
-    path, timeout_s = mutant.source.path, 5 + 3 * test.seconds
 
     def passes(text):
-        with tree.changed({path: text}):
-            return test.passes(tree, timeout_s)
+        with tree.changed({mutant.source.path: text}):
+            return test.run(tree, 5 + 3 * test.seconds)[0]
 
-    start = time.monotonic()
     if passes(mutant.text()):
         return False
-    is_repeatable = test.is_simulated and time.monotonic() - start < timeout_s
     # The control changes only a comment. It fails if the test is broken, if it compares the bytes of the
     # source, or if the host is overloaded. A failure that load may have caused must also occur again.
-    return passes(mutant.source.text + "-- control\n") and (is_repeatable or not passes(mutant.text()))
+    return passes(mutant.source.text + "-- control\n") and (test.is_simulated or not passes(mutant.text()))
 
 
 def try_mutant(tree, mutant, tests, budget_s):

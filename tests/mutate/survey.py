@@ -5,6 +5,7 @@ import contextlib
 import glob
 import hashlib
 import json
+import math
 import os
 import re
 import signal
@@ -14,12 +15,13 @@ import tempfile
 import time
 
 UNIT_TESTS = "tests/unit/script/test_*.c", "tests/unit/machine/test_*.c"
-SCENARIOS = "tests/scenarios", "tests/scenarios/chaos"
+SCENARIOS = "tests/scenarios/*.lua", "tests/scenarios/chaos/*.lua"
 PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/runner.py"
 # Tests that target the C code and are slow or load the host heavily.
-EXCLUDED = set("""addresses attack client_memory clients clones garbage graceful_shutdown grpc_floods grpc_history
-    guardian host_names hostile_input hosts http_clients kill9 log open_files peer_auth poison snapshot soak
-    upgrade user_isolation test_host_memory test_machine_random test_pattern test_st test_st_tracked""".split())
+EXCLUDED = set("""addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py
+    grpc_floods.py grpc_history.py guardian.py host_names.py hostile_input.py hosts.py http_clients.py kill9.py
+    log.py open_files.py peer_auth.py poison.py snapshot.py soak.py upgrade.py user_isolation.py
+    test_host_memory.c test_machine_random.c test_pattern.c test_st.c test_st_tracked.c""".split())
 SURVEY_TIMEOUT_S = 120
 
 
@@ -30,17 +32,26 @@ class Test:
         self.seconds = None  # Duration in the survey.
         self.reached = {}  # Maps the path of a Lua file to the numbers of the statements that ran.
 
-    def passes(self, tree, timeout_s, environment=()):
+    def run(self, tree, limit_s, environment=()):
+        """Returns whether the test passed, and its duration. For a simulation, the duration and its limit
+        are in CPU time, so that they do not depend on the load of the host."""
+        command = self.command
+        if self.is_simulated:
+            command = ["sh", "-c", f'ulimit -t {math.ceil(limit_s)} && exec "$@"', "sh", *command]
         with tempfile.TemporaryDirectory() as scratch:  # Failed tests leave their files behind.
             os.chmod(scratch, 0o1777)
+            start = time.monotonic()
             process = subprocess.Popen(
-                self.command, cwd=tree.source, env={**os.environ, "TMPDIR": scratch, **dict(environment)},
+                command, cwd=tree.source, env={**os.environ, "TMPDIR": scratch, **dict(environment)},
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                 start_new_session=True)
             try:
-                return process.wait(timeout_s) in (0, 77)  # 77 means skipped.
+                if self.is_simulated:
+                    _, status, usage = os.wait4(process.pid, 0)
+                    return status == 0, usage.ru_utime + usage.ru_stime
+                return process.wait(limit_s) in (0, 77), time.monotonic() - start  # 77 means skipped.
             except subprocess.TimeoutExpired:
-                return False
+                return False, limit_s
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
@@ -49,7 +60,7 @@ class Test:
 
 def find_files(tree, patterns):
     paths = sorted(path for pattern in patterns for path in glob.glob(pattern, root_dir=tree.source))
-    return [path for path in paths if os.path.basename(path).partition(".")[0] not in EXCLUDED]
+    return [path for path in paths if os.path.basename(path) not in EXCLUDED]
 
 
 def python_cases(text):
@@ -65,7 +76,8 @@ def build_tests(tree):
                for file in find_files(tree, UNIT_TESTS)}
     tree.build(["moonkeeper", *targets.values()])
     tests = [Test(file, "", [os.path.join(tree.build_dir, "tests", target)]) for file, target in targets.items()]
-    listing = subprocess.check_output([binary, "test", *SCENARIOS, "--list"], cwd=tree.source, text=True)
+    listing = subprocess.check_output([binary, "test", "--list", *find_files(tree, SCENARIOS)],
+                                      cwd=tree.source, text=True)
     for file, case in re.findall(r"^(\S+?):\d+: (.*) \(sim\b[^()]*\)$", listing, re.MULTILINE):
         tests.append(Test(file, case, [binary, "test", file, "--filter", case, "--seed", "1", "--jobs", "1"], True))
     for file in find_files(tree, PYTHON_TESTS):
@@ -98,9 +110,8 @@ class Survey:
         with tempfile.NamedTemporaryFile() as file:
             file.truncate(self.probe_count)
             os.chmod(file.name, 0o666)  # Some tests switch users.
-            start = time.monotonic()
-            passed = test.passes(self.tree, SURVEY_TIMEOUT_S, {"MK_PROBES": file.name})
-            seconds, probes = time.monotonic() - start, file.read()
+            passed, seconds = test.run(self.tree, SURVEY_TIMEOUT_S, {"MK_PROBES": file.name})
+            probes = file.read()
         reached = {}
         for path, first in self.first_probe.items():
             numbers = [n for n in range(len(self.sources[path].statements)) if probes[first + n]]
