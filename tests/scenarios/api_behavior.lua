@@ -342,3 +342,38 @@ t.it("a cluster is closed at the end of its block", function()
   end
   t.eq(pcall(closed.start, closed), false)
 end)
+
+t.it("a subscription retries failed requests and resumes after the last acknowledged batch", function()
+  local core, requests, start_ms = fakes.extend("moonkeeper.core", {}), {}, mk.time.now_ms()
+  local replies = { { code = "not_leader" }, { id = 1, acknowledged = 4 }, { code = "timeout" },
+    { items = {}, sequence = 7 }, {}, { items = {}, sequence = 8 }, { code = "fenced" },
+      { code = "conflict" } }
+  local function send(_, name, _, opts)
+    table.insert(requests, ("%d %s %s"):format(mk.time.now_ms() - start_ms, name,
+      opts.changed_from or opts.fence))
+    local reply = table.remove(replies, 1)
+    if reply.code then return nil, reply end
+    return reply
+  end
+  function core.notify() end
+  function core.while_leader(_, fn) return pcall(fn, { token = "token", check = function() end }) end
+  local subscription = fakes.require("moonkeeper.kv.subscription",
+    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { propose = send, query = send } })
+  t.eq({ subscription.subscribe("s", "a/", print) }, { false, { code = "conflict" } })
+  t.eq(requests, { "0 subscribe token", "100 subscribe token", "100 backlog 5", "100 backlog 5",
+    "100 acknowledge token", "100 backlog 8", "100 acknowledge token", "100 subscribe token" })
+  function core.runs_as_user() return true end
+  t.err("denied", subscription.subscribe("s", "a/", print))
+end)
+
+t.it("os.execute and io.popen return an error if the shell cannot be started", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.err("not_found", c:node(1):eval 'os.execute "true"')
+  t.err("not_found", c:node(1):eval 'io.popen "true"')
+end)
+
+t.it("run_until fails the test after its timeout", function()
+  local c <close> = t.cluster { n = 1 }
+  t.eq(select(2, pcall(c.run_until, c, function() end, 10, "why")).message, "why: timed out after 10 ms")
+end)

@@ -389,6 +389,7 @@ t.describe("leadership", function()
     node.replies.n3.problems = { { severity = "warning" } }
     check_twice(step)
     expect_calls(node, "transfer n3")
+    t.eq(node.logged, "transferring leadership to a node that runs more applications")
     t.eq(step(), 2000)
     expect_calls(node)
     node.status.term = 2

@@ -321,3 +321,11 @@ rejected: n1: cannot modify key 'a' twice in one transaction
 {results={{results={{items={{changes=1 created=1 key=a version=1}} next=a}} succeeded=true} {count=2}}
     succeeded=true}
 ]=])
+
+t.it("at most 64 prefixes can be protected", function()
+  local m <close> = start_machine "kv.sm.lua"
+  for i = 1, 64 do t.ok(m:propose("protect", { prefix = i .. "/" })) end
+  m:rejects("rejected", "more than 64 prefixes", "protect", { prefix = "65/" })
+  t.ok(m:propose("protect", { prefix = "1/", remove = true }))
+  t.ok(m:propose("protect", { prefix = "65/" }))
+end)

@@ -1,4 +1,5 @@
 -- Unit tests of the modules of notify, vip and worker that decide policy or read editable records.
+local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local modules = require "lib.modules"
 local t = require "moonkeeper.test"
@@ -316,3 +317,78 @@ t.it("worker.probation starts suspect workers one at a time, the least suspect f
   end)
   t.eq(started, { "first@0", "trusted@0", "a@100", "b@200", "c@300", "hangs@400", "last@60000" })
 end, { timeout_ms = 100000 })
+
+t.describe("notify.collector", function()
+  -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and node.posts has
+  -- the times of the webhook requests, which get the status node.http_status.
+  local function start_collector()
+    local node, hooks, start_ms = modules.new_node(), {}, mk.time.now_ms()
+    node.http, node.posts, node.http_status = {}, {}, 500
+    function node.time.now_ms() return mk.time.now_ms() - start_ms end
+    function node.on(name, fn) hooks[name] = fn end
+    function node.raft.is_leader() return true end
+    function node.http.post(_, request)
+      t.eq(request.headers.authorization, "secret")
+      table.insert(node.posts, node.time.now_ms())
+      return { status = node.http_status }
+    end
+    function node.fire(name, fields, wait_ms)
+      fields.name, fields.time_ms = name, node.time.now_ms()
+      fields.reachable, fields.needed, fields.seq = 1, 2, 1
+      hooks[name](fields)
+      mk.task.sleep(wait_ms or 10)
+    end
+    fakes.require("notify.collector", { moonkeeper = node }).start({
+      prefix = "notify", url = "u", headers = { authorization = "secret" }, retry_ms = 100,
+        retry_max_ms = 300,
+      window_ms = 5000, events = { "leader_elected", "member_added", "health_change", "quorum_lost" },
+    }, { events = "e/", trimmed = "trimmed" })
+    return node
+  end
+
+  local function recorded(node)
+    local states = {}
+    for i, item in ipairs(node.kv.list "e/") do states[i] = item.value.id .. " " .. item.value.state end
+    return states
+  end
+
+  t.it("does not record an event again after it was trimmed", function()
+    local node = start_collector()
+    node.keys.trimmed = { term = 5, index = 50 }
+    for term = 5, 6 do node.fire("leader_elected", { term = term }) end
+    for index = 50, 51 do node.fire("member_added", { term = 6, index = index }) end
+    node.fire("health_change", { term = 1 })
+    t.eq(recorded(node), { "health_change-1-n1-40-1 pending", "leader_elected-6 pending",
+      "member_added-51 pending" })
+  end)
+
+  t.it("retries a write until it succeeds or conflicts", function()
+    local node, codes = start_collector(), { "timeout", "timeout", "conflict", "unused" }
+    function node.kv.set() return nil, { code = table.remove(codes, 1) } end
+    node.fire("leader_elected", { term = 1 }, 150)
+    t.eq(#codes, 2)
+    mk.task.sleep(1000)
+    t.eq(codes, { "unused" })
+  end)
+
+  t.it("delivers an urgent event directly until the node is ready, and at most once per window", function()
+    local node = start_collector()
+    node.fire("quorum_lost", { term = 1 }, 700)
+    node.status = { ready = true }
+    mk.task.sleep(300)
+    node.http_status = 200
+    for _ = 1, 3 do node.fire("quorum_lost", { term = 2 }, 3000) end
+    t.eq(node.posts, { 0, 100, 300, 600, 1000, 7000 })
+    t.eq(recorded(node), { "quorum_lost-1-n1-0 pending", "quorum_lost-2-n1-1000 accepted",
+      "quorum_lost-2-n1-4000 pending", "quorum_lost-2-n1-7000 accepted" })
+  end)
+end)
+
+t.it("notify.outbox retries a commit until it succeeds or conflicts", function()
+  local node, codes, checks = modules.new_node(), { "timeout", "conflict" }, 0
+  function node.kv.txn() return nil, { code = table.remove(codes, 1) } end
+  local lead = { check = function() checks = checks + 1 end }
+  local outbox = fakes.require("notify.outbox", { moonkeeper = node }).new(lead, {}, {})
+  local start_ms = mk.time.now_ms()
+  t.eq({ outbox:commit {}, checks, mk.time.now_ms() - start_ms }, { false, 2, 200 })
+end)

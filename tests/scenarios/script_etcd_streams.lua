@@ -102,11 +102,39 @@ check("a watch reports its progress only while it is quiet", [=[
 -1@3
 ]=])
 
+t.it("a watch resumes at the first revision that it has not sent completely", function()
+  local starts = {}
+  local batches = { { { type = "set", key = "a", index = 20 }, { type = "set", key = "a", index = 21 } }, {} }
+  local api = fakes.extend("moonkeeper", { kv = {},
+    raft = { status = function() return { last_applied = 30 } end } })
+  function api.kv.watch(_, options)
+    table.insert(starts, options.from)
+    local changes = table.remove(batches, 1)
+    return setmetatable({ is_compacted = not batches[1], wait = function() end, close = function() end,
+      next = function() return table.remove(changes, 1) or { type = "gap" } end },
+        { __close = function() end })
+  end
+  package.path = package.path .. ";scripts/?.lua"
+  local messages = fakes.extend("etcd.messages", { query = function() return { index = 9 } end,
+    check_buffered = function() end, header = function() end })
+  local protobuf = { list = function()
+    return setmetatable({ add = table.insert }, { __close = function() end })
+  end }
+  local watch = fakes.require("etcd.watch",
+    { moonkeeper = api, ["etcd.messages"] = messages, ["moonkeeper.protobuf"] = protobuf })
+  local requests, last = { { create_request = { key = "a" } } }, nil
+  mk.task.scope(watch.serve, { req = {}, receive = function() return table.remove(requests) end,
+    lock = function() end, write = function(_, response) last = response end })
+  t.eq({ starts, last.compact_revision }, { { 10, 20 }, 31 })
+end)
+
 check("a user may hold only as much capacity as remains free", [=[
 > capacity = require "etcd.capacity"
 > capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
 >>   range_end = ("a"):rep(1024) }
 1 5
+> capacity.stream_units {}, capacity.stream_units { requires_leader = true }
+3 5
 > function admits(user) return (pcall(capacity.check, user)) end
 > local _ <close> = capacity.claim("ann", 4000)
 >> local before = admits "ann"
