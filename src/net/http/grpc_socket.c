@@ -1,6 +1,7 @@
 #include "net/http/grpc_socket.h"
 
 #include <stdlib.h>
+#include <sys/queue.h>
 #include <sys/socket.h>
 
 #include <event2/buffer.h>
@@ -14,6 +15,7 @@ enum {
     /* Maximum input processed per step. With header compression, this amount can contain a few
      * hundred requests. */
     STEP_BYTES = 4 << 10,
+    STEPS_US = 2000, /* per round, for all sockets */
     INPUT_BYTES_MAX = 16 << 10,
     OUTPUT_BYTES_MAX = 96 << 10,
     KEEPALIVE_S = 120,
@@ -23,12 +25,30 @@ enum {
 struct grpc_socket {
     struct grpc_socket_options options;
     struct grpc_session *session;
-    struct event *step;
+    bool is_scheduled;
+    TAILQ_ENTRY(grpc_socket) link;
+};
+
+struct grpc_steps {
+    struct loop *loop;
+    TAILQ_HEAD(socket_list, grpc_socket) scheduled;
 };
 
 void grpc_socket_schedule(struct grpc_socket *s)
 {
-    event_active(s->step, EV_TIMEOUT, 0);
+    if (!s->is_scheduled) {
+        s->is_scheduled = true;
+        TAILQ_INSERT_TAIL(&s->options.steps->scheduled, s, link);
+        loop_schedule(s->options.steps->loop, LOOP_INTAKE);
+    }
+}
+
+static void unschedule(struct grpc_socket *s)
+{
+    if (s->is_scheduled) {
+        s->is_scheduled = false;
+        TAILQ_REMOVE(&s->options.steps->scheduled, s, link);
+    }
 }
 
 /* Returns NULL, or the reason why the connection must be closed. */
@@ -79,12 +99,10 @@ static bool process_output(struct grpc_socket *s)
     return is_open || queued_bytes(s) > 0;
 }
 
-static void on_step(evutil_socket_t fd, short what, void *ctx)
+/* May free the socket, or any other socket of the listener. */
+static void run_step(struct grpc_socket *s)
 {
-    (void)fd, (void)what;
-    struct grpc_socket *s = ctx;
     const struct grpc_socket_options *o = &s->options;
-    loop_limit_client_events(o->loop);
     const char *failure = process_input(s);
     bool is_open = failure == NULL && process_output(s);
     struct grpc_usage usage = grpc_session_usage(s->session);
@@ -94,11 +112,62 @@ static void on_step(evutil_socket_t fd, short what, void *ctx)
     }
 }
 
+static void move_to_back(struct socket_list *queue, share_id user)
+{
+    struct socket_list moved = TAILQ_HEAD_INITIALIZER(moved);
+    for (struct grpc_socket *s = TAILQ_FIRST(queue), *next; s != NULL; s = next) {
+        next = TAILQ_NEXT(s, link);
+        if (*s->options.user == user) {
+            TAILQ_REMOVE(queue, s, link);
+            TAILQ_INSERT_TAIL(&moved, s, link);
+        }
+    }
+    TAILQ_CONCAT(queue, &moved, link);
+}
+
+/* If the time runs out, all sockets of the user who had the last step move to the back. */
+static void run_steps(void *ctx)
+{
+    struct grpc_steps *steps = ctx;
+    if (TAILQ_EMPTY(&steps->scheduled)) {
+        return;
+    }
+    const struct clock_port clock = loop_clock();
+    const uint64_t end_us = clock_now_us(&clock) + STEPS_US;
+    struct grpc_socket *s;
+    while ((s = TAILQ_FIRST(&steps->scheduled)) != NULL) {
+        share_id user = *s->options.user;
+        unschedule(s);
+        run_step(s);
+        if (clock_now_us(&clock) >= end_us) {
+            move_to_back(&steps->scheduled, user);
+            loop_skip_wait(steps->loop);
+            return;
+        }
+    }
+}
+
+struct grpc_steps *grpc_steps_new(struct loop *loop)
+{
+    struct grpc_steps *steps = NEW(struct grpc_steps);
+    steps->loop = loop;
+    TAILQ_INIT(&steps->scheduled);
+    loop_at_round_end(loop, LOOP_INTAKE, run_steps, steps);
+    return steps;
+}
+
+void grpc_steps_free(struct grpc_steps *steps)
+{
+    ASSERT(TAILQ_EMPTY(&steps->scheduled));
+    loop_at_round_end_remove(steps->loop, LOOP_INTAKE, run_steps, steps);
+    free(steps);
+}
+
 static void on_ready(struct bufferevent *bev, void *ctx)
 {
     (void)bev;
     struct grpc_socket *s = ctx;
-    loop_limit_client_events(s->options.loop);
+    loop_limit_client_events(s->options.steps->loop);
     grpc_socket_schedule(s);
 }
 
@@ -116,8 +185,6 @@ struct grpc_socket *grpc_socket_new(const struct grpc_socket_options *options)
     struct bufferevent *bev = options->bev;
     struct grpc_socket *s = NEW(struct grpc_socket);
     s->options = *options;
-    s->step = event_new(loop_base(options->loop), -1, 0, on_step, s);
-    ASSERT(s->step != NULL);
     s->session = grpc_session_new(&options->session);
     socket_set_keepalive(bufferevent_getfd(bev), KEEPALIVE_S);
     bufferevent_setcb(bev, on_ready, on_ready, on_event, s);
@@ -134,7 +201,7 @@ void grpc_socket_free(struct grpc_socket *s)
     if (s != NULL) {
         bufferevent_setcb(s->options.bev, NULL, NULL, NULL, NULL);
         grpc_session_free(s->session);
-        event_free(s->step);
+        unschedule(s);
         free(s);
     }
 }

@@ -5,14 +5,23 @@
 
 #include <event2/bufferevent.h>
 
+#include "auth/share.h"
 #include "net/http/grpc.h"
 #include "os/loop.h"
 
 struct grpc_socket;
 
+/* The sockets of a listener that have work to do. Their users take turns in an intake hook. In the
+ * loop's queue of events, each step would wait behind every other ready socket. */
+struct grpc_steps;
+struct grpc_steps *grpc_steps_new(struct loop *loop);
+/* All sockets must have been freed. */
+void grpc_steps_free(struct grpc_steps *steps);
+
 struct grpc_socket_options {
-    struct loop *loop;
+    struct grpc_steps *steps;
     struct bufferevent *bev; /* borrowed; its callbacks and timeouts are replaced */
+    const share_id *user;    /* borrowed; changes when the client authenticates */
     bool encrypted;
     /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */
     struct grpc_session_options session;

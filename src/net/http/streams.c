@@ -75,7 +75,8 @@ struct http_streams {
     uint64_t sweep_us;       /* earliest time of the next sweep */
     struct loop_timer *timer;
     struct event *attach_event;
-    uint32_t arrivals;           /* accepts since the last attach pass */
+    uint32_t arrivals; /* accepts since the last attach pass */
+    struct grpc_steps *grpc_steps;
     struct lingering *lingering; /* rejected connections being drained */
     struct log_limit warnings;
 };
@@ -404,8 +405,9 @@ static void detect_protocol(struct connection *s, struct evbuffer *in)
     s->progress_us = s->since_us;
     s->token_deadline_us = now_us(s->set) + GRPC_TOKEN_TIMEOUT_US;
     s->grpc = grpc_socket_new(&(struct grpc_socket_options){
-        .loop = s->set->loop,
+        .steps = s->set->grpc_steps,
         .bev = s->bev,
+        .user = &s->user,
         .encrypted = s->set->options.encrypted,
         .session = {.header_bytes_max = s->set->options.header_bytes_max,
                     .run = preface.run,
@@ -746,6 +748,7 @@ struct http_streams *http_streams_new(struct loop *loop, const struct http_strea
     set->slots.capacity = options->connections_max;
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
+    set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);
     event_priority_set(set->attach_event, 0);
@@ -764,5 +767,6 @@ void http_streams_free(struct http_streams *set)
     loop_timer_free(set->timer);
     event_free(set->attach_event);
     lingering_free(set->lingering);
+    grpc_steps_free(set->grpc_steps);
     free(set);
 }
