@@ -278,6 +278,10 @@ enum err user_authorize(const struct user *u, const struct machine_request *q,
     if (user_has_permission(u, "admin", (struct bytes){0})) {
         return ERR_OK;
     }
+    /* The state machine would deny this too, but only once the user has obtained `query`. */
+    if (q->is_query && bytes_is(q->name, "mk.dump")) {
+        return user_require(u, "admin", (struct bytes){0}, errmsg);
+    }
     enum err e = user_require(u, "any", (struct bytes){0}, errmsg);
     return e != ERR_OK ? e
            : bytes_is(q->machine, "kv")

@@ -82,6 +82,11 @@ static void denial_names_required_permission(void **state)
     assert_non_null(strstr(denial_message(&user, "query", AUTH_USERS_MACHINE), "\"admin\""));
     assert_non_null(strstr(denial_message(&user_unauthenticated, "observe", ""), "token"));
     assert_non_null(strstr(denial_message(&user_anonymous, "programs", ""), "\"programs\""));
+    const struct machine_request dump = {
+        .machine = bytes_of_string("m"), .name = bytes_of_string("mk.dump"), .is_query = true};
+    struct errmsg errmsg;
+    assert_int_equal(user_authorize(&user, &dump, &errmsg), ERR_DENIED);
+    assert_non_null(strstr(errmsg.text, "\"admin\""));
     buffer_close(&permissions);
 }
 
