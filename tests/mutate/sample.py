@@ -48,7 +48,7 @@ def related_tests(mutant, tests):
     def rank(test):
         share = len(test.reached[path]) / len(mutant.source.statements)
         is_namesake = any(word in test.file for word in words)
-        return test.seconds / share**2 / (10 if is_namesake else 1)
+        return test.seconds / share / (4 if is_namesake else 1)
 
     return sorted((test for test in tests if mutant.statements & test.reached.get(path, set())), key=rank)
 

@@ -304,6 +304,9 @@ nil
 {{a} 9 false true false true true 0 false fenced: the lease was lost}
 > local lease = mk.lease.grant(1000) return { lease:run(math.max, 1, 2), pcall(lease.run, lease, print) }
 {2 false cannot run a second function under the same lease}
+> local lease = mk.lease.grant(1000, { grace_ms = 100 })
+>> return select(2, lease:run(function() lease:revoke() mk.task.sleep(1000) end)).message
+the lease was released
 > mk.lock.acquire ""
 raises test:1: lock name must be a non-empty string
 > mk.lock.acquire(7)

@@ -256,6 +256,14 @@ t.describe("a participant", function()
     expect_calls(node, "report running", "report confirmed")
   end)
 
+  t.it("sends heartbeats while a slow load is in progress", function()
+    local node, participant, app = claim()
+    function participant.instance.load_candidate() mk.task.sleep(7000) end
+    participant:step(app)
+    mk.task.sleep(9000)
+    expect_calls(node, "report loading", "report loading")
+  end)
+
   t.it("repeats a load that could not be attempted", function()
     local node, participant, app = claim()
     node.load_results, node.apps.app = { { false } }, nil

@@ -91,8 +91,8 @@ t.describe("a timeline", function()
       return result
     end
     local events = timeline.build { problem("a", "n3", 100000), problem("b", "n1", 100001),
-      problem("c", "n2", 130000),
-      problem("same-node", "n2", 130001), problem("late", "n1", 160002),
+      problem("c", "n2", 129000),
+      problem("same-node", "n2", 129001), problem("late", "n1", 160002),
         problem("kind", "n2", 160003, { kind = "k" }),
       problem("count", "n3", 160004, { kind = "k", count = 2 }),
       problem("severity", "n1", 160005, { kind = "k", count = 2, severity = "error" }) }

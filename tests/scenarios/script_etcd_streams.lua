@@ -147,6 +147,17 @@ check("a user may hold only as much capacity as remains free", [=[
 true
 ]=])
 
+check("a transaction can be nested ten levels deep", [=[
+> function run(depth)
+>>   local request = {}
+>>   for _ = 2, depth do request = { failure = { { request_txn = request } } } end
+>>   local response, err = require("etcd.messages").try(require("etcd.txn").handle, request, { lists = {} })
+>>   return response and response.succeeded or err.message
+>> end
+> run(10), run(11)
+true cannot run the transaction: it is nested too deeply
+]=])
+
 check("responses are estimated from their records and bytes", [=[
 > messages, size = require "etcd.messages", { bytes = 300, records = 2 }
 > messages.estimate_bytes({ format = "json" }, size), messages.estimate_bytes({ format = "protobuf" }, size)
