@@ -16,12 +16,13 @@ import time
 
 UNIT_TESTS = "tests/unit/script/test_*.c", "tests/unit/machine/test_*.c"
 SCENARIOS = "tests/scenarios/*.lua", "tests/scenarios/chaos/*.lua"
-PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/runner.py"
+PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/*.py"
 # Tests that target the C code and are slow or load the host heavily.
 EXCLUDED = set("""addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py
     grpc_floods.py grpc_history.py guardian.py host_names.py hostile_input.py hosts.py http_clients.py kill9.py
     log.py open_files.py peer_auth.py poison.py snapshot.py soak.py upgrade.py user_isolation.py
     test_host_memory.c test_machine_random.c test_pattern.c test_st.c test_st_tracked.c""".split())
+EXCLUDED_CLASSES = {"KnownBugs"}  # Full explorations, which take minutes.
 SURVEY_TIMEOUT_S = 120
 
 
@@ -65,8 +66,10 @@ def find_files(tree, patterns):
 
 def python_cases(text):
     """Returns the unittest cases of a file, or [""] if it can only run as a whole."""
-    return [f"{group.name}.{case.name}" for group in ast.parse(text).body if isinstance(group, ast.ClassDef)
-            for case in group.body if isinstance(case, ast.FunctionDef) and case.name.startswith("test")] or [""]
+    groups = [node for node in ast.parse(text).body
+              if isinstance(node, ast.ClassDef) and node.name not in EXCLUDED_CLASSES]
+    return [f"{group.name}.{case.name}" for group in groups for case in group.body
+            if isinstance(case, ast.FunctionDef) and case.name.startswith("test")] or [""]
 
 
 def build_tests(tree):
