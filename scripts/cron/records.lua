@@ -167,7 +167,12 @@ function Records:rewind(now_ms)
     end
   end
   for i = 1, #obsolete, DELETE_MAX do
-    self:commit({}, nil, table.move(obsolete, i, i + DELETE_MAX - 1, 1, {}))
+    local batch = table.move(obsolete, i, i + DELETE_MAX - 1, 1, {})
+    -- The next leader's clock may be ahead again, so a slot without a record must not count as considered.
+    for _, record in ipairs(batch) do
+      state.considered_ms = math.min(state.considered_ms, record.value.slot_ms - 1)
+    end
+    self:commit({}, nil, batch)
   end
   state.considered_ms = now_ms
   self:commit {}

@@ -402,6 +402,22 @@ t.describe("cron and clocks", function()
     t.ge(#runs, 10)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
+  t.it("a missed slot keeps its record if a leader crashes while it rewinds", function(mode)
+    local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", missed = "skip" } })
+    c:program("job", { run_ms = 1000 })
+    cron.set_clocks(c, "2024-01-01 11:30")
+    c:start()
+    local leader = c:wait_leader(10 * MINUTE)
+    c:run_for(MINUTE)
+    cron.set_clocks(c, "2024-01-01 12:30")
+    cron.settle(c, "a", 1)
+    local crash = c:inject { fault = "crash", kind = "write", subject = "cron/runs/a/", point = "effect",
+      for_ms = 5 * MINUTE }
+    c:set_wall(leader.id, cron.time "2024-01-01 11:40")
+    crash:wait(5 * MINUTE)
+    t.eq(cron.states(c, "a"), { "12:00 missed" })
+  end, { modes = SIM, timeout_ms = DAY })
+
   t.it("a retry waits no longer than retry_ms on a new leader whose clock is behind", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", retries = 1,
       retry_ms = 5 * MINUTE } })
