@@ -2,19 +2,6 @@
 -- own. The checks use the simulator's process records.
 local t = require "moonkeeper.test"
 
-local function check_no_overlap(c)
-  local runs = c:programs("worker")
-  for i, run in ipairs(runs) do
-    for j = i + 1, #runs do
-      if runs[j].node ~= run.node and (not run.ended_ms or runs[j].started_ms < run.ended_ms) then
-        t.fail(("the worker on n%d started at %.3f ms while the worker on n%d was running")
-          :format(runs[j].node, runs[j].started_ms, run.node))
-      end
-    end
-  end
-  return runs
-end
-
 local function wait_worker(c, other_than)
   return c:run_until(function()
     local runs = c:programs("worker")
@@ -51,7 +38,7 @@ t.describe("a worker on the leader", function()
       wait_worker(c, moves and run.node)
       if undo then undo(c, run.node) end
     end
-    t.ge(#check_no_overlap(c), 10)
+    t.ge(#c:check_no_overlap { program = "worker" }, 10)
   end, { modes = { "sim" }, seeds = 20, timeout_ms = 600000 })
 
   t.it("is stopped gracefully during a leadership transfer", function()
@@ -62,7 +49,7 @@ t.describe("a worker on the leader", function()
     c:run_for(50)
     c:stop(run.node)
     wait_worker(c, run.node)
-    local runs = check_no_overlap(c)
+    local runs = c:check_no_overlap { program = "worker" }
     t.eq(runs[1].code, 0)
     t.eq(runs[1].arguments, tostring(runs[1].token))
   end, { modes = { "sim" }, seeds = 20 })
@@ -77,7 +64,7 @@ t.describe("a worker on the leader", function()
     t.eq(c:programs("worker")[1].signal, "KILL")
     t.lt(c:programs("worker")[1].ended_ms, mark + 1)
     wait_worker(c, run.node)
-    check_no_overlap(c)
+    c:check_no_overlap { program = "worker" }
   end, { modes = { "sim" }, seeds = 20 })
 
   t.it("is restarted when it exits", function()
@@ -86,7 +73,7 @@ t.describe("a worker on the leader", function()
     c:start()
     c:run_until(function() return #c:programs("worker") >= 4 end, 10000, "four runs")
     t.eq(c:programs("worker")[1].code, 3)
-    check_no_overlap(c)
+    c:check_no_overlap { program = "worker" }
   end, { modes = { "sim" } })
 end)
 
@@ -118,6 +105,17 @@ t.describe("a process started by a deferred function in while_leader", function(
     end, { modes = { "sim" }, seeds = 10 })
   end
 end)
+
+t.it("a program that is slow to stop does not make the loss of leadership a script error", function(mode)
+  local c <close> = t.cluster { mode = mode, scripts = { "bundled:worker" },
+    config = { workers = { { name = "worker", argv = { "worker" } } } } }
+  c:program("worker", { stop_ms = 200 })
+  c:start()
+  local first = wait_worker(c)
+  c:isolate(first.node)
+  wait_worker(c, first.node)
+  t.eq(c:events { name = "error" }, {})
+end, { modes = { "sim" } })
 
 t.describe("mk.exec.run in simulation", function()
   t.it("returns the configured result, and fails for a program that is not defined", function()
