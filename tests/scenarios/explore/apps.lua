@@ -1,7 +1,7 @@
 -- The app manager: a rollout always ends, all nodes then run the current version, and a broken version never
 -- becomes current.
-local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
+local wait_healthy = require "lib.wait_healthy"
 
 t.requires "sim"
 
@@ -26,10 +26,7 @@ local function explore_rollout(config)
   c:run_for(1000) -- A node whose links are not up yet would be treated as offline.
   t.ok(c:deploy("app", DIRECTORY, { config = { label = "one" }, trial_ms = 0 }))
   config.label = "two"
-  local client = mk.task.spawn(function()
-    t.ok(c:deploy("app", DIRECTORY, { config = config, trial_ms = 3000, wait = false }))
-  end)
-  client:join()
+  t.ok(c:deploy("app", DIRECTORY, { config = config, trial_ms = 3000, wait = false }))
   c:explore { for_ms = 10000, faults = FAULTS }
   local app = wait(c, "the rollout ends", function()
     local found = c:query("mk.apps", "history", { name = "app" })
@@ -47,14 +44,7 @@ end
 
 t.it("all nodes agree on the outcome of a rollout", function()
   local c <close> = explore_rollout {}
-  for _, node in ipairs(c:nodes()) do
-    wait(c, ("the problems of %s clear"):format(node), function()
-      for _, problem in ipairs(node:status().problems) do
-        if problem.code ~= "clock_skew" then return false end
-      end
-      return true
-    end)
-  end
+  wait_healthy(c, 120000)
 end, { timeout_ms = 600000 })
 
 for _, fault in ipairs { "load", "leader" } do

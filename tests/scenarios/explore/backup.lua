@@ -1,6 +1,7 @@
 -- Backups never overlap, and a scheduled backup is taken and recorded despite faults.
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
+local wait_healthy = require "lib.wait_healthy"
 
 local FILE = "/backups/test-20240101T120000Z-7.backup"
 
@@ -18,4 +19,5 @@ t.it("bundled:backup takes a scheduled backup", function()
     return last and last.value and last.value.file == FILE
   end, 10 * cron.MINUTE, "the backup is recorded")
   c:check_no_overlap { program = "sh" }
+  wait_healthy(c, 2 * cron.MINUTE)
 end, { modes = { "sim" }, timeout_ms = cron.HOUR })

@@ -2,6 +2,7 @@
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
+local wait_healthy = require "lib.wait_healthy"
 
 t.requires "sim"
 
@@ -18,6 +19,7 @@ local function check_holders(c)
   c:check_no_overlap { program = { "work", "undo" } }
   c:check_token_order { program = { "work", "undo" }, token = first_argument, key = function() return "" end }
   c:check_at_most_once { program = "work" }
+  wait_healthy(c, 30000)
 end
 
 for _, way in ipairs { "local", "deployed" } do

@@ -2,6 +2,7 @@
 -- use the test server's request log.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
+local wait_healthy = require "lib.wait_healthy"
 
 local function explore(mode, faults)
   local c = notices.cluster(mode,
@@ -17,6 +18,7 @@ t.describe("notifications", function()
   t.it("are delivered and are not resent once the delivery is recorded", function(mode)
     local c <close> = explore(mode)
     t.gt(notices.check(c, 60), 0)
+    wait_healthy(c, 60000)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 600000 })
 
   -- Pauses are excluded because a paused node may never process the response.

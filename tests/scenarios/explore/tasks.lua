@@ -2,6 +2,7 @@
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
+local wait_healthy = require "lib.wait_healthy"
 
 local function task_id(run) return run.arguments end
 
@@ -43,5 +44,27 @@ t.describe("tasks", function()
       where = function(run) return run.code == 0 end }
     c:check_no_overlap { program = "works", key = task_id,
       where = function(run) return submitted[task_id(run)] end }
+    wait_healthy(c, 60000)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
+
+  -- The faults exclude those whose interrupted attempts do not count.
+  t.it("start at most 1 + retries times, and always reach a final state", function(mode)
+    local c <close> = tasks.cluster(mode, { slots = 2, lock_ms = 2000 })
+    tasks.start(c)
+    local retries = {}
+    for number = 1, 8 do
+      local value = { argv = { number % 3 == 0 and "fails" or "works", "{id}" }, retries = number % 2 }
+      retries[tasks.submit(c, value)] = value.retries
+    end
+    c:explore { for_ms = 5000,
+      faults = { "crash", "power_loss", "pause", "partition", "transfer", "lose_request", "lose_reply" } }
+    c:run_until(function()
+      c:run_for(200)
+      return tasks.count(c, "done") + tasks.count(c, "failed") == 8
+    end, 120000, "all have ended")
+    for _, run in ipairs(c:programs()) do
+      t.ge(retries[task_id(run)], 0, "the retries that remain for another start")
+      retries[task_id(run)] = retries[task_id(run)] - 1
+    end
+  end, { modes = { "sim" }, timeout_ms = 600000 })
 end)

@@ -1,6 +1,7 @@
 -- Two hosts never have an address at the same time, and it returns to the preferred node after the faults.
 local t = require "moonkeeper.test"
 local Network = require "lib.vip_network"
+local wait_healthy = require "lib.wait_healthy"
 
 local ADDRESS = "10.0.0.100"
 
@@ -14,5 +15,5 @@ t.it("bundled:vip assigns an address to one host", function()
   net.c:run_for(10000)
   t.ok(net:find(ADDRESS, 1), "the preferred node keeps the address")
   net:count_periods(ADDRESS)
-  for id = 1, 3 do t.eq(net:problems(id):match "[^\n]*singleton[^\n]*", nil) end
+  wait_healthy(net.c, 30000)
 end, { modes = { "sim" }, timeout_ms = 120000 })

@@ -1,6 +1,7 @@
 -- A worker never runs on two nodes at once, and always runs again after the faults.
 local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
+local wait_healthy = require "lib.wait_healthy"
 
 t.requires "sim"
 
@@ -16,7 +17,8 @@ for _, sticky in ipairs { false, true } do
       config = { workers = workers, avoid_ms = 10000 } }
     c:program("a", { ignores_stop = math.random(3) == 1 })
     c:program("b", { run_ms = { 10, 5000 }, stop_ms = 200 })
-    c:program("b", { run_ms = 10, code = 1, node = math.random(3) })
+    local broken_node = math.random(3)
+    c:program("b", { run_ms = 10, code = 1, node = broken_node })
     c:start()
     c:explore { for_ms = 20000 }
     for _, name in ipairs { "a", "b" } do
@@ -24,5 +26,8 @@ for _, sticky in ipairs { false, true } do
       c:check_no_overlap { program = name }
       c:check_token_order { program = name }
     end
-  end, { seeds = 3 })
+    c:program "b"
+    c:program("b", { node = broken_node })
+    wait_healthy(c, 90000)
+  end, { seeds = 3, timeout_ms = 200000 })
 end
