@@ -377,3 +377,13 @@ t.it("run_until fails the test after its timeout", function()
   local c <close> = t.cluster { n = 1 }
   t.eq(select(2, pcall(c.run_until, c, function() end, 10, "why")).message, "why: timed out after 10 ms")
 end)
+
+t.it("the headers and query parameters of a request are sorted by name", function()
+  local core, sent = fakes.extend("moonkeeper.core", {}), nil
+  function core.http_request(_, url, headers) sent = { url, headers } end
+  fakes.reverse_pairs()
+  local fields = { a = 1, b = 2 }
+  fakes.require("moonkeeper.http", { ["moonkeeper.core"] = core }).get("u",
+    { headers = fields, query = fields })
+  t.eq(sent, { "u?a=1&b=2", { "a", "1", "b", "2" } })
+end)

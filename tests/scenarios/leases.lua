@@ -179,3 +179,13 @@ history: singleton_released info n1 lost the singleton a: its lease was revoked 
     time
 history: singleton_acquired info n1 acquired the singleton a
 ]=])
+
+t.it("a main chunk can register a cleanup command during a reload", function()
+  local function options(source)
+    return { scripts = { "tests/scenarios/scripts/configured_source.lua" }, config = { source = source } }
+  end
+  local c <close> = start(1)
+  t.ok(c:reload(1, options ""))
+  local reply = t.ok(c:reload(1, options "mk.lock.with('a', function() mk.exec.defer { 'undo' } end)"))
+  t.eq({ reply[1].outcome, #c:programs "undo" }, { "reloaded", 1 })
+end)

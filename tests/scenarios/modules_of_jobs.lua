@@ -395,3 +395,17 @@ t.it("tasks.controller suspends stale nodes and keeps the tasks of nodes that an
   mk.task.sleep(10)
   t.eq({ view.stale, view.offline_since }, { {}, { n2 = NOW_MS, n4 = 1 } }, "the end of the leadership")
 end)
+
+t.it("cron.job records a long backlog of slots in batches, each slot once", function()
+  local job = fakes.require("cron.job", { moonkeeper = modules.new_node() }).new()
+  local commits, store = {}, { state = { considered_ms = 0 } }
+  job.options = { history = 200, missed = "skip", window_ms = -1 }
+  job.schedule, job.records = { next = function(_, ms) return ms + 1 end }, store
+  function store.running() end
+  function store.is_known() end
+  function store.find() return {} end
+  function store.add(_, slot_ms) return slot_ms end
+  function store.commit(_, slots) table.insert(commits, { slots[1], #slots, store.state.considered_ms }) end
+  job:decide(120)
+  t.eq(commits, { { 1, 50, 50 }, { 51, 50, 100 }, { 101, 20, 120 } })
+end)
