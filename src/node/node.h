@@ -224,6 +224,9 @@ struct node_caller {
     /* Account that is charged for the pending request. A read waits until its result fits into the
      * account, to which the caller must charge any copy that it keeps. NULL: no limit. */
     struct budget_account *account;
+    /* A result may fill the account up to its hard limit, because the memory that the account holds
+     * is not released before this call has completed. */
+    bool ignores_soft_limit;
     /* A script cannot move to another node, so its reads keep waiting while this node is stale. */
     bool is_script;
 };

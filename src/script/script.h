@@ -76,6 +76,7 @@ struct script_request {
     struct slice params;            /* MessagePack array */
     struct slice principal;         /* [user name, added_ms, permissions]; empty if unrestricted */
     struct budget_account *account; /* of the client that the task serves, or NULL */
+    bool ignores_soft_limit;        /* of that account; see tasks/heap_claims.h */
 };
 /* Accepts NULL. [any thread] */
 void script_request_free(struct script_request *request);

@@ -25,6 +25,7 @@ GROWTH_MAX_MIB = BUDGET_MIB + SCRIPT_MIB + 64
 SEND_QUEUE_BYTES_MAX = 256 << 10  # 32 KiB and the segments in transit. The default is several MiB.
 MEGABYTE = "x" * 1000000
 DELETED_KEYS = 4
+OK, RESOURCE_EXHAUSTED = 0, 8
 
 
 class ClientMemory(unittest.TestCase):
@@ -68,6 +69,18 @@ class ClientMemory(unittest.TestCase):
         self.assertEqual(etcd.call("Range", key=b"svc/large")["kvs"][0]["value"], MEGABYTE.encode())
         self.assertLess(self.node.peak_mib() - self.before_mib, GROWTH_MAX_MIB)
         self.assertLess(self.largest_send_queue_bytes(), SEND_QUEUE_BYTES_MAX)
+
+    def run_transactions(self, transactions):
+        """Runs etcd transactions concurrently and returns the set of their gRPC statuses."""
+        etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
+        statuses = set()
+        for call in [etcd.open("Txn").send(end=True, success=operations) for operations in transactions]:
+            try:
+                call.receive()
+                statuses.add(OK)
+            except GrpcError as error:
+                statuses.add(error.code)
+        return statuses
 
     def test_unread_rpc_replies(self):
         for _ in range(60):
@@ -120,12 +133,17 @@ class ClientMemory(unittest.TestCase):
         table, text = ({"request_range": {"key": key}} for key in (b"app/table", b"app/text"))
         count = {"request_range": {"key": b"app/a", "range_end": b"app/b", "count_only": True}}
         # The first waits during a conversion to JSON. The second waits for a cursor while it holds a value.
-        for operations in [table], [text, count]:
-            etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
-            for call in [etcd.open("Txn").send(end=True, success=operations) for _ in range(24)]:
-                with contextlib.suppress(GrpcError, OSError):  # The user may exceed its budget.
-                    call.receive()
+        # The converted tables are much larger than the budget, so some of those calls may be refused.
+        self.assertEqual(self.run_transactions([[table]] * 24) - {RESOURCE_EXHAUSTED}, {OK})
+        self.assertEqual(self.run_transactions([[text, count]] * 24), {OK})
         self.assertNotIn("not enough memory", pathlib.Path(self.node.log).read_text())
+
+    def test_etcd_calls_that_wait_for_the_heap_do_not_block_the_call_that_runs(self):
+        self.client.call("propose", "kv", "set", {"key": "app/text", "value": "x" * 900000})
+        text = {"request_range": {"key": b"app/text"}}
+        count = {"request_range": {"key": b"app/a", "range_end": b"app/b", "count_only": True}}
+        # The replies of the later calls use up the budget before the first one reads its value.
+        self.assertEqual(self.run_transactions([[count] * 20 + [text]] + [[text, count]] * 40), {OK})
 
     def test_watches_on_one_stream_hold_one_batch_at_a_time(self):
         watches, revisions = 100, 100

@@ -112,6 +112,7 @@ static void dispatch_method(struct node *n, const struct script_request *request
                                              .ctx = c,
                                              .user = user,
                                              .account = request->account,
+                                             .ignores_soft_limit = request->ignores_soft_limit,
                                              .is_script = true});
     }
 }

@@ -309,6 +309,12 @@ static void complete_with_result(struct node *n, struct pending_read *x, enum er
     complete_read(n, x, &reply);
 }
 
+static size_t room_for_result(const struct pending_read *x)
+{
+    const struct budget_account *account = x->caller.account;
+    return x->caller.ignores_soft_limit ? budget_headroom(account) : budget_room(account);
+}
+
 static void wait_for_room(struct node *n, struct pending_read *x, size_t bytes)
 {
     x->wanted_bytes = bytes;
@@ -334,7 +340,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
     struct machine_query query;
     buffer_clear(&n->apply.result);
     enum err err = read_query(n, x, &query, &errmsg);
-    const size_t room_bytes = budget_room(x->caller.account);
+    const size_t room_bytes = room_for_result(x);
     if (err == ERR_OK) {
         struct reader prefix = reader_of(view_get(query.args, "prefix"));
         const struct kv_history_query q = {.from = x->version,
@@ -372,7 +378,7 @@ static void serve_query(struct node *n, struct pending_read *x)
         read_queue_append(&n->reads.unchanged, x);
         return;
     }
-    complete_if_room(n, x, budget_room(x->caller.account), err, &errmsg);
+    complete_if_room(n, x, room_for_result(x), err, &errmsg);
 }
 
 /* Performs one step of a range read. An unfinished read is requeued after the other ready reads.

@@ -298,7 +298,7 @@ static int core_claim_heap(lua_State *L)
 {
     struct task *task = task_require_waitable(L);
     heap_claim_acquire(task);
-    return heap_claim_wait_queue(task) != NULL ? task_yield(L, on_woken) : 0;
+    return heap_claim_admit(task) != NULL ? task_yield(L, on_woken) : 0;
 }
 
 /* release_heap() */

@@ -13,6 +13,7 @@ struct heap_user {
     size_t bytes;             /* sum of the claims */
     struct task_list holders; /* oldest claim first */
     struct task_list waiting; /* holders that are ready, but may not run */
+    struct task *finisher;    /* the holder that runs while the others wait, or NULL */
     LIST_ENTRY(heap_user) link;
 };
 
@@ -48,6 +49,15 @@ void heap_claim_charge(struct task *task, size_t bytes)
     }
 }
 
+static struct task *find_oldest_waiter(struct heap_user *user)
+{
+    struct task *holder = TAILQ_EMPTY(&user->waiting) ? NULL : TAILQ_FIRST(&user->holders);
+    while (holder != NULL && holder->queue != &user->waiting) {
+        holder = TAILQ_NEXT(holder, heap.link);
+    }
+    return holder;
+}
+
 void heap_claim_release(struct task *task)
 {
     struct heap_user *user = task->heap.user;
@@ -57,6 +67,10 @@ void heap_claim_release(struct task *task)
     TAILQ_REMOVE(&user->holders, task, heap.link);
     user->bytes -= task->heap.bytes;
     task->heap = (struct heap_claim){0};
+    if (user->finisher == task) {
+        /* An older holder may have a read pending, which waits for the memory of the waiters. */
+        user->finisher = find_oldest_waiter(user);
+    }
     struct task *waiter;
     while ((waiter = TAILQ_FIRST(&user->waiting)) != NULL) {
         run_queue_remove(waiter);
@@ -68,18 +82,29 @@ void heap_claim_release(struct task *task)
     }
 }
 
-struct task_list *heap_claim_wait_queue(const struct task *task)
+bool heap_claim_is_finisher(const struct task *task)
+{
+    return task->heap.user != NULL && task->heap.user->finisher == task;
+}
+
+struct task_list *heap_claim_admit(struct task *task)
 {
     struct heap_user *user = task->heap.user;
-    if (user == NULL || task == TAILQ_FIRST(&user->holders)) {
+    if (user == NULL || task == user->finisher) {
         return NULL;
     }
     /* The charges include garbage, such as the pages that a large range has already copied. Such a
-     * request should not delay others, so the oldest one is not counted, and nothing waits while
-     * the whole heap is smaller than two shares. */
+     * request should not delay others, so the finisher is not counted, and nothing waits while the
+     * whole heap is smaller than two shares. */
     const struct memory *memory = &task->app->memory;
     size_t share_bytes = memory->limit_bytes / HEAP_DIVISOR;
-    size_t charged_bytes = user->bytes - TAILQ_FIRST(&user->holders)->heap.bytes;
-    bool must_wait = charged_bytes >= share_bytes && memory->used_bytes >= 2 * share_bytes;
-    return must_wait ? &user->waiting : NULL;
+    size_t charged_bytes = user->bytes - (user->finisher != NULL ? user->finisher->heap.bytes : 0);
+    if (charged_bytes < share_bytes || memory->used_bytes < 2 * share_bytes) {
+        return NULL;
+    }
+    if (user->finisher == NULL) {
+        user->finisher = task;
+        return NULL;
+    }
+    return &user->waiting;
 }

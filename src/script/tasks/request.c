@@ -22,6 +22,7 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
     if (host->current != NULL) {
         request->principal = slice_ref(host->current->principal);
         request->account = host->current->account;
+        request->ignores_soft_limit = heap_claim_is_finisher(host->current);
     }
     host->stats.requests++;
     host->options.request(host->options.ctx, request);

@@ -38,7 +38,7 @@ bool run_queue_admit(struct task *task)
     if (!may_run) {
         task->queue = &s->postponed;
     } else if (task != s->preempted) {
-        task->queue = heap_claim_wait_queue(task);
+        task->queue = heap_claim_admit(task);
     }
     if (task->queue != NULL) {
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
