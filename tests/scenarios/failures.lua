@@ -191,3 +191,32 @@ t.it("a subscription handler can ask for a retry without an error", function()
   t.ge(count(c, "test.started"), 3)
   t.eq({ count(c, "error"), has_problem(c, "app_report") }, { 0, true })
 end, SIM)
+
+t.it("the deferred functions of a canceled task can use blocks, which end with the task", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "^killed"
+  c:start()
+  local steps = t.ok(c:wait_leader():eval [[
+    local steps = {}
+    local function step(name)
+      mk.task.sleep(10)
+      table.insert(steps, name)
+    end
+    local task = mk.task.spawn(function()
+      mk.task.defer(function()
+        mk.task.with_timeout(100, step, "with_timeout")
+        mk.task.scope(function() mk.task.spawn(step, "scope") end)
+        mk.task.with_timeout(20000, function()
+          mk.task.sleep(6000)
+          step "after the grace period"
+        end)
+      end)
+      mk.task.sleep(60000)
+    end)
+    mk.task.sleep(1)
+    task:cancel()
+    mk.task.sleep(10000)
+    return steps
+  ]])
+  t.eq(steps, { "with_timeout", "scope" })
+end, { modes = { "sim" } })

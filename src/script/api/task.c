@@ -135,9 +135,14 @@ static int core_spawn_shared(lua_State *L)
 /* spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again. */
 static int core_spawn_block(lua_State *L)
 {
-    core_spawn(L);
-    struct task *task = lua_touserdata(L, -1);
-    task->is_block = true;
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    struct task *parent = get_spawn_parent(L);
+    const struct task_spec spec = {.kind = TASK_SPAWNED,
+                                   .parent = parent,
+                                   .creator = thread_app(L)->host->current,
+                                   .where = inherited_label(parent),
+                                   .is_block = true};
+    task_spawn(L, &spec, lua_gettop(L) - 1);
     return 1;
 }
 

@@ -281,6 +281,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->on_finish = spec->on_finish;
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
+    task->is_block = spec->is_block;
     task->is_startup =
         spec->kind == TASK_MAIN || (spec->creator != NULL && spec->creator->is_startup);
     task->parent = spec->parent;
@@ -302,7 +303,9 @@ static void link_task(struct task *task, const struct task_spec *spec)
     app->tasks_count++;
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
-        if (task->parent->canceled != ERR_OK) {
+        task->lease_lost = task->parent->lease_lost;
+        /* A block is part of the deferred function that waits for it, and is killed with it. */
+        if (task->parent->canceled != ERR_OK && !(task->is_block && task->parent->shielded)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
         }

@@ -169,7 +169,7 @@ struct task_spec {
     const char *where; /* copied; may be truncated */
     void (*on_finish)(struct task *task);
     void *owner;
-    bool is_daemon; /* see struct task */
+    bool is_daemon, is_block; /* see struct task */
 };
 
 /* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
