@@ -21,6 +21,9 @@ enum {
     CLOSE_TIMEOUT_US = 60000000,
     TURNS_MAX = 10000, /* iterations before time is forced to advance */
     FORCED_ADVANCE_US = 1000,
+    /* Time stands still while the test computes, so that its faults hit an exact point. The limit
+     * lets the clock advance under a loop that polls without waiting. */
+    FREE_CPU_US = 100000,
 };
 
 /* Generous CPU limit between waits, intended only to catch infinite loops. */
@@ -249,8 +252,9 @@ static void write_lua_path(struct buffer *out, const char *path)
 
 static void write_setup(struct driver *d, const struct scenario_file *file, struct buffer *out)
 {
-    write_map(out, d->run->schedule != NULL ? 6 : 5);
+    write_map(out, d->run->schedule != NULL ? 7 : 5);
     if (d->run->schedule != NULL) {
+        write_bool_field(out, "is_search", d->run->is_search);
         write_text_field(out, "schedule", d->run->schedule);
     }
     write_text(out, "path");
@@ -302,6 +306,7 @@ static void open_host(struct driver *d)
         .zones = system_zones(),
         .log = &d->log,
         .simulated = true,
+        .free_cpu_us = FREE_CPU_US,
         .node = {.id = "test", .addr = "", .version = MK_VERSION, .cluster = "test"},
         .limits = {.slice_us = BUDGET_US,
                    .warning_us = BUDGET_US,

@@ -43,9 +43,10 @@ struct scenario_run {
     /* The faults that c:explore injects (explore/schedule.lua). May be empty; if NULL, c:explore
      * does not even record the actions. */
     const char *schedule;
-    const char *program;               /* real mode: node executable; NULL for the current binary */
-    const char *tmp_dir;               /* real mode: parent of cluster directories; NULL for /tmp */
-    uint32_t timeout_scale;            /* real mode: timeout multiplier; 0 for none */
+    bool is_search;         /* a search chose the schedule, so its faults need not occur */
+    const char *program;    /* real mode: node executable; NULL for the current binary */
+    const char *tmp_dir;    /* real mode: parent of cluster directories; NULL for /tmp */
+    uint32_t timeout_scale; /* real mode: timeout multiplier; 0 for none */
     enum line_coverage_scope coverage; /* simulation only */
     bool records;                      /* fill in scenario_result.recordings */
     /* Optional callback for each timeline line. */

@@ -53,6 +53,7 @@ static void execute_batch(lua_State *L, int list, const struct search_options *o
     out->results = alloc_zeroed(out->count + 1, sizeof *out->results);
     for (uint64_t i = 0; i < out->count; i++) {
         out->runs[i] = o->run;
+        out->runs[i].is_search = true;
         lua_rawgeti(L, list, (lua_Integer)i + 1);
         lua_getfield(L, -1, "seed");
         out->runs[i].seed = (uint64_t)lua_tointeger(L, -1);

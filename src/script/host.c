@@ -303,7 +303,7 @@ static void start_due_hooks(struct script_host *host)
 
 static bool should_charge_cpu(const struct script_host *host)
 {
-    return is_simulated_time(host) && host->spent_us >= SPENT_US_MIN;
+    return is_simulated_time(host) && host->spent_us >= SPENT_US_MIN + host->options.free_cpu_us;
 }
 
 /* Runs each currently ready task for one time slice. */
@@ -619,14 +619,19 @@ static uint64_t next_run(struct script_host *host)
         return host->busy_until_us;
     }
     /* Advance simulated time. Otherwise, tasks that keep waking each other would freeze the
-     * clock. */
-    return is_simulated_time(host) ? now_us + RESUME_DELAY_US : now_us;
+     * clock. With free_cpu_us, that happens when they have used it up. */
+    bool must_advance = is_simulated_time(host) && host->options.free_cpu_us == 0;
+    return must_advance ? now_us + RESUME_DELAY_US : now_us;
 }
 
 uint64_t script_host_run(struct script_host *host)
 {
     if (host_now_us(host) < host->busy_until_us) {
         return host->busy_until_us;
+    }
+    if (host->options.free_cpu_us > 0 && host_now_us(host) != host->spent_at_us) {
+        host->spent_at_us = host_now_us(host);
+        host->spent_us = 0;
     }
     atomic_store_explicit(&host->current_run, ++host->runs, memory_order_relaxed);
     drain_inbox(host);

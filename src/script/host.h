@@ -216,6 +216,7 @@ struct script_host {
     /* Simulated time does not advance while scripts run. Their CPU time is accumulated, and the
      * host then stays idle for that long. */
     uint64_t spent_us;
+    uint64_t spent_at_us; /* with free_cpu_us, the instant to which spent_us belongs */
     uint64_t busy_until_us;
     uint64_t cursors; /* last commit cursor ID assigned */
     uint64_t inbox_dropped;

@@ -135,6 +135,9 @@ struct script_options {
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
      * modules. */
     bool simulated;
+    /* Without a preempt port, the CPU time that tasks may use at one instant before it is charged
+     * to the clock. 0 charges all of it. */
+    uint64_t free_cpu_us;
     struct coverage *coverage; /* counts lines (lua/coverage.h) if preempt is NULL; may be NULL */
     const char *no_route_message; /* Body of 404 responses; NULL: "no such path". */
     struct script_node node;      /* copied */
@@ -292,8 +295,8 @@ struct script_call_site {
     char app[SCRIPT_NAME_MAX];
     char line[80];     /* innermost line of the script */
     char callers[160]; /* the next few lines on the stack, separated by spaces */
-    /* The stack has no line of the script. `line` then started the task or, failing that, is the
-     * innermost line of the library. */
+    /* The library makes the call on its own. If the stack has no line of the script, for that reason
+     * or after a tail call, `line` started the task or, failing that, is in the library. */
     bool is_library;
 };
 /* Describes the call that the running task is making to a port or to the node. The texts are empty

@@ -141,7 +141,7 @@ check("notify.forward", "encodes any change, and resumes a batch after a failure
 >> end
 > send(change(1, { key = "a/\255", value = "\255" }),
 >>   change(1, { key = "a/b", err = "too large", last = true }))
-nil 1 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too large id=c1 key=a/b type=set}}
+nil 0 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too large id=c1 key=a/b type=set}}
     count=2 details={index=1 name=f prefix=a/} event=change id=c1 text=keys changed under a/: 2}}
 > replies = { { status = 400 }, { status = 503, retry_after_ms = 9000 } }
 >> first, second = change(2, { key = "a/c", last = true }),
