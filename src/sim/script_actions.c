@@ -312,6 +312,10 @@ uint64_t script_actions_begin_request(struct script_actions *all,
         struct script_action *a = add_action(all, origin, ACTION_MESSAGE);
         add_call(a, bytes_of_string(bytes_is(method, "cluster_call") ? "call" : "send"));
         add_subject(a, text_of(view_at(params, 1)));
+        if (bytes_is(method, "cluster_call")) {
+            uint64_t timeout_ms = view_as_u64(view_at(params, 3));
+            a->timeout_us = params_clamp_timeout(timeout_ms != 0 ? timeout_ms : DEFAULT_TIMEOUT_MS);
+        }
     } else {
         return 0;
     }

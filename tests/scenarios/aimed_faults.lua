@@ -46,6 +46,18 @@ t.describe("wait_action", function()
     end
   end)
 
+  t.it("stops time while the test computes", function()
+    local c <close> = start()
+    local action = c:wait_action { kind = "http", point = "before" }
+    for _ = 1, 100 do
+      for _ = 1, 5000 do local _ = c.n end
+      c:node(1):state()
+    end
+    c:crash(action.node)
+    c:run_for(100)
+    t.eq(c:http_requests(), {})
+  end)
+
   t.it("reports leadership", function()
     local c <close> = start()
     c:wait_action { kind = "write" }
@@ -101,6 +113,14 @@ t.describe("a lost", function()
       if has_effect then t.eq(has_effect(c), what == "reply") end
     end)
   end
+
+  t.it("reply to a message ends with timeout", function()
+    local c <close> = start()
+    c:node(1):eval 'local _ = mk.cluster.handle("ping", function() mk.emit "ping.received" end)'
+    c:inject { fault = "lose_reply", kind = "message" }
+    t.err("timeout", c:node(3):eval 'return mk.cluster.call("n1", "ping", 1, 300)')
+    t.eq(#c:events { name = "ping.received" }, 1)
+  end)
 
   t.it("local read is impossible", function()
     local c <close> = start()
@@ -177,6 +197,7 @@ t.describe("inject", function()
       c:run_for(10)
       t.eq(#c:events { name = "caller.started", node = 3 }, 2)
       t.eq(#c:events { name = "shutdown", node = 3 }, is_graceful and 1 or 0)
+      t.eq(c:node(3).power_lost_ms == nil, is_graceful)
     end)
   end
 

@@ -82,7 +82,7 @@ class Search(unittest.TestCase):
         """A lost reply raises an error in the script, and lasts longer than the test's timeout."""
         body = 'c:explore { for_ms = 1000, runs = 5, faults = { "lose_reply" }, max_faults = 1 }'
         output = self.run_test(body, code=0)
-        self.assertRegex(output, r"explored 5 schedules with \d faults: none failed, but .* not tried may\n")
+        self.assertRegex(output, r"explored \d schedules with \d faults: none failed .*not a proof")
         self.assertRegex(output, r"faults hit \d of the 4 lines that made calls")
 
     def test_lines_that_were_not_hit_are_listed(self):
@@ -107,6 +107,18 @@ class Search(unittest.TestCase):
         schedule = ", ".join(f'{{fault="{fault}", target={node}, delay_ms=900, for_ms=20000}}'
                              for node, fault in enumerate(["power_loss", "pause", "partition"], 1))
         self.run_test(body, "--schedule", schedule, code=0)
+
+    def test_replay_fails_if_a_fault_does_not_occur(self):
+        output = self.run_test("c:explore { for_ms = 1000 }", "--schedule", '{fault="crash", at="pay.lua:99"}', code=1)
+        self.assertIn('the fault {fault="crash", at="pay.lua:99"} did not occur', output)
+
+    def test_transient_error_is_allowed_only_after_a_fault(self):
+        body = 'c:inject { fault = "lose_reply", at = "pay.lua:6" } c:explore { for_ms = 7000, runs = 1 }'
+        self.run_test(body, code=0)
+        body = """c:explore { for_ms = 1, runs = 1 }
+          c:wait_leader():eval 'mk.while_leader("x", function() error("timeout: no fault", 0) end)'
+          c:run_for(100)"""
+        self.assertIn("timeout: no fault", self.run_test(body, code=1))
 
     def test_invalid_schedules_are_rejected(self):
         body = "c:explore { for_ms = 1 }"

@@ -531,6 +531,7 @@ function Cluster:check(rule) end
 function Cluster:trace(path) end
 
 ---@class t.Node
+---@field power_lost_ms number? Time of the last power loss, at which a mock must forget the host's state.
 ---@field id integer
 ---@field cluster t.Cluster
 local Node = {}

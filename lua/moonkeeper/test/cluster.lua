@@ -94,6 +94,7 @@ function Cluster:stop(id) must("cluster_stop", self.number, self:node(id).id) en
 
 function Cluster:crash(id, opts)
   must("cluster_crash", self.number, self:node(id).id, check.options("crash", opts) or {})
+  if opts and opts.host then self:node(id).power_lost_ms = core.now_ms() end
 end
 
 function Cluster:pause(id) must("cluster_pause", self.number, self:node(id).id, true) end
@@ -578,7 +579,10 @@ function Node:metrics()
   local lines, err = control(self, "metrics")
   if not lines then return nil, err end
   local values = {}
-  for name, value in lines:gmatch "([^#\n][^\n]*) (%S+)\n" do values[name] = tonumber(value) end
+  for line in lines:gmatch "[^\n]+" do
+    local name, value = line:match "^([^#].*) (%S+)$"
+    if name then values[name] = tonumber(value) end
+  end
   return values
 end
 

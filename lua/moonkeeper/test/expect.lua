@@ -113,6 +113,4 @@ function expect.describe(err, trace)
   return report
 end
 
-expect.error = core.error
-
 return expect

@@ -14,7 +14,6 @@ local inject = require "moonkeeper.test.inject"
 local names = require "moonkeeper.names"
 local new_survey = require "moonkeeper.test.explore.survey"
 local schedules = require "moonkeeper.test.explore.schedule"
-local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 320, 4
 local FAULT_LIMIT_MS = 60000 -- A fault lasts at most this long, or for_ms if that is longer.
@@ -23,6 +22,7 @@ local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
 local explore = {}
 
 local schedule_text = core.config().schedule -- nil in the first run
+local injected = {} -- all injections of the schedule, by position
 local intervals = core.array {} -- the report for the search; see explore/planner.lua
 
 local function check_options(opts)
@@ -30,7 +30,9 @@ local function check_options(opts)
     expect.usage_error "explore: for_ms is missing; for example, c:explore { for_ms = 60000 }"
   end
   check.options("explore", opts)
-  check.ms("explore", "for_ms", opts.for_ms)
+  if not (opts.for_ms >= 1 and opts.for_ms < math.huge) then
+    expect.usage_error "explore: for_ms must be a finite duration of at least 1 ms"
+  end
   for _, name in ipairs { "runs", "max_faults" } do
     if opts[name] and (math.type(opts[name]) ~= "integer" or opts[name] < 1) then
       expect.usage_error(("explore: %s must be a positive integer"):format(name))
@@ -62,8 +64,8 @@ local function arm_faults(c)
   local injections = {}
   for position, fault in ipairs(schedule) do
     if (fault.interval or 1) == #intervals then
-      fault.interval = nil
       injections[position] = inject.arm(c, fault, "--schedule")
+      injected[position] = injections[position]
     end
   end
   return injections
@@ -123,12 +125,24 @@ function explore.explore(c, opts)
   local interval = new_interval(c, opts)
   table.insert(intervals, interval)
   send_report()
-  script_errors.allow_transient(c)
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
   local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
   core.notify("scenario_extend", interval.for_ms + 2 * interval.fault_limit_ms + 3 * settle_ms)
   if schedule_text then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
   settle(c, settle_ms)
+end
+
+--- Fails a replay that passed without one of its faults, because that would look like a corrected bug.
+function explore.amend(report)
+  if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then return report end
+  for position, fault in ipairs(schedules.parse(schedule_text) or {}) do
+    if not (injected[position] and injected[position].entry) then
+      local message = ("the test passed, but the fault %s did not occur; if the script has changed, search "
+        .. "again without --schedule"):format(schedules.format { fault })
+      return { outcome = "failed", message = message }
+    end
+  end
+  return report
 end
 
 return explore

@@ -38,7 +38,7 @@ end
 local function pause(c, node, _, hold)
   c:pause(node.id)
   hold()
-  c:resume(node.id)
+  if node:alive() then c:resume(node.id) end
 end
 
 faults.KINDS = {

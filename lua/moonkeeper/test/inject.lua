@@ -9,6 +9,7 @@ local expect = require "moonkeeper.test.expect"
 local faults = require "moonkeeper.test.faults"
 local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
+local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_FOR_MS, WAIT_TIMEOUT_MS = 1000, 60000
 
@@ -21,7 +22,7 @@ local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth 
   kind = { "http", "program", "read", "write", "message", "acquire", "release" } }
 
 local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", for_ms = "number",
-  by_ms = "number", heal_at = "table" }
+  by_ms = "number", heal_at = "table", interval = "number" } -- `interval` matters only in a schedule.
 for name, kind in pairs(FILTER_FIELDS) do FAULT_FIELDS[name] = kind end
 
 local function is_aimed(filter) return (filter.at or filter.call or filter.subject or filter.kind) ~= nil end
@@ -89,6 +90,7 @@ end
 
 local function activate(self, node, action)
   self.state = "active"
+  script_errors.allow_transient(self.cluster, core.now_ms())
   self.entry = fault_log.add(self.fault, node, action)
 end
 
@@ -97,7 +99,7 @@ local function try_lose(self, what, action)
   if action.timeout_ms == 0 then return false end
   core.notify("cluster_lose", self.cluster.number, action.number, what)
   activate(self, self.cluster.members[action.node], action)
-  core.sleep(action.timeout_ms)
+  core.sleep(action.timeout_ms + 1) -- The script has then received the error.
   return true
 end
 

@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
+local explore = require "moonkeeper.test.explore"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
@@ -44,7 +45,7 @@ local function run_case(case)
     report = expect.describe(err)
     report.outcome = "failed"
   end
-  return script_errors.amend(report)
+  return explore.amend(script_errors.amend(report))
 end
 
 local list, load_err = run_isolated(load_file)

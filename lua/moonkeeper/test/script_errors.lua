@@ -1,6 +1,7 @@
 -- Fails a test in which a script raised an uncaught error that the test did not allow. The failure is
 -- recorded after the test has ended, so pcall cannot suppress it.
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.names"
 
 local script_errors = {}
 
@@ -13,7 +14,7 @@ local TRANSIENT_CODES = { "fenced", "not_leader", "outcome_unknown", "shutdown",
 
 local clusters = {} -- all clusters in the test, in creation order
 local allowed = {}  -- allowed error patterns for each cluster
-local is_faulty = {} -- set of the clusters in which transient errors are allowed
+local faulty_ms = {} -- for each cluster, the time from which transient errors are allowed
 local first         -- first "error" event that was not allowed
 
 function script_errors.track(c)
@@ -22,21 +23,23 @@ end
 
 function script_errors.allow(c, pattern) table.insert(allowed[c], pattern) end
 
--- Allows transient errors in while_leader and singleton functions. Raising one is the documented way to have
--- such a function restarted. Also allows hooks and callbacks to time out, which any long pause can cause.
-function script_errors.allow_transient(c) is_faulty[c] = true end
+-- Allows the errors that a fault causes in a correct script, from the time of that fault on.
+function script_errors.allow_transient(c, from_ms) faulty_ms[c] = faulty_ms[c] or from_ms end
 
+-- Raising an error is the documented way to have a while_leader or singleton function restarted. Any long
+-- pause can make a hook, a route or a reload callback exceed its time limit.
 local function is_transient(event)
-  if event.message:find "^timed out" or event.message:find "exceeded .*timeout_ms$" then return true end
-  if not event.where:find "^while_leader " and not event.where:find "^singleton " then return false end
-  for _, code in ipairs(TRANSIENT_CODES) do
-    if event.message:find("%f[%w_]" .. code .. ": ") then return true end
+  if event.message:find "^[%w ']+ exceeded [%w ']*timeout_ms$" then return true end
+  if event.where:find "on_reload" or event.where:find "on_change" then
+    return event.message:find "^timed out" ~= nil
   end
-  return false
+  if not event.where:find "^while_leader " and not event.where:find "^singleton " then return false end
+  local code = event.message:gsub("^%S+:%d+: ", ""):match "^([%w_]+): "
+  return names.is_one_of(code, TRANSIENT_CODES)
 end
 
 local function is_allowed(c, event)
-  if is_faulty[c] and is_transient(event) then return true end
+  if faulty_ms[c] and event.time_ms >= faulty_ms[c] and is_transient(event) then return true end
   if event.where == "reload" then return true end -- The reload returns this error to its caller.
   for _, pattern in ipairs(allowed[c]) do
     if event.message:find(pattern) then return true end

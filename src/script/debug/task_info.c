@@ -80,18 +80,23 @@ void script_host_call_site(const struct script_host *host, struct script_call_si
     if (task == NULL) {
         return;
     }
+    bool has_lost_entry = false; /* the task's own function has ended with a tail call */
     text_copy(out->app, sizeof out->app, task->app->name);
     for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
         lua_State *L = get_thread(task, depth);
         lua_Debug frame;
         for (int level = 0; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
-            lua_getinfo(L, "Sl", &frame);
+            lua_getinfo(L, "Slt", &frame);
             add_site_frame(&frame, out);
+            if (frame.what[0] != 'C') {
+                has_lost_entry = frame.istailcall;
+            }
         }
     }
     if (out->is_library && task->origin.line != 0) {
         snprintf(out->line, sizeof out->line, "%s:%d", task->origin.file, task->origin.line);
     }
+    out->is_library &= !has_lost_entry;
 }
 
 /* Formats a library function as "MODULE.NAME". */

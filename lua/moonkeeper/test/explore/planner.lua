@@ -29,7 +29,9 @@ local FAULT_WEIGHTS = {
 local KIND_WEIGHTS = { http = 1.5, program = 1.5, write = 1, message = 1, read = 0.7, acquire = 0.7,
   release = 0.5, time = 1 }
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
-local RECOVERY_WEIGHT = 0.5
+-- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
+-- has probably never been tested.
+local RECOVERY_WEIGHT, ERROR_HANDLING_WEIGHT = 0.4, 1.5
 
 -- Successive tries of a move take these targets in turn.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
@@ -61,7 +63,11 @@ local function set_rank(move) move.rank = (move.tries + math.random()) / move.we
 local function add_moves(self, site, interval)
   local survey = site.survey
   local weight = KIND_WEIGHTS[survey.kind] * ROLE_WEIGHTS[survey.role]
-    * (survey.is_recovery and RECOVERY_WEIGHT or 1)
+  if survey.is_recovery then
+    local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
+    local is_usual = ordinary and #ordinary.sources[1].run.faults == 0
+    weight = weight * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
+  end
   local can_be_lost = survey.timeout_ms > 0 and survey.timeout_ms <= interval.fault_limit_ms
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
   if survey.is_recovery then table.insert(names, "heal") end
@@ -126,7 +132,8 @@ end
 -- ---- choosing one fault --------------------------------------------------------------------------
 
 -- Returns the lengths that successive tries of a move take in turn. A bug usually needs a fault that outlasts
--- one limit, such as a TTL, by enough for another node to act, but ends before the next limit.
+-- one limit, such as a TTL, by enough for another node to act, but ends before the next limit. The lengths
+-- below a limit find the bugs that need the node to keep its lease.
 local function list_lengths(self, move, interval)
   local survey, failover_ms, lengths = move.site.survey, 3 * interval.election_ms, {}
   if survey.filter.point == "before" and survey.kind == "http" then
@@ -134,6 +141,9 @@ local function list_lengths(self, move, interval)
   end
   for _, limit_ms in ipairs(self.limits_ms) do
     table.insert(lengths, math.floor(limit_ms * (1.1 + 0.4 * math.random())) + failover_ms)
+  end
+  for _, limit_ms in ipairs(self.limits_ms) do
+    table.insert(lengths, math.floor(limit_ms * (0.4 + 0.4 * math.random())))
   end
   table.insert(lengths, log_uniform(failover_ms, 4 * failover_ms))
   table.insert(lengths, log_uniform(10, failover_ms))

@@ -9,7 +9,7 @@ local schedule = require "moonkeeper.test.explore.schedule"
 
 local BATCH_RUNS = 32
 local FAILURES_MAX = 8 -- distinct failures that are minimized and reported
-local ATTEMPTS_MAX = 3 -- runs that are minimized for each failure
+local ATTEMPTS_MAX = 4 -- runs that are minimized for each failure
 local LINES_SHOWN = 8
 
 local Search = {}
@@ -27,15 +27,12 @@ end
 
 -- ---- failures ------------------------------------------------------------------------------------
 
--- Returns the first line of a message without the nodes, times and values that differ between runs.
-local function generalize(message)
-  return (message:match "^[^\n]*":gsub('%b""', '""'):gsub("%d[%d.]*", "0"))
-end
-
--- Returns the assertion that failed, or the kind of failure if it has no location.
+-- Returns the first line of a failure without the nodes, times and values that differ between runs.
 local function identify(failure)
-  if failure.where ~= "" then return failure.where end
-  return generalize(failure.message)
+  local text = failure.message:match "^[^\n]*":gsub("(:?)%d[%d.]*(:?)", function(before, after)
+    if before ~= ":" or after ~= ":" then return before .. "0" .. after end -- Line numbers are kept.
+  end)
+  return failure.where .. " " .. text
 end
 
 -- Returns the faults that occurred. If the run ended inside an interval, that is not known.
@@ -52,7 +49,7 @@ local function list_hit_faults(run)
 end
 
 function Search:add_failure(run)
-  local key = run.failure.where .. " " .. generalize(run.failure.message)
+  local key = identify(run.failure)
   if not self.groups[key] then
     self.groups[key] = {}
     table.insert(self.group_list, self.groups[key])
@@ -62,39 +59,64 @@ function Search:add_failure(run)
     { seed = run.seed, faults = list_hit_faults(run), failure = run.failure, number = self.failed_runs })
 end
 
--- Returns the shortest schedule that can be derived from a group of runs with the same failure.
+local function describe_cause(fault) return fault.fault .. " " .. (fault.at or fault.call or "") end
+
+-- Returns true if the run has a fault of the same kind at the same line for each fault of `other`.
+local function has_causes_of(run, other)
+  local causes = {}
+  for _, fault in ipairs(run.faults) do causes[describe_cause(fault)] = true end
+  for _, fault in ipairs(other.faults) do
+    if not causes[describe_cause(fault)] then return false end
+  end
+  return true
+end
+
+local function find_explanation(run, minimal_runs)
+  for _, minimal in ipairs(minimal_runs) do
+    if has_causes_of(run, minimal) then return minimal end
+  end
+end
+
+local function insert_by_length(runs, run)
+  local position = #runs + 1
+  while position > 1 and #runs[position - 1].faults > #run.faults do position = position - 1 end
+  table.insert(runs, position, run)
+end
+
+-- Returns minimal runs with different causes for a group of runs with the same failure, shortest first. One
+-- assertion can detect several bugs, so this continues with the runs that no result so far explains.
 function Search:minimize_group(runs)
   table.sort(runs, function(a, b)
     if #a.faults ~= #b.faults then return #a.faults < #b.faults end
     return a.number < b.number
   end)
-  local identity, best = identify(runs[1].failure), nil
-  for i = 1, math.min(#runs, ATTEMPTS_MAX) do
-    local run = minimize(runs[i], function(batch) self:execute(batch) end,
-      function(other) return other.failure ~= nil and identify(other.failure) == identity end)
-    if not best or #run.faults < #best.faults then best = run end
-    if #best.faults <= 1 then break end
+  local identity, minimal_runs, attempts = identify(runs[1].failure), {}, 0
+  for _, run in ipairs(runs) do
+    if attempts < ATTEMPTS_MAX and not find_explanation(run, minimal_runs) then
+      attempts = attempts + 1
+      local minimal = minimize(run, function(batch) self:execute(batch) end,
+        function(other) return other.failure ~= nil and identify(other.failure) == identity end)
+      if not find_explanation(minimal, minimal_runs) then insert_by_length(minimal_runs, minimal) end
+    end
   end
-  return best
+  return minimal_runs
 end
 
--- Returns the distinct failures as { seed, schedule }, with the shortest schedules first.
+-- Returns the shortest run of each distinct failure, shortest first. Its field `others` lists further runs.
 function Search:minimize_failures()
-  local failures, is_listed = {}, {}
+  local failures, by_check = {}, {}
   for i = 1, math.min(#self.group_list, FAILURES_MAX) do
     self.runner.progress(("minimizing failure %d of %d"):format(i, #self.group_list))
-    local run = self:minimize_group(self.group_list[i])
-    -- Messages that differ only in a name can have the same cause.
-    local causes = { identify(run.failure) }
-    for _, fault in ipairs(run.faults) do table.insert(causes, fault.fault .. " " .. (fault.at or "")) end
-    local key = table.concat(causes, " ")
-    if not is_listed[key] then
-      local position = #failures + 1
-      while position > 1 and failures[position - 1].length > #run.faults do position = position - 1 end
-      table.insert(failures, position,
-        { seed = run.seed, schedule = schedule.format(run.faults), length = #run.faults })
+    local runs = self:minimize_group(self.group_list[i])
+    local run = table.remove(runs, 1)
+    -- The messages of one assertion can differ in a name although they have the same cause.
+    local check = run.failure.where ~= "" and run.failure.where or identify(run.failure)
+    by_check[check] = by_check[check] or {}
+    if not find_explanation(run, by_check[check]) then
+      run.others, run.schedule = runs, schedule.format(run.faults)
+      table.insert(by_check[check], run)
+      insert_by_length(failures, run)
     end
-    is_listed[key] = true
   end
   return failures
 end
@@ -133,14 +155,23 @@ function Search:describe_lines()
     #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or "")
 end
 
-function Search:summarize()
-  local outcome = "none failed, but schedules that were not tried may"
-  if self.failed_runs > 0 then outcome = ("%d failed"):format(self.failed_runs) end
-  local lines = {
-    ("explored %s with %s: %s"):format(count_of(self.runs_count, "schedule"),
-      count_of(self.faults_count, "fault"), outcome),
-    self:describe_lines(),
-  }
+function Search:summarize(failures)
+  local lines = {}
+  for number, failure in ipairs(failures) do
+    for _, run in ipairs(failure.others) do
+      table.insert(lines, ("failure %d also occurs with seed %d and %s"):format(number, run.seed,
+        schedule.format(run.faults)))
+    end
+  end
+  local outcome = "none failed (this is a sample, not a proof)"
+  if self.failed_runs > 0 then
+    outcome = ("%d failed"):format(self.failed_runs)
+  elseif self.faults_count == 0 then
+    outcome = "nothing was tested, because none of the faults was possible"
+  end
+  table.insert(lines, ("explored %s with %s: %s"):format(count_of(self.runs_count, "schedule"),
+    count_of(self.faults_count, "fault"), outcome))
+  table.insert(lines, self:describe_lines())
   if #self.group_list > FAILURES_MAX then
     table.insert(lines, ("%s not shown; fix these first")
       :format(count_of(#self.group_list - FAILURES_MAX, "further failure")))
@@ -186,5 +217,6 @@ return function(runner)
     self:run_batch(batch)
     self.runs_count = self.runs_count + #batch
   end
-  return self:summarize(), self:minimize_failures()
+  local failures = self:minimize_failures()
+  return self:summarize(failures), failures
 end

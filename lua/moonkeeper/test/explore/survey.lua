@@ -1,10 +1,10 @@
 -- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
 --
 -- A site is a point of the calls that one stack of source lines makes:
---   { key, filter, kind, timeout_ms, role, is_recovery, occurrences }
+--   { key, filter, kind, timeout_ms, role, is_recovery, ordinary_key, occurrences }
 -- `filter` selects it for c:inject, and `role` is "script", "library" or "background". The first occurrence
 -- after each fault belongs to a separate site with is_recovery, because it can find the state that the fault
--- left behind. An occurrence is { nth, time_ms, node }.
+-- left behind. ordinary_key is then the key of the other site. An occurrence is { nth, time_ms, node }.
 local actions = require "moonkeeper.test.actions"
 local fault_log = require "moonkeeper.test.fault_log"
 
@@ -24,15 +24,16 @@ end
 
 local function get_role(action)
   if actions.is_background(action) then return "background" end
-  if action.is_library and action.kind ~= "acquire" and action.kind ~= "release" then return "library" end
+  if action.is_library and (action.kind == "read" or action.kind == "write") then return "library" end
   return "script"
 end
 
-local function add_site(self, key, action, is_recovery)
+local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, call = action.call, point = action.point }
   if action.at == "" then filter.at, filter.subject = nil, action.subject end -- leadership
   local site = { key = key, filter = filter, kind = action.kind, timeout_ms = action.timeout_ms,
-    role = get_role(action), is_recovery = is_recovery, occurrences = {}, count = 0, stride = 1 }
+    role = get_role(action), is_recovery = key ~= ordinary_key, ordinary_key = ordinary_key,
+    occurrences = {}, count = 0, stride = 1 }
   self.by_key[key] = site
   table.insert(self.sites, site)
   return site
@@ -57,8 +58,8 @@ function Survey:add(action)
   local key = ("%s %s %s"):format(filter_key, action.callers, action.error or "")
   local is_recovery = #fault_log.entries > (self.faults_seen[key] or 0)
   self.faults_seen[key] = #fault_log.entries
-  if is_recovery then key = key .. " recovery" end
-  add_occurrence(self.by_key[key] or add_site(self, key, action, is_recovery),
+  local site_key = is_recovery and key .. " recovery" or key
+  add_occurrence(self.by_key[site_key] or add_site(self, site_key, key, action),
     { nth = nth, time_ms = action.time_ms, node = action.node })
 
   if action.ttl_ms > 0 then self.limits_ms[action.ttl_ms] = true end
