@@ -207,7 +207,7 @@ local function register(p, is_owned)
     deferred[owner] = true
     task.defer(function() stop_all(owner) end)
   end
-  core.spawn_daemon(monitor, p, owner)
+  core.start_daemon(monitor, p, owner)
 end
 
 local function start(argv, opts, output)
@@ -233,7 +233,7 @@ local function start(argv, opts, output)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
       p.logged[stream] = task.event()
-      core.spawn_daemon(log_lines, p, stream)
+      core.start_daemon(log_lines, p, stream)
     end
   end
   register(p, is_owned)
@@ -289,10 +289,10 @@ function exec.run(argv, opts)
     if kind == "capture" then
       local done = task.event()
       collected[#collected + 1] = done
-      core.spawn_daemon(collect, p, stream, opts.max_output or OUTPUT_MAX, result, done)
+      core.start_daemon(collect, p, stream, opts.max_output or OUTPUT_MAX, result, done)
     end
   end
-  if opts.stdin then core.spawn_daemon(write_input, p, opts.stdin) end
+  if opts.stdin then core.start_daemon(write_input, p, opts.stdin) end
   local status = p:wait(opts.timeout_ms)
   if not status then
     result.timed_out = true

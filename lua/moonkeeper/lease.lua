@@ -242,7 +242,7 @@ function lease.grant(ttl_ms, opts)
     { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil }, proposal)
   if not granted then return nil, err end
   self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
-  core.set_urgent(core.spawn_daemon(renew_loop, self), true)
+  core.set_urgent(core.start_daemon(renew_loop, self), true)
   return self
 end
 

@@ -68,7 +68,7 @@ enum app_phase {
     APP_LIVE,
     APP_PAUSED,   /* old generation; only while_leader hooks may start */
     APP_STOPPING, /* no hooks may start; tasks are canceled */
-    APP_STAGED,   /* new generation; only the main chunk and tasks it awaits run */
+    APP_STAGED,   /* new generation; only the main chunk and tasks it depends on run */
 };
 
 /* The part that the running generation had in a failed reload. */

@@ -34,11 +34,41 @@ info: stopping process because its owner finished {program=slow}
 >>   function() mk.exec.spawn { "stubborn" } return 7 end) })]] }
 >> wait(7)
 0s run: stubborn ""
-5s run: stubborn ""
+0s run: stubborn ""
 info: stopped {signal=KILL}
 info: stopping process because its owner finished {program=stubborn}
 warn: killed leftover tasks or processes {reason=canceled: killed: deferred functions timed out}
 info: timed out {result=7}
+]=])
+
+observe(SCRIPT, "a reloaded main chunk can use programs and leases before its generation starts", [=[
+> c:program("print", { stdout = "out", stderr = "err", run_ms = 1 }) start { source = "" }
+> start { source = [[
+>>   local result = mk.exec.run({ "print", "a" }, { stdin = "in", stderr = "log" })
+>>   mk.exec.run { "print", result.stdout }]] }
+0s run: print a
+0s run: print out
+info: err {program=print stream=stderr}
+> start { source = [[
+>>   local lease = mk.lease.grant(1000)
+>>   mk.task.sleep(2000)
+>>   mk.log.info("slept", { valid = lease:valid() })]] }
+info: slept {valid=true}
+> start { source = [[
+>>   mk.lock.with("a", { ttl_ms = 1000 }, function() mk.task.sleep(2000) mk.exec.run { "print", "b" } end)]] }
+2s run: print b
+> c:program("slow", {}) start { source = "mk.exec.spawn { 'slow' } mk.task.sleep(10) error('broken', 0)" }
+failed: broken
+> show(c:programs "slow"[1].ended_ms ~= nil) start { source = "" }
+true
+> start { source = [[
+>>   mk.singleton("a", function() mk.exec.run { "print", "singleton" } mk.task.sleep(60000) end)
+>>   mk.task.sleep(3000)
+>>   mk.exec.run { "print", "main" }]] }
+3s run: print main
+3s run: print singleton
+info: singleton acquired {singleton=a}
+history: singleton_acquired info n1 acquired the singleton a
 ]=])
 
 observe(SCRIPT, "a monitor delays, replaces and clears problems", [=[

@@ -100,7 +100,7 @@ local function reserve_time(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
   command.lead_ms, command.position = lease.cleanup_ms, #lease.cleanups
   command.registered, command.finished = task.event(), task.event()
-  command.task = core.spawn_daemon(supervise, lease, command)
+  core.start_daemon(supervise, lease, command)
   table.insert(lease.cleanups, command)
 end
 
@@ -109,7 +109,6 @@ function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then error("cannot defer the command: " .. err, level + 1) end
-  command.task:join(0) -- During a reload, a task spawned by the main chunk starts only when joined.
   command.registered:wait()
   if command.start_error then error(command.start_error, 0) end
   lease.renewal_wanted:set() -- The renewal interval may have become shorter.

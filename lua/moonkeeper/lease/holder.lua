@@ -85,7 +85,7 @@ end
 local function start(lease, fn, ...)
   lease.work = core.spawn_block(work, lease, fn, ...)
   by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
-  lease.releaser = core.spawn_daemon(release, lease)
+  lease.releaser = core.start_daemon(release, lease)
   core.set_owner(lease.work, false)
   core.set_urgent(lease.work, false)
   core.set_urgent(lease.releaser, true)

@@ -107,7 +107,8 @@ static int core_spawn_timer(lua_State *L)
     return 1;
 }
 
-static int spawn_lasting(lua_State *L, const struct task *creator)
+/* Pushes the new task and returns it. */
+static struct task *spawn_lasting(lua_State *L, const struct task *creator)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     const struct task_spec spec = {.kind = TASK_SPAWNED,
@@ -115,21 +116,31 @@ static int spawn_lasting(lua_State *L, const struct task *creator)
                                    .where = inherited_label(get_spawn_parent(L)),
                                    .is_daemon = true};
     task_spawn(L, &spec, lua_gettop(L) - 1);
-    return 1;
+    return lua_touserdata(L, -1);
 }
 
 /* spawn_daemon(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app
- * stops. */
+ * stops. During a reload, it does not start until the new generation is active. */
 static int core_spawn_daemon(lua_State *L)
 {
-    return spawn_lasting(L, thread_app(L)->host->current);
+    spawn_lasting(L, thread_app(L)->host->current);
+    return 1;
+}
+
+/* start_daemon(fn, ...) -> Task. Like spawn_daemon, but the task starts even during a reload.
+ * Intended for tasks that look after a process or lease that the caller is already using. */
+static int core_start_daemon(lua_State *L)
+{
+    task_unhold(spawn_lasting(L, thread_app(L)->host->current));
+    return 1;
 }
 
 /* spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
  * permissions. Intended for library tasks that serve several users. */
 static int core_spawn_shared(lua_State *L)
 {
-    return spawn_lasting(L, NULL);
+    spawn_lasting(L, NULL);
+    return 1;
 }
 
 /* spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again. */
@@ -642,6 +653,7 @@ void api_task_add(lua_State *L)
         {"spawn_in_scope", core_spawn_in_scope},
         {"spawn_timer", core_spawn_timer},
         {"spawn_daemon", core_spawn_daemon},
+        {"start_daemon", core_start_daemon},
         {"spawn_shared", core_spawn_shared},
         {"spawn_block", core_spawn_block},
         {"spawn_scope", core_spawn_scope},
