@@ -44,9 +44,9 @@ static void batch_close(struct batch *b)
     free(b->runs);
 }
 
-/* Executes the list of {seed, schedule} at an absolute index. The caller must close *out unless an
- * error is raised. [-0, +0, e] */
-static void execute_batch(lua_State *L, int list, const struct search_options *o, struct batch *out)
+/* Executes the list of {seed, schedule} at an absolute index. The caller must close *out. On
+ * failure, pushes a message and returns false instead. [-0, +0 or +1, m] */
+static bool execute_batch(lua_State *L, int list, const struct search_options *o, struct batch *out)
 {
     *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
     out->runs = alloc_zeroed(out->count + 1, sizeof *out->runs);
@@ -71,8 +71,9 @@ static void execute_batch(lua_State *L, int list, const struct search_options *o
     if (jobs_run(&jobs, &errmsg) != ERR_OK) {
         batch_close(out);
         lua_pushstring(L, errmsg.text);
-        lua_error(L);
+        return false;
     }
+    return true;
 }
 
 /* ---- the runner table of explore/search.lua -------------------------------------------------- */
@@ -108,7 +109,9 @@ static void push_result(lua_State *L, struct scenario_result *result)
 static int runner_execute(lua_State *L)
 {
     struct batch batch;
-    execute_batch(L, 1, get_options(L), &batch);
+    if (!execute_batch(L, 1, get_options(L), &batch)) {
+        return lua_error(L);
+    }
     lua_newtable(L);
     for (uint64_t i = 0; i < batch.count; i++) {
         push_result(L, &batch.results[i]);
@@ -174,7 +177,9 @@ static int search(lua_State *L)
 
     /* The search keeps only the schedules of its failures, so run those again for the report. */
     struct batch batch;
-    execute_batch(L, lua_gettop(L), o, &batch);
+    if (!execute_batch(L, lua_gettop(L), o, &batch)) {
+        return lua_error(L);
+    }
     for (uint64_t i = 0; i < batch.count; i++) {
         struct scenario_result *result = &batch.results[i];
         if (result->outcome != SCENARIO_FAILED) {
