@@ -81,7 +81,7 @@ function rules.global(name)
 end
 
 function rules.bind(value)
-  if is_strict then return value end
+  if is_strict or is_protected_call(value) then return value end
   return value.is_require and { path = value.path, part = value.part } or {}
 end
 
@@ -93,12 +93,12 @@ function rules.index(value, name, at, is_method)
 end
 
 function rules.open_call(callee)
-  if is_strict and is_protected_call(callee) then protected_calls = protected_calls + 1 end
+  if is_protected_call(callee) then protected_calls = protected_calls + 1 end
   return find_signature(callee).callbacks
 end
 
 function rules.close_call(callee, arguments)
-  if is_strict and is_protected_call(callee) then protected_calls = protected_calls - 1 end
+  if is_protected_call(callee) then protected_calls = protected_calls - 1 end
   if callee.builtin == "assert" then return is_strict and arguments[1] or nil end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }

@@ -56,9 +56,11 @@ both: ok
 > mk.http.request { ur = "a" }
 node: ok, strict: a:1: mk.http.request: unknown option 'ur'; did you mean 'url'?
 > pcall(function() return mk.future end)
-node: a:1: unknown field mk.future; expected ..., strict: ok
+both: ok
+> local try = pcall try(function() return mk.future end)
+both: ok
 > xpcall(function() return mk.future end, print) return mk.other
-node: a:1: unknown field mk.future; expected ..., strict: a:1: unknown field mk.other; expected ...
+both: a:1: unknown field mk.other; expected ...
 > pcall(function() return mk.kvv end)
 both: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
 ]=])
