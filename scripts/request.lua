@@ -58,10 +58,16 @@ local function store(req, name)
   return mk.kv.create(STORED, value, { timeout_ms = settings.timeout_ms })
 end
 
+-- A GET route also receives HEAD requests, which must not be stored.
+local function reject_head()
+  local response = error_response(405, "invalid",
+    "HEAD is not supported; use " .. table.concat(settings.methods, " or "))
+  response.headers.allow = table.concat(settings.methods, ", ")
+  return response
+end
+
 local function handle_request(req)
-  if req.method == "HEAD" then
-    return error_response(405, "invalid", "HEAD is not supported; use GET or POST")
-  end
+  if req.method == "HEAD" then return reject_head() end
   local name = req.headers["idempotency-key"]
   if name and (#name > 255 or not name:find "^[!-~]+$") then
     return error_response(400, "invalid", "idempotency-key must be 1 to 255 ASCII characters without spaces")

@@ -582,7 +582,9 @@ failed: config: path: must begin with a slash
 > send("PUT", "/req", "", "a b") send("PUT", "/req", "", ("a"):rep(256)) send("HEAD", "/req")
 400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
 400 {"error":{"code":"invalid","message":"idempotency-key must be 1 to 255 ASCII characters without spaces"}}
-405 {"error":{"code":"invalid","message":"HEAD is not supported; use GET or POST"}}
+405 {"error":{"code":"invalid","message":"HEAD is not supported; use GET or PUT"}}
+> show(c:node(1):http("HEAD", "/req").headers.allow)
+GET, PUT
 > send("PUT", "/req", ("x"):rep(70000))
 >> send("PUT", "/req", "last")
 >> wait(11)
