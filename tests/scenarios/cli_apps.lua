@@ -436,10 +436,10 @@ exit 1
 $ apps tasks app --node=n1 --output=simple
 > app_tasks n1 app 0
 > app_tasks n1 app 1
-n1
-n1
-n1
-n1
+n1/1
+n1/2
+n1/3
+n1/4
 $ apps tasks app --node=n2
 > app_tasks n2 app 0
 ! cannot inspect n2: timeout

@@ -35,6 +35,8 @@ local function add_all_apps(tasks, id)
   end
 end
 
+local function full_id(task) return task.node .. "/" .. task.id end
+
 local function to_row(task)
   local is_spawned = task.kind == "task" or task.kind == "timer" or task.kind == "helper"
   return {
@@ -51,7 +53,7 @@ local function print_tracebacks(tasks)
   for _, task in ipairs(tasks) do
     if task.location ~= "" then
       if not names[task.traceback] then order[#order + 1], names[task.traceback] = task.traceback, {} end
-      table.insert(names[task.traceback], task.node .. "/" .. task.id)
+      table.insert(names[task.traceback], full_id(task))
     end
   end
   for _, traceback in ipairs(order) do
@@ -68,7 +70,11 @@ return function(args, flags)
     is_known = is_known or not err
   end
   if name and not is_known and exit_code == 0 then inspect.fail_unknown_app(name) end
-  cli.print_list(tasks, "NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE", to_row)
+  if cli.output == "simple" then
+    for _, task in ipairs(tasks) do cli.printf("%s", full_id(task)) end
+  else
+    cli.print_list(tasks, "NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE", to_row)
+  end
   if cli.output == "table" then print_tracebacks(tasks) end
   cli.exit(exit_code)
 end
