@@ -1,5 +1,6 @@
 -- mk.cluster: membership changes and messaging between nodes.
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.names"
 
 local cluster = {
   members = core.members,
@@ -31,7 +32,7 @@ function cluster.quota() return core.request "quota" end
 -- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
-    error("expected a duration in ms, got " .. tostring(ms), 2)
+    error("expected a duration in ms, got " .. names.describe_number(ms), 2)
   end
   return core.cluster_call(id, topic, payload, ms and math.floor(ms))
 end

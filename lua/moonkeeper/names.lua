@@ -96,4 +96,10 @@ function names.strict(t, where)
   return setmetatable(t, { __index = function(_, name) names.raise_unknown(t, where, name, 2) end })
 end
 
+-- Describes a rejected numeric argument. Returns the type of a non-number, because "1" would look valid.
+function names.describe_number(value)
+  if type(value) == "number" then return tostring(value) end
+  return type(value)
+end
+
 return names

@@ -12,7 +12,7 @@ local raft = {
 
 local function check_ms(ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
-    error("expected a duration in ms, got " .. tostring(ms), 3)
+    error("expected a duration in ms, got " .. names.describe_number(ms), 3)
   end
   return ms and math.floor(ms)
 end

@@ -1,6 +1,7 @@
 -- mk.timer: a timer is a task owned by the enclosing scope (the application, while_leader or
 -- task.scope). It outlives the function that created it and stops with the scope.
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.names"
 
 local timer = {}
 
@@ -18,7 +19,7 @@ end
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
 function timer.every(ms, fn)
   if type(ms) ~= "number" or ms <= 0 then
-    error("every(ms, fn): ms must be a positive number, got " .. tostring(ms), 2)
+    error("every(ms, fn): ms must be a positive number, got " .. names.describe_number(ms), 2)
   end
   if type(fn) ~= "function" then error("every(ms, fn): fn must be a function", 2) end
   return setmetatable({
@@ -38,7 +39,7 @@ end
 -- Calls fn once after ms milliseconds.
 function timer.after(ms, fn)
   if type(ms) ~= "number" or ms < 0 then
-    error("after(ms, fn): ms must be a non-negative number, got " .. tostring(ms), 2)
+    error("after(ms, fn): ms must be a non-negative number, got " .. names.describe_number(ms), 2)
   end
   if type(fn) ~= "function" then error("after(ms, fn): fn must be a function", 2) end
   return setmetatable({

@@ -88,7 +88,7 @@ raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 > mk.raft.barrier(-1)
 raises test:1: expected a duration in ms, got -1
 > mk.raft.wait_leader "1"
-raises test:1: expected a duration in ms, got 1
+raises test:1: expected a duration in ms, got string
 > mk.raft.wait_leader(), mk.raft.read_index(1000.5) > 0
 n1 true
 > mk.cluster.add("n2", 7)
@@ -104,7 +104,7 @@ true
 > mk.cluster.call("n1", "topic", nil, -1)
 raises test:1: expected a duration in ms, got -1
 > mk.cluster.call("n1", "topic", nil, "1")
-raises test:1: expected a duration in ms, got 1
+raises test:1: expected a duration in ms, got string
 > mk.sm.load(7)
 raises test:1: load(file, opts): file must be a string
 > mk.sm.load("a.sm.lua", { timeout = 1 })
@@ -141,13 +141,13 @@ raises failed
 > mk.timer.every(0, print)
 raises test:1: every(ms, fn): ms must be a positive number, got 0
 > mk.timer.every("1", print)
-raises test:1: every(ms, fn): ms must be a positive number, got 1
+raises test:1: every(ms, fn): ms must be a positive number, got string
 > mk.timer.every(1)
 raises test:1: every(ms, fn): fn must be a function
 > mk.timer.after(-1, print)
 raises test:1: after(ms, fn): ms must be a non-negative number, got -1
 > mk.timer.after("1", print)
-raises test:1: after(ms, fn): ms must be a non-negative number, got 1
+raises test:1: after(ms, fn): ms must be a non-negative number, got string
 > mk.timer.after(1)
 raises test:1: after(ms, fn): fn must be a function
 > local ticks, start = {}, mk.time.now_ms()

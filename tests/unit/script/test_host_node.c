@@ -205,7 +205,7 @@ static void usage_errors_report_script_line(void **state)
     assert_logged(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
     assert_logged(&f, "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
                       "delete_range, fence, get, list, protect, retry, set, subscribe, txn, watch");
-    assert_logged(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got 5s");
+    assert_logged(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got string");
     assert_logged(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");
     assert_logged(&f, "t.lua:13: invalid read = 'locl'; did you mean 'local'?");
     assert_logged(&f,
