@@ -51,7 +51,8 @@ local checks = {}
 function checks.type(path, value, rule)
   local actual = type_of(value)
   if actual ~= rule.type and not (rule.type == "number" and actual == "integer") then
-    fail(path, "must be %s, got %s", rule.items and "a list" or rule.type, actual)
+    local expected = rule.items and "list" or rule.type
+    fail(path, "must be %s %s, got %s", expected == "integer" and "an" or "a", expected, actual)
   end
 end
 

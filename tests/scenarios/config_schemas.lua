@@ -32,9 +32,9 @@ t.it("declare validates rules and values", function()
 > { type = "number", min = 1, max = 2 }, 2
 {x=2}
 > { type = "number" }, "1"
-config: x must be number, got string
+config: x must be a number, got string
 > { type = "integer" }, 1.5
-config: x must be integer, got number
+config: x must be an integer, got number
 > { type = "integer", min = 1 }, 0
 config: x must be at least 1, got 0
 > { type = "integer", max = 1 }, 2
@@ -68,31 +68,31 @@ config: x must be a list, but has the key '0'
 > { type = "table", items = { type = "string" } }, { [2] = "a" }
 config: x must be a list, but has the key '2'
 > { type = "table", items = { type = "string" }, unique = true, check = error }, { 1, "a", 1 }
-config: x[1] must be string, got integer
-config: x[3] must be string, got integer
+config: x[1] must be a string, got integer
+config: x[3] must be a string, got integer
 > { type = "table", items = { type = "string" }, unique = true }, { "a", "b", "a" }
 config: x[3] must be unique, but x[1] is also 'a'
 > { type = "table", items = { type = "table", fields = { id = { type = "integer" } } }, unique = "id" },
 >> { {}, {}, { id = 1 }, { id = 1 } }
 config: x[4].id must be unique, but x[3].id is also '1'
 > { type = "table", values = { type = "string" } }, { a = 1 }
-config: x.a must be string, got integer
+config: x.a must be a string, got integer
 > { type = "table", values = { type = "string" } }, { "a" }
 config: x must have string keys, got 1
 > { type = "table", fields = { url = { type = "string", required = true } } }, { urn = "a", other = 1 }
 config: unknown key 'x.other'; expected url
 config: unknown key 'x.urn'; did you mean 'url'?
 > { type = "table", items = { type = "string" } }, { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 }
-config: x[1] must be string, got integer
-config: x[2] must be string, got integer
-config: x[3] must be string, got integer
-config: x[4] must be string, got integer
-config: x[5] must be string, got integer
-config: x[6] must be string, got integer
-config: x[7] must be string, got integer
-config: x[8] must be string, got integer
-config: x[9] must be string, got integer
-config: x[10] must be string, got integer
+config: x[1] must be a string, got integer
+config: x[2] must be a string, got integer
+config: x[3] must be a string, got integer
+config: x[4] must be a string, got integer
+config: x[5] must be a string, got integer
+config: x[6] must be a string, got integer
+config: x[7] must be a string, got integer
+config: x[8] must be a string, got integer
+config: x[9] must be a string, got integer
+config: x[10] must be a string, got integer
 config: and 2 more
 > "string"
 declare: x needs a type (string, number, integer, boolean, table)
@@ -135,7 +135,7 @@ t.it("on_change validates new settings and can ask for a restart", function()
   t.match(select(2, pcall(config.on_change, 7)), "fn must be a function")
   config.on_change(function(new, old) return new.x > old.x end)
   t.match(select(2, pcall(config.on_change, print)), "only once")
-  t.match(select(2, pcall(core.reconfigure, { x = "a" })), "x must be integer")
+  t.match(select(2, pcall(core.reconfigure, { x = "a" })), "x must be an integer")
   t.eq({ core.reconfigure { x = 3 }, core.reconfigure { x = 2 }, config.get "x" }, { true, false, 3 })
 end)
 

@@ -123,7 +123,7 @@ t.describe("invalid settings", function()
   t.it("produce an error that names the key and leave the node running", function()
     for message, settings in pairs {
       ["config: path: must begin with a slash"] = { path = "req" },
-      ["config: timeout_ms must be integer"] = { timeout_ms = "2s" },
+      ["config: timeout_ms must be an integer"] = { timeout_ms = "2s" },
       ["did you mean 'keep'"] = { kep = 3 },
     } do
       local c <close> = t.cluster { n = 1,

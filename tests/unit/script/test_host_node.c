@@ -366,7 +366,7 @@ static void configuration_is_read_and_declared(void **state)
     settle(&f);
     assert_logged(&f, "unild");
     assert_logged(&f, "config: unknown key 'web'; did you mean 'webb'?");
-    assert_logged(&f, "config: web must be string, got table");
+    assert_logged(&f, "config: web must be a string, got table");
     assert_logged(&f, "config: web.port is missing");
     assert_logged(&f, "port 80");
     fixture_close(&f);
@@ -409,13 +409,13 @@ static void config_errors_are_reported_together(void **state)
         schema,
         "{ jobs = { { name = 'a', argv = { 1, 'b' } }, { nam = 'b' } }, prt = 1, port = 'x' }",
         "config: unknown key 'prt'; did you mean 'port'?\n"
-        "config: jobs[1].argv[1] must be string, got integer\n"
+        "config: jobs[1].argv[1] must be a string, got integer\n"
         "config: jobs[1].name: aa\n"
         "config: unknown key 'jobs[2].nam'; did you mean 'name'?\n"
-        "config: port must be integer, got string");
+        "config: port must be an integer, got string");
     assert_declare("{ a = { type = 'table', items = { type = 'string' } } }",
                    "{ a = { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 } }",
-                   "config: a[10] must be string, got integer\nconfig: and 2 more");
+                   "config: a[10] must be a string, got integer\nconfig: and 2 more");
 }
 
 static void nested_config_errors_include_path(void **state)
@@ -436,7 +436,7 @@ static void nested_config_errors_include_path(void **state)
                    "config: unknown key 'jobs[1].banana'; expected one of argv, env, name");
     assert_declare(schema, "{ jobs = { { argv = { 'b' } } } }", "config: jobs[1].name is missing");
     assert_declare(schema, "{ jobs = { { name = 'a', argv = { 'b', 3 } } } }",
-                   "config: jobs[1].argv[2] must be string, got integer");
+                   "config: jobs[1].argv[2] must be a string, got integer");
     assert_declare(schema, "{ jobs = { { name = 'a', argv = {} } } }",
                    "config: jobs[1].argv must have at least 1 element, got 0");
     assert_declare(schema, "{ jobs = { { name = 'a', argv = { x = 'b' } } } }",
@@ -445,7 +445,7 @@ static void nested_config_errors_include_path(void **state)
                    "config: jobs must be a list, but has the key 'x'");
     assert_declare(schema, "{ jobs = 'a' }", "config: jobs must be a list, got string");
     assert_declare(schema, "{ jobs = { { name = 'a', env = { c = 1 } } } }",
-                   "config: jobs[1].env.c must be string, got integer");
+                   "config: jobs[1].env.c must be a string, got integer");
     assert_declare(schema, "{ jobs = { { name = 'a', env = { 'c' } } } }",
                    "config: jobs[1].env must have string keys, got 1");
     assert_declare(schema, "{ jobs = { { name = 'x' } } }", "config: jobs[1]: x is taken");
