@@ -109,7 +109,7 @@ local function list_jobs(_, flags)
   if cli.output == "json" then return cli.print(values_of(items)) end
   if not jobs[1] then
     cli.fail("not_found", "no jobs found", "moonkeeper apps deploy cron bundled:cron --config FILE, "
-      .. "or try: moonkeeper dev -c conf/cron.lua")
+      .. "or run moonkeeper dev -c conf/cron.lua")
   end
   local rows = {}
   for i, job in ipairs(jobs) do
@@ -221,7 +221,7 @@ local function simulate(args, flags)
     slots = soonest(all)
   end
   cli.table("TIME|ZONE|JOB|CLOCKS", rows)
-  if slots then cli.note(("showing the first %d slots; increase --limit to see more"):format(limit)) end
+  if slots then cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot"))) end
 end
 
 return {

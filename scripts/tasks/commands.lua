@@ -6,6 +6,7 @@ local kinds = require "tasks.kinds"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
+local RETRIES_MAX = 999999999
 local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
 local PREFIX = { "prefix", "KEY", "key prefix of the script (default: tasks)" }
 
@@ -51,7 +52,7 @@ local function check_offers(task, flags)
   local offers = cli.list(prefix_of(flags) .. "/node/")
   if not offers[1] then
     cli.fail("not_found", "no node is running the tasks script",
-      'add { script = "bundled:tasks" } to apps, or try: moonkeeper dev -c conf/tasks.lua')
+      'add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua')
   end
   if task.kind then check_offer(offers, "kinds", "unknown kind", task.kind) end
   if task.label then check_offer(offers, "labels", "no node has the label", task.label) end
@@ -66,8 +67,8 @@ local function submit(args, flags, is_command)
     kind = not is_command and args[1] or nil, argv = is_command and args or nil,
   }
   if flags.retries then
-    task.retries = flags.retries:match "^%d+$" and #flags.retries < 10 and math.tointeger(flags.retries)
-      or cli.usage_error(('--retries must be a non-negative integer, got "%s"'):format(flags.retries))
+    task.retries = cli.integer(flags.retries, RETRIES_MAX)
+      or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
   end
   local limit = flags["run-timeout"]
   if limit then
@@ -139,7 +140,9 @@ local function update_task(id, flags, invalid_states, new_value)
   for _ = 1, ATTEMPTS do
     local task = fetch(id, flags)
     local state = task.value.state
-    if invalid_states[state] then cli.fail("conflict", ("task %s is already %s"):format(id, state)) end
+    if invalid_states[state] then
+      cli.fail("conflict", ("task %s %s already %s"):format(id, state == "failed" and "has" or "is", state))
+    end
     local args = { key = key_of(id, flags), value = new_value(task.value), if_version = task.version }
     if cli.try("kv", "set", args) then return state end
   end

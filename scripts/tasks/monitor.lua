@@ -2,6 +2,7 @@
 -- replicated records, so they are not affected by leader changes.
 local mk = require "moonkeeper"
 local plan = require "tasks.plan"
+local record = require "tasks.record"
 
 local INTERVAL_MS, PROBE_MS, STALLED_MS = 2000, 2000, 5000
 local SEE_FAILED = "See moonkeeper tasks list --state failed, and retry the tasks or delete their keys"
@@ -43,16 +44,19 @@ local function check_results(store, problems)
     if value.state == "failed" and not value.lost then
       local reason = value.error or value.signal and ("killed by SIG%s"):format(value.signal)
         or ("exited with code %s"):format(value.code)
+      local which = kind == record.NO_KIND and "without a kind" or "of kind " .. kind
       problems["failed/" .. kind] = { severity = "warning", remedy = SEE_FAILED,
-        cause = ("the last task of kind %s failed: %s"):format(kind, reason) }
+        cause = ("the last task %s failed: %s"):format(which, reason) }
     end
   end
 end
 
+local function count_tasks(count) return count == 1 and "1 task" or count .. " tasks" end
+
 local function check_queue(settings, view, problems)
   local survey, stranded = plan.survey(settings, view), 0
   if survey.lost > 0 then
-    problems.lost = { severity = "warning", cause = survey.lost .. " task(s) failed due to node loss",
+    problems.lost = { severity = "warning", cause = count_tasks(survey.lost) .. " failed due to node loss",
       remedy = SEE_FAILED }
   end
   for i, id in ipairs(survey.todo) do
@@ -62,7 +66,7 @@ local function check_queue(settings, view, problems)
   end
   if stranded > 0 then
     problems.stranded = { after_ms = STALLED_MS,
-      cause = stranded .. " queued task(s) cannot run on any online node",
+      cause = count_tasks(stranded) .. " in the queue cannot run on any online node",
       remedy = "Start a node with the required label and kind. See moonkeeper tasks list --state queued" }
   end
   local leader = mk.raft.status().leader_id

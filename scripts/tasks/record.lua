@@ -7,6 +7,7 @@ local record = {}
 local LABEL_MAX = 128 -- maximum length of a metric label value, in bytes
 local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
 
+record.NO_KIND = "(none)"
 record.FINISHED = { done = true, failed = true, canceled = true }
 
 local fields = {
@@ -62,8 +63,11 @@ function record.new_store(prefix, kinds)
 end
 
 -- Returns the name of a task's kind for use in metrics and health problems. All unknown kinds are reported as
--- "(none)".
-function Store:kind_of(value) return self.kinds[value.kind] and value.kind:sub(1, LABEL_MAX) or "(none)" end
+-- NO_KIND.
+function Store:kind_of(value)
+  if self.kinds[value.kind] then return value.kind:sub(1, LABEL_MAX) end
+  return record.NO_KIND
+end
 
 -- Caches a value from a watch, read or write, unless a newer version is already cached.
 function Store:cache(id, value, version)
@@ -132,8 +136,9 @@ function Store:write(id, value, version, fence)
   if value.state == "failed" then
     failed_total:add()
     local kind = self:kind_of(value)
-    mk.history.record("run_failed", ("task %s of kind %s failed"):format(id:gsub("^0+(.)", "%1"), kind),
-      { subject = kind, severity = "error" })
+    local name = "task " .. id:gsub("^0+(.)", "%1")
+    if kind ~= record.NO_KIND then name = name .. " of kind " .. kind end
+    mk.history.record("run_failed", name .. " failed", { subject = kind, severity = "error" })
     mk.log.error("tasks: task failed", { id = id, attempt = value.attempt, err = value.error,
       code = value.code, signal = value.signal })
   end

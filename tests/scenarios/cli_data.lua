@@ -361,7 +361,7 @@ JOB|SCHEDULE|ZONE|STATE|NEXT|LAST
 edited|-|UTC|waiting<plain>|-<dim>|-<dim>
 $ cron list --prefix=none
 error (not_found): no jobs found
-  try: moonkeeper apps deploy cron bundled:cron --config FILE, or try: moonkeeper dev -c conf/cron.lua
+  try: moonkeeper apps deploy cron bundled:cron --config FILE, or run moonkeeper dev -c conf/cron.lua
 exit 1
 $ cron list --prefix=one --output=json
 print: {{considered_ms=1700000000000 schedule=@hourly}}
@@ -459,7 +459,7 @@ error (invalid): job b: cron expression 'x': found 1 field, expected 5: minute, 
     of week; its times are shown in UTC
 TIME|ZONE|JOB|CLOCKS
 11-14 23:00|UTC|a|
-! showing the first 1 slots; increase --limit to see more
+! showing 1 slot; increase --limit to see more
 $ cron simulate --limit=x
 usage: --limit must be a non-negative integer, got "x"
 exit 2
@@ -514,13 +514,13 @@ error (not_found): no node has the label "gpu"; none are configured
 exit 1
 $ tasks submit mail --prefix=none
 error (not_found): no node is running the tasks script
-  try: add { script = "bundled:tasks" } to apps, or try: moonkeeper dev -c conf/tasks.lua
+  try: add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua
 exit 1
 $ tasks submit mail --retries=x
-usage: --retries must be a non-negative integer, got "x"
+usage: invalid --retries "x": must be an integer between 0 and 999999999
 exit 2
 $ tasks submit mail --retries=1000000000
-usage: --retries must be a non-negative integer, got "1000000000"
+usage: invalid --retries "1000000000": must be an integer between 0 and 999999999
 exit 2
 $ tasks submit mail --run-timeout=x
 usage: --run-timeout must be a duration such as 30s or 5m, got "x"
@@ -589,7 +589,7 @@ $ tasks show 12345678901234567
 usage: invalid task ID "12345678901234567"; see moonkeeper tasks list
 exit 2
 $ tasks cancel 2a
-error (conflict): task 2a is already failed
+error (conflict): task 2a has already failed
 exit 1
 $ tasks retry 2a
 > propose kv set {if_version=3 key=tasks/task/000000000000002a value={args=1 attempt=2 kind=mail retries=1

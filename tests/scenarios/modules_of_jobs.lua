@@ -345,9 +345,9 @@ check("tasks.monitor", "reports stranded and lost tasks, and a leader without a 
 {} {the leader n2 is not assigning tasks}
 > node.answers = { n2 = { is_leader = true } }
 >> return causes({ state = "queued" }, { state = "queued", label = "a" })
-{1 queued task(s) cannot run on any online node}
+{1 task in the queue cannot run on any online node}
 > causes { state = "failed", lost = true }
-{1 task(s) failed due to node loss}
+{1 task failed due to node loss}
 > causes({ state = "done" }, { state = "failed", signal = "KILL" }, { state = "canceled" })
 {the last task of kind k failed: killed by SIGKILL}
 > causes({ state = "failed" }, { state = "done", started_ms = 1 })

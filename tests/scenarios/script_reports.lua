@@ -341,10 +341,10 @@ problem app/failed/ok warning: application "app": the last task of kind ok faile
     })) failures=1 state=failed}
 error: tasks: task failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
     (c:program("missing", { ... })) id=04}
-history: run_failed error task 4 of kind (none) failed
+history: run_failed error task 4 failed
 metric tasks_failed_total 3
 metric tasks_runs_total{kind="(none)",outcome="failed"} 1
-problem app/failed/(none) warning: application "app": the last task of kind (none) failed: not_found: cannot
+problem app/failed/(none) warning: application "app": the last task without a kind failed: not_found: cannot
     run missing: the scenario has no such program (c:program("missing", { ... })). See moonkeeper tasks list
     --state failed, and retry the tasks or delete their keys
 > submit("05", { kind = "other" })
@@ -370,24 +370,24 @@ error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of st
 error: tasks: task failed {attempt=0 err=invalid task: retries must be of type integer id=09}
 error: tasks: task failed {attempt=0 err=no node has the label 'ssd'; available: gpu id=10}
 error: tasks: task failed {attempt=0 err=invalid task: record must be a table id=11}
-history: run_failed error task 5 of kind (none) failed
-history: run_failed error task 6 of kind (none) failed
-history: run_failed error task 7 of kind (none) failed
-history: run_failed error task 8 of kind (none) failed
+history: run_failed error task 5 failed
+history: run_failed error task 6 failed
+history: run_failed error task 7 failed
+history: run_failed error task 8 failed
 history: run_failed error task 9 of kind ok failed
 history: run_failed error task 10 of kind ok failed
-history: run_failed error task 11 of kind (none) failed
+history: run_failed error task 11 failed
 metric tasks_failed_total 10
 metric tasks_runs_total{kind="(none)",outcome="failed"} 6
 metric tasks_runs_total{kind="ok",outcome="failed"} 3
-problem app/failed/(none) warning: application "app": the last task of kind (none) failed: invalid task:
+problem app/failed/(none) warning: application "app": the last task without a kind failed: invalid task:
     record must be a table. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
 problem app/failed/ok warning: application "app": the last task of kind ok failed: no node has the label
     'ssd'; available: gpu. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
 problem app/failed/bad is gone
 > submit("12", { kind = "ok", label = "gpu" }, 9)
 {state=queued}
-problem app/stranded error: application "app": 1 queued task(s) cannot run on any online node. Start a node
+problem app/stranded error: application "app": 1 task in the queue cannot run on any online node. Start a node
     with the required label and kind. See moonkeeper tasks list --state queued
 > submit("12", { kind = "ok", label = "gpu", cancel = true }, 3)
 {attempt=0 state=canceled}
