@@ -42,7 +42,9 @@ local function run(argv, label)
   if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then
     local output = (result.tail or ""):gsub("%s+$", "")
-    return nil, ("%s failed (%s): %s"):format(label, result.code or result.signal, output)
+    local message = ("%s failed (%s)"):format(label, result.code or result.signal)
+    if output ~= "" then message = message .. ": " .. output end
+    return nil, message
   end
   return result.stdout
 end

@@ -273,10 +273,10 @@ problem app/backup is gone
 > c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2 or 0 } end)
 >> is_quiet.sh = true
 >> wait(60)
-error: backup: failed {reason=up failed (2):  retry_in_ms=60000}
+error: backup: failed {reason=up failed (2) retry_in_ms=60000}
 metric backup_failed_total 4
 metric backup_last_duration_seconds 0
-problem app/backup error: application "app": no backup since 2023-11-14T22:22:03Z: up failed (2): . Check the
+problem app/backup error: application "app": no backup since 2023-11-14T22:22:03Z: up failed (2). Check the
     upload command and the leader's backup directory (permissions, free space)
 ]=])
 
