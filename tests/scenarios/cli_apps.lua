@@ -547,7 +547,7 @@ t.it("apps log-level continues after an unreachable node", function()
   cli:expect [[
 $ apps log-level debug
 > log_level n1 debug
-! cannot inspect n1: timeout
+! cannot set the log level of n1: timeout
 > log_level n2 debug
 NODE|LEVEL
 n2|debug

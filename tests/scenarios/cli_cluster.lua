@@ -111,7 +111,7 @@ exit 1
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
 n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|
-n3|unknown<bad>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|
+n3|unreachable<bad>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|unknown<dim>
 
 cluster c: 1 of 2 nodes reachable, quorum is 2; there is no leader
 exit 3
@@ -280,13 +280,13 @@ t.it("invite creates a join token", function()
 $ invite
 > members_invite invited-616263 abc 1 1440 5000
 moonkeeper join secret@n1:2
-! Run this command on the new host, then start its node. The token is valid for 1 host and expires in 1440
-    minutes. To revoke it: moonkeeper members remove invited-616263
+! Run this command on the new host, then start its node. The token is valid for 1 host and expires in 24
+    hours. To revoke it: moonkeeper members remove invited-616263
 $ invite --hosts=3 --for=90m
 > members_invite invited-616263 abc 3 90 5000
 moonkeeper join secret@n1:2
-! Run this command on the new host, then start its node. The token is valid for 3 hosts and expires in 90
-    minutes. To revoke it: moonkeeper members remove invited-616263
+! Run this command on the new host, then start its node. The token is valid for 3 hosts and expires in 1 hour
+    30 minutes. To revoke it: moonkeeper members remove invited-616263
 $ invite --hosts=65
 usage: invalid --hosts "65": must be between 1 and 64
 exit 2

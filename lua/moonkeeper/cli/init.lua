@@ -53,6 +53,14 @@ end
 -- Returns "1 host" or "2 hosts".
 function cli.plural(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
 
+-- Returns "1 minute", "24 hours" or "1 hour 30 minutes".
+function cli.format_minutes(minutes)
+  if minutes < 60 then return cli.plural(minutes, "minute") end
+  local hours = cli.plural(minutes // 60, "hour")
+  if minutes % 60 == 0 then return hours end
+  return hours .. " " .. cli.plural(minutes % 60, "minute")
+end
+
 -- Reports an error and exits with the corresponding exit code. The hint is optional.
 function cli.fail(code, message, hint) cli.exit(cli.print_error(code, message, hint)) end
 

@@ -15,8 +15,8 @@ local function run(_, flags)
   cli.call("members_invite", name, cli.binary(hash), hosts, minutes, cli.timeout_ms())
   cli.printf("moonkeeper join %s", text)
   cli.note(("Run this command on the new host, then start its node. The token is valid for %s and expires "
-    .. "in %d minutes. To revoke it: moonkeeper members remove %s")
-    :format(cli.plural(hosts, "host"), minutes, name))
+    .. "in %s. To revoke it: moonkeeper members remove %s")
+    :format(cli.plural(hosts, "host"), cli.format_minutes(minutes), name))
 end
 
 return {

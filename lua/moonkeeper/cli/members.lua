@@ -9,7 +9,7 @@ local function vote_cell(member)
   if not invited then return member.voter and "yes" or "learner" end
   if invited.hosts == 0 then return { "invited", "warn" } end
   local hosts = cli.plural(invited.hosts, "host")
-  return { ("token for %s, %d minutes"):format(hosts, invited.left_ms // MINUTE_MS), "warn" }
+  return { ("token for %s, %s"):format(hosts, cli.format_minutes(invited.left_ms // MINUTE_MS)), "warn" }
 end
 
 local function print_members(members)

@@ -58,8 +58,8 @@ end
 local function to_row(node, leader)
   local status = node.status
   if not status then
-    local role = node.client ~= "" and "unreachable" or "unknown"
-    return { node.id, { role, "bad" }, NONE, NONE, NONE, NONE, NONE, NONE, node.client }
+    local address = node.client ~= "" and node.client or { "unknown", "dim" }
+    return { node.id, { "unreachable", "bad" }, NONE, NONE, NONE, NONE, NONE, NONE, address }
   end
   local peer = leader and find_peer(leader, node.id) or {}
   return {

@@ -31,9 +31,10 @@ function inspect.request(id, method, ...)
   return result, err
 end
 
--- Reports that a member did not respond, and returns the exit code.
-function inspect.report(id, err)
-  cli.note(("cannot inspect %s: %s"):format(id, err.message ~= "" and err.message or err.code))
+-- Reports that a member did not respond, and returns the exit code. The default action is "inspect".
+function inspect.report(id, err, action)
+  local cause = err.message ~= "" and err.message or err.code
+  cli.note(("cannot %s %s: %s"):format(action or "inspect", id, cause))
   return 1
 end
 

@@ -8,7 +8,7 @@ return function(args, flags)
   for _, id in ipairs(inspect.members(flags)) do
     local level, err = inspect.request(id, "log_level", args[1])
     if err then
-      exit_code = inspect.report(id, err)
+      exit_code = inspect.report(id, err, args[1] and "set the log level of")
     else
       items[#items + 1] = { node = id, level = level }
     end
