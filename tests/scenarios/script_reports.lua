@@ -38,11 +38,17 @@ nil true
 info: worker: started {worker=w}
 metric worker_running{name="w"} 1
 problem app/w is gone
-> wait(2) fields(get "own/workers/w", "state failures")
+> c:run_until(function() return get "own/workers/w".state == "waiting" end, 5000)
+>> fields(get "own/workers/w", "state failures")
+>> wait(5) -- The worker recovers, and the monitor sees it.
 {failures=1 state=waiting}
+2s run: w ""
 warn: worker: exited with code 0 {failures=1 retry_in_ms=1000 worker=w}
+info: worker: started {worker=w}
 history: worker_exited error worker w: exited with code 0
+metric worker_exits_total{name="w"} 3
 > start { prefix = "own", workers = { { name = "other", argv = { "missing" }, restart_ms = 9000 } } } wait(2)
+info: stopping process because its owner finished {program=w}
 warn: worker: not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... }))
     {failures=1 retry_in_ms=9000 worker=other}
 history: worker_exited error worker other: not_found: cannot run missing: the scenario has no such program
@@ -472,12 +478,12 @@ observe("bundled:notify", "notify forwards changes to a program", [=[
 > set("a/1", 1) wait(2)
 0s run: hook ""
 1s run: hook ""
-warn: subscription handler failed {err=the receiver did not accept f-6-1: exit code 3 oh retry_in_ms=1000
+warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3 oh retry_in_ms=1000
     subscription=f}
-warn: subscription handler failed {err=the receiver did not accept f-6-1: exit code 3 oh retry_in_ms=2000
+warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3 oh retry_in_ms=2000
     subscription=f}
 problem app/subscription:f warning: application "app": cannot deliver subscription f: the receiver did not
-    accept f-6-1: exit code 3 oh. Fix the handler or the service that it calls. The batch is retried.
+    accept f-INDEX-1: exit code 3 oh. Fix the handler or the service that it calls. The batch is retried.
 > c:program("hook", { run_ms = 1 }) wait(2)
 1s run: hook ""
 problem app/subscription:f is gone

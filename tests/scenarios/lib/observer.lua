@@ -8,6 +8,9 @@ local START_MS = 1700000040000 -- 2023-11-14T22:14:00Z
 -- Log fields that repeat the context or depend on the seed.
 local HIDDEN_FIELDS = { "app", "pid", "token", "term", "task", "hook", "generation", "traceback" }
 
+-- Hides the log index in the ID of an undelivered change, because it depends on unrelated entries.
+local function hide_index(text) return (text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-")) end
+
 local Observer = {}
 Observer.__index = Observer
 
@@ -33,6 +36,7 @@ function Observer:add_actions(out, start_ms)
   local logs = self:call("app_logs", "n1", "app", 10000)
   for _, line in ipairs(self:take_new("logs " .. logs.epoch, logs.lines)) do
     for _, name in ipairs(HIDDEN_FIELDS) do line.fields[name] = nil end
+    if type(line.fields.err) == "string" then line.fields.err = hide_index(line.fields.err) end
     out:add(line.level .. ":", line.message, line.fields)
   end
   for _, event in ipairs(self:take_new("events", self.c:events { name = "moonkeeper.history" })) do
@@ -44,7 +48,7 @@ end
 function Observer:add_changes(out)
   local node, state = self.c:node(1), {}
   for _, problem in ipairs(t.ok(node:status()).problems) do
-    state["problem " .. problem.subject] = ("%s: %s. %s"):format(problem.severity, problem.cause,
+    state["problem " .. problem.subject] = ("%s: %s. %s"):format(problem.severity, hide_index(problem.cause),
       problem.remedy)
   end
   for series, value in pairs(t.ok(node:metrics())) do
