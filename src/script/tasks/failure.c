@@ -34,8 +34,14 @@ static bool fails_its_scope(const struct task *task)
  * waiting. Otherwise, a client could turn a handled error into an uncaught one by disconnecting. */
 static bool belongs_to_caller(const struct task *task)
 {
-    return task->has_own_error && task->outcome != TASK_WAS_KILLED &&
-           (task->is_block || is_in_scope(task));
+    if (task->outcome == TASK_WAS_KILLED || !(task->is_block || is_in_scope(task))) {
+        return false;
+    }
+    if (task->is_block && task->canceled == ERR_OK && !task->is_abandoned) {
+        return true; /* A timeout has woken the caller, which will join the block again. */
+    }
+    const struct task *block = task->is_block ? task : task->parent;
+    return task->has_own_error && block->was_catchable;
 }
 
 /* Returns true if the error at index has been reported on its way to the task. Stack: [-0, +0]. */
@@ -49,6 +55,16 @@ static bool is_reported(lua_State *L, struct task *task, int index)
     bool is_same = lua_rawequal(L, -1, index);
     lua_pop(L, 2);
     return is_same;
+}
+
+/* Stack: [-0, +0]. */
+static void mark_reported(lua_State *L, struct task *task, int index)
+{
+    task_push(L, task);
+    lua_pushvalue(L, index);
+    lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
+    lua_pop(L, 1);
+    task->has_reported_error = true;
 }
 
 /* Calls fn(task, error) in protected mode. Stack: [-0, +0]. */
@@ -113,10 +129,11 @@ static int report_early(lua_State *L)
         return 0;
     }
     const char *message = report_text(L, 2);
-    task_push(L, final);
-    lua_pushvalue(L, 2);
-    lua_setiuservalue(L, -2, TASK_UV_REPORTED_ERROR);
-    final->has_reported_error = true;
+    /* A cancellation can make any task on the way the last one to receive the error. */
+    for (struct task *t = task; t != final && t->parent != NULL; t = t->parent) {
+        mark_reported(L, t, 2);
+    }
+    mark_reported(L, final, 2);
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
     report_error(task->app, final, final->where, message, lua_tostring(L, -1),
@@ -126,8 +143,39 @@ static int report_early(lua_State *L)
 
 void failure_before_unwind(lua_State *L, struct task *task, int index)
 {
-    task->has_own_error |= !task->is_unwinding;
+    task->has_own_error |= task->canceled == ERR_OK || (!task->is_unwinding && !task->shielded);
     call_protected(L, report_early, task, index);
+}
+
+/* ---- canceled callers ------------------------------------------------------------------------ */
+
+/* Returns true if an error that ends the task could be handled, were it not for a cancellation. */
+static bool is_catchable(const struct task *task)
+{
+    for (; task->parent != NULL && !task->is_abandoned; task = task->parent) {
+        if (!task->is_block && !is_in_scope(task)) {
+            break;
+        }
+        if (task->is_block && task->parent->state < TASK_ENDING && may_catch(task->parent)) {
+            return true;
+        }
+    }
+    return task->is_abandoned ? task->was_catchable : find_joiner(task) != NULL;
+}
+
+void failure_on_cancel(struct task *task)
+{
+    const struct task *parent = task->parent;
+    if (task->is_abandoned || parent == NULL || parent->canceled == ERR_OK) {
+        return;
+    }
+    /* A task that is canceled while it is being created may still become a block. */
+    bool may_be_block = task->is_block || parent->state == TASK_RUNNING;
+    if (may_be_block || is_in_scope(task)) {
+        task->was_catchable = (may_be_block && parent->state < TASK_ENDING && may_catch(parent)) ||
+                              is_catchable(parent);
+    }
+    task->is_abandoned = true;
 }
 
 /* ---- propagation ----------------------------------------------------------------------------- */

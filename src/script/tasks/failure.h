@@ -3,8 +3,9 @@
  * 1. If the parent is an mk.task.scope, the scope is canceled and raises the error. This excludes
  *    helper tasks that are being joined, such as a nested scope, whose caller raises the error.
  * 2. If another task is joining the failed task, that task receives the error.
- * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled. This
- *    excludes errors that a task raises in response to the cancellation.
+ * 3. The error of a block, or of a task in a scope, is dropped if the caller has been canceled and
+ *    could have caught it. This excludes errors that a task raises in response to the cancellation,
+ *    and those of deferred functions that fail after it.
  * 4. Otherwise the error is uncaught. It is reported, and the nearest owner among the ancestors is
  *    canceled and fails with the same error.
  *
@@ -31,5 +32,9 @@ void failure_on_raise(lua_State *L, struct task *task, int index);
 /* Applies the rules to the error at index for a task that has finished, unless failure_on_raise()
  * has already passed on the error. Stack: [-0, +0]. Raises: out of memory. */
 void failure_on_finish(lua_State *L, struct task *task, int index);
+
+/* Called for each task that a cancellation reaches, parents first. Records whether the task's error
+ * could have been caught, which is no longer visible once its caller has unwound. */
+void failure_on_cancel(struct task *task);
 
 #endif

@@ -513,6 +513,7 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
     if (task->state == TASK_ENDED) {
         return;
     }
+    failure_on_cancel(task);
     task_set_kill_deadline(task, end_us, "killed: did not exit in time after cancellation");
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = code;

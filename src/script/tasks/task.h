@@ -142,7 +142,9 @@ struct task {
 
     uint32_t arguments;        /* argument count for the first resume */
     bool failed;               /* function raised an error, stored as the result */
-    bool has_own_error;        /* it or a task in its scope raised an error before is_unwinding */
+    bool has_own_error;        /* it or a task in its scope failed, not due to a cancellation */
+    bool is_abandoned;         /* its parent has been canceled */
+    bool was_catchable;        /* until then, a caller could have caught its error */
     bool error_is_propagated;  /* that error has been reported or passed to a scope */
     bool has_reported_error;   /* TASK_UV_REPORTED_ERROR was reported on its way to this task */
     bool failed_by_descendant; /* an owner was canceled because of TASK_UV_CHILD_ERROR */

@@ -242,8 +242,8 @@ static void with_timeout_bounds_cleanup_time(void **state)
            "canceled: killed: exceeded the CPU time limit", "its caller at 11", "called at 11");
 }
 
-/* Runs `call` in a task that is canceled after 20 ms. Returns true if an error was uncaught. */
-static bool is_uncaught_if_canceled(const char *call)
+/* Runs `call` in a task that is canceled after 20 ms. Returns the number of uncaught errors. */
+static size_t count_errors_if_canceled(const char *call)
 {
     struct fixture f;
     struct buffer text = {0};
@@ -255,10 +255,13 @@ static bool is_uncaught_if_canceled(const char *call)
                       call);
     load(&f, buffer_text(&text));
     run_for(&f, 200);
-    bool is_uncaught = was_logged(&f, "script error");
+    size_t errors = 0;
+    for (const char *at = buffer_text(&f.logged); (at = strstr(at, "script error")) != NULL; at++) {
+        errors++;
+    }
     buffer_close(&text);
     fixture_close(&f);
-    return is_uncaught;
+    return errors;
 }
 
 static void canceling_a_caller_does_not_make_the_error_of_its_block_uncaught(void **state)
@@ -275,16 +278,41 @@ static void canceling_a_caller_does_not_make_the_error_of_its_block_uncaught(voi
         /* The cancellation arrives between two waits, as it does for a preempted task. */
         "local me = require('moonkeeper.core').current()\n"
         "pcall(task.scope, task.spawn, function() me:cancel() error() end)",
+        "require('moonkeeper.core').current():cancel() pcall(task.scope, error)",
+        "pcall(task.scope, function() task.defer(function() task.sleep(50) end) task.defer(fail) "
+        "end)",
+        "pcall(task.with_timeout, 15, task.scope, function() task.spawn(fail) slow(50, '') end)",
     };
     for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
-        if (is_uncaught_if_canceled(calls[i])) {
+        if (count_errors_if_canceled(calls[i]) > 0) {
             fail_msg("uncaught error in %s", calls[i]);
         }
     }
-    assert_true(
-        is_uncaught_if_canceled("task.scope(function() task.spawn(fail) slow(50, '') end)"));
-    assert_true(
-        is_uncaught_if_canceled("pcall(task.scope, function() pcall(task.sleep, 99) error() end)"));
+    assert_int_equal(
+        count_errors_if_canceled("task.scope(function() task.spawn(fail) slow(50, '') end)"), 1);
+    assert_int_equal(
+        count_errors_if_canceled("pcall(task.scope, function() pcall(task.sleep, 99) error() end)"),
+        1);
+}
+
+static void errors_that_no_caller_can_catch_are_reported(void **state)
+{
+    (void)state;
+#define CLEANUP "local function cleanup() task.defer(function() task.sleep(50) error() end) end\n"
+    static const char *const calls[] = {
+        CLEANUP "pcall(task.scope, function() task.spawn(cleanup) task.spawn(fail) end)",
+        CLEANUP "task.scope(function() task.spawn(cleanup) end)",
+        CLEANUP "task.scope(cleanup)",
+        CLEANUP "pcall(task.scope, cleanup)",
+        "local me = require('moonkeeper.core').current()\n"
+        "task.scope(task.spawn, function() me:cancel() error() end)",
+    };
+#undef CLEANUP
+    for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
+        if (count_errors_if_canceled(calls[i]) != 1) {
+            fail_msg("expected one uncaught error in %s", calls[i]);
+        }
+    }
 }
 
 static void map_preserves_order_and_limits_concurrency(void **state)
@@ -652,6 +680,7 @@ int main(void)
         cmocka_unit_test(with_timeout_waits_for_cleanup),
         cmocka_unit_test(with_timeout_bounds_cleanup_time),
         cmocka_unit_test(canceling_a_caller_does_not_make_the_error_of_its_block_uncaught),
+        cmocka_unit_test(errors_that_no_caller_can_catch_are_reported),
         cmocka_unit_test(map_preserves_order_and_limits_concurrency),
         cmocka_unit_test(map_returns_the_errors_of_failed_calls),
         cmocka_unit_test(events_and_channels_wake_waiters),
