@@ -38,7 +38,12 @@ function capacity.claim(user, units)
   return claim
 end
 
-local HEAP_CLAIM = setmetatable({}, { __close = core.release_heap })
+local HEAP_CLAIM = setmetatable({}, {
+  __close = function()
+    core.release_heap()
+    messages.release_texts()
+  end,
+})
 
 --- Charges the allocations of the current task to its user, whose other claims wait while it uses too much
 --- of the heap. The result must be assigned to a <close> variable. Its holder may wait only for the node.

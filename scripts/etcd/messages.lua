@@ -93,15 +93,30 @@ function messages.header(index)
     raft_term = term }
 end
 
+local texts_by_task = setmetatable({}, { __mode = "k" })
+
+-- Frees the JSON texts that the current task has converted, including those that it did not encode.
+function messages.release_texts()
+  if not next(texts_by_task) then return end
+  local task = core.current()
+  for _, text in ipairs(texts_by_task[task] or {}) do text:clear() end
+  texts_by_task[task] = nil
+end
+
 -- Converts any MessagePack value to JSON, approximating what JSON cannot represent. The text can be six times
 -- as large as the value, so it is returned in a buffer outside the Lua heap, which can be encoded once.
--- Yields after each time slice, so the caller must hold capacity.claim_heap().
+-- The caller must hold capacity.claim_heap(), because this function yields after each time slice. The buffer
+-- is charged to the client until it is encoded or the claim ends.
 local function to_json(encoded)
-  local step = core.json.converter(encoded, 0, true, true)
-  local text
+  local task = core.current()
+  local step, buffer = core.json.converter(encoded, 0, true, true)
+  texts_by_task[task] = texts_by_task[task] or {}
+  table.insert(texts_by_task[task], buffer)
+  local text, err
   repeat
     core.reset_budget()
-    text = step()
+    text, err = step()
+    if err then messages.raise(err) end
   until text
   return text
 end

@@ -34,7 +34,7 @@ struct buffer *value_buffer_push(lua_State *L)
 {
     struct buffer *b = lua_newuserdatauv(L, sizeof *b, 0);
     *b = (struct buffer){0};
-    if (luaL_newmetatable(L, VALUE_BUFFER_TYPE)) {
+    if (luaL_newmetatable(L, "moonkeeper.buffer")) {
         lua_pushcfunction(L, free_buffer);
         lua_setfield(L, -2, "__gc");
     }

@@ -143,8 +143,6 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
 bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struct buffer *out,
                 uint32_t *depth);
 
-#define VALUE_BUFFER_TYPE "moonkeeper.buffer"
-
 /* Pushes an empty garbage-collected buffer, which does not leak on Lua errors. The caller may close
  * it early. [-0, +1, m] */
 struct buffer *value_buffer_push(lua_State *L);

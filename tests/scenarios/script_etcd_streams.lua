@@ -271,10 +271,25 @@ t.it("a conversion to JSON can yield before each step", function()
     return function()
       table.insert(trace, "step")
       return #trace == 4 and "text" or nil
-    end
+    end, {}
   end
   package.path = package.path .. ";scripts/?.lua"
   local messages = fakes.require("etcd.messages", { ["moonkeeper.core"] = core })
   t.eq(messages.record({ value = { "encoded" } }).value, "text")
   t.eq(trace, { "yield", "step", "yield", "step" })
+end)
+
+t.it("the end of a claim frees the text of a conversion that failed", function()
+  local core, is_freed = fakes.extend("moonkeeper.core", { json = {} }), false
+  function core.json.converter()
+    return function() return nil, { code = "busy" } end, { clear = function() is_freed = true end }
+  end
+  package.path = package.path .. ";scripts/?.lua"
+  local messages = fakes.require("etcd.messages", { ["moonkeeper.core"] = core })
+  local capacity = fakes.require("etcd.capacity", { ["etcd.messages"] = messages })
+  local _, err = messages.try(function()
+    local _ <close> = capacity.claim_heap()
+    messages.record { value = { "encoded" } }
+  end)
+  t.eq({ err.grpc_code, is_freed }, { 8, true })
 end)

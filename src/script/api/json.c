@@ -4,22 +4,30 @@
 #include "lua/json.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/host.h"
+#include "script/protobuf/text_buffer.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
 
 /* MessagePack bytes per step. A step takes about 3 ms in the worst case, which is 32-bit floats. */
 enum { STEP_BYTES = 8 << 10 };
 
-/* step() -> the text after the last step, otherwise nothing. Raises: unrepresentable value. */
+/* step() -> the text after the last step, otherwise nothing; or nil, err if the client's budget
+ * is exhausted. Raises: unrepresentable value. */
 static int converter_step(lua_State *L)
 {
     struct json_writer *writer = lua_touserdata(L, lua_upvalueindex(2));
-    struct buffer *text = lua_touserdata(L, lua_upvalueindex(3));
+    struct text_buffer *buffer = lua_touserdata(L, lua_upvalueindex(3));
     struct errmsg errmsg = {.text = ""};
     bool is_done;
-    if (json_writer_step(writer, STEP_BYTES, text, &is_done, &errmsg) != ERR_OK) {
-        buffer_close(text);
+    if (json_writer_step(writer, STEP_BYTES, &buffer->text, &is_done, &errmsg) != ERR_OK) {
+        text_buffer_clear(buffer);
         return luaL_error(L, "%s", errmsg.text);
+    }
+    if (text_buffer_charge(buffer) != ERR_OK) {
+        return report_fail(L, ERR_BUSY, BUDGET_EXCEEDED);
     }
     if (!is_done) {
         return 0;
@@ -28,13 +36,13 @@ static int converter_step(lua_State *L)
         lua_pushvalue(L, lua_upvalueindex(3));
         return 1;
     }
-    lua_pushlstring(L, (const char *)text->data, text->size);
-    buffer_close(text);
+    lua_pushlstring(L, (const char *)buffer->text.data, buffer->text.size);
+    text_buffer_clear(buffer);
     return 1;
 }
 
-/* converter(msgpack, indent, is_lenient, as_buffer) -> step. With as_buffer, the text stays outside
- * the Lua heap, in a userdata for moonkeeper.protobuf. Stack: [-4, +1]. */
+/* converter(msgpack, indent, is_lenient, as_buffer) -> step, buffer. With as_buffer, the text stays
+ * in the buffer (text_buffer.h) and is charged to the client of the task. Stack: [-4, +2]. */
 static int json_converter(lua_State *L)
 {
     size_t size;
@@ -45,10 +53,12 @@ static int json_converter(lua_State *L)
     lua_settop(L, 1); /* The closure keeps the input alive. */
     struct json_writer *writer = lua_newuserdatauv(L, sizeof *writer, 0);
     *writer = (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style = style};
-    value_buffer_push(L);
+    const struct task *task = thread_app(L)->host->current;
+    text_buffer_push(L, as_buffer && task != NULL ? task->account : NULL);
     lua_pushboolean(L, as_buffer);
     lua_pushcclosure(L, converter_step, 4);
-    return 1;
+    lua_getupvalue(L, -1, 3);
+    return 2;
 }
 
 /* json.decode(text) -> value | nil, err. null decodes to mk.null. Stack: [-1, +1 or +2]. */

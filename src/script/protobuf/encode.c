@@ -5,7 +5,7 @@
 
 #include "base/base64.h"
 #include "base/json_text.h"
-#include "lua/value.h"
+#include "script/protobuf/text_buffer.h"
 #include "wire/reader.h"
 
 enum { VARINT_BYTES_MAX = 10 };
@@ -240,9 +240,9 @@ static void add_value(lua_State *L, struct protobuf_encoder *e,
         add_fields(L, e, field->descriptor);
         end_nested(e, start);
     } else if (is_text(field) && lua_isuserdata(L, -1)) {
-        struct buffer *text = luaL_checkudata(L, -1, VALUE_BUFFER_TYPE);
-        add_scalar(e, field, (struct scalar){.text = buffer_bytes(text)});
-        buffer_close(text);
+        struct text_buffer *buffer = text_buffer_check(L, -1);
+        add_scalar(e, field, (struct scalar){.text = buffer_bytes(&buffer->text)});
+        text_buffer_clear(buffer);
     } else if (is_text(field)) {
         add_scalar(e, field, (struct scalar){.text = to_bytes(L, field)});
     } else {

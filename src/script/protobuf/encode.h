@@ -2,7 +2,7 @@
  *
  * Tables have the shape that protobuf_decode() produces, but may contain default values. A repeated
  * field may also be a spool of elements that were encoded earlier, and a string may be a buffer
- * from value_buffer_push(), which is emptied. The encoder writes directly from the descriptors,
+ * from text_buffer_push(), which is emptied. The encoder writes directly from the descriptors,
  * because protobuf-c can pack only a complete message in one step. */
 #ifndef MK_SCRIPT_PROTOBUF_ENCODE_H
 #define MK_SCRIPT_PROTOBUF_ENCODE_H

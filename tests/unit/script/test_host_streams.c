@@ -271,6 +271,42 @@ static void heap_claims_delay_only_their_own_user(void **state)
     fixture_close(&f);
 }
 
+static void converted_text_is_charged_to_the_client(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct stream_reader reader = {0};
+    struct budget *budget = budget_new(1 << 20);
+    fixture_open(&f);
+    load(&f, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
+             "local function convert(size)\n"
+             "  local value = mk.msgpack.encode(('\\1'):rep(size))\n"
+             "  local step, text, err = core.json.converter(value, 0, true, true)\n"
+             "  repeat text, err = step() until text or err\n"
+             "  return text or err.code\n"
+             "end\n"
+             "mk.http.route('GET', '/a', function()\n"
+             "  local text = convert(100000)\n"
+             "  mk.log.info('second: ' .. tostring(convert(100000)))\n"
+             "  mk.task.sleep(100) text:clear() mk.task.sleep(100) return {}\n"
+             "end)");
+    const struct script_http_request request = {.method = "GET",
+                                                .path = "/a",
+                                                .query = "",
+                                                .remote = "",
+                                                .account = budget_account(budget, 1),
+                                                .done = on_done,
+                                                .ctx = &reader};
+    assert_true(script_host_http(f.host, &request) > 0);
+    run_for(&f, 50);
+    assert_logged(&f, "second: busy");
+    assert_in_range(budget_used_bytes(budget), 600000, 601000);
+    run_for(&f, 100);
+    assert_in_range(budget_used_bytes(budget), 0, 1000);
+    fixture_close(&f);
+    budget_free(budget);
+}
+
 static void task_that_waits_for_the_heap_unwinds_when_canceled(void **state)
 {
     (void)state;
@@ -296,6 +332,7 @@ int main(void)
         cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
         cmocka_unit_test(body_that_waits_longer_than_the_route_timeout_is_rejected),
         cmocka_unit_test(heap_claims_delay_only_their_own_user),
+        cmocka_unit_test(converted_text_is_charged_to_the_client),
         cmocka_unit_test(task_that_waits_for_the_heap_unwinds_when_canceled),
         cmocka_unit_test(send_blocks_when_window_is_full),
         cmocka_unit_test(disconnect_cancels_task),

@@ -1,0 +1,55 @@
+#include "script/protobuf/text_buffer.h"
+
+#include <lauxlib.h>
+
+#define METATABLE "text_buffer"
+
+struct text_buffer *text_buffer_check(lua_State *L, int index)
+{
+    return luaL_checkudata(L, index, METATABLE);
+}
+
+void text_buffer_clear(struct text_buffer *b)
+{
+    buffer_close(&b->text);
+    budget_charge_set(&b->charge, b->charge.account, 0);
+}
+
+enum err text_buffer_charge(struct text_buffer *b)
+{
+    struct budget_account *account = b->charge.account;
+    size_t added_bytes = b->text.size - b->charge.bytes;
+    if (b->text.size > BUDGET_SMALL_BYTES &&
+        (added_bytes > budget_headroom(account) || budget_is_exceeded(account))) {
+        text_buffer_clear(b);
+        return ERR_BUSY;
+    }
+    budget_add(account, added_bytes);
+    b->charge.bytes = b->text.size;
+    return ERR_OK;
+}
+
+/* buffer:clear() */
+static int clear(lua_State *L)
+{
+    text_buffer_clear(text_buffer_check(L, 1));
+    return 0;
+}
+
+struct text_buffer *text_buffer_push(lua_State *L, struct budget_account *account)
+{
+    struct text_buffer *b = lua_newuserdatauv(L, sizeof *b, 0);
+    *b = (struct text_buffer){.charge.account = account};
+    if (luaL_getmetatable(L, METATABLE) == LUA_TNIL) {
+        /* The table is registered last, so that running out of memory cannot leave it incomplete. */
+        static const luaL_Reg methods[] = {{"__gc", clear}, {"clear", clear}, {NULL, NULL}};
+        lua_pop(L, 1);
+        luaL_newlib(L, methods);
+        lua_pushvalue(L, -1);
+        lua_setfield(L, -2, "__index");
+        lua_pushvalue(L, -1);
+        lua_setfield(L, LUA_REGISTRYINDEX, METATABLE);
+    }
+    lua_setmetatable(L, -2);
+    return b;
+}
