@@ -124,20 +124,30 @@ static uint64_t count_control_bytes(lua_State *L, int index)
     return count;
 }
 
-/* If the format contains %q, all strings are assumed to be quoted. */
-static int format(lua_State *L)
+/* Returns the number of control characters in the arguments that %q consumes. */
+static uint64_t count_quoted_control_bytes(lua_State *L)
 {
     size_t size;
-    const char *text = luaL_checklstring(L, 1, &size);
-    if (memmem(text, size, "%q", 2) != NULL) {
-        uint64_t escapes = 0;
-        for (int i = 2; i <= lua_gettop(L); i++) {
-            escapes += count_control_bytes(L, i);
+    const char *at = luaL_checklstring(L, 1, &size), *end = at + size;
+    uint64_t count = 0;
+    int argument = 1;
+    /* Every conversion except %% takes one argument, and %q has no modifiers. */
+    for (; at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL; at += 2) {
+        if (at + 1 == end || (at[1] != '%' && ++argument > lua_gettop(L))) {
+            break; /* The standard function reports the error. */
         }
-        if (escapes * ESCAPE_UNITS > preempt_call_units(L)) {
-            return luaL_error(L,
-                              "too many control characters for '%%q'; quote the string in parts");
+        if (at[1] == 'q') {
+            count += count_control_bytes(L, argument);
         }
+    }
+    return count;
+}
+
+static int format(lua_State *L)
+{
+    uint64_t escapes = count_quoted_control_bytes(L);
+    if (escapes > 0 && escapes * ESCAPE_UNITS > preempt_call_units(L)) {
+        return luaL_error(L, "too many control characters for '%%q'; quote the string in parts");
     }
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }

@@ -324,6 +324,20 @@ static void pattern_limit_does_not_grow_with_the_subject(void **state)
     fixture_close(&f);
 }
 
+static void format_limits_only_the_arguments_that_it_quotes(void **state)
+{
+    (void)state;
+    expect_killed("string.format('%%%5s%q', '', ('\\1'):rep(400000))", "too many control");
+    struct fixture f;
+    fixture_open(&f);
+    load(&f,
+         "local s = ('\\n'):rep(400000)\n"
+         "print(#('%q%s'):format('', s) .. ' ' .. #('%%q%s'):format(s) .. ' '\n"
+         "  .. #('%s%%%q'):format(s, '', s) .. ' ' .. tostring(pcall(string.format, '%q%', '')))");
+    assert_logged(&f, "400002 400002 400003 false");
+    fixture_close(&f);
+}
+
 static void decoders_reject_expensive_input(void **state)
 {
     (void)state;
@@ -383,6 +397,7 @@ int main(void)
         cmocka_unit_test(pathological_pattern_raises_error),
         cmocka_unit_test(pattern_semantics_are_independent_of_length),
         cmocka_unit_test(pattern_limit_does_not_grow_with_the_subject),
+        cmocka_unit_test(format_limits_only_the_arguments_that_it_quotes),
         cmocka_unit_test(decoders_reject_expensive_input),
         cmocka_unit_test(repeated_errors_are_rate_limited_in_the_log),
     };
