@@ -39,7 +39,11 @@ function DeadLetters:add(event, reason, lead)
   rejected:add()
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
-    mk.log.error("notify: event rejected permanently", { id = event.id, reason = reason, key = key })
+    mk.log.error("notify: event rejected permanently",
+      { id = event.id, reason = reason, key = key, suppressed = self.suppressed })
+    self.suppressed = nil
+  else
+    self.suppressed = (self.suppressed or 0) + 1
   end
   local items, ops = assert(mk.kv.list(self.prefix, { keys_only = true })), {}
   table.sort(items, function(a, b) return a.version < b.version end)

@@ -470,6 +470,12 @@ nil {index=1 term=0}
 info: notify: event delivered {id=e text=e}
 info: notify: event delivered {id=f text=f}
 info: notify: event delivered {id=g text=g}
+> reply(400) add "h" wait(1)
+0s POST http://hook/ h
+error: notify: event rejected permanently {id=h key=own/dead/h reason=status 400 suppressed=1}
+metric notify_dead_letters_total 3
+problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
+    then delete the keys under own/dead/.
 ]=])
 
 observe("bundled:notify", "notify forwards changes to a program", [=[
