@@ -71,7 +71,7 @@ class SingleNode(GrpcTest):
         put = METHODS["Put"][0]
         for data, code, text in ((prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
                                  (prefixed(b""), 3, "key is not provided"),
-                                 (prefixed(b"\x18\0" * 70000), 3, "too large"),
+                                 (prefixed(b"\x18\0" * 20000), 3, "too large"),
                                  (prefixed(b"abc")[:-1], 13, "incomplete"),
                                  (b"\1\0\0\0\0", 12, "compression"),
                                  (b"\0\xff\xff\xff\xff", 8, "too large")):
