@@ -116,7 +116,9 @@ static bool parse_coverage_flags(struct test *t)
 
 static void print(struct buffer *text)
 {
-    fwrite(text->data, 1, text->size, stdout);
+    if (text->size > 0) { /* An empty buffer has no data pointer. */
+        fwrite(text->data, 1, text->size, stdout);
+    }
     fflush(stdout);
     buffer_clear(text);
 }
