@@ -77,9 +77,20 @@ local function find_explanation(run, minimal_runs)
   end
 end
 
-local function insert_by_length(runs, run)
+-- Fewer faults are simpler. Among schedules of one length, crashes are the easiest to understand.
+local function measure_complexity(run)
+  local others = 0
+  for _, fault in ipairs(run.faults) do
+    if fault.fault ~= "crash" then others = others + 1 end
+  end
+  return #run.faults + others / (#run.faults + 1)
+end
+
+local function insert_by_complexity(runs, run)
   local position = #runs + 1
-  while position > 1 and #runs[position - 1].faults > #run.faults do position = position - 1 end
+  while position > 1 and measure_complexity(runs[position - 1]) > measure_complexity(run) do
+    position = position - 1
+  end
   table.insert(runs, position, run)
 end
 
@@ -96,7 +107,7 @@ function Search:minimize_group(runs)
       attempts = attempts + 1
       local minimal = minimize(run, function(batch) self:execute(batch) end,
         function(other) return other.failure ~= nil and identify(other.failure) == identity end)
-      if not find_explanation(minimal, minimal_runs) then insert_by_length(minimal_runs, minimal) end
+      if not find_explanation(minimal, minimal_runs) then insert_by_complexity(minimal_runs, minimal) end
     end
   end
   return minimal_runs
@@ -115,7 +126,7 @@ function Search:minimize_failures()
     if not find_explanation(run, by_check[check]) then
       run.others, run.schedule = runs, schedule.format(run.faults)
       table.insert(by_check[check], run)
-      insert_by_length(failures, run)
+      insert_by_complexity(failures, run)
     end
   end
   return failures
