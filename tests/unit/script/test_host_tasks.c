@@ -304,8 +304,8 @@ static void errors_that_no_caller_can_catch_are_reported(void **state)
         CLEANUP "task.scope(function() task.spawn(cleanup) end)",
         CLEANUP "task.scope(cleanup)",
         CLEANUP "pcall(task.scope, cleanup)",
-        "local me = require('moonkeeper.core').current()\n"
-        "task.scope(task.spawn, function() me:cancel() error() end)",
+        ("local me = require('moonkeeper.core').current()\n"
+         "task.scope(task.spawn, function() me:cancel() error() end)"),
     };
 #undef CLEANUP
     for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
