@@ -52,8 +52,8 @@ check("cron.plan", "applies the overlap and catch-up policies", [=[
 ]=])
 
 check("cron.monitor", "derives problems from job records", [=[
-> node.on, node.answers = print, { n2 = { j = true } }
->> m.start({ prefix = "cron" }, { j = {} }, print)
+> node.on, node.answers = function() end, { n2 = { j = true } }
+>> m.start({ prefix = "cron" }, { j = {} }, function() end)
 >> function causes(state)
 >>   node.keys["cron/jobs/j"] = state
 >>   local found = {}
