@@ -41,7 +41,7 @@ local function publish()
     local record = self.records.holder or {}
     list[i] = { name = self.name, state = state_of(self), holder = record.value, token = record.created }
   end
-  core.publish_singletons(list)
+  core.publish_status("singletons", list)
 end
 
 -- Returns a problem description and an optional remedy if the singleton appears to have no holder, or nil

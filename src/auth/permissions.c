@@ -14,7 +14,7 @@ const struct permission_info permission_table[] = {
     {"lead", "", "transfer leadership and run leader-only commands (moonkeeper lead)"},
     {"programs", "",
      "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
-     "backup/, lock/singleton/, lock/tasks* and their custom prefixes"},
+     "backup/, mk.control/, lock/singleton/, lock/tasks* and their custom prefixes"},
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
     {"write", "PREFIX",
      "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},
@@ -102,8 +102,9 @@ static bool is_descendant(struct bytes text, struct bytes name)
 static bool match_protected(const struct user *u, struct bytes text,
                             bool (*matches)(struct bytes text, struct bytes prefix))
 {
-    static const char *const defaults[] = {"tasks",   "cron/",           "worker/",   "notify/",
-                                           "backup/", "lock/singleton/", "lock/tasks"};
+    static const char *const defaults[] = {"tasks",           "cron/",     "worker/",
+                                           "notify/",         "backup/",   "mk.control/",
+                                           "lock/singleton/", "lock/tasks"};
     for (size_t i = 0; i < sizeof defaults / sizeof *defaults; i++) {
         if (matches(text, bytes_of_string(defaults[i]))) {
             return true;

@@ -317,6 +317,7 @@ void app_free(struct app *app)
     app_set_uncaught(app, NULL, NULL);
     free(app->failure);
     slice_close(&app->singletons);
+    slice_close(&app->drain);
     free(app->traceback);
     free(app->reload_error);
     free(app->withheld_error);

@@ -469,7 +469,7 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
-    write_map(out, 15);
+    write_map(out, app->drain.size > 0 ? 16 : 15);
     write_text_field(out, "app", app->name);
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
@@ -498,6 +498,10 @@ static void write_app(struct buffer *out, const struct app *app)
         write_raw(out, slice_bytes(app->singletons));
     } else {
         write_array(out, 0);
+    }
+    if (app->drain.size > 0) {
+        write_text(out, "drain");
+        write_raw(out, slice_bytes(app->drain));
     }
 }
 

@@ -877,6 +877,99 @@ function mk.exec.defer(argv, opts) end
 ---@return mk.Process? process, mk.Error? err
 function mk.exec.spawn(argv, opts) end
 
+-- Jobs --------------------------------------------------------------------------------------------
+
+---@class mk.job
+mk.job = {}
+
+-- Where a job may run. A node must satisfy both fields.
+---@class mk.Placement
+---@field nodes string[]? IDs of the permitted nodes. Default: all nodes.
+---@field labels string[]? Labels that a node must have, all of them. Default: none.
+
+---@class mk.JobSpawnOptions: mk.Options
+---@field env table<string, string>? Variables that are added to the job's own and take precedence.
+---@field values table<string, string>? Replacements for `{name}` in `argv`.
+---@field stop_ms integer? Grace period of a job that does not set `stop_ms`.
+---@field tail_bytes integer? Amount of output that `process:tail()` returns.
+
+-- Returns a schema for `mk.config.declare` that combines the
+-- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
+-- precedence.
+---@param own table<string, mk.ConfigRule>
+---@param selected string[]? names of the shared settings to include; defaults to all
+---@return table<string, mk.ConfigRule>
+function mk.job.fields(own, selected) end
+
+-- Starts the program of a job like `mk.exec.spawn`, but waits if the node has reached its process limit.
+---@async
+---@param spec table a job with the shared settings
+---@param opts mk.JobSpawnOptions?
+---@return mk.Process? process, mk.Error? err
+function mk.job.spawn(spec, opts) end
+
+-- Returns a text such as "exited with code 1" or "killed by SIGTERM".
+---@param status { code: integer?, signal: string? }
+---@return string
+function mk.job.describe_exit(status) end
+
+-- Returns `first_ms` after the first failure and twice as much after each further one, up to `max_ms`.
+---@param first_ms integer
+---@param max_ms integer
+---@param failures integer
+---@return integer
+function mk.job.backoff_ms(first_ms, max_ms, failures) end
+
+-- Returns a string that identifies this node process. It is the same in all applications and across reloads.
+---@async
+---@return string
+function mk.job.process_id() end
+
+-- Keeps the application's view of the labels and drain states of all nodes up to date. Calls `fn` when the
+-- view is complete and after each change. The four functions below require this view.
+---@param fn fun()
+function mk.job.watch_nodes(fn) end
+
+-- Returns the labels of a node.
+---@param node string? defaults to this node
+---@return string[]
+function mk.job.labels(node) end
+
+-- Returns true from `moonkeeper drain` until `moonkeeper undrain`.
+---@param node string? defaults to this node
+---@return boolean
+function mk.job.is_draining(node) end
+
+-- Returns true if the placement permits the node.
+---@param placement mk.Placement
+---@param node string? defaults to this node
+---@return boolean
+function mk.job.allows(placement, node) end
+
+-- Returns true if new work may start on the node: the view is complete, the placement permits the node, and
+-- the node is not draining. The function does not check that the node is online.
+---@param placement mk.Placement
+---@param node string? defaults to this node
+---@return boolean
+function mk.job.is_eligible(placement, node) end
+
+-- Makes `moonkeeper drain` wait for the application. While this node is draining, `fn` is called every
+-- 100 ms and returns one sentence for each reason to wait, such as "the export is running".
+---@param fn async fun(): string[]
+function mk.job.on_drain(fn) end
+
+-- Follows the control records that operator commands write. Calls `fn` for each existing record of the kind
+-- and for each change, with a nil record after a deletion. A call with a nil name marks the end of a listing.
+---@param kind string
+---@param fn fun(name: string?, record: table?, version: integer?)
+function mk.job.watch_controls(kind, fn) end
+
+-- Returns the key of a control record, for example for a comparison in a transaction.
+---@param kind string
+---@param name string
+---@return string
+function mk.job.control_key(kind, name) end
+
 -- HTTP --------------------------------------------------------------------------------------------
 
 ---@class mk.HttpOptions: mk.Options

@@ -116,6 +116,15 @@ static void call_health(const struct call *c, struct params *p)
     reply_buffer(c, &out);
 }
 
+static void call_whoami(const struct call *c, struct params *p)
+{
+    (void)p;
+    const struct user *u = c->caller->user;
+    struct buffer out = {0};
+    write_str(&out, u != NULL ? u->name : bytes_of_string(""));
+    reply_buffer(c, &out);
+}
+
 static void call_inspect(const struct call *c, struct params *p)
 {
     (void)p;
@@ -795,6 +804,9 @@ const struct node_method node_methods[] = {
     {"health", "any", "", "{ready, has_leader, is_stale, problems}",
      "return the health of this node. The problems field requires the observe permission",
      call_health, METHOD_DIAGNOSTIC},
+    {"whoami", "any", "", "a string",
+     "return the name of the authenticated user, or \"\" for a client without a user token",
+     call_whoami, METHOD_DIAGNOSTIC},
     {"members", "any", "", "[{id, peer, client, http, voter}, ...]", "list the cluster members",
      call_members, METHOD_DIAGNOSTIC},
     {"members_add", "admin", "id, peer address, [timeout_ms]", "the members",

@@ -263,17 +263,20 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
-/* publish_singletons(list): sets the app's `singletons` in the node status */
-static int core_publish_singletons(lua_State *L)
+/* publish_status("singletons" | "drain", table): sets that field of the app in the node status */
+static int core_publish_status(lua_State *L)
 {
+    static const char *const fields[] = {"singletons", "drain", NULL};
     struct app *app = thread_app(L);
+    struct slice *field =
+        luaL_checkoption(L, 1, NULL, fields) == 0 ? &app->singletons : &app->drain;
     struct buffer encoded = {0};
     struct errmsg errmsg = {0};
-    luaL_checktype(L, 1, LUA_TTABLE);
-    enum err err = value_encode(L, 1, VALUE_BYTES_MAX, &encoded, &errmsg);
+    luaL_checktype(L, 2, LUA_TTABLE);
+    enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &encoded, &errmsg);
     if (err == ERR_OK) {
-        slice_close(&app->singletons);
-        app->singletons = slice_copy(buffer_bytes(&encoded));
+        slice_close(field);
+        *field = slice_copy(buffer_bytes(&encoded));
     }
     buffer_close(&encoded);
     return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
@@ -550,7 +553,7 @@ void api_node_add(lua_State *L)
         {"mark_setting_missing", core_mark_setting_missing},
         {"on_reload", core_on_reload},
         {"on_reconfigure", core_on_reconfigure},
-        {"publish_singletons", core_publish_singletons},
+        {"publish_status", core_publish_status},
         {"on_end", core_on_end},
         {"saved", core_saved},
         {"log", core_log},

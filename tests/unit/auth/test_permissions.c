@@ -59,6 +59,8 @@ static void locks_of_tasks_require_programs(void **state)
     (void)state;
     assert_false(has_permission("lock", "write", "lock/tasks/7/0001"));
     assert_true(has_permission("programs", "write", "lock/tasks/7/0001"));
+    assert_false(has_permission("write mk.", "write", "mk.control/node/n1/drain"));
+    assert_true(has_permission("programs", "write", "mk.control/node/n1/drain"));
     assert_true(has_permission("lock backup", "write", "lock/backup/0001"));
 }
 

@@ -1,0 +1,62 @@
+-- mk.job: what scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
+-- mk.singleton are built on it, so each setting has the same meaning everywhere.
+--
+--   job.program    settings of a job's program, and starting it
+--   job.nodes      labels, drain states and placement rules
+--   job.controls   the replicated records that operator commands write
+local controls = require "moonkeeper.job.controls"
+local core = require "moonkeeper.core"
+local nodes = require "moonkeeper.job.nodes"
+local program = require "moonkeeper.job.program"
+local retry_while_busy = require "moonkeeper.retry_while_busy"
+
+local PROCESS_ID_DIGITS = 16
+
+local job = {
+  spawn = program.spawn,
+  describe_exit = program.describe_exit,
+  watch_nodes = nodes.watch,
+  labels = nodes.labels,
+  is_draining = nodes.is_draining,
+  allows = nodes.allows,
+  is_eligible = nodes.is_eligible,
+  on_drain = nodes.on_drain,
+  watch_controls = controls.watch,
+  control_key = controls.key,
+}
+
+local shared_fields = {}
+for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
+  for name, rule in pairs(fields) do shared_fields[name] = rule end
+end
+
+-- Returns a schema with the selected shared settings and the script's own, which take precedence.
+function job.fields(own, selected)
+  local fields = {}
+  if selected then
+    for _, name in ipairs(selected) do
+      fields[name] = shared_fields[name] or error(("'%s' is not a shared job setting"):format(name), 2)
+    end
+  else
+    for name, rule in pairs(shared_fields) do fields[name] = rule end
+  end
+  for name, rule in pairs(own) do fields[name] = rule end
+  return fields
+end
+
+-- Returns the delay after the given number of consecutive failures.
+function job.backoff_ms(first_ms, max_ms, failures)
+  local doublings = math.max(0, failures - 1)
+  if first_ms > max_ms >> doublings then return max_ms end -- The comparison cannot overflow.
+  return first_ms << doublings
+end
+
+local process_id
+
+-- Returns a string that identifies this node process in all apps and across reloads.
+function job.process_id()
+  process_id = process_id or assert(retry_while_busy(core.request, "exit_hash")):sub(1, PROCESS_ID_DIGITS)
+  return process_id
+end
+
+return job

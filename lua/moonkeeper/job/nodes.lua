@@ -1,0 +1,124 @@
+-- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
+--
+--   mk.control/node/ID/labels   { labels = { ... } }
+--   mk.control/node/ID/drain    { state = "draining" }
+local controls = require "moonkeeper.job.controls"
+local core = require "moonkeeper.core"
+local names = require "moonkeeper.names"
+local task = require "moonkeeper.task"
+
+local REPORT_MS = 100 -- interval at which a draining node updates its report
+local REASONS_MAX = 20 -- reasons in the report of one app
+
+local nodes = {}
+
+local NAMES = { type = "table", min = 1, unique = true, items = { type = "string", min = 1 } }
+nodes.FIELDS = { nodes = NAMES, labels = NAMES }
+
+local me = core.info().id
+local labels = {} -- list of labels by node ID
+local drains = {} -- version of the drain record by node ID, for the nodes that are draining
+local listeners, is_watching, is_synced = {}, false, false
+
+-- ---- view ----------------------------------------------------------------------------------------
+
+local function apply(name, record, version)
+  local node, field = name:match "^(.*)/(%l+)$"
+  if field == "labels" then
+    labels[node] = record and type(record.labels) == "table" and record.labels or nil
+  elseif field == "drain" then
+    drains[node] = record and record.state and version
+  end
+end
+
+local function on_record(name, record, version)
+  if name then apply(name, record, version) else is_synced = true end
+  if not is_synced then return end
+  for _, fn in ipairs(listeners) do fn() end
+end
+
+-- Starts to maintain the view. Calls fn() as soon as the view is complete, and again after each change.
+function nodes.watch(fn)
+  if type(fn) ~= "function" then error("watch_nodes(fn): fn must be a function", 2) end
+  listeners[#listeners + 1] = fn
+  if is_synced then return fn() end
+  if is_watching then return end
+  is_watching = true
+  controls.watch("node", on_record)
+end
+
+-- Without the view, every answer would silently be wrong.
+local function require_view()
+  if not is_watching then error("the states of the nodes are unknown; call mk.job.watch_nodes first", 3) end
+end
+
+function nodes.labels(node)
+  require_view()
+  local list = labels[node or me] or {}
+  return table.move(list, 1, #list, 1, {})
+end
+
+function nodes.is_draining(node)
+  require_view()
+  return drains[node or me] ~= nil
+end
+
+-- ---- placement -----------------------------------------------------------------------------------
+
+-- Returns true if the `nodes` and `labels` of a job permit the node.
+function nodes.allows(spec, node)
+  require_view()
+  node = node or me
+  if spec.nodes and not names.is_one_of(node, spec.nodes) then return false end
+  for _, label in ipairs(spec.labels or {}) do
+    if not names.is_one_of(label, labels[node] or {}) then return false end
+  end
+  return true
+end
+
+-- Returns true if the job may start on the node.
+function nodes.is_eligible(spec, node)
+  require_view()
+  return is_synced and not drains[node or me] and nodes.allows(spec, node)
+end
+
+-- ---- drain report --------------------------------------------------------------------------------
+
+local reporters = {}
+
+local function collect_reasons()
+  local reasons = {}
+  for _, fn in ipairs(reporters) do
+    local ok, list = pcall(fn)
+    core.check()
+    if not ok then list = { "its drain function failed: " .. core.public_error("on_drain", list) } end
+    for _, reason in ipairs(list or {}) do reasons[#reasons + 1] = tostring(reason) end
+  end
+  return reasons
+end
+
+-- The report names the drain record that it answers. `moonkeeper drain` can therefore tell an app that has
+-- finished its work from one that has not seen the record yet and may still start more.
+local function report_loop(changed)
+  while true do
+    changed:clear()
+    local version = drains[me]
+    local reasons = version and collect_reasons() or {}
+    core.publish_status("drain", { version = version or 0, count = #reasons,
+      reasons = table.move(reasons, 1, math.min(#reasons, REASONS_MAX), 1, core.array {}) })
+    changed:wait(version and REPORT_MS)
+  end
+end
+
+-- Registers a function that lists what `moonkeeper drain` must wait for while this node is draining.
+function nodes.on_drain(fn)
+  if type(fn) ~= "function" then error("on_drain(fn): fn must be a function", 2) end
+  reporters[#reporters + 1] = fn
+  if #reporters > 1 then return end
+  local changed = task.event()
+  core.publish_status("drain", { version = 0, count = 0, reasons = core.array {} })
+  nodes.watch(function() changed:set() end)
+  core.spawn_shared(report_loop, changed)
+end
+
+return nodes

@@ -1,0 +1,50 @@
+-- Mirrors the keys under a prefix for a library module, hiding gaps and failures of the underlying watch.
+local core = require "moonkeeper.core"
+local watch = require "moonkeeper.watch"
+
+local RETRY_MS = 500
+
+-- Delivers events until the watch fails. `versions` has the last delivered version of each name.
+local function deliver(prefix, fn, versions)
+  local changes <close> = watch(prefix, { initial = true })
+  local listed = {} -- names in the current listing; nil after the listing has ended
+  local function update(name, value, version)
+    if versions[name] == version then return end
+    versions[name] = version
+    fn(name, value, version)
+  end
+  for ev in function() return changes:next() end do
+    if ev.type == "gap" then
+      listed = {}
+    elseif ev.type == "synced" then
+      local deleted = {}
+      for name in pairs(versions) do
+        if not listed[name] then deleted[#deleted + 1] = name end
+      end
+      for _, name in ipairs(deleted) do update(name, nil, nil) end
+      listed = nil
+      fn(nil)
+    else
+      local name = ev.key:sub(#prefix + 1)
+      if listed then listed[name] = true end
+      update(name, ev.value, ev.version)
+    end
+  end
+end
+
+--- Runs forever. Calls fn(name, value, version) for each existing key and each change, where `name` is the
+--- key without the prefix. A deletion has no value or version. Calls fn(nil) at the end of each listing.
+return function(prefix, fn)
+  local versions = {}
+  -- An error in fn is reported, but must not leave the caller with a view that is never updated again.
+  local function call(...)
+    local ok, err = pcall(fn, ...)
+    if ok then return end
+    core.check()
+    core.report_error("watch of " .. prefix, err)
+  end
+  while true do
+    deliver(prefix, call, versions)
+    core.sleep(RETRY_MS)
+  end
+end

@@ -1,0 +1,71 @@
+-- mk.job: shared settings, placement rules, control records and drain reports.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local function start(n)
+  local c = t.cluster { n = n }
+  c:start()
+  c:wait_leader()
+  return c
+end
+
+local function set(c, name, value)
+  t.ok(c:propose("kv", "set", { key = "mk.control/" .. name, value = value }))
+  c:run_for(400)
+end
+
+t.it("the backoff doubles up to its maximum without overflowing", function()
+  local c <close> = start(1)
+  local function backoff(...) return c:node(1):eval("mk.job.backoff_ms(...)", ...) end
+  t.eq({ backoff(500, 60000, 0), backoff(500, 60000, 1), backoff(500, 60000, 3) }, { 500, 500, 2000 })
+  t.eq({ backoff(500, 60000, 8), backoff(500, 60000, 64), backoff(500, 100, 1) }, { 60000, 60000, 100 })
+  t.eq(backoff(0, 60000, 1000), 0)
+end)
+
+t.it("the process ID changes only when the node restarts", function()
+  local c <close> = start(1)
+  local id = t.ok(c:node(1):eval "mk.job.process_id()")
+  t.ok(c:reload(1, { force = true }))
+  t.eq(c:node(1):eval "mk.job.process_id()", id)
+  c:stop(1)
+  c:start(1)
+  t.ne(t.ok(c:node(1):eval "mk.job.process_id()"), id)
+end)
+
+t.it("a node is eligible if it is listed, has all labels and is not draining", function()
+  local c <close> = start(1)
+  local node = c:node(1)
+  local function is_eligible(placement) return node:eval("mk.job.is_eligible(..., 'a')", placement) end
+  t.match(tostring(select(2, is_eligible {})), "call mk.job.watch_nodes first")
+  t.eq(node:eval "mk.job.watch_nodes(function() end) return mk.job.is_eligible {}", false, "no view yet")
+  set(c, "node/a/labels", { labels = { "gpu", "ssd" } })
+  t.eq(is_eligible { nodes = { "b", "a" }, labels = { "ssd", "gpu" } }, true)
+  t.eq(is_eligible { nodes = { "b" } }, false)
+  t.eq(is_eligible { labels = { "ssd", "tape" } }, false)
+  set(c, "node/a/drain", { state = "draining" })
+  t.eq({ is_eligible {}, node:eval "mk.job.allows({}, 'a')" }, { false, true })
+  set(c, "node/a/drain", { action = "undrained a" })
+  t.eq(is_eligible {}, true)
+  set(c, "node/a/labels", "not a record")
+  t.eq(is_eligible { labels = { "ssd" } }, false)
+end)
+
+t.it("a drain report answers the current drain record", function()
+  local c <close> = start(1)
+  local node = c:node(1)
+  local function report()
+    c:run_for(400)
+    return node:status().apps[1].drain
+  end
+  t.ok(node:eval "reasons = {} mk.job.on_drain(function() return assert(reasons, 'no list') end) return true")
+  node:eval "for i = 1, 30 do reasons[i] = 'job ' .. i end"
+  t.eq({ report().version, report().count }, { 0, 0 })
+  set(c, "node/n1/drain", { state = "draining" })
+  t.eq(report().version, c:query("kv", "get", { key = "mk.control/node/n1/drain" }).version)
+  t.eq({ report().count, #report().reasons }, { 30, 20 })
+  node:eval "reasons = nil"
+  t.match(report().reasons[1], "its drain function failed: .*no list")
+  node:eval "reasons = {}"
+  t.eq(report().count, 0)
+end)
