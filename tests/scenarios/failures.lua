@@ -220,3 +220,33 @@ t.it("the deferred functions of a canceled task can use blocks, which end with t
   ]])
   t.eq(steps, { "with_timeout", "scope" })
 end, { modes = { "sim" } })
+
+t.it("a further cancellation does not interrupt a block in a deferred function", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.eq(t.ok(c:wait_leader():eval [[
+    local steps, entered = {}, mk.task.event()
+    local function work(name)
+      mk.task.defer(function()
+        mk.task.with_timeout(1000, function()
+          entered:set()
+          mk.task.sleep(100)
+          table.insert(steps, name)
+        end)
+      end)
+      if name == "task" then mk.task.sleep(60000) end
+    end
+    local task = mk.task.spawn(work, "task")
+    mk.task.sleep(1)
+    task:cancel()
+    entered:wait()
+    task:cancel()
+    task:join()
+    entered:clear()
+    local hook = mk.while_leader("work", function() work "leader" end)
+    entered:wait()
+    hook:remove()
+    mk.task.sleep(200)
+    return steps
+  ]]), { "task", "leader" })
+end, { modes = { "sim" } })

@@ -236,7 +236,7 @@ void lead_stop(struct hook *hook, const char *reason)
     deadline_clear(&host->deadlines, &hook->lead.start);
     struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
-        if (task->lead == hook) {
+        if (task->lead == hook && task->parent == NULL) {
             task_cancel(task, ERR_NOT_LEADER, reason, kill_deadline_us(host, hook, true));
         }
     }
@@ -256,8 +256,8 @@ static void cancel_all(struct script_host *host, const char *reason, bool planne
     TAILQ_FOREACH (app, &host->apps, link) {
         struct task *task;
         TAILQ_FOREACH (task, &app->tasks, app_link) {
-            if (task->lead != NULL) {
-                task->lease_lost |= !planned;
+            task->lease_lost |= task->lead != NULL && !planned;
+            if (task->lead != NULL && task->parent == NULL) {
                 task_cancel(task, ERR_NOT_LEADER, reason,
                             kill_deadline_us(host, task->lead, planned));
             }

@@ -270,6 +270,13 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
     return lua_tothread(L, -1);
 }
 
+/* Returns true for a block that is part of a deferred function. Like that function, the block is
+ * not interrupted when the parent is canceled, and is killed with the parent. */
+static bool is_deferred_block(const struct task *task)
+{
+    return task->is_block && task->parent->shielded && task->canceled == ERR_OK;
+}
+
 static void link_task(struct task *task, const struct task_spec *spec)
 {
     struct app *app = task->app;
@@ -304,8 +311,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
         task->lease_lost = task->parent->lease_lost;
-        /* A block is part of the deferred function that waits for it, and is killed with it. */
-        if (task->parent->canceled != ERR_OK && !(task->is_block && task->parent->shielded)) {
+        if (task->parent->canceled != ERR_OK && !is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
         }
@@ -507,6 +513,17 @@ void task_notify_exit(struct task *task)
     }
 }
 
+static const char overdue_reason[] = "killed: did not exit in time after cancellation";
+
+static void set_tree_kill_deadline(struct task *task, uint64_t end_us)
+{
+    task_set_kill_deadline(task, end_us, overdue_reason);
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        set_tree_kill_deadline(child, end_us);
+    }
+}
+
 void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us)
 {
     ASSERT(code != ERR_OK);
@@ -514,7 +531,7 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
         return;
     }
     failure_on_cancel(task);
-    task_set_kill_deadline(task, end_us, "killed: did not exit in time after cancellation");
+    task_set_kill_deadline(task, end_us, overdue_reason);
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = code;
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
@@ -526,7 +543,11 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
     }
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_cancel(child, code, reason, end_us);
+        if (is_deferred_block(child)) {
+            set_tree_kill_deadline(child, end_us);
+        } else {
+            task_cancel(child, code, reason, end_us);
+        }
     }
 }
 

@@ -217,7 +217,7 @@ void task_check_canceled(lua_State *L);
 
 /* Cancels a task and its descendants. Their current and future waits raise an error with the given
  * code. Tasks still running at end_us are killed. Repeated calls keep the first code and reason and
- * the earliest deadline. */
+ * the earliest deadline. Deferred functions and their blocks are subject only to the deadline. */
 void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
 /* Default grace period for a canceled task. */
 enum { TASK_UNWIND_US = 5000000 };
