@@ -15,7 +15,7 @@ local task = require "moonkeeper.task"
 
 local lease = { ttl_for = budget.ttl_for }
 
-local Lease = { run = holder.run }
+local Lease = { run = holder.run, cancel_work = holder.cancel }
 Lease.__index = Lease
 Lease.__name = "lease"
 

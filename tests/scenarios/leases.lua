@@ -32,6 +32,22 @@ t.it("after a crash, an enclosing lease is not released before the cleanup has f
   t.ok(c:programs("undo")[1].ended_ms, "the cleanup has finished")
 end)
 
+t.it("losing a lock while a cleanup command is being registered is not an error", function()
+  local c <close> = start(3)
+  local node = c:node(c:leader().id % 3 + 1)
+  c:inject { fault = "partition", call = "create", subject = "^lock/inner/", for_ms = 10000 }
+  t.ok(node:eval [[
+    return mk.task.spawn(function()
+      result = select(2, mk.lock.with("outer", { ttl_ms = 4000 }, function()
+        mk.lock.with("inner", function() mk.exec.defer { "undo" } end)
+      end))
+    end) and true
+  ]])
+  c:run_for(5000)
+  t.eq(node:eval "result.code", "fenced")
+  t.eq(c:events { name = "error" }, {})
+end, { seeds = 3 })
+
 t.it("a singleton is reported as missing only 3 s after its last holder was seen", function()
   local c <close> = start(1)
   local node = c:node(1)
@@ -69,7 +85,7 @@ t.describe("the supervisor of a cleanup command", function()
     function core.health.clear() core.problem = nil end
     local lease = { ttl_ms = 10000, cleanup_ms = 0, cleanups = {}, proof = {}, has_cleanup_proof = true,
       released = mk.task.event(), renewal_wanted = mk.task.event() }
-    for _, method in ipairs { "renew", "scopes", "update_deadlines", "finish" } do
+    for _, method in ipairs { "renew", "scopes", "update_deadlines", "finish", "cancel_work" } do
       lease[method] = function() return true end
     end
     function lease.expiry_ms() return 10000 end

@@ -81,6 +81,14 @@ local function supervise(lease, command)
   owner.released:wait()
 end
 
+-- The caller can notice the loss of a lease before the guard does. It must end as if the guard had been
+-- first, because a cancellation is not a script error.
+local function raise_loss(lease)
+  lease:cancel_work()
+  core.check()
+  error(core.error("fenced", "cannot defer the command: the lease was lost")) -- in a deferred function
+end
+
 -- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
 -- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
 -- command.
@@ -90,7 +98,7 @@ local function bind_to_cleanup_proof(lease)
     or assert(retry_while_busy(core.request, "cleanup_proof"))
   lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
   repeat
-    if not lease:renew() then error(core.error("fenced", "cannot defer the command: the lease was lost")) end
+    if not lease:renew() then raise_loss(lease) end
   until lease.has_cleanup_proof
 end
 

@@ -20,6 +20,12 @@ function holder.stop(lease, err)
   lease.changed:set()
 end
 
+-- Cancels the work at once. It counts as lost unless it was already being stopped.
+function holder.cancel(lease)
+  holder.stop(lease, lost_error(lease))
+  lease.work:cancel(lease.stop_error.message)
+end
+
 -- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes.
 local function wait_while_valid(lease, remaining_ms)
   while true do
@@ -34,8 +40,7 @@ local function guard(lease)
   wait_while_valid(lease, function()
     return lease.stop_error and 0 or lease:deadline_ms() - (lease.grace_ms or 0) - core.now_ms()
   end)
-  holder.stop(lease, lost_error(lease))
-  lease.work:cancel(lease.stop_error.message)
+  holder.cancel(lease)
   if not lease.grace_ms then return end
   local kill_ms = core.now_ms() + lease.grace_ms
   wait_while_valid(lease, function() return math.min(kill_ms, lease:deadline_ms()) - core.now_ms() end)
