@@ -8,8 +8,9 @@ return function(label, argv, timeout_ms)
   local result, err = mk.exec.run(argv,
     { timeout_ms = timeout_ms, stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
   if not result then return nil, ("%s failed: %s"):format(label, core.public_error("vip", err)) end
-  if result.timed_out then return nil, label .. " timed out" end
+  -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
   if result.code == 0 then return result.stdout end
+  if result.timed_out then return nil, label .. " timed out" end
   local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)
   local output = (result.tail or ""):gsub("%s+", " "):gsub(" $", "")
   return nil, ("%s failed with %s%s"):format(label, status, output ~= "" and ": " .. output or "")

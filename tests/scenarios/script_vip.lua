@@ -197,3 +197,11 @@ t.it("an address stays assigned during the long computations of its own app", fu
   t.ok(net:find(A, 1))
   t.eq(net:count_periods(A), 1)
 end, OPTIONS)
+
+t.it("a command that succeeds while the node is paused has not timed out", function()
+  local _ <close>, c = start()
+  c:inject({ fault = "pause", subject = "address replace", point = "effect", delay_ms = 0.5, for_ms = 2200 })
+    :wait()
+  c:run_for(100)
+  t.eq(c:events { name = "error" }, {})
+end)
