@@ -102,10 +102,15 @@ end
 -- dedicated task.
 local function run_attempt(worker, state)
   probation.begin(worker.name, state.losses)
-  local finished = false
+  local finished, stopped_ms = false, nil
   mk.task.defer(function()
-    if not finished and not state.owner.is_lost() then state:refund() end
+    if finished or state.owner.is_lost() then return end
+    -- The write is retried indefinitely, and exceeding the grace period would be a script error.
+    local left_ms = stopped_ms + placement.cleanup_ms(worker) - mk.time.now_ms()
+    mk.task.with_timeout(math.max(0, left_ms), state.refund, state)
   end)
+  -- This is closed before the deferred functions stop the process and update the record.
+  local _ <close> = setmetatable({}, { __close = function() stopped_ms = mk.time.now_ms() end })
   local reason, output = run(worker, state)
   finished = true
   state:clear_losses() -- The attempt did not crash the node.

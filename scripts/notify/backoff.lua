@@ -3,6 +3,7 @@
 local mk = require "moonkeeper"
 
 local RETRY_MS = 100
+local CLOSE_MS = 1000 -- less than the grace period of leader-only work
 local LOST_MAX = 5 -- leader failures after which an event is abandoned
 
 local Backoff = {}
@@ -79,7 +80,7 @@ end
 -- If a leader change interrupts a delivery attempt, marks the attempt as stopped so that it is not counted as
 -- a leader failure.
 function Backoff:close()
-  if self.is_trying then self:write("stopped", 0) end
+  if self.is_trying then mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0) end
 end
 
 return backoff

@@ -22,6 +22,9 @@ local placement = {}
 
 local longest_stop_ms = 0 -- A leadership transfer waits for all workers on the leader to stop.
 
+--- Returns the time within which a canceled attempt must finish: slightly less than its grace period.
+function placement.cleanup_ms(worker) return worker.stop_ms + REFUND_MS * 9 // 10 end
+
 local function start_on_leader(worker, supervise)
   longest_stop_ms = math.max(longest_stop_ms, worker.stop_ms)
   local hook = mk.while_leader("worker " .. worker.name, function(lead)

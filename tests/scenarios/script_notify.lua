@@ -433,3 +433,14 @@ t.describe("a custom prefix", function()
     wait_for(c, "leader_elected-" .. c:wait_leader(10000):term())
   end, { seeds = 10 })
 end)
+
+t.it("a transfer is not an error if an interrupted attempt cannot be recorded in time", function()
+  local c <close> = notices.cluster("sim", config { timeout_ms = 10000 })
+  c:http_server(notices.URL, { latency_ms = 5000 })
+  c:start()
+  c:wait_action { kind = "write", subject = "^notify/attempt" }
+  c:run_for(100)
+  c:inject { fault = "lose_request", kind = "write", subject = "^notify/attempt" }
+  t.ok(c:transfer())
+  t.eq(c:events { name = "error" }, {})
+end, { modes = { "sim" } })

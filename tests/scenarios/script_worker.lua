@@ -25,6 +25,17 @@ local function kv(c, key)
 end
 
 t.describe("worker", function()
+  t.it("stops without an error if it cannot update its record in time", function()
+    local c <close> = cluster { stop_ms = 300 }
+    c:program "web"
+    c:start()
+    singleton.wait_for(c, "web")
+    c:run_for(100)
+    c:inject { fault = "lose_request", kind = "write", subject = "^worker/workers/" }
+    t.ok(c:transfer())
+    t.eq(c:events { name = "error" }, {})
+  end)
+
   t.it("runs on the current leader and publishes its location", function()
     local c <close> = cluster { stop_ms = 500, well_after_ms = 100 }
     c:program("web", { stop_ms = 100 })
