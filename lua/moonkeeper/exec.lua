@@ -20,7 +20,7 @@ local LINE_MAX = 8192
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
   stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
-  tail_bytes = "number" }
+  stop_scope = { "group", "main" }, tail_bytes = "number" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -59,7 +59,7 @@ function Process:wait(ms)
   return self.status
 end
 
--- Sends a signal to the process group. KILL is sent to all descendants.
+-- Sends a signal to the processes that stop_scope selects. KILL is sent to all descendants.
 function Process:kill(signal) core.process_signal(self.handle, signal or "KILL") end
 
 -- Sends the stop signal at most once, because many programs exit immediately if they receive a second signal.
@@ -221,7 +221,7 @@ local function start(argv, opts, output)
     stderr = output.stderr ~= "drop",
     until_ms = lease and lease:deadline_ms(),
     scopes = lease and lease:scopes(),
-    stop_signal = stop_signal, stop_ms = stop_ms,
+    stop_signal = stop_signal, stop_ms = stop_ms, signals_main_only = opts.stop_scope == "main",
   })
   if not handle then return nil, pid end
   local p = setmetatable({

@@ -64,6 +64,7 @@ struct process_spec {
     uint64_t hold_until_us;     /* Kill deadline, extended by hold(); 0 for none. */
     int stop_signal;            /* Signal sent to remaining descendants. */
     uint64_t stop_us;           /* Grace period after stop_signal. */
+    bool signals_main_only;     /* signal() does not reach the rest of the process group. */
     struct process_scopes scopes;
     struct process_cleanup cleanup;
 };
@@ -104,8 +105,8 @@ struct process_port {
     void (*close_input)(void *ctx, uint64_t process);
     /* Closes the stdout pipe. Further writes by the child raise SIGPIPE. */
     void (*close_output)(void *ctx, uint64_t process);
-    /* Signals the process group; SIGKILL goes to all descendants. Does nothing if the process has
-     * exited. */
+    /* Signals the process group, unless signals_main_only is set; SIGKILL goes to all descendants.
+     * Does nothing if the process has exited. */
     void (*signal)(void *ctx, uint64_t process, int signal);
     /* Extends the lock deadline of a process. */
     void (*hold)(void *ctx, uint64_t process, uint64_t until_us);

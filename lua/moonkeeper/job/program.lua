@@ -10,6 +10,7 @@ program.FIELDS = {
   env = { type = "table", values = { type = "string" }, format = "environment" },
   cwd = { type = "string" },
   stop_signal = { type = "string", one_of = { "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL" } },
+  stop_scope = { type = "string", one_of = { "group", "main" } },
   stop_ms = { type = "integer", min = 0 },
 }
 
@@ -31,7 +32,8 @@ function program.spawn(spec, opts)
   for name, value in pairs(spec.env or {}) do env[name] = value end
   for name, value in pairs(opts.env or {}) do env[name] = value end
   return retry_while_busy(exec.spawn, expand(spec.argv, opts.values), { env = env, cwd = spec.cwd,
-    stop_signal = spec.stop_signal, stop_ms = spec.stop_ms or opts.stop_ms, tail_bytes = opts.tail_bytes })
+    stop_signal = spec.stop_signal, stop_scope = spec.stop_scope,
+    stop_ms = spec.stop_ms or opts.stop_ms, tail_bytes = opts.tail_bytes })
 end
 
 -- Describes an mk.ExitStatus.

@@ -803,6 +803,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
+---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
 
 ---@class mk.RunOptions: mk.ExecOptions
@@ -830,7 +831,7 @@ local Process = {}
 ---@param ms number?
 ---@return {code: integer?, signal: string?}? status, mk.Error? err
 function Process:wait(ms) end
--- Sends a signal to the process group. The default, "KILL", is sent to all descendants.
+-- Sends a signal to the processes that `stop_scope` selects. The default, "KILL", is sent to all descendants.
 ---@param signal string?
 function Process:kill(signal) end
 -- Returns the last `tail_bytes` bytes that were logged or read from stdout and stderr, or nil if

@@ -94,6 +94,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, int loc
         .stop_us = spec->stop_us,
         .stop_signal = spec->stop_signal,
         .detached = true,
+        .signals_main_only = spec->signals_main_only,
         .lock_fd =
             spec->cleanup.timeout_us == 0 ? lock_fd : -1, /* Cleanup must not delay a restart. */
         .scopes_fd = &scopes_fd,

@@ -86,6 +86,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .stop_us = spec->stop_us,
                                      .stop_signal = spec->stop_signal,
                                      .detached = spec->detached,
+                                     .signals_group = spec->detached && !spec->signals_main_only,
                                      .restart = spec->restart,
                                      .has_cwd = spec->cwd != NULL,
                                      .deferral = spec->deferral,

@@ -53,6 +53,7 @@ struct supervisor_spec {
      * and signals go to the group. Otherwise it inherits the owner's terminal, group and ignored
      * signals, and signals go only to the program. */
     bool detached;
+    bool signals_main_only; /* Signals go only to the program, even if it is detached. */
     /* Restart the program if it exits while descendants are running, unless it was sent SIGINT,
      * SIGTERM or SIGQUIT. */
     bool restart;

@@ -30,6 +30,7 @@ struct supervisor_shared {
     uint64_t stop_us;
     int stop_signal;
     bool detached;
+    bool signals_group;
     bool restart;
     bool has_cwd;
     struct supervisor_deferral deferral;

@@ -249,7 +249,7 @@ static void forward_signal(struct supervisor_state *s, int number)
     }
     s->terminating |= number == SIGINT || number == SIGTERM || number == SIGQUIT;
     if (number != 0 && s->program > 0) {
-        kill(s->shared->detached ? -s->program : s->program, number);
+        kill(s->shared->signals_group ? -s->program : s->program, number);
     }
 }
 

@@ -305,7 +305,7 @@ static int core_process_scope(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup})
+ *                      cleanup, signals_main_only})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -335,6 +335,7 @@ static int core_process_start(lua_State *L)
         .env = env.items,
         .cwd = lua_tostring(L, 5),
         .input = get_bool_option(L, "input"),
+        .signals_main_only = get_bool_option(L, "signals_main_only"),
         .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };

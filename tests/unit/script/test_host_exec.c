@@ -326,6 +326,20 @@ static void stop_signal_is_sent_once(void **state)
            "sent TERM only");
 }
 
+/* The parent reports the signal that ended its child: TERM from the stop, or else its own VTALRM.
+ * If both are pending, the kernel delivers the lower number, TERM. */
+static void stop_scope_selects_the_recipients(void **state)
+{
+    (void)state;
+    EXPECT("local script = [[trap 'kill -VTALRM $!; wait $!; exit $?' TERM\n"
+           "  sh -c 'echo ready; exec sleep 600' & wait]]\n"
+           "local p = assert(spawn({ 'sh', '-c', script }, { stdout = 'capture', stop_scope = "
+           "'main' }))\n"
+           "p:read_line()\n"
+           "say('child signal', p:stop().code - 128, 'seen')",
+           "child signal 26 seen");
+}
+
 static void killed_task_leaks_no_process(void **state)
 {
     (void)state;
@@ -460,6 +474,7 @@ int main(void)
         cmocka_unit_test(shell_usage_errors_report_script_line),
         cmocka_unit_test(process_is_stopped_with_its_task),
         cmocka_unit_test(stop_signal_is_sent_once),
+        cmocka_unit_test(stop_scope_selects_the_recipients),
         cmocka_unit_test(killed_task_leaks_no_process),
         cmocka_unit_test(shell_command_is_stopped_with_its_task),
         cmocka_unit_test(host_shutdown_leaks_no_process),
