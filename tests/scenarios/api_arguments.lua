@@ -280,12 +280,9 @@ raises test:1: unknown option 'grace'; did you mean 'grace_ms'?
 raises test:1: renew_ms must be an integer of at least 1
 > mk.lease.grant(1000, { grace_ms = 0.5 })
 raises test:1: grace_ms must be an integer of at least 0
-> mk.lease.grant(1000, { grace_ms = 900 })
-raises test:1: cannot grant the lease: 900 ms of grace, 0 ms of cleanup and 100 ms for renewal do not fit in
-    ttl_ms = 1000. Raise ttl_ms or shorten them by 182 ms
 > mk.lease.grant(1000, { renew_ms = 500 })
-raises test:1: cannot grant the lease: 0 ms of grace, 0 ms of cleanup and 1000 ms for renewal do not fit in
-    ttl_ms = 1000. Raise ttl_ms or shorten them by 182 ms
+raises test:1: cannot grant the lease: 0 ms of cleanup and 1000 ms for renewal do not fit in ttl_ms = 1000.
+    Raise ttl_ms or shorten them by 182 ms
 > mk.lease.grant(1)
 nil {code=rejected message=ttl_ms must be an integer from 100 to 9000000000000}
 > mk.lease.ttl_for(7000, 6000), mk.lease.ttl_for(100, 7000)
@@ -399,8 +396,8 @@ raises test:1: timeout_ms must be an integer of at least 1
 > mk.exec.defer "undo"
 raises test:1: argv must be a list such as { "date", "+%F" } or { "sh", "-c", ... }, got string
 > mk.lock.with("a", function() mk.exec.defer({ "undo" }, { timeout_ms = 8000 }) end)
-raises test:1: cannot defer the command: 0 ms of grace, 8000 ms of cleanup and 1000 ms for renewal do not fit
-    in ttl_ms = 10000. Raise ttl_ms or shorten them by 1319 ms
+raises test:1: cannot defer the command: 8000 ms of cleanup and 1000 ms for renewal do not fit in ttl_ms =
+    10000. Raise ttl_ms or shorten them by 1319 ms
 ]=], function(c)
   c:program("print", { stdout = "one\n\ntwo", run_ms = 1 })
   c:program("sleep", {})

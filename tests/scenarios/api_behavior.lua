@@ -278,7 +278,15 @@ t.it("the renewal interval of a lease follows from its grace period and cleanup"
   t.eq(budget.interval_ms({ ttl_ms = 11000 }, 0), 3666)
   t.eq(budget.interval_ms({ ttl_ms = 11000, renew_ms = 7 }, 0), 7)
   t.eq(budget.interval_ms({ ttl_ms = 11000 }, 450), 1100)
-  t.eq(budget.interval_ms({ ttl_ms = 11000, grace_ms = 6500 }, 450), 500)
+  t.eq(budget.interval_ms({ ttl_ms = 11000, grace_ms = 6500 }, 4450), 666)
+end)
+
+t.it("the grace period after a failed renewal leaves time for renewal and cleanup", function()
+  local budget = require "moonkeeper.lease.budget"
+  t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 3000 }, 0), 3000)
+  t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 600000 }, 0), 4500)
+  t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 600000 }, 450), 4000)
+  t.eq(budget.grace_ms({ ttl_ms = 11000, grace_ms = 600000, renew_ms = 3500 }, 450), 1000)
 end)
 
 t.describe("an assertion", function()

@@ -217,7 +217,7 @@ t.describe("singleton", function()
   t.it("rejects timeouts that do not fit within the TTL", function()
     local c <close> = new_cluster { n = 1 }
     local function failure(source) return tostring(select(2, c:node(1):eval(source))) end
-    t.match(failure "mk.singleton('a', print, { ttl_ms = 2000, grace_ms = 2000 })", "do not fit")
+    t.match(failure "mk.singleton('a', print, { ttl_ms = 2000, renew_ms = 1000 })", "do not fit")
     t.match(failure "mk.singleton('a', print, { rise = 0 })", "rise must be")
     t.match(failure "mk.exec.defer { 'undo' }", "no lease is held")
     t.match(failure "mk.lock.with('a', function() mk.exec.defer({ 'undo' }, { timeout_ms = 8000 }) end)",

@@ -4,6 +4,9 @@
 --
 -- If no renewal succeeds within the window, the work under the lease is canceled. The holder's processes are
 -- killed after the grace period, and the cleanup commands run during the cleanup reserve.
+--
+-- During a planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.
+-- Only the grace period that follows a failed renewal must fit in the TTL, and it is shortened until it does.
 local budget = {}
 
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
@@ -14,13 +17,26 @@ function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
 -- time for killed processes to exit.
 function budget.reserve_ms(ttl_ms, cleanup_ms) return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0 end
 
-local function window_ms(settings, cleanup_ms)
-  local ttl_ms = settings.ttl_ms
-  return budget.local_ttl_ms(ttl_ms) - (settings.grace_ms or 0) - budget.reserve_ms(ttl_ms, cleanup_ms)
+-- Returns the time that the renewal window and the grace period share.
+local function usable_ms(settings, cleanup_ms)
+  return budget.local_ttl_ms(settings.ttl_ms) - budget.reserve_ms(settings.ttl_ms, cleanup_ms)
 end
 
--- Returns a TTL whose renewal window is at least outage_ms. If the grace period is long, the window is
--- extended to the minimum fraction of the TTL that find_error() requires.
+local function window_min_ms(settings)
+  return math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
+end
+
+-- Returns the grace period after a failed renewal, which is never longer than the renewal window.
+function budget.grace_ms(settings, cleanup_ms)
+  local shared_ms = usable_ms(settings, cleanup_ms)
+  return math.min(settings.grace_ms or 0, shared_ms // 2, shared_ms - window_min_ms(settings))
+end
+
+local function window_ms(settings, cleanup_ms)
+  return usable_ms(settings, cleanup_ms) - budget.grace_ms(settings, cleanup_ms)
+end
+
+-- Returns a TTL whose renewal window is at least outage_ms.
 function budget.ttl_for(outage_ms, grace_ms)
   return (math.max(outage_ms, grace_ms // 7 + 1) + grace_ms) * 11 // 9 + 1
 end
@@ -35,12 +51,11 @@ end
 
 -- Returns an error message if the settings leave too little time for renewal, or nil otherwise.
 function budget.find_error(settings, cleanup_ms)
-  local needed_ms = math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
-  local missing_ms = needed_ms - window_ms(settings, cleanup_ms)
+  local needed_ms = window_min_ms(settings)
+  local missing_ms = needed_ms - usable_ms(settings, cleanup_ms)
   if missing_ms <= 0 then return nil end
-  return ("%d ms of grace, %d ms of cleanup and %d ms for renewal do not fit in ttl_ms = %d. Raise ttl_ms "
-    .. "or shorten them by %d ms")
-    :format(settings.grace_ms or 0, cleanup_ms, needed_ms, settings.ttl_ms, missing_ms)
+  return ("%d ms of cleanup and %d ms for renewal do not fit in ttl_ms = %d. Raise ttl_ms or shorten them by "
+    .. "%d ms"):format(cleanup_ms, needed_ms, settings.ttl_ms, missing_ms)
 end
 
 return budget

@@ -3,6 +3,7 @@
 -- The function runs in `lease.work`, a child of the calling task. Two daemon tasks, which survive the
 -- caller's cancellation, manage the rest of the lease's lifecycle: the guard task stops the work before the
 -- lease expires, and `lease.releaser` runs the cleanup commands and revokes the lease.
+local budget = require "moonkeeper.lease.budget"
 local by_task = require "moonkeeper.lease.by_task"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -38,10 +39,12 @@ end
 
 local function guard(lease)
   wait_while_valid(lease, function()
-    return lease.stop_error and 0 or lease:deadline_ms() - (lease.grace_ms or 0) - core.now_ms()
+    if lease.stop_error then return 0 end
+    return lease:deadline_ms() - budget.grace_ms(lease, lease.cleanup_ms) - core.now_ms()
   end)
   holder.cancel(lease)
   if not lease.grace_ms then return end
+  -- Each renewal moves the deadline, so it cuts the grace period short only if the renewals fail.
   local kill_ms = core.now_ms() + lease.grace_ms
   wait_while_valid(lease, function() return math.min(kill_ms, lease:deadline_ms()) - core.now_ms() end)
   lease:finish()
@@ -106,7 +109,7 @@ function holder.run(lease, fn, ...)
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
   -- still be used.
   local err = ended and lease.granted_ms < ended.at_ms and ended.err
-    or lease:remaining_ms() <= (lease.grace_ms or 0) and lost_error(lease)
+    or lease:remaining_ms() <= budget.grace_ms(lease, 0) and lost_error(lease)
   if err then
     lease:__close()
     return nil, err

@@ -696,7 +696,8 @@ mk.lease = {}
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
 -- Returns a TTL that lets work continue for `outage_ms` after the last renewal and allows a further
--- `grace_ms` for the work to stop. The result does not include time for cleanup commands.
+-- `grace_ms` for the work to stop, or half of their sum if that is less. The result does not include time for
+-- cleanup commands. A planned stop does not depend on the TTL.
 ---@param outage_ms integer
 ---@param grace_ms integer
 ---@return integer
