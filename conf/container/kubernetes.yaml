@@ -91,7 +91,7 @@ spec:
         app.kubernetes.io/name: moonkeeper
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30 # must exceed stop_ms
+      terminationGracePeriodSeconds: 30 # must exceed stop_ms plus the grace periods of jobs
       securityContext:
         runAsNonRoot: true
         runAsUser: 7117

@@ -176,8 +176,9 @@ const struct setting config_schema[] = {
     SETTING("disk_timeout_ms", INTEGER, disk_timeout_ms,
             "duration of a stalled disk write after which the leader transfers leadership",
             .def = "10000", .min = 1, .max = 3600000, .simulated = true),
-    SETTING("stop_ms", INTEGER, stop_ms, "graceful shutdown timeout", .def = "10000",
-            .max = 3600000),
+    SETTING("stop_ms", INTEGER, stop_ms,
+            "graceful shutdown timeout, extended by the grace periods that scripts request",
+            .def = "10000", .max = 3600000),
     SETTING("prevote", BOOL, prevote,
             "run a pre-vote before each election; if disabled, the maximum election timeout is "
             "raised to at least twice the minimum",

@@ -159,8 +159,7 @@ static void on_shutdown_done(void *ctx)
 static void begin_shutdown(void *ctx)
 {
     struct daemon *d = ctx;
-    uint64_t deadline_us = clock_now_us(&d->clock) + d->config->stop_ms * 1000;
-    node_shutdown(d->node, deadline_us, on_shutdown_done, d);
+    node_shutdown(d->node, d->config->stop_ms * 1000, on_shutdown_done, d);
 }
 
 /* Logs granted votes, which are rare and help in tracing elections. */

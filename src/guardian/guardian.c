@@ -1,6 +1,7 @@
 #include "guardian/guardian.h"
 
 #include <errno.h>
+#include <inttypes.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
@@ -30,6 +31,8 @@
 enum {
     POLL_US = 1000000,         /* Page polling interval, in case a wake-up is lost. */
     POLL_STOPPED_US = 5000,    /* Orphan polling interval while the node is stopped. */
+    POLL_STOPPING_US = 100000, /* Page polling interval during a graceful shutdown. */
+    STOP_MARGIN_US = 10000000, /* Time for exiting and for cleanup commands after the deadline. */
     REAP_TIMEOUT_US = 2000000, /* Killed children normally exit within microseconds. */
     EXIT_PROOF_RETRY_US = 5000000,
     FLUSH_TIMEOUT_US = 100000,
@@ -60,7 +63,8 @@ struct guardian {
     bool ready_notified; /* READY=1 was sent for this node process. */
     bool ever_ready;
     unsigned stop_requests;
-    bool killed_for_hang; /* See kill_if_hung(). */
+    uint64_t stop_until_us; /* Shutdown deadline that was last passed to systemd. */
+    bool killed_for_hang;   /* See kill_if_hung(). */
 
     bool done;
     int exit_status;
@@ -378,6 +382,20 @@ static void on_stop_signal(struct guardian *g)
     }
 }
 
+/* Keeps systemd from killing a node whose shutdown includes long grace periods. systemd ignores a
+ * request that would shorten TimeoutStopSec. */
+static void extend_stop_timeout(struct guardian *g, uint64_t now)
+{
+    uint64_t until_us = atomic_load(&g->page->stop_until_us);
+    if (g->stop_requests == 0 || until_us <= max_u64(g->stop_until_us, now)) {
+        return;
+    }
+    g->stop_until_us = until_us;
+    char state[64];
+    snprintf(state, sizeof state, "EXTEND_TIMEOUT_USEC=%" PRIu64, until_us - now + STOP_MARGIN_US);
+    notify_systemd(state);
+}
+
 /* The guardian waits for cleanup commands, which a service manager would otherwise kill. */
 static bool should_exit(const struct guardian *g)
 {
@@ -416,6 +434,9 @@ static bool can_start(const struct guardian *g)
 static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
 {
     uint64_t deadline = now + (g->stopped ? POLL_STOPPED_US : POLL_US);
+    if (g->stop_requests > 0) {
+        deadline = min_u64(deadline, now + POLL_STOPPING_US);
+    }
     if (can_start(g)) {
         deadline = min_u64(deadline, g->start_due_us);
     }
@@ -448,6 +469,7 @@ static void run_once(struct guardian *g)
     now = now_us();
     poll_page(g);
     kill_if_hung(g);
+    extend_stop_timeout(g, now);
     exit_notices_step(g->notices, fds + FDS_FIXED, notices_count, now);
     send_cleanup_proofs(g);
     if (can_start(g) && now >= g->start_due_us) {

@@ -264,8 +264,8 @@ void node_call(struct node *n, struct bytes method, struct bytes params, node_re
 /* ---- Shutdown and test support --------------------------------------------------------------- */
 
 /* Shuts down gracefully: transfers leadership, runs shutdown hooks and completes pending requests.
- * Calls done(ctx) no later than deadline_us. */
-void node_shutdown(struct node *n, uint64_t deadline_us, void (*done)(void *ctx), void *ctx);
+ * Calls done(ctx) within timeout_us, plus any grace periods that scripts have requested. */
+void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx), void *ctx);
 /* Forces an election timeout. For tests. */
 void node_campaign(struct node *n);
 /* node_submit() appends a test entry to the leader's log and stores its position in *at. The entry

@@ -116,8 +116,9 @@ struct guardian_page {
     /* CPU time of the event loop thread at the start of the current activity or batch of
      * entries. */
     _Atomic uint64_t work_start_cpu_us;
-    _Atomic bool ready;  /* The identity fields are set and the listeners are open. */
-    _Atomic bool loaded; /* Script loading has finished, successfully or not. */
+    _Atomic uint64_t stop_until_us; /* Deadline of the graceful shutdown, once it has begun. */
+    _Atomic bool ready;             /* The identity fields are set and the listeners are open. */
+    _Atomic bool loaded;            /* Script loading has finished, successfully or not. */
 };
 
 /* Passes a revealed secret to the current or next node process. */

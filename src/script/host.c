@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "script/api/api.h"
 #include "script/app.h"
 #include "script/debug/log_history.h"
@@ -23,6 +24,8 @@
 /* Limits on a single script_host_run() call. */
 enum { ROUNDS_MAX = 1000, RUN_US_MAX = 20000 };
 enum { PUBLISH_US = 250000 };
+/* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
+enum { RELEASE_US = 2000000 };
 /* In simulation, CPU time is charged once SPENT_US_MIN has accumulated. */
 enum { SPENT_US_MIN = 100, RESUME_DELAY_US = 1000 };
 
@@ -215,6 +218,18 @@ static int spawn_end_task(lua_State *L)
     return 0;
 }
 
+/* Returns the time for shutting down that the apps have requested, or 0. A hook may let work finish
+ * before it stops that work, so the two periods of an app are added. */
+static uint64_t requested_shutdown_us(const struct script_host *host)
+{
+    uint64_t longest_us = 0;
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        longest_us = max_u64(longest_us, app->shutdown_hook_us + app->grace_us);
+    }
+    return longest_us > 0 ? longest_us + RELEASE_US : 0;
+}
+
 static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
 {
     if (host->shutting_down) {
@@ -222,13 +237,15 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     }
     host->shutting_down = true;
     reload_shutdown(host);
+    uint64_t now_us = host_now_us(host);
+    deadline_us = max_u64(deadline_us, now_us + requested_shutdown_us(host));
+    atomic_store(&host->shutdown_until_us, deadline_us);
     deadline_set(&host->deadlines, &host->shutdown_deadline, deadline_us);
     lead_end_work(host, "the node is shutting down");
-    uint64_t now_us = host_now_us(host);
     struct buffer fields = {0};
     write_map(&fields, 1);
     write_text(&fields, "deadline_ms");
-    write_u64(&fields, deadline_us > now_us ? (deadline_us - now_us) / 1000 : 0);
+    write_u64(&fields, (deadline_us - now_us) / 1000);
     hooks_emit(host, "shutdown", buffer_bytes(&fields));
     buffer_close(&fields);
     struct app *app;
@@ -280,6 +297,9 @@ static void drain_inbox(struct script_host *host)
     dispatch_batch(host, &batch);
     if (batch.flags & INBOX_END_LEADER_WORK) {
         lead_end_work(host, NULL);
+    }
+    if (batch.flags & INBOX_HURRY_LEADER_WORK) {
+        lead_hurry_work(host);
     }
     if (batch.flags & INBOX_RESUME_LEADER_WORK) {
         lead_resume_work(host);
@@ -580,13 +600,16 @@ static void publish(struct script_host *host)
     struct script_stats stats = host->stats;
     struct app *app;
     bool starting = false;
+    uint64_t grace_us = 0;
     TAILQ_FOREACH (app, &host->apps, link) {
+        grace_us = max_u64(grace_us, app->grace_us);
         stats.apps++;
         stats.tasks += app->tasks_count;
         stats.memory_bytes += app->memory.used_bytes;
         starting |= app->state == APP_STARTING;
         tune_gc_pause(app);
     }
+    atomic_store(&host->grace_us, grace_us);
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
     pthread_mutex_lock(&host->publish_lock);
@@ -656,6 +679,16 @@ uint64_t script_host_current_run(const struct script_host *host)
 bool script_host_shutdown_finished(const struct script_host *host)
 {
     return atomic_load(&host->shutdown_finished);
+}
+
+uint64_t script_host_shutdown_deadline_us(const struct script_host *host)
+{
+    return atomic_load(&host->shutdown_until_us);
+}
+
+uint64_t script_host_grace_us(const struct script_host *host)
+{
+    return atomic_load(&host->grace_us);
 }
 
 void script_host_stats(const struct script_host *host, struct script_stats *out)

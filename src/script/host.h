@@ -88,6 +88,10 @@ struct app {
     enum script_app_kind kind;
     struct script_version version;
     uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
+    /* The longest times that this generation has requested for stopping. They extend the time limits
+     * of reloads, transfers and shutdowns. */
+    uint64_t grace_us;         /* grace_ms of a lease or while_leader hook */
+    uint64_t shutdown_hook_us; /* explicit timeout_ms of a shutdown hook */
     struct {
         char *message, *traceback;
     } uncaught; /* the latest error, for the app manager; both fields may be NULL */
@@ -209,7 +213,9 @@ struct script_host {
     uint32_t ending_apps; /* on_end callbacks that the shutdown is waiting for */
     struct deadline shutdown_deadline;
     atomic_bool shutdown_finished;
-    _Atomic uint64_t users_generation; /* incremented by script_host_users_changed() */
+    _Atomic uint64_t shutdown_until_us; /* see script_host_shutdown_deadline_us() */
+    _Atomic uint64_t grace_us;          /* see script_host_grace_us() */
+    _Atomic uint64_t users_generation;  /* incremented by script_host_users_changed() */
 
     uint64_t fail_after; /* tests only: memory.fail_after for the next app */
     bool freeing;

@@ -506,7 +506,13 @@ void script_host_end_leader_work(struct script_host *host)
 void script_host_resume_leader_work(struct script_host *host)
 {
     pthread_mutex_lock(&host->inbox.lock);
-    raise_flag(host, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK);
+    raise_flag(host, INBOX_RESUME_LEADER_WORK, INBOX_END_LEADER_WORK | INBOX_HURRY_LEADER_WORK);
+}
+
+void script_host_hurry_leader_work(struct script_host *host)
+{
+    pthread_mutex_lock(&host->inbox.lock);
+    raise_flag(host, INBOX_HURRY_LEADER_WORK, 0);
 }
 
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us)

@@ -71,6 +71,7 @@ enum inbox_flag {
     INBOX_RESUME_LEADER_WORK = 4,
     INBOX_SHUTDOWN = 8,
     INBOX_DEPLOYMENTS = 16,
+    INBOX_HURRY_LEADER_WORK = 32,
 };
 
 struct inbox {

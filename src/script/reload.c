@@ -22,7 +22,8 @@
  * reload advances to the next phase. A main chunk still running after MAIN_US is considered
  * successful. */
 enum { DRAIN_US = 2000000, SAVE_US = 2000000, MAIN_US = 5000000 };
-/* Grace period for processes started by the main chunk. */
+/* Time for stopping the processes of the main chunk and releasing leases, in addition to the grace
+ * periods of those leases. */
 enum { STOP_US = 10000000 };
 
 static const char reload_reason[] = "the script is being reloaded";
@@ -261,7 +262,7 @@ static int spawn_cleanup_task(lua_State *L)
     if (api_push_on_end(L)) {
         const struct task_spec spec = {.kind = TASK_SPAWNED, .where = "on_end"};
         struct task *task = task_spawn(L, &spec, 0);
-        task_set_kill_deadline(task, host_now_us(h->host) + STOP_US,
+        task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
                                "child processes did not stop in time");
     }
     return 0;

@@ -445,11 +445,21 @@ void script_host_set_replay_index(struct script_host *host, uint64_t index);
  * or script_host_resume_leader_work() reports an aborted transfer. [any thread] */
 void script_host_end_leader_work(struct script_host *host);
 void script_host_resume_leader_work(struct script_host *host);
+/* Limits the grace periods that script_host_end_leader_work() has started to SCRIPT_URGENT_GRACE_US
+ * from now. [any thread] */
+void script_host_hurry_leader_work(struct script_host *host);
+enum { SCRIPT_URGENT_GRACE_US = 2000000 };
 /* [any thread] */
 bool script_host_has_leader_work(const struct script_host *host);
+/* Returns the longest grace period that a running app has requested for any work. [any thread] */
+uint64_t script_host_grace_us(const struct script_host *host);
 
-/* Runs the shutdown hooks, which must finish by deadline_us. [any thread] */
+/* Runs the shutdown hooks and stops the work under leases. They must finish by deadline_us, unless
+ * an app has requested more time through grace_ms or the timeout_ms of a hook. [any thread] */
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us);
+/* Returns the deadline including those requests, or 0 until the script thread has begun to shut
+ * down. [any thread] */
+uint64_t script_host_shutdown_deadline_us(const struct script_host *host);
 /* Returns true once the shutdown hooks have finished or timed out. [any thread] */
 bool script_host_shutdown_finished(const struct script_host *host);
 

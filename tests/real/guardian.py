@@ -156,18 +156,27 @@ class Systemd(unittest.TestCase):
             notify.close()
             shutil.rmtree(directory)
 
-    def test_ready_and_stopping_are_sent(self):
+    def test_ready_stopping_and_the_stop_timeout_are_sent(self):
         directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        path = os.path.join(directory, "slow.lua")
+        with open(path, "w") as f:
+            f.write('local mk = require "moonkeeper"\n'
+                    'mk.on("shutdown", function()\n'
+                    f'  while not mk.fs.read("{path}.done") do mk.task.sleep(10) end\n'
+                    'end, { timeout_ms = 600000 })\n')
         notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         notify.bind(os.path.join(directory, "notify"))
         notify.settimeout(10)
         os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
-            with Cluster(BINARY, n=1) as cluster:
+            with Cluster(BINARY, n=1, apps=f'{{ name = "slow", script = "{path}" }}') as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
                 self.assertEqual(cluster.nodes[0].status()["id"], "n1")
                 cluster.nodes[0].process.terminate()
                 self.assertEqual(notify.recv(100), b"STOPPING=1")
+                while int(notify.recv(100).removeprefix(b"EXTEND_TIMEOUT_USEC=")) < 600e6:
+                    pass  # An earlier message may cover only stop_ms.
+                open(path + ".done", "w").close()
                 self.assertEqual(cluster.nodes[0].process.wait(20), 0)
         finally:
             del os.environ["NOTIFY_SOCKET"]

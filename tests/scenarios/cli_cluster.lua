@@ -472,7 +472,7 @@ t.it("snapshot, quota, transfer and subscriptions print their results", function
     "snapshot resync", "snapshot resync --output=json", "snapshot drop")
   snapshot.index, snapshot.saving, snapshot.installing, cli.core.endpoints = 0, true, true, "a:1,b:1"
   cli:run("snapshot status", "snapshot resync", "quota set 1.5KiB")
-  cli.replies.status.problems = {}
+  cli.replies.status.problems, cli.replies.status.grace_ms = {}, 600000
   cli:run("quota show --output=json", "quota show --output=simple", "quota set 1x", "transfer",
     "transfer n2 --output=json", "subscriptions list", "subscriptions delete s",
     "subscriptions delete s --output=json", "subscriptions delete s --output=simple")
@@ -516,9 +516,13 @@ $ quota set 1x
 usage: invalid size "1x": use a value such as 256MiB or 2GiB
 exit 2
 $ transfer
+! running work may take up to 600 s to stop
+> timeout 605000
 > transfer nil 5000
 n2 is now the leader
 $ transfer n2 --output=json
+! running work may take up to 600 s to stop
+> timeout 605000
 > transfer n2 5000
 print: n2
 $ subscriptions list

@@ -71,7 +71,7 @@ local function transfer_if_needed()
   local successor = find_successor()
   if not successor or not fetch_settled_deployments() or not core.is_leader() then return end
   core.log("warn", "transferring leadership to a node that runs more applications", { to = successor })
-  local _, err = core.request("transfer", successor)
+  local _, err = core.request("transfer", successor, nil, true) -- Urgent: an app's work is not running.
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 

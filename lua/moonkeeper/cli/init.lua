@@ -5,6 +5,7 @@
 local core = require "moonkeeper.cli.core"
 local mk = require "moonkeeper"
 
+local GRACE_NOTE_MS = 10000 -- A longer wait is announced.
 local COLORS = { warn = "\27[33m", bad = "\27[31m" }
 
 local cli = setmetatable({}, { __index = core })
@@ -48,6 +49,18 @@ function cli.print_list(items, columns, to_row)
   for i, item in ipairs(items) do rows[i] = to_row(item) end
   if cli.output == "table" then return cli.table(columns, rows) end
   for _, row in ipairs(rows) do io.write(row[1], "\n") end
+end
+
+-- Returns the longest time that the work of the contacted node may take to stop. A request that stops work
+-- must wait for that much longer.
+function cli.fetch_grace_ms()
+  local status, err = cli.request "status"
+  if err and err.code == "denied" then return 0 end
+  local grace_ms = cli.check(status, err).grace_ms or 0 -- Release 0.2 does not report it.
+  if grace_ms > GRACE_NOTE_MS then
+    cli.note(("running work may take up to %d s to stop"):format(grace_ms // 1000))
+  end
+  return grace_ms
 end
 
 -- Returns "1 host" or "2 hosts".

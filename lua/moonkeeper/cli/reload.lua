@@ -45,7 +45,8 @@ local function reload_all(flags)
 end
 
 local function run(_, flags)
-  cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
+  local timeout_ms = math.max(cli.timeout_ms(), TIMEOUT_MIN_MS)
+  cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
   if flags.all then cli.exit(reload_all(flags)) end
   reload_node(cli.call("status").id, flags)
 end

@@ -478,6 +478,7 @@ static void call_transfer(const struct call *c, struct params *p)
     struct bytes name =
         params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
     uint64_t timeout_us = params_timeout_us(p);
+    bool is_urgent = params_next(p) && read_bool(&p->r);
     raft_id target;
     if (!params_end(p)) {
         reject_params(c, NULL);
@@ -488,6 +489,9 @@ static void call_transfer(const struct call *c, struct params *p)
     }
     if (node_is_leader(n)) {
         transfer_begin(n, target, timeout_us, c->caller->reply, c->caller->ctx);
+        if (is_urgent) {
+            transfer_hurry(n);
+        }
         return;
     }
     const struct peer_link *o = peers_find(n, raft_leader(n->raft));
@@ -500,15 +504,19 @@ static void call_transfer(const struct call *c, struct params *p)
         return;
     }
     struct buffer params = {0};
-    write_array(&params, 2);
+    write_array(&params, is_urgent ? 3 : 2); /* Release 0.2 rejects a third parameter. */
     if (name.size > 0) {
         write_str(&params, name);
     } else {
         write_nil(&params);
     }
     write_u64(&params, timeout_us / 1000);
-    peer_rpc_request_mutating(n, o->id, "transfer", buffer_bytes(&params), timeout_us,
-                              c->caller->reply, c->caller->ctx);
+    if (is_urgent) {
+        write_bool(&params, true);
+    }
+    /* The leader normally runs the same apps as this node, with the same grace periods. */
+    peer_rpc_request_mutating(n, o->id, "transfer", buffer_bytes(&params),
+                              timeout_us + transfer_grace_us(n), c->caller->reply, c->caller->ctx);
     buffer_close(&params);
 }
 
@@ -837,9 +845,10 @@ const struct node_method node_methods[] = {
     {"read_index", "any", "[timeout_ms], [\"linearizable\" or \"lease\"]", "an index",
      "return the index that must be applied before a consistent read", call_read_index,
      METHOD_LEADER_ONLY},
-    {"transfer", "lead", "[id], [timeout_ms]", "the new leader",
-     "transfer leadership to the given node or the most up-to-date voter", call_transfer,
-     METHOD_LEADER_ONLY},
+    {"transfer", "lead", "[id], [timeout_ms], [urgent]", "the new leader",
+     "transfer leadership to the given node or the most up-to-date voter; first wait for the grace "
+     "periods of leader-only work, or for at most 2 s if urgent",
+     call_transfer, METHOD_LEADER_ONLY},
     {"step_down", "lead", "", "nil", "step down as leader; must be sent to the leader",
      call_step_down, 0},
     {"lead", "lead", "holder id, [\"done\"]",

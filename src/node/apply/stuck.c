@@ -274,7 +274,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
             n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
             log_warn(n->ports.log, "cannot apply the log; transferring leadership",
                      log_text("to", m->name));
-            transfer_begin(n, m->id, TRANSFER_PAUSE_US, NULL, NULL);
+            transfer_evacuate(n, m->id, TRANSFER_PAUSE_US, NULL, NULL);
             return;
         }
     }
@@ -294,8 +294,7 @@ void stuck_tick(struct node *n, uint64_t now_us)
     if (s->reason != STUCK_VERSION) { /* A resync cannot fix a version mismatch. */
         try_resync(n);
     }
-    if (node_is_leader(n) && !n->transfer.active && n->shutdown.stage == SHUTDOWN_NONE &&
-        now_us >= s->transfer_us) {
+    if (transfer_can_evacuate(n) && now_us >= s->transfer_us) {
         transfer_leadership(n, now_us);
     }
 }

@@ -13,8 +13,8 @@ enum {
     GRACE_US = 500000,
     BACKOFF_US_MIN = 10000000, /* The backoff resets after this long with free space. */
     BACKOFF_US_MAX = 300000000,
-    REPORT_TTL_US = 3 * POLL_US,    /* Report lifetime; tolerates lost reports. */
-    TRANSFER_TIMEOUT_US = 10000000, /* Includes stopping leader-only work. */
+    REPORT_TTL_US = 3 * POLL_US, /* Report lifetime; tolerates lost reports. */
+    TRANSFER_TIMEOUT_US = 10000000,
 };
 
 bool disk_full_locally(const struct node *n)
@@ -170,13 +170,12 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
     r->next_attempt_us = now_us + r->backoff_us;
     log_warn(n->ports.log, "log cannot grow; transferring leadership",
              log_text("to", members_name(n, to)));
-    transfer_begin(n, to, TRANSFER_TIMEOUT_US, on_transfer_done, n);
+    transfer_evacuate(n, to, TRANSFER_TIMEOUT_US, on_transfer_done, n);
 }
 
 static bool can_transfer(const struct node *n)
 {
-    return node_is_leader(n) && !n->failed && !n->transfer.active &&
-           n->shutdown.stage == SHUTDOWN_NONE;
+    return !n->failed && transfer_can_evacuate(n);
 }
 
 static uint64_t next_transfer_us(const struct node *n)

@@ -31,8 +31,7 @@ uint64_t disk_stall_deadline(const struct node *n)
 {
     uint64_t since_us = raft_write_pending_since(n->raft);
     uint64_t limit_us = n->options.raft.disk_timeout_us;
-    if (since_us == UINT64_MAX || limit_us == 0 || !node_is_leader(n) || n->failed ||
-        n->transfer.active || n->shutdown.stage != SHUTDOWN_NONE) {
+    if (since_us == UINT64_MAX || limit_us == 0 || n->failed || !transfer_can_evacuate(n)) {
         return UINT64_MAX;
     }
     if (n->proposals.blocked) {
@@ -65,6 +64,6 @@ void disk_stall_tick(struct node *n, uint64_t now_us)
     if (can_followers_take_over(n)) {
         log_warn(n->ports.log, "disk is stalled; transferring leadership",
                  log_u64("stalled_ms", (now_us - raft_write_pending_since(n->raft)) / 1000));
-        transfer_begin(n, 0, n->options.raft.disk_timeout_us, NULL, NULL);
+        transfer_evacuate(n, 0, n->options.raft.disk_timeout_us, NULL, NULL);
     }
 }

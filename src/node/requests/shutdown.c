@@ -1,6 +1,7 @@
 /* Leadership transfer and graceful shutdown.
  *
- * Shutdown runs these stages under a single deadline:
+ * Shutdown runs these stages under a single deadline, which is extended by the grace periods that
+ * scripts have requested:
  *
  *   transfer  stop leader-only work and transfer leadership (thesis §3.10)
  *   hooks     run shutdown hooks, which can still commit writes
@@ -8,12 +9,25 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
 enum { POLL_US = 5000 };
+/* Nodes that stop at the same time would otherwise pass the leadership around without a pause. */
+enum { RETRANSFER_US = 5000000 };
 
 /* ---- transfer ------------------------------------------------------------------------------- */
+
+static bool has_leader_work(const struct node *n)
+{
+    return n->scripts != NULL && script_host_has_leader_work(n->scripts);
+}
+
+uint64_t transfer_grace_us(const struct node *n)
+{
+    return n->scripts != NULL ? script_host_grace_us(n->scripts) : 0;
+}
 
 static void complete_transfer(struct node *n, enum err err, const char *message)
 {
@@ -40,6 +54,7 @@ static void transfer_start(struct node *n)
 {
     struct transfer *t = &n->transfer;
     t->waiting_for_work = false;
+    t->deadline_us = min_u64(t->deadline_us, node_now(n) + t->timeout_us);
     struct raft_event event = {
         .type = RAFT_EVENT_TRANSFER, .now_us = node_now(n), .transfer = {.target = t->target}};
     node_turn(n, &event);
@@ -102,12 +117,12 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         .active = true,
         .target = target,
         .term = raft_current_term(n->raft),
-        .deadline_us = node_now(n) + timeout_us,
+        .timeout_us = timeout_us,
+        .deadline_us = node_now(n) + timeout_us + (has_leader_work(n) ? transfer_grace_us(n) : 0),
         .reply = reply,
         .ctx = ctx,
     };
-    bool scripts_work = n->scripts != NULL && script_host_has_leader_work(n->scripts);
-    if (scripts_work || delegated_lease_is_active(n)) {
+    if (has_leader_work(n) || delegated_lease_is_active(n)) {
         t->waiting_for_work = true;
         t->scripts_idle = n->scripts == NULL;
         if (n->scripts != NULL) { /* The script host reports when it is idle. */
@@ -116,6 +131,37 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         return;
     }
     transfer_start(n);
+}
+
+static bool can_hurry(const struct transfer *t)
+{
+    return t->waiting_for_work && !t->scripts_idle && !t->is_urgent;
+}
+
+void transfer_hurry(struct node *n)
+{
+    struct transfer *t = &n->transfer;
+    if (can_hurry(t)) {
+        t->is_urgent = true;
+        t->deadline_us =
+            min_u64(t->deadline_us, node_now(n) + SCRIPT_URGENT_GRACE_US + t->timeout_us);
+        script_host_hurry_leader_work(n->scripts);
+    }
+}
+
+bool transfer_can_evacuate(const struct node *n)
+{
+    return node_is_leader(n) &&
+           (n->transfer.active ? can_hurry(&n->transfer) : n->shutdown.stage == SHUTDOWN_NONE);
+}
+
+void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
+                       void *ctx)
+{
+    if (!n->transfer.active) {
+        transfer_begin(n, target, timeout_us, reply, ctx);
+    }
+    transfer_hurry(n);
 }
 
 void transfer_resume_if_idle(struct node *n)
@@ -190,14 +236,21 @@ static bool is_stopping(const struct node *n)
     return n->shutdown.stage != SHUTDOWN_NONE && n->shutdown.stage != SHUTDOWN_DONE;
 }
 
-void node_shutdown(struct node *n, uint64_t deadline_us, void (*done)(void *ctx), void *ctx)
+static void set_deadline(struct node *n, uint64_t deadline_us)
+{
+    n->shutdown.deadline_us = deadline_us;
+    atomic_store(&n->ports.page->stop_until_us, deadline_us);
+}
+
+void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx), void *ctx)
 {
     if (n->shutdown.stage != SHUTDOWN_NONE) {
         return;
     }
     log_info(n->ports.log, "stopping");
     n->shutdown = (struct node_shutdown_state){
-        .stage = SHUTDOWN_TRANSFER, .deadline_us = deadline_us, .done = done, .ctx = ctx};
+        .stage = SHUTDOWN_TRANSFER, .timeout_us = timeout_us, .done = done, .ctx = ctx};
+    set_deadline(n, node_now(n) + timeout_us + (has_leader_work(n) ? transfer_grace_us(n) : 0));
     node_request_round(n);
 }
 
@@ -228,6 +281,41 @@ static bool transfer_if_reelected(struct node *n)
     return (node_is_leader(n) || n->transfer.active) && !poll_transfer(n);
 }
 
+static void advance_transfer(struct node *n)
+{
+    struct node_shutdown_state *s = &n->shutdown;
+    if (!has_leader_work(n)) { /* The unused part of the grace period is not needed. */
+        set_deadline(n, min_u64(s->deadline_us, node_now(n) + s->timeout_us));
+    }
+    if (poll_transfer(n)) {
+        s->stage = SHUTDOWN_HOOKS;
+        s->next_transfer_us = node_now(n) + RETRANSFER_US;
+        if (n->scripts != NULL) {
+            script_host_shutdown_begin(n->scripts, s->deadline_us);
+        }
+    }
+}
+
+static void advance_hooks(struct node *n)
+{
+    struct node_shutdown_state *s = &n->shutdown;
+    if (n->scripts == NULL || script_host_shutdown_finished(n->scripts)) {
+        s->stage = SHUTDOWN_DRAIN;
+        store_cancel(n->store); /* Abort any snapshot in progress. */
+        node_drained(n);        /* Do not wait for callers that are not reading. */
+        return;
+    }
+    set_deadline(n, max_u64(s->deadline_us, script_host_shutdown_deadline_us(n->scripts)));
+    if (is_isolated(n)) { /* The hooks' requests cannot complete. */
+        proposals_fail_all(n);
+        reads_fail_all(n);
+    } else if (node_is_leader(n) && node_now(n) >= s->next_transfer_us) {
+        /* This stage can take minutes, and a stopping leader runs no leader-only work. */
+        s->next_transfer_us = node_now(n) + RETRANSFER_US;
+        poll_transfer(n);
+    }
+}
+
 static void finish_shutdown(struct node *n)
 {
     if (node_is_leader(n)) {
@@ -247,21 +335,11 @@ void shutdown_advance(struct node *n)
     if (!is_stopping(n)) {
         return;
     }
-    if (s->stage == SHUTDOWN_TRANSFER && poll_transfer(n)) {
-        s->stage = SHUTDOWN_HOOKS;
-        if (n->scripts != NULL) {
-            script_host_shutdown_begin(n->scripts, s->deadline_us);
-        }
+    if (s->stage == SHUTDOWN_TRANSFER) {
+        advance_transfer(n);
     }
-    bool hooks_done = n->scripts == NULL || script_host_shutdown_finished(n->scripts);
-    if (s->stage == SHUTDOWN_HOOKS && hooks_done) {
-        s->stage = SHUTDOWN_DRAIN;
-        store_cancel(n->store); /* Abort any snapshot in progress. */
-        node_drained(n);        /* Do not wait for callers that are not reading. */
-    }
-    if (s->stage == SHUTDOWN_HOOKS && is_isolated(n)) { /* The hooks' requests cannot complete. */
-        proposals_fail_all(n);
-        reads_fail_all(n);
+    if (s->stage == SHUTDOWN_HOOKS) {
+        advance_hooks(n);
     }
     if (s->stage == SHUTDOWN_DRAIN) {
         reads_fail_blocked(n);

@@ -17,8 +17,10 @@ struct transfer {
     bool active;
     bool waiting_for_work; /* Waiting for scripts and delegated leases to finish. */
     bool scripts_idle;     /* Scripts have stopped their leader-only work. */
+    bool is_urgent;        /* The grace periods of leader-only work have been shortened. */
     raft_id target;
     raft_term term;
+    uint64_t timeout_us; /* Time limit once the leader-only work has stopped. */
     uint64_t deadline_us;
     node_reply_fn reply; /* NULL for internal transfers. */
     void *ctx;
@@ -27,13 +29,27 @@ struct transfer {
 struct node_shutdown_state {
     enum shutdown_stage stage;
     uint64_t deadline_us;
-    uint64_t poll_us; /* Time of the next progress check. */
+    uint64_t timeout_us;       /* Time limit without the extensions for grace periods. */
+    uint64_t next_transfer_us; /* Earliest transfer after a reelection during the hooks. */
+    uint64_t poll_us;          /* Time of the next progress check. */
     void (*done)(void *ctx);
     void *ctx;
 };
 
+/* Stops the leader-only work and then transfers leadership. The grace periods of that work do not
+ * count toward timeout_us. */
 void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                     void *ctx);
+/* Shortens the grace periods for which the current transfer is waiting, if any. */
+void transfer_hurry(struct node *n);
+/* Transfers leadership because of a health problem, without waiting for long grace periods. If
+ * a transfer is already waiting for them, hurries that one instead and does not call reply. Requires
+ * transfer_can_evacuate(). */
+void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
+                       void *ctx);
+bool transfer_can_evacuate(const struct node *n);
+/* Returns an upper bound on the time that scripts take to stop any work. */
+uint64_t transfer_grace_us(const struct node *n);
 void transfer_leader_changed(struct node *n);
 void transfer_aborted(struct node *n);
 void transfer_leader_idle(struct node *n);

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/nearest.h"
 #include "base/text.h"
 #include "lua/value.h"
@@ -204,6 +205,11 @@ static int register_hook(lua_State *L, struct task *owner)
     get_filter_option(L, event, "cmd", spec.filter.command, sizeof spec.filter.command);
     luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
                   "only state events can be replayed");
+    if (strcmp(event, "shutdown") == 0) {
+        struct app *app = thread_app(L);
+        app->shutdown_hook_us =
+            max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
+    }
     lua_pushvalue(L, 2);
     hook_add(L, &spec, strcmp(event, "commit") == 0 ? HOOK_COMMIT : HOOK_EVENT);
     return 1;
@@ -243,6 +249,7 @@ static int core_while_leader(lua_State *L)
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, HOOK_LEAD);
     hook->lead.grace_us = grace_us;
+    hook->app->grace_us = max_u64(hook->app->grace_us, grace_us);
     hook->lead.settle_us = settle_us;
     hook->lead.on_error = (enum lead_on_error)on_error;
     lead_schedule(hook);

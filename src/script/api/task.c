@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "script/api/api.h"
 #include "script/debug/dead_tasks.h"
 #include "script/report.h"
@@ -519,7 +520,8 @@ static int core_set_expiry(lua_State *L)
     uint64_t grace_us = (uint64_t)luaL_optinteger(L, 3, 0) * 1000;
     if (task->state != TASK_ENDED) {
         task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
-        task->unwind_us = grace_us > task->unwind_us ? grace_us : task->unwind_us;
+        task->grace_us = max_u64(task->grace_us, grace_us);
+        task->app->grace_us = max_u64(task->app->grace_us, grace_us);
         task->cancels_at_expiry = lua_toboolean(L, 4);
         task_enforce_expiry(task);
     }

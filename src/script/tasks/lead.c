@@ -148,6 +148,7 @@ static int start_run(lua_State *L)
     hook_restrict_call(L, hook);
     hook->call->is_scope = true;
     hook->call->is_owner = true;
+    hook->call->grace_us = hook->lead.grace_us;
     return 0;
 }
 
@@ -376,6 +377,22 @@ void lead_end_work(struct script_host *host, const char *reason)
         on_leadership_lost(host, reason != NULL ? reason : reason_transfer, true);
     }
     notify_if_idle(host);
+}
+
+void lead_hurry_work(struct script_host *host)
+{
+    uint64_t end_us = host_now_us(host) + SCRIPT_URGENT_GRACE_US;
+    struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        struct task *task;
+        TAILQ_FOREACH (task, &app->tasks, app_link) {
+            /* Work that is denied its grace period is not to blame for being killed. */
+            if (task->lead != NULL && task->lead->lead.grace_us > SCRIPT_URGENT_GRACE_US) {
+                task->lease_lost = true;
+                task_set_kill_deadline(task, end_us, "killed: the leader is unhealthy");
+            }
+        }
+    }
 }
 
 void lead_resume_work(struct script_host *host)

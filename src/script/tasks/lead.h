@@ -54,6 +54,8 @@ void lead_update(struct script_host *host);
  * the default message. lead_resume_work() restarts them if the transfer is aborted. */
 void lead_end_work(struct script_host *host, const char *reason);
 void lead_resume_work(struct script_host *host);
+/* Shortens the grace periods that lead_end_work() has started. */
+void lead_hurry_work(struct script_host *host);
 /* Schedules a newly registered or enabled while_leader if this node is the leader. */
 void lead_schedule(struct hook *hook);
 void lead_stop(struct hook *hook, const char *reason);

@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "base/text.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/task_info.h"
@@ -292,7 +293,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->is_startup =
         spec->kind == TASK_MAIN || (spec->creator != NULL && spec->creator->is_startup);
     task->parent = spec->parent;
-    task->unwind_us = spec->parent != NULL ? spec->parent->unwind_us : TASK_UNWIND_US;
+    task->grace_us = spec->parent != NULL ? spec->parent->grace_us : 0;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     task->account = spec->parent != NULL ? spec->parent->account : spec->account;
     if (spec->creator != NULL) {
@@ -496,9 +497,21 @@ void task_wake(struct task *task, enum task_wake wake)
 
 /* ---- cancellation ---------------------------------------------------------------------------- */
 
+static uint64_t longest_grace_us(const struct task *task)
+{
+    uint64_t grace_us = task->grace_us;
+    const struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        grace_us = max_u64(grace_us, longest_grace_us(child));
+    }
+    return grace_us;
+}
+
 uint64_t task_unwind_deadline(const struct task *task)
 {
-    return host_now_us(task->app->host) + task->unwind_us;
+    enum { GRACE_MARGIN_US = 1000000 };
+    return host_now_us(task->app->host) +
+           max_u64(TASK_UNWIND_US, longest_grace_us(task) + GRACE_MARGIN_US);
 }
 
 void task_notify_exit(struct task *task)

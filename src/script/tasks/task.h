@@ -129,7 +129,7 @@ struct task {
     bool overdue;           /* the deadline was extended to allow time for killing the children */
     uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
     bool cancels_at_expiry; /* see task_enforce_expiry() */
-    uint64_t unwind_us;     /* grace period after cancellation; inherited */
+    uint64_t grace_us;      /* grace period of its lease or while_leader hook, or 0; inherited */
 
     /* CPU accounting; see preempt.h. */
     uint64_t burst_us; /* CPU time of completed slices since the last yield */
@@ -219,8 +219,10 @@ void task_check_canceled(lua_State *L);
  * code. Tasks still running at end_us are killed. Repeated calls keep the first code and reason and
  * the earliest deadline. Deferred functions and their blocks are subject only to the deadline. */
 void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
-/* Default grace period for a canceled task. */
+/* Minimum time in which a canceled task may unwind. */
 enum { TASK_UNWIND_US = 5000000 };
+/* Returns the kill deadline for a task that is canceled now. It follows the grace periods of the
+ * task and its descendants, which are enforced by their lease or hook. */
 uint64_t task_unwind_deadline(const struct task *task);
 /* Kills a task and its descendants when they are next scheduled. Only their <close> handlers run,
  * with a reduced CPU budget. */

@@ -6,7 +6,7 @@
 #include "base/assert.h"
 #include "sim/process/internal.h"
 
-enum { STOP_DEADLINE_US = 5000000 };
+enum { STOP_TIMEOUT_US = 5000000 };
 
 static void on_wake(void *ctx, uint64_t incarnation);
 
@@ -106,7 +106,7 @@ static void dispatch(struct sim_process *p, struct loop_event *h)
         node_round_end(n);
         break;
     case LOOP_EVENT_STOP:
-        node_shutdown(n, sim_clock_now_us(&p->clock) + STOP_DEADLINE_US, shutdown_done, p);
+        node_shutdown(n, STOP_TIMEOUT_US, shutdown_done, p);
         break;
     case LOOP_EVENT_SCRIPTS:
         sim_scripts_drain(p->scripts);

@@ -1,0 +1,115 @@
+-- A planned stop honors a grace period that is longer than every other time limit. A failure does not.
+local singleton = require "lib.singleton"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local SCRIPT = "tests/scenarios/scripts/slow_to_stop.lua"
+local GRACE_MS, STOP_MS = 600000, 70000 -- The longest other limit is 60 s, for a change of the configuration.
+local OPTIONS = { timeout_ms = 200000 }
+
+local function config(kind, grace_ms)
+  return { jobs = { { name = kind, grace_ms = grace_ms or GRACE_MS } } }
+end
+
+-- Returns the cluster and the node that runs the work.
+local function start(kind, stop_ms)
+  local c = t.cluster { scripts = { SCRIPT }, config = config(kind) }
+  c:program("work", { stop_ms = stop_ms or STOP_MS })
+  c:program("undo", { run_ms = 10 })
+  c:start()
+  local run = singleton.wait_for(c, "work")
+  c:run_for(100)
+  return c, run.node
+end
+
+local function wait_exit(c, timeout_ms)
+  return c:run_until(function()
+    local run = c:programs("work")[1]
+    return run.ended_ms and run
+  end, timeout_ms, "the exit of the first run")
+end
+
+local stops = {
+  transfer = function(c) t.ok(c:transfer()) end,
+  ["forwarded transfer"] = function(c, node)
+    t.ok(c:node(node % 3 + 1):eval [[
+      return mk.task.spawn(function() assert(mk.raft.transfer_leadership()) end) and true
+    ]])
+  end,
+  shutdown = function(c, node) c:stop(node) end,
+  reload = function(c, node) t.eq(t.ok(c:reload(node, { force = true }))[1].outcome, "reloaded") end,
+  reconfiguration = function(c, node, kind)
+    local apps = t.ok(c:reload(node, { scripts = { SCRIPT }, config = config(kind, GRACE_MS + 1) }))
+    t.eq(apps[1].outcome, "reconfigured")
+  end,
+}
+
+for _, case in ipairs {
+  { "leader", "transfer" }, { "leader", "forwarded transfer" }, { "leader", "shutdown" },
+  { "leader", "reload" }, { "singleton", "shutdown" }, { "singleton", "reload" },
+  { "singleton", "reconfiguration" }, { "lease", "reload" },
+} do
+  local kind, stop = case[1], case[2]
+  t.it(("a %s waits for work under a %s"):format(stop, kind), function()
+    local c <close>, node = start(kind)
+    stops[stop](c, node, kind)
+    t.eq(wait_exit(c, STOP_MS + 1000).code, 0)
+    c:run_until(function() return c:programs("work")[2] end, 2000, "the next run")
+    c:check_no_overlap { program = "work" }
+  end, OPTIONS)
+end
+
+t.it("a shutdown waits for the explicit time limit of a hook, but not for the default", function()
+  for options, is_finished in pairs { ["{ timeout_ms = 30000 }"] = true, ["{}"] = false } do
+    local c <close> = t.cluster { n = 1 }
+    c:program("finish", { run_ms = 20000 })
+    c:start()
+    t.ok(c:wait_leader():eval(("mk.on('shutdown', function() mk.exec.run { 'finish' } end, %s) return true")
+      :format(options)))
+    c:stop(1)
+    c:run_for(21000)
+    t.eq(c:programs("finish")[1].code == 0, is_finished)
+  end
+end, OPTIONS)
+
+t.it("a node that is elected during a long shutdown passes the leadership on", function()
+  local c <close>, node = start "singleton"
+  c:node(node):eval "mk.shutdown()"
+  c:run_for(1000)
+  t.ok(c:transfer(node))
+  c:run_for(6000)
+  t.ne(c:leader().id, node)
+end)
+
+t.it("a failed renewal ends a planned stop in time for the cleanup and the next holder", function()
+  local c <close>, node = start "singleton"
+  c:node(node):eval "mk.shutdown()"
+  c:run_for(15000)
+  c:isolate(node)
+  t.eq(wait_exit(c, 10000).signal, "KILL")
+  local next_run = singleton.wait_for(c, "work", node)
+  t.le(c:programs("undo")[1].ended_ms, next_run.started_ms)
+end)
+
+t.it("a long grace period does not make work sensitive to a short outage", function()
+  local c <close>, node = start("singleton", 100)
+  c:isolate(node)
+  c:run_for(2000)
+  c:heal()
+  c:run_for(5000)
+  t.eq(c:programs("work")[1].ended_ms, nil)
+end)
+
+for _, is_stopping in ipairs { false, true } do
+  t.it("a full disk cuts the grace period short" .. (is_stopping and " during a shutdown" or ""), function()
+    local c <close>, node = start "leader"
+    if is_stopping then c:node(node):eval "mk.shutdown()" end
+    c:disk(node, "full")
+    while not c:node(node):status().disk.full do
+      c:propose("kv", "set", { key = "a", value = ("x"):rep(400000) }, { timeout_ms = 100 })
+    end
+    t.eq(wait_exit(c, 10000).signal, "KILL")
+    singleton.wait_for(c, "work", node)
+  end)
+end
