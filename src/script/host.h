@@ -163,9 +163,10 @@ struct script_host {
     uint64_t process_ids;
     uint64_t app_serials;
     struct metric_families metrics; /* metrics of all apps */
-    bool metrics_changed;           /* changed since last published */
-    struct eval_list evals;         /* running evaluations */
-    struct reload *reload;          /* reload in progress, or NULL */
+    struct metric_usages metric_usages;
+    bool metrics_changed;   /* changed since last published */
+    struct eval_list evals; /* running evaluations */
+    struct reload *reload;  /* reload in progress, or NULL */
     /* Reload deferred until the app manager finishes its current load, or NULL. */
     struct reload *next_reload;
     struct manager *manager; /* NULL without script_host_start_manager() */

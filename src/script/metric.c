@@ -6,13 +6,22 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/hash_table.h"
 #include "script/host.h"
+
+/* The exported series of all generations of an app. It exists while there is at least one. */
+struct metric_usage {
+    char *app;
+    uint32_t samples;
+    LIST_ENTRY(metric_usage) link;
+};
 
 struct metric {
     uint32_t references; /* one per handle, plus one while registered */
     struct script_host *host;
     struct metric_family *family; /* NULL if not exported */
-    char *app;
+    struct metric_usage *usage;   /* NULL if not exported */
+    struct buffer id;    /* app, label names and label values, each followed by a NUL byte */
     uint64_t app_serial; /* serial of the app that last opened the series */
     struct metrics_label *labels;
     uint32_t labels_count; /* includes the leading app label */
@@ -21,13 +30,14 @@ struct metric {
     double *bounds;
     uint32_t bounds_count;
     uint64_t *counts; /* bounds_count + 1 non-cumulative buckets */
-    TAILQ_ENTRY(metric) link;
+    UT_hash_handle hh;
 };
 
 struct metric_family {
     char *name, *help;
     enum metrics_kind kind;
-    TAILQ_HEAD(, metric) series; /* sorted by app and labels */
+    struct metric *series; /* by ID; never empty, and all have the same buckets */
+    bool is_sorted;        /* whether the iteration order of `series` is that of their IDs */
     TAILQ_ENTRY(metric_family) link;
 };
 
@@ -95,15 +105,19 @@ static struct metric_family *find_family(struct script_host *host, const char *n
     return NULL;
 }
 
-/* Orders series by app, then by label names and values. */
-static int compare_series(const struct metric *m, const char *app, const struct metric_spec *spec)
+static void write_id(const char *app, const struct metric_spec *spec, struct buffer *out)
 {
-    int order = strcmp(m->app, app);
-    for (uint32_t i = 0; order == 0 && i < spec->labels_count && i + 1 < m->labels_count; i++) {
-        order = strcmp(m->labels[i + 1].name, spec->labels[i].name);
-        order = order != 0 ? order : strcmp(m->labels[i + 1].value, spec->labels[i].value);
+    buffer_add(out, app, strlen(app) + 1);
+    for (uint32_t i = 0; i < spec->labels_count; i++) {
+        buffer_add(out, spec->labels[i].name, strlen(spec->labels[i].name) + 1);
+        buffer_add(out, spec->labels[i].value, strlen(spec->labels[i].value) + 1);
     }
-    return order != 0 ? order : (int)m->labels_count - 1 - (int)spec->labels_count;
+}
+
+/* Orders series by app, then by label names and values. */
+static int compare_series(const struct metric *a, const struct metric *b)
+{
+    return bytes_compare(buffer_bytes(&a->id), buffer_bytes(&b->id));
 }
 
 static bool has_bounds(const struct metric *m, const struct metric_spec *spec)
@@ -113,17 +127,25 @@ static bool has_bounds(const struct metric *m, const struct metric_spec *spec)
             memcmp(m->bounds, spec->bounds, m->bounds_count * sizeof *m->bounds) == 0);
 }
 
-static uint32_t count_app_series(const struct script_host *host, const char *app)
+/* A histogram also exports the bucket +Inf, its sum and its count. */
+static uint32_t count_samples(const struct metric *m)
 {
-    uint32_t count = 0;
-    const struct metric_family *family;
-    TAILQ_FOREACH (family, &host->metrics, link) {
-        const struct metric *m;
-        TAILQ_FOREACH (m, &family->series, link) {
-            count += strcmp(m->app, app) == 0;
+    return m->kind == METRICS_HISTOGRAM ? m->bounds_count + 3 : 1;
+}
+
+/* Returns the usage of an app, which is created if necessary. */
+static struct metric_usage *usage_of(struct app *app)
+{
+    struct metric_usage *usage;
+    LIST_FOREACH (usage, &app->host->metric_usages, link) {
+        if (strcmp(usage->app, app->name) == 0) {
+            return usage;
         }
     }
-    return count;
+    usage = NEW(struct metric_usage);
+    usage->app = alloc_string(app->name);
+    LIST_INSERT_HEAD(&app->host->metric_usages, usage, link);
+    return usage;
 }
 
 /* ---- registration ---------------------------------------------------------------------------- */
@@ -141,7 +163,7 @@ void metric_release(struct metric *m)
     free(m->labels);
     free(m->bounds);
     free(m->counts);
-    free(m->app);
+    buffer_close(&m->id);
     free(m);
 }
 
@@ -158,11 +180,19 @@ static bool unregister_series(struct metric *m)
 {
     struct script_host *host = m->host;
     struct metric_family *family = m->family;
-    TAILQ_REMOVE(&family->series, m, link);
+    ASSERT(family != NULL);
+    HASH_DEL(family->series, m);
+    m->usage->samples -= count_samples(m);
+    if (m->usage->samples == 0) {
+        LIST_REMOVE(m->usage, link);
+        free(m->usage->app);
+        free(m->usage);
+    }
     m->family = NULL;
+    m->usage = NULL;
     host->metrics_changed = true;
     metric_release(m);
-    if (TAILQ_EMPTY(&family->series)) {
+    if (family->series == NULL) {
         drop_family(host, family);
         return true;
     }
@@ -182,7 +212,6 @@ static struct metric_family *add_family(struct script_host *host, const struct m
     family->name = alloc_string(spec->name);
     family->help = alloc_string(spec->help);
     family->kind = spec->kind;
-    TAILQ_INIT(&family->series);
     struct metric_family *other;
     TAILQ_FOREACH (other, &host->metrics, link) {
         if (strcmp(other->name, family->name) > 0) {
@@ -194,12 +223,12 @@ static struct metric_family *add_family(struct script_host *host, const struct m
     return family;
 }
 
-static struct metric *new_series(struct app *app, const struct metric_spec *spec)
+static struct metric *new_series(struct app *app, const struct metric_spec *spec, struct bytes id)
 {
     struct metric *m = NEW(struct metric);
     m->references = 1;
     m->host = app->host;
-    m->app = alloc_string(app->name);
+    buffer_add(&m->id, id.data, id.size);
     m->kind = spec->kind;
     m->labels_count = spec->labels_count + 1;
     m->labels = alloc_zeroed(m->labels_count, sizeof *m->labels);
@@ -218,18 +247,15 @@ static struct metric *new_series(struct app *app, const struct metric_spec *spec
 }
 
 static void register_series(struct metric *m, struct metric_family *family,
-                            const struct metric_spec *spec)
+                            struct metric_usage *usage)
 {
     m->family = family;
+    m->usage = usage;
     m->references++;
-    struct metric *other;
-    TAILQ_FOREACH (other, &family->series, link) {
-        if (compare_series(other, m->app, spec) > 0) {
-            TAILQ_INSERT_BEFORE(other, m, link);
-            return;
-        }
-    }
-    TAILQ_INSERT_TAIL(&family->series, m, link);
+    usage->samples += count_samples(m);
+    struct bytes id = buffer_bytes(&m->id);
+    HASH_ADD_KEYPTR(hh, family->series, id.data, id.size, m);
+    family->is_sorted = false;
 }
 
 /* Unregisters an older generation's series whose type or buckets conflict with spec. Sets *family
@@ -238,22 +264,21 @@ static enum err resolve_conflicts(const struct app *app, const struct metric_spe
                                   struct metric_family **family, struct errmsg *errmsg)
 {
     static const char *const kinds[] = {"counter", "gauge", "histogram"};
-    struct metric *m, *next;
     bool same_kind = (*family)->kind == spec->kind;
-    TAILQ_FOREACH (m, &(*family)->series, link) {
-        bool same = same_kind && has_bounds(m, spec);
-        if (!same && (strcmp(m->app, app->name) != 0 || m->app_serial == app->serial)) {
+    if (same_kind && has_bounds((*family)->series, spec)) {
+        return ERR_OK;
+    }
+    for (const struct metric *m = (*family)->series; m != NULL; m = m->hh.next) {
+        if (strcmp(m->usage->app, app->name) != 0 || m->app_serial == app->serial) {
             return err_format(errmsg, ERR_EXISTS,
                               "metric '%s' is already registered as a %s%s by application '%s'",
                               spec->name, kinds[(*family)->kind],
-                              same_kind ? " with different buckets" : "", m->app);
+                              same_kind ? " with different buckets" : "", m->usage->app);
         }
     }
-    for (m = TAILQ_FIRST(&(*family)->series); m != NULL; m = next) {
-        next = TAILQ_NEXT(m, link);
-        if (!(same_kind && has_bounds(m, spec)) && unregister_series(m)) {
+    while (*family != NULL) {
+        if (unregister_series((*family)->series)) {
             *family = NULL;
-            return ERR_OK;
         }
     }
     return ERR_OK;
@@ -266,7 +291,7 @@ static void warn_series_limit(struct app *app, const struct metric_spec *spec)
         log_warn(app->host->options.log,
                  "too many metrics: new series are not exported; check for high-cardinality labels",
                  log_text("app", app->name), log_text("metric", spec->name),
-                 log_u64("max", METRIC_SERIES_MAX));
+                 log_u64("max", METRIC_SAMPLES_MAX));
     }
 }
 
@@ -282,24 +307,25 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
     if (e != ERR_OK) {
         return e;
     }
+    struct buffer encoded_id = {0};
+    write_id(app->name, spec, &encoded_id);
+    struct bytes id = buffer_bytes(&encoded_id);
     struct metric *m = NULL;
     if (family != NULL) {
-        TAILQ_FOREACH (m, &family->series, link) {
-            if (compare_series(m, app->name, spec) == 0) {
-                break;
-            }
-        }
+        HASH_FIND(hh, family->series, id.data, id.size, m);
     }
     if (m != NULL) {
         m->references++;
     } else {
-        m = new_series(app, spec);
-        if (count_app_series(host, app->name) < METRIC_SERIES_MAX) {
-            register_series(m, family != NULL ? family : add_family(host, spec), spec);
+        m = new_series(app, spec, id);
+        struct metric_usage *usage = usage_of(app); /* The first series of an app always fits. */
+        if (usage->samples + count_samples(m) <= METRIC_SAMPLES_MAX) {
+            register_series(m, family != NULL ? family : add_family(host, spec), usage);
         } else {
             warn_series_limit(app, spec);
         }
     }
+    buffer_close(&encoded_id);
     m->app_serial = app->serial;
     host->metrics_changed = true;
     *out = m;
@@ -338,11 +364,14 @@ bool metrics_write(struct script_host *host, struct metrics *page)
         return false;
     }
     host->metrics_changed = false;
-    const struct metric_family *family;
+    struct metric_family *family;
     TAILQ_FOREACH (family, &host->metrics, link) {
+        if (!family->is_sorted) {
+            HASH_SORT(family->series, compare_series);
+            family->is_sorted = true;
+        }
         metrics_family(page, family->name, family->kind, family->help);
-        const struct metric *m;
-        TAILQ_FOREACH (m, &family->series, link) {
+        for (const struct metric *m = family->series; m != NULL; m = m->hh.next) {
             if (m->kind == METRICS_HISTOGRAM) {
                 metrics_buckets(page, m->labels, m->labels_count,
                                 &(struct metrics_buckets){.bounds = m->bounds,
@@ -364,9 +393,9 @@ void metrics_drop_app(struct script_host *host, const char *app)
     for (struct metric_family *family = TAILQ_FIRST(&host->metrics), *after; family != NULL;
          family = after) {
         after = TAILQ_NEXT(family, link);
-        for (struct metric *m = TAILQ_FIRST(&family->series), *next; m != NULL; m = next) {
-            next = TAILQ_NEXT(m, link);
-            if (strcmp(m->app, app) == 0 && unregister_series(m)) {
+        for (struct metric *m = family->series, *next; m != NULL; m = next) {
+            next = m->hh.next;
+            if (strcmp(m->usage->app, app) == 0 && unregister_series(m)) {
                 break;
             }
         }
@@ -378,6 +407,6 @@ void metrics_close(struct script_host *host)
     struct metric_family *family;
     while ((family = TAILQ_FIRST(&host->metrics)) != NULL) {
         /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): an empty family is unlinked */
-        unregister_series(TAILQ_FIRST(&family->series));
+        unregister_series(family->series);
     }
 }

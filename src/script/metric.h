@@ -17,7 +17,8 @@ struct app;
 struct script_host;
 
 enum {
-    METRIC_SERIES_MAX = 1000, /* per app; additional series are not exported */
+    /* Lines that an app may export. A histogram has several. Further series are not exported. */
+    METRIC_SAMPLES_MAX = 40000,
     METRIC_LABELS_MAX = 8,
     METRIC_BOUNDS_MAX = 32,
     METRIC_TEXT_MAX = 128, /* maximum length of a name or label value */
@@ -26,6 +27,7 @@ enum {
 struct metric; /* one series */
 struct metric_family;
 TAILQ_HEAD(metric_families, metric_family); /* sorted by name */
+LIST_HEAD(metric_usages, metric_usage);
 
 struct metric_spec {
     enum metrics_kind kind;

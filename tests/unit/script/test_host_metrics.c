@@ -143,15 +143,17 @@ static void series_count_is_bounded_per_app(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "for i = 1, 3000 do metrics.counter('x_total', {id = i}):add() end\n"
-                "metrics.gauge('late'):set(1) log('goes on')");
+    load(&f, MK "for i = 1, 2857 do metrics.histogram('h', {id = i}) end -- 14 lines each\n"
+                "for i = 1, 5 do metrics.counter('x_total', {id = i}):add() end\n"
+                "metrics.gauge('late'):set(1)\n"
+                "metrics.counter('x_total', {id = 1}):remove()\n"
+                "metrics.gauge('replacement'):set(1) log('goes on')");
     load_named(&f, "other", MK "metrics.gauge('fine'):set(1)");
     char *page = scrape(&f);
-    size_t lines = 0;
-    for (const char *at = page; (at = strstr(at, "x_total{")) != NULL; at++) {
-        lines++;
-    }
-    assert_int_equal(lines, 1000);
+    assert_non_null(strstr(page, "x_total{app=\"app\",id=\"2\"}"));
+    assert_null(strstr(page, "x_total{app=\"app\",id=\"3\"}"));
+    assert_non_null(strstr(page, "h_count{app=\"app\",id=\"2857\"}"));
+    assert_non_null(strstr(page, "replacement"));
     assert_null(strstr(page, "late"));
     assert_non_null(strstr(page, "fine"));
     assert_logged(&f, "too many metrics");
