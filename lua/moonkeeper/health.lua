@@ -7,6 +7,8 @@ local watch = require "moonkeeper.watch"
 local INTERVAL_MS = 5000
 local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
+local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
+local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
 local health = { report = core.health.report, clear = core.health.clear }
 
@@ -16,21 +18,67 @@ Monitor.__name = "monitor"
 
 function Monitor:wake() self.changed:set() end
 
+-- Returns the keys of the problems that have persisted long enough, and whether any problem has after_ms set.
+local function find_due(self, problems)
+  local now_ms, since_ms, due, has_delay = core.now_ms(), {}, {}, false
+  for key, problem in pairs(problems) do
+    since_ms[key] = self.since_ms[key] or now_ms
+    has_delay = has_delay or problem.after_ms ~= nil
+    local is_due = now_ms - since_ms[key] >= (problem.after_ms or 0)
+    if is_due or self.reported[key] then due[#due + 1] = key end
+  end
+  self.since_ms = since_ms
+  return due, has_delay
+end
+
+-- Puts the reported problems first, because a problem that is displaced would appear to be resolved. Errors
+-- precede warnings, and the keys decide the rest, so that all nodes tend to report the same problems.
+local function prioritize(self, keys, problems)
+  local reported, errors, warnings = {}, {}, {}
+  table.sort(keys)
+  for _, key in ipairs(keys) do
+    local group = errors
+    if self.reported[key] then
+      group = reported
+    elseif problems[key].severity == "warning" then
+      group = warnings
+    end
+    group[#group + 1] = key
+  end
+  table.move(warnings, 1, #warnings, #errors + 1, errors)
+  return table.move(errors, 1, #errors, #reported + 1, reported)
+end
+
+-- Returns one problem that stands for those after the first REPORTED_MAX.
+local function summarize_rest(keys, problems)
+  local examples, severity = {}, "warning"
+  for i = REPORTED_MAX + 1, #keys do
+    local problem = problems[keys[i]]
+    if problem.severity ~= "warning" then severity = "error" end
+    if #examples < SUMMARY_EXAMPLES then examples[#examples + 1] = problem.cause end
+  end
+  return {
+    severity = severity, remedy = problems[keys[REPORTED_MAX + 1]].remedy,
+    cause = ("%d more problems are not listed, such as: %s")
+      :format(#keys - REPORTED_MAX, table.concat(examples, "; ")),
+  }
+end
+
 -- Replaces the reported problems. Returns true if any problem has after_ms set.
 local function publish(self, problems)
-  local now_ms, has_delay = core.now_ms(), false
-  for key in pairs(self.since_ms) do
-    if not problems[key] then
-      self.since_ms[key] = nil
-      health.clear(key)
-    end
+  local keys, has_delay = find_due(self, problems)
+  local selected = {}
+  if #keys > REPORTED_MAX then
+    keys = prioritize(self, keys, problems)
+    selected[SUMMARY_KEY] = summarize_rest(keys, problems)
   end
-  for key, problem in pairs(problems) do
-    self.since_ms[key] = self.since_ms[key] or now_ms
-    has_delay = has_delay or problem.after_ms ~= nil
-    if now_ms - self.since_ms[key] >= (problem.after_ms or 0) then
-      health.report(key, { severity = problem.severity, cause = problem.cause, remedy = problem.remedy })
-    end
+  for i = 1, math.min(#keys, REPORTED_MAX) do selected[keys[i]] = problems[keys[i]] end
+  for key in pairs(self.reported) do
+    if not selected[key] then health.clear(key) end
+  end
+  self.reported = selected
+  for key, problem in pairs(selected) do
+    health.report(key, { severity = problem.severity, cause = problem.cause, remedy = problem.remedy })
   end
   return has_delay
 end
@@ -64,7 +112,7 @@ function health.monitor(check, opts)
   opts = opts or {}
   names.check_options(opts, { interval_ms = "number", prefix = "string" }, 2)
   if opts.interval_ms and opts.interval_ms <= 0 then error("interval_ms must be positive", 2) end
-  local self = setmetatable({ changed = task.event(), since_ms = {} }, Monitor)
+  local self = setmetatable({ changed = task.event(), since_ms = {}, reported = {} }, Monitor)
   core.spawn_shared(check_loop, self, check, opts.interval_ms or INTERVAL_MS)
   if opts.prefix then core.spawn_shared(watch_loop, self, opts.prefix) end
   return self

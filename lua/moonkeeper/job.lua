@@ -2,6 +2,7 @@
 -- mk.singleton are built on it, so each setting has the same meaning everywhere.
 --
 --   job.program    settings of a job's program, and starting it
+--   job.slots      waiting for a process slot
 --   job.nodes      labels, drain states and placement rules
 --   job.controls   the replicated records that operator commands write
 local controls = require "moonkeeper.job.controls"

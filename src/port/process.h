@@ -26,6 +26,9 @@ enum process_stream { PROCESS_STDOUT, PROCESS_STDERR, PROCESS_STREAMS };
 /* Maximum unread bytes buffered per stream before the child blocks. */
 enum { PROCESS_UNREAD_MAX = 65536 };
 
+/* Maximum number of running processes of a node. A further start fails with ERR_BUSY. */
+enum { PROCESS_RUNNING_MAX = 256 };
+
 enum { PROCESS_SCOPES_MAX = 16, PROCESS_CLEANUPS_MAX = 63 };
 
 /* The leases that a process runs under, innermost first, as numbers unique to this node process. */

@@ -338,6 +338,16 @@ static void defer_child(struct child *c, const struct process_spec *spec)
     send_reply(c->exec, c->start_call, ERR_OK, NULL, &pid);
 }
 
+static bool has_free_slot(const struct sim_exec *exec)
+{
+    uint32_t running = 0;
+    const struct child *c;
+    LIST_FOREACH (c, &exec->children, link) {
+        running += c->state != CHILD_EXITED;
+    }
+    return running < PROCESS_RUNNING_MAX;
+}
+
 static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
 {
     struct sim_exec *exec = ctx;
@@ -350,6 +360,10 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
                    "cannot run %s: the scenario has no such program (c:program(\"%s\", { ... }))",
                    spec->argv[0], spec->argv[0]);
         reply_error(exec, call, ERR_NOT_FOUND, errmsg.text);
+        return;
+    }
+    if (!has_free_slot(exec)) {
+        reply_error(exec, call, ERR_BUSY, "too many processes are already running");
         return;
     }
     struct child *c = NEW(struct child);

@@ -69,3 +69,58 @@ t.it("a drain report answers the current drain record", function()
   node:eval "reasons = {}"
   t.eq(report().count, 0)
 end)
+
+t.it("jobs beyond the process limit start in order of arrival, unless they stop waiting", function()
+  local c <close> = start(1)
+  c:program("hog", {})
+  c:program("job", { run_ms = 100 })
+  local results = t.ok(c:node(1):eval [[
+    local hogs, tasks, results = {}, {}, {}
+    for i = 1, 256 do hogs[i] = assert(mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })) end
+    local is_patient = true
+    for i = 1, 6 do
+      tasks[i] = mk.task.spawn(function()
+        local process, err = mk.job.spawn({ argv = { "job", tostring(i) } },
+          { should_wait = i == 4 and function() return is_patient end or nil })
+        results[tostring(i)] = process and process:wait().code or err.code
+      end)
+      mk.task.sleep(7)
+    end
+    tasks[1]:cancel()
+    tasks[3]:cancel()
+    is_patient = false
+    mk.task.sleep(1000)
+    hogs[1]:stop()
+    tasks[6]:join()
+    return results]])
+  t.eq(results, { ["2"] = 0, ["4"] = "busy", ["5"] = 0, ["6"] = 0 })
+  local order = {}
+  for i, run in ipairs(c:check_no_overlap { program = "job" }) do order[i] = run.arguments end
+  t.eq(order, { "2", "5", "6" })
+end)
+
+t.it("a monitor summarizes the problems that exceed the limit, and displaces none", function()
+  local c <close> = start(1)
+  local node = c:node(1)
+  local function problems(source)
+    node:eval(source .. " monitor:wake()")
+    c:run_for(2000)
+    local found, count = {}, 0
+    for _, problem in ipairs(node:status().problems) do
+      found[problem.subject:match "[^/]*$"], count = problem, count + 1
+    end
+    return found, count
+  end
+  local found, count = problems [[
+    all = { z = { cause = "z failed" } }
+    for i = 100, 399 do all["w" .. i] = { severity = "warning", cause = "w" .. i } end
+    monitor = mk.health.monitor(function() return all end)]]
+  t.eq({ count, found.z.severity, found["(more)"].severity }, { 256, "error", "warning" })
+  t.match(found["(more)"].cause, "46 more problems are not listed, such as: w354; w355; w356$")
+  found = problems 'all.a = { cause = "a failed" }'
+  t.ok(found.w353 and not found.a)
+  t.eq(found["(more)"].severity, "error")
+  t.match(found["(more)"].cause, "47 more problems are not listed, such as: a failed; w354")
+  found, count = problems "all = { a = all.a }"
+  t.eq({ count, found.a.severity }, { 1, "error" })
+end)

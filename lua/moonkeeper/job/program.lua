@@ -1,7 +1,7 @@
 -- The program of a job: its settings, and how it is started.
 local exec = require "moonkeeper.exec"
 local names = require "moonkeeper.names"
-local retry_while_busy = require "moonkeeper.retry_while_busy"
+local slots = require "moonkeeper.job.slots"
 
 local program = {}
 
@@ -14,7 +14,8 @@ program.FIELDS = {
   stop_ms = { type = "integer", min = 0 },
 }
 
-local option_types = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number" }
+local option_types = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number",
+  should_wait = "function" }
 
 local function expand(argv, values)
   if not values then return argv end
@@ -31,9 +32,10 @@ function program.spawn(spec, opts)
   local env = {}
   for name, value in pairs(spec.env or {}) do env[name] = value end
   for name, value in pairs(opts.env or {}) do env[name] = value end
-  return retry_while_busy(exec.spawn, expand(spec.argv, opts.values), { env = env, cwd = spec.cwd,
-    stop_signal = spec.stop_signal, stop_scope = spec.stop_scope,
-    stop_ms = spec.stop_ms or opts.stop_ms, tail_bytes = opts.tail_bytes })
+  local argv = expand(spec.argv, opts.values)
+  local exec_options = { env = env, cwd = spec.cwd, stop_signal = spec.stop_signal,
+    stop_scope = spec.stop_scope, stop_ms = spec.stop_ms or opts.stop_ms, tail_bytes = opts.tail_bytes }
+  return slots.start(function() return exec.spawn(argv, exec_options) end, opts.should_wait)
 end
 
 -- Describes an mk.ExitStatus.

@@ -140,7 +140,7 @@ return {
     class = "mk.Process" } },
   ["mk.job.fields"] = {},
   ["mk.job.spawn"] = { options = { [2] = { env = true, values = true, stop_ms = true,
-    tail_bytes = true } }, result = { class = "mk.Process" } },
+    tail_bytes = true, should_wait = true } }, result = { class = "mk.Process" } },
   ["mk.job.describe_exit"] = {},
   ["mk.job.backoff_ms"] = {},
   ["mk.job.process_id"] = {},

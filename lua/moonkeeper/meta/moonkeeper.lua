@@ -894,6 +894,7 @@ mk.job = {}
 ---@field values table<string, string>? Replacements for `{name}` in `argv`.
 ---@field stop_ms integer? Grace period of a job that does not set `stop_ms`.
 ---@field tail_bytes integer? Amount of output that `process:tail()` returns.
+---@field should_wait (fun(): boolean)? Polled during the wait for a process slot. If it returns false, the call fails with `busy` and has started nothing.
 
 -- Returns a schema for `mk.config.declare` that combines the
 -- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
@@ -904,6 +905,7 @@ mk.job = {}
 function mk.job.fields(own, selected) end
 
 -- Starts the program of a job like `mk.exec.spawn`, but waits if the node has reached its process limit.
+-- The waiting jobs of an application start in the order of their calls.
 ---@async
 ---@param spec table a job with the shared settings
 ---@param opts mk.JobSpawnOptions?
@@ -1325,6 +1327,7 @@ function Monitor:wake() end
 -- as the application runs. The check function returns the current problems, indexed by key, or nil to keep
 -- the previous problems. Problems that the function no longer returns are cleared. A problem with the
 -- additional field `after_ms` is checked every second and reported only after it has persisted for that long.
+-- If there are more than 255 problems, the rest are summarized in one problem with the key `(more)`.
 ---@param check fun(): table<string, table>?
 ---@param opts { interval_ms: number?, prefix: string?, [string]: mk.UnknownOption }?
 ---@return mk.Monitor

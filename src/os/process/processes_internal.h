@@ -11,8 +11,6 @@
 #include "os/process/spawn.h"
 #include "port/guardian_page.h"
 
-enum { RUNNING_MAX = 256 };
-
 struct event;
 
 /* A pending write or wait call. */

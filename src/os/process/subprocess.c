@@ -476,10 +476,10 @@ void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
     struct errmsg errmsg = {""};
     bool has_slot = spec.cleanup.timeout_us == 0 || find_cleanup_slot(all) != NULL;
     enum err e =
-        all->running_count < RUNNING_MAX && has_slot
+        all->running_count < PROCESS_RUNNING_MAX && has_slot
             ? spawn(&all->supervisors, &spec, all->lock_fd, &all->scopes_fd, &spawned, &errmsg)
             : err_format(&errmsg, ERR_BUSY, "cannot run %s: %d processes are already running",
-                         spec.argv[0], RUNNING_MAX);
+                         spec.argv[0], PROCESS_RUNNING_MAX);
     if (e != ERR_OK) {
         processes_reply(all, call, e, errmsg.text, (struct slice){0});
         return;
