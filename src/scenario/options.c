@@ -58,7 +58,7 @@ static void parse_count(struct parser *g, void *out)
 static void parse_node_count(struct parser *g, void *out)
 {
     uint32_t value = read_u32_max(&g->r, TARGET_NODES_MAX);
-    if (check_read(g, "a node count between 0 and 16")) {
+    if (check_read(g, "a node count between 0 and 32")) {
         *(uint32_t *)out = value;
     }
 }

@@ -29,7 +29,7 @@
 struct target;
 struct stage;
 
-enum { TARGET_NODES_MAX = 16, TARGET_SCRIPTS_MAX = 16 };
+enum { TARGET_NODES_MAX = 32, TARGET_SCRIPTS_MAX = 16 };
 
 /* ---- cluster options ------------------------------------------------------------------------- */
 

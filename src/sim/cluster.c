@@ -200,7 +200,7 @@ struct cluster *cluster_new(const struct cluster_options *options)
                            &(struct safety_options){
                                .hosts = hosts,
                                .unique_values = options->clients.clients > 0,
-                               .voters = (UINT32_C(1) << options->nodes) - 1,
+                               .voters = (uint32_t)((UINT64_C(1) << options->nodes) - 1),
                                .ids = c->ids,
                                .all = c->hosts,
                                .leases = options->leases,

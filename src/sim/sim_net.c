@@ -38,6 +38,8 @@ struct link {
     struct sim_net_count sent[SIM_FRAME_COUNT];
 };
 
+enum { LINKS_MAX = SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX };
+
 struct net_host {
     struct sim_net_callbacks callbacks;
     bool up;
@@ -51,7 +53,7 @@ struct sim_net {
     struct rng rng;
     struct sim_net_options options;
     struct net_host hosts[SIM_NET_HOSTS_MAX];
-    struct link links[SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX];
+    struct link links[LINKS_MAX];
     struct packet *packets;
     uint32_t packets_count, packets_capacity;
     uint32_t packets_free;
@@ -76,11 +78,17 @@ static uint32_t link_to(uint32_t link)
 /* Packs the link index and connection generation into a timer argument. */
 static uint64_t link_arg(const struct sim_net *net, uint32_t link)
 {
-    return net->links[link].generation << 8 | link;
+    return net->links[link].generation * LINKS_MAX + link;
 }
+
+static uint32_t link_of_arg(uint64_t arg)
+{
+    return (uint32_t)(arg % LINKS_MAX);
+}
+
 static bool link_arg_current(const struct sim_net *net, uint64_t arg)
 {
-    return link_arg(net, (uint32_t)(arg & 0xff)) == arg;
+    return link_arg(net, link_of_arg(arg)) == arg;
 }
 
 /* ---- frame types ----------------------------------------------------------------------------- */
@@ -233,7 +241,7 @@ static void deliver_next(struct sim_net *net, struct link *l)
 static void on_arrival(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    struct link *l = &net->links[arg & 0xff];
+    struct link *l = &net->links[link_of_arg(arg)];
     if (!link_arg_current(net, arg)) {
         return;
     }
@@ -276,7 +284,7 @@ static void schedule_connect(struct sim_net *net, uint32_t link, uint64_t delay_
 static void on_connect(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    uint32_t link = (uint32_t)(arg & 0xff);
+    uint32_t link = link_of_arg(arg);
     struct link *l = &net->links[link];
     if (!link_arg_current(net, arg)) {
         return;
@@ -337,7 +345,7 @@ static void on_rejection(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     if (link_arg_current(net, arg)) {
-        close_connection(net, (uint32_t)(arg & 0xff));
+        close_connection(net, link_of_arg(arg));
     }
 }
 
@@ -345,7 +353,7 @@ static void on_rejection(void *ctx, uint64_t arg)
 static void on_connection_timeout(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    uint32_t link = (uint32_t)(arg & 0xff);
+    uint32_t link = link_of_arg(arg);
     if (!link_arg_current(net, arg) || !net->links[link].up) {
         return;
     }
@@ -360,8 +368,8 @@ static void on_connection_timeout(void *ctx, uint64_t arg)
 static void on_reset(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
-    if (link_arg_current(net, arg) && net->links[arg & 0xff].up) {
-        close_connection(net, (uint32_t)(arg & 0xff));
+    if (link_arg_current(net, arg) && net->links[link_of_arg(arg)].up) {
+        close_connection(net, link_of_arg(arg));
     }
 }
 
@@ -383,7 +391,7 @@ struct sim_net *sim_net_new(struct world *w, const struct sim_net_options *optio
     rng_seed(&net->rng, world_next_seed(w));
     net->options = *options;
     net->packets_free = NONE;
-    for (uint32_t i = 0; i < SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX; i++) {
+    for (uint32_t i = 0; i < LINKS_MAX; i++) {
         net->links[i] = (struct link){.rule = options->rule, .head = NONE, .tail = NONE};
     }
     return net;
@@ -632,7 +640,7 @@ void sim_net_heal(struct sim_net *net)
 void sim_net_reset(struct sim_net *net)
 {
     sim_net_heal(net);
-    for (uint32_t i = 0; i < SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX; i++) {
+    for (uint32_t i = 0; i < LINKS_MAX; i++) {
         net->links[i].rule = net->options.rule;
     }
 }

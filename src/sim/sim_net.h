@@ -20,7 +20,7 @@
 #include "raft/raft.h"
 #include "sim/world.h"
 
-enum { SIM_NET_HOSTS_MAX = 16, SIM_INCARNATION_BYTES = 16, SIM_HASH_BYTES = 32 };
+enum { SIM_NET_HOSTS_MAX = 32, SIM_INCARNATION_BYTES = 16, SIM_HASH_BYTES = 32 };
 
 struct sim_net;
 

@@ -86,7 +86,7 @@ static void print_record(const struct record *r, struct buffer *out)
     if (r->at.host == TIMELINE_WORLD) {
         buffer_add_format(out, " *  ");
     } else {
-        buffer_add_format(out, " n%-2u", r->at.host + 1);
+        buffer_add_format(out, " n%u ", r->at.host + 1);
     }
     if (!r->is_step) {
         buffer_add_format(out, "%s\n", r->note);

@@ -70,6 +70,7 @@ static void on_state(void *ctx, const struct node_reply *reply)
     finish_leader_query(a);
 }
 
+/* Returns a set in which node i is bit i - 1. */
 static uint32_t read_node_set(struct test_request *a)
 {
     if (test_request_next_is_nil(a)) {
@@ -81,7 +82,7 @@ static uint32_t read_node_set(struct test_request *a)
         reader_peek(&a->params) == WIRE_MAP ? read_map(&a->params) : read_array(&a->params);
     for (uint32_t i = 0; i < count && a->params.err == ERR_OK; i++) {
         uint32_t node = test_request_next_node(a);
-        set |= node > 0 ? UINT32_C(1) << node : 0;
+        set |= node > 0 ? UINT32_C(1) << (node - 1) : 0;
     }
     return set;
 }
@@ -97,7 +98,7 @@ void action_leader(struct test_request *a)
     write_array(&params, 0);
     for (uint32_t node = 1; node <= a->cluster->options.nodes + a->cluster->options.spares;
          node++) {
-        if ((among & UINT32_C(1) << node) == 0 || !t->vtable->alive(t, node) ||
+        if ((among & UINT32_C(1) << (node - 1)) == 0 || !t->vtable->alive(t, node) ||
             t->vtable->paused(t, node)) {
             continue;
         }

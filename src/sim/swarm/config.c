@@ -61,7 +61,9 @@ static void randomize_clocks(struct rng *rng, struct swarm_config *d)
     d->plan.rate_ppm_max =
         d->cluster.leases ? (int32_t)rng_range(rng, 0, (uint64_t)bound + 1) : bound * 2;
     uint64_t range = 2 * (uint64_t)d->plan.rate_ppm_max + 1;
-    for (uint32_t i = 0; i < SIM_NET_HOSTS_MAX; i++) {
+    /* The number of draws is fixed, so that a seed does not depend on the simulator's capacity. */
+    enum { CLOCKS = 16 };
+    for (uint32_t i = 0; i < CLOCKS; i++) {
         d->cluster.rate_ppm[i] = (int32_t)rng_range(rng, 0, range) - d->plan.rate_ppm_max;
     }
     d->plan.enabled[FAULT_CLOCK_JUMP] = !d->cluster.leases;

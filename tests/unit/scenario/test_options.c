@@ -78,11 +78,11 @@ static void invalid_values_have_specific_errors(void **state)
     (void)state;
     struct buffer value = {0};
     write_text(&value, "three");
-    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 16");
+    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 32");
     write_u64(&value, 0);
-    assert_rejected("n", &value, "t.cluster: n plus spares must be between 1 and 16");
-    write_u64(&value, 17);
-    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 16");
+    assert_rejected("n", &value, "t.cluster: n plus spares must be between 1 and 32");
+    write_u64(&value, 33);
+    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 32");
     write_f64(&value, 1.5);
     assert_rejected("loss", &value, "t.cluster: loss must be a probability between 0 and 1");
     write_u64(&value, 1);
