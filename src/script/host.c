@@ -413,7 +413,11 @@ static bool shutdown_hooks_done(const struct script_host *host)
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (strcmp(hook->event, "shutdown") == 0 && (hook->call != NULL || hook->queue_count > 0)) {
+        /* The app manager saves the events that other apps record while they stop. */
+        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
+                          (hook->app->kind == SCRIPT_APP_MANAGER &&
+                           strcmp(hook->event, "moonkeeper.history") == 0);
+        if (is_awaited && (hook->call != NULL || hook->queue_count > 0)) {
             return false;
         }
     }

@@ -22,9 +22,10 @@ function Journal.is_before(a, b)
   return (a.node or "") < (b.node or "")
 end
 
--- If two records have the same ID, the one with the higher repetition count takes precedence. Ties are
--- resolved in favor of the earlier record.
+-- If two records have the same ID, an observed event takes precedence over an inferred one, and then the
+-- record with the higher repetition count. Ties are resolved in favor of the earlier record.
 local function supersedes(new, old)
+  if new.is_inferred ~= old.is_inferred then return not new.is_inferred end
   if new.count ~= old.count then return new.count > old.count end
   return Journal.is_before(new, old)
 end

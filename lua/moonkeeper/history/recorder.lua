@@ -1,5 +1,7 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
+local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
+local follow = require "moonkeeper.kv.follow"
 local host = require "moonkeeper.apps.host"
 local store = require "moonkeeper.history.store"
 local timeline = require "moonkeeper.history.timeline"
@@ -100,7 +102,27 @@ local function on_config_change(ev)
   record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
+-- Every node sees the same control records, so the ID is derived from the version of the key.
+local function on_control(name, record, version)
+  if type(record) ~= "table" or type(record.action) ~= "string" then return end
+  store.record {
+    id = "control/" .. version, source = "operator", kind = "operator_command", subject = name,
+    time_ms = math.tointeger(record.at_ms), message = ("%s %s"):format(record.user, record.action),
+  }
+end
+
+local is_flush_queued = false
+
+-- During a shutdown, the node waits for this hook. The request to flush goes to the end of the hook's queue,
+-- so that one flush covers a burst of events.
 local function on_submitted(ev)
+  if ev.payload.is_flush then
+    is_flush_queued = false
+    return store.flush()
+  elseif is_stopping and not is_flush_queued then
+    is_flush_queued = true
+    core.emit("moonkeeper.history", { is_flush = true })
+  end
   ev.payload.time_ms = ev.payload.time_ms or ev.time_ms
   store.record(ev.payload)
 end
@@ -134,6 +156,7 @@ local function get_events(params)
 end
 
 store.start()
+core.spawn_work(follow, controls.PREFIX, on_control)
 core.handle(host.INSPECT_PREFIX .. "events", get_events)
 for event, fn in pairs {
   leader_elected = on_leader_elected, leader_lost = on_leader_lost, step_down = on_step_down,
