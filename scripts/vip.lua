@@ -35,7 +35,7 @@ end
 
 mk.config.declare {
   addresses = { type = "table", required = true, min = 1, max = 32, check = find_duplicate, items = {
-    type = "table", fields = {
+    type = "table", fields = mk.job.fields({
       address = { type = "string", required = true, check = address.find_error },
       interface = { type = "string", required = true, min = 1, max = 15, format = "name" },
       prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
@@ -44,7 +44,7 @@ mk.config.declare {
       rise = { type = "integer", min = 1, default = 2 },
       fall = { type = "integer", min = 1, default = 2 },
       ttl_ms = { type = "integer", min = 4000, max = 600000, default = 5000 },
-    },
+    }, { "nodes", "labels" }),
   } },
 }
 
@@ -91,15 +91,15 @@ local function start(entry)
   vip.startup_ms = (entry.rise + 1) * entry.interval_ms
   vip.singleton = mk.singleton("vip/" .. vip.ip, function(held) hold(vip, held) end, {
     check = check.new(vip, entry.check), interval_ms = entry.interval_ms,
-    rise = entry.rise, fall = entry.fall, prefer = entry.prefer,
+    rise = entry.rise, fall = entry.fall, prefer = entry.prefer, nodes = entry.nodes, labels = entry.labels,
     ttl_ms = entry.ttl_ms, grace_ms = 0, renew_ms = RENEW_MS,
   })
   monitor.add(vip)
   return vip
 end
 
-local function stop(vip)
-  vip.singleton:stop()
+local function stop(vip, is_removed)
+  vip.singleton:stop { will_restart = not is_removed }
   monitor.remove(vip)
 end
 

@@ -188,10 +188,10 @@ end
 
 -- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
 -- can use them.
-core.on_end(function(is_shutdown)
+core.on_end(function(is_shutdown, has_successor)
   if is_shutdown then return holder.stop_all(core.error("shutdown", "the node is shutting down")) end
   local stopping = core.spawn(stop_all, APP)
-  holder.stop_all(core.error("canceled", "the script is being reloaded"))
+  holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
 end)
 

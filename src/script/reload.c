@@ -261,7 +261,9 @@ static int spawn_cleanup_task(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     if (api_push_on_end(L)) {
         const struct task_spec spec = {.kind = TASK_SPAWNED, .where = "on_end"};
-        struct task *task = task_spawn(L, &spec, 0);
+        lua_pushboolean(L, false);
+        lua_pushboolean(L, h->staged != NULL);
+        struct task *task = task_spawn(L, &spec, 2);
         task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
                                "child processes did not stop in time");
     }

@@ -149,7 +149,7 @@ history: singleton_released info n1 released the singleton a: too slow
 problem app/singleton/a error: application "app": singleton a is not running on any node; on this node, the
     health check raised an error: check failed. Make sure that the cluster has a quorum and that one node
     passes the health check
-> c:allow_errors "work failed" set("work", "fail") delete "check" state(3)
+> c:allow_errors "work failed" set("work", "fail") delete "check" state(3.2)
 {holder=n1 state=running}
 info: singleton health changed {healthy=true singleton=a}
 info: singleton acquired {singleton=a}
@@ -162,7 +162,7 @@ history: singleton_acquired info n1 acquired the singleton a
 problem app warning: application "app": singleton a: work failed (total errors: 1). Run moonkeeper apps logs
     to see the traceback
 problem app/singleton/a is gone
-> state(3.5)
+> state(3.3)
 {state=backoff}
 error: script error {err=work failed where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=2000 singleton=a}

@@ -174,18 +174,23 @@ t.describe("singleton", function()
     t.ok(has_problem(c, successor, "singleton web may not be running; this node has no leader"))
   end, { timeout_ms = 200000 })
 
-  t.it("moves after a reload and backs off after errors", function()
-    local c <close> = start_service { options = { prefer = { "n1" } } }
+  t.it("stops preempting a working holder on a preferred node where it keeps failing", function()
+    local c <close> = start_service { checks = true, options = { prefer = { "n1" } } }
     c:allow_errors "service error"
     set(c, "broken/n1", true)
     t.ok(c:reload(1, { force = true }))
-    c:run_for(20000)
+    c:run_for(150000)
     local failures = 0
     for number = 2, #c:programs "work" do
       failures = failures + (expect_takeover(c, number, 1) == 1 and 1 or 0)
     end
-    t.eq(failures, 5, "attempts after 0, 1, 3, 7 and 15 seconds")
-    t.ok(has_problem(c, 1, "service error"))
+    t.eq(failures, 3, "attempts after 0, 1 and 3 seconds")
+    t.eq(c:node(1):status().apps[1].singletons[1].state, "failing")
+    set(c, "broken/n1", false)
+    local number = #c:programs "work"
+    for id = 2, 3 do set(c, "sick/n" .. id, "fail") end
+    c:run_for(4000)
+    t.eq(expect_takeover(c, math.max(#c:programs "work", number + 1), 1), 1, "it still fills a vacancy")
   end, SEEDS)
 
   t.it("stop() waits for the grace period and runs cleanup commands in reverse order", function()

@@ -47,6 +47,8 @@ function nodes.watch(fn)
   controls.watch("node", on_record)
 end
 
+function nodes.is_synced() return is_synced end
+
 -- Without the view, every answer would silently be wrong.
 local function require_view()
   if not is_watching then error("the states of the nodes are unknown; call mk.job.watch_nodes first", 3) end

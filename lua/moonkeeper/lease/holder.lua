@@ -11,7 +11,7 @@ local core = require "moonkeeper.core"
 local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
-local ended -- set to {at_ms, err} when the application begins to stop
+local ended -- set to {at_ms, err, is_restart} when the application begins to stop
 
 local function lost_error(lease) return core.error("fenced", lease.description .. " was lost") end
 
@@ -68,7 +68,9 @@ local function release(lease)
   end
   lease:finish()
   local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
-  if cleanup.run_all(lease) then
+  local is_clean = cleanup.run_all(lease)
+  if lease.before_release then lease.before_release() end
+  if is_clean then
     local waits = not is_lost and (lease.stop_error or lease.proof)
     lease:send_revocation(waits and core.request or core.notify)
   else
@@ -127,9 +129,12 @@ end
 
 function holder.is_app_stopping() return ended ~= nil end
 
+-- Returns true if the application is stopping and a new generation will replace it on this node.
+function holder.is_app_restarting() return ended ~= nil and ended.is_restart end
+
 -- Stops the work under all of the application's leases and waits until those leases are released.
-function holder.stop_all(err)
-  ended = { at_ms = core.now_ms(), err = err }
+function holder.stop_all(err, is_restart)
+  ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
   local leases = {}
   for _, lease in pairs(running) do leases[#leases + 1] = lease end
   for _, lease in ipairs(leases) do holder.stop(lease, err) end

@@ -118,10 +118,11 @@ return {
   ["mk.Held:resign"] = {},
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
-  ["mk.Singleton:stop"] = {},
+  ["mk.Singleton:stop"] = { options = { [1] = { will_restart = true } } },
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
-    check = true, interval_ms = true, rise = true, fall = true, prefer = true, ttl_ms = true,
-    grace_ms = true, renew_ms = true } }, result = { class = "mk.Singleton" } },
+    check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
+    nodes = true, labels = true, ttl_ms = true, grace_ms = true, renew_ms = true } }, result = {
+    class = "mk.Singleton" } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},
   ["mk.Process:tail"] = {},

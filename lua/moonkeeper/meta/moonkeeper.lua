@@ -752,7 +752,10 @@ function mk.lock.with(name, opts, fn) end
 ---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
 ---@field rise integer? Consecutive successes required to become healthy, even at startup. Default: 2.
 ---@field fall integer? Consecutive failures required to become unhealthy. Default: 2.
----@field prefer string[]? Node IDs in order of preference. Unlisted nodes rank last. Default: no preference.
+---@field prefer string[]? Node IDs in order of preference. Unlisted nodes come last. Default: no preference.
+---@field rank (async fun(): number?)? Suitability of this node, computed when a holder must be chosen. The highest rank wins. Nil, an error or exceeding `interval_ms` ranks last. Cannot be combined with `prefer`.
+---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
+---@field labels string[]? Labels that a node must have, all of them. Default: none.
 ---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
@@ -783,9 +786,11 @@ function Singleton:held() end
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
 -- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
--- The singleton name can then be reused.
+-- The singleton name can then be reused. With `will_restart`, the other nodes leave the singleton to this
+-- node for up to 5 s, so that it does not move if the script creates it again with new settings.
 ---@async
-function Singleton:stop() end
+---@param opts { will_restart: boolean?, [string]: mk.UnknownOption }?
+function Singleton:stop(opts) end
 
 -- Makes this node a candidate to run fn. All applications in the cluster share one namespace for singleton
 -- names.

@@ -1,0 +1,364 @@
+-- This node's part in one singleton: it waits until it may claim the singleton, holds it for as long as it
+-- can, and starts over. The state, as `moonkeeper status` shows it, is the first of these that applies:
+--
+--   stopping    holds the singleton and is stopping its work
+--   running     holds the singleton
+--   excluded    `nodes` or `labels` does not permit this node
+--   unhealthy   the health check fails, or has not passed `rise` times yet
+--   backoff     waits after an error or after resigning
+--   draining    takes no new work
+--   failing     fills a vacancy, but has failed too often to take the singleton from a holder
+--   standby     ready
+--
+-- Only the conditional write in campaign() and the lease make the holder exclusive. All other rules decide
+-- placement, and are based on views that may be out of date.
+local core = require "moonkeeper.core"
+local health = require "moonkeeper.singleton.health"
+local holder = require "moonkeeper.lease.holder"
+local keys = require "moonkeeper.singleton.keys"
+local kv = require "moonkeeper.kv"
+local leases = require "moonkeeper.lease"
+local nodes = require "moonkeeper.job.nodes"
+local report = require "moonkeeper.singleton.report"
+local reservation = require "moonkeeper.singleton.reservation"
+local rivals = require "moonkeeper.singleton.rivals"
+local supervise = require "moonkeeper.supervise"
+local task = require "moonkeeper.task"
+
+local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
+local FAILURES_MAX = 3 -- consecutive failures after which a preferred node no longer preempts
+local RETRY_MS, RESIGN_MS = 100, 1000
+local STAGGER_MAX_MS = 500 -- delay of the least preferred node at startup
+
+local candidate = {}
+
+local me = core.info().id
+
+-- ---- state ---------------------------------------------------------------------------------------
+
+local function is_stopped(self) return self.stopped or holder.is_app_stopping() end
+
+-- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
+local function find_obstacle(self)
+  if not nodes.allows(self) then return "excluded", "the nodes or labels setting excludes the node" end
+  if not self.healthy then return "unhealthy", self.check_failure end
+  if self.backoff_reason then return "backoff", self.backoff_reason end
+  -- Resuming a singleton after a restart of the app does not count as new work.
+  if nodes.is_draining() and not reservation.is_own(self.name) then
+    return "draining", "the node is draining"
+  end
+end
+
+function candidate.state(self)
+  if self.current then return self.current.lease.stop_error and "stopping" or "running" end
+  return find_obstacle(self) or self.failures >= FAILURES_MAX and "failing" or "standby"
+end
+
+local function is_eligible(self)
+  return keys.is_synced and nodes.is_synced() and not is_stopped(self) and not find_obstacle(self)
+end
+
+-- Returns the ID of a ready node that comes before this one in `prefer`, or nil.
+local function find_preferred(self)
+  for position = 1, self.position - 1 do
+    local node = keys.get(self.name, "ready/" .. position)
+    if node then return tostring(node) end
+  end
+end
+
+-- Returns true if the singleton is vacant, and neither a reservation nor `prefer` gives it to another node.
+local function can_claim(self)
+  if keys.get(self.name, "holder") then return false end
+  local reserved = reservation.get(self.name)
+  if reserved then return reserved.node == me end
+  return not find_preferred(self)
+end
+
+-- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
+-- singleton until it has a successor, and `prefer` does not undo a move by an operator.
+local function find_reason_to_release(self)
+  if is_stopped(self) then return "the singleton was stopped" end
+  local state, reason = find_obstacle(self)
+  if state and state ~= "draining" then return reason end
+  local preferred = not self.moved_by and find_preferred(self)
+  return preferred and ("the preferred node %s is ready"):format(preferred) or nil
+end
+
+local function release(self, reason)
+  holder.stop(self.current.lease, core.error("canceled", reason))
+  self.on_state()
+end
+
+-- Keeps `last_holder`, which is { node, token, ended_ms }, up to date.
+local function track_holder(self)
+  local node, token = keys.get(self.name, "holder")
+  local last = self.last_holder
+  if token and (not last or token > last.token) then
+    self.last_holder = { node = tostring(node), token = token }
+  elseif last and not token and not last.is_pending then
+    last.ended_ms = last.ended_ms or core.wall_ms()
+  elseif last and token == last.token then
+    last.is_pending = false
+  end
+end
+
+local function count_for_spreading(self)
+  local is_vacant = not self.stopped and not keys.get(self.name, "holder") and nodes.allows(self)
+  rivals.count(self, is_vacant and (self.is_claiming and "claiming" or "vacant") or nil)
+end
+
+--- Reacts to a change of anything that the decisions of the candidate depend on.
+function candidate.update(self)
+  track_holder(self)
+  -- The node was healthy when its app restarted, so one check is enough to continue.
+  if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
+  local held, last = self.current, self.last_holder
+  if held and (last.token ~= held.token or last.ended_ms) then
+    held.lease:finish() -- An administrator has deleted the holder key or revoked the lease.
+  elseif held then
+    local reason = find_reason_to_release(self)
+    if reason then release(self, reason) end
+  end
+  count_for_spreading(self)
+  if not report.has_holder(self) then self.vacated:set() end
+  self.changed:set()
+  self.on_state()
+end
+
+-- Waits until condition(self) is true. `ms` is an optional timeout.
+local function wait_until(self, condition, ms)
+  local until_ms = core.until_ms(ms)
+  repeat
+    self.changed:clear()
+  until condition(self) or not self.changed:wait(until_ms and math.max(0, until_ms - core.now_ms()))
+end
+
+-- ---- holding -------------------------------------------------------------------------------------
+
+local Held = {}
+Held.__index = Held
+Held.__name = "held"
+
+function Held:valid() return self.lease:valid() end
+
+function Held:remaining_ms() return self.lease:remaining_ms() end
+
+-- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
+function Held:resign(pause_ms)
+  pause_ms = pause_ms or RESIGN_MS
+  if math.type(pause_ms) ~= "integer" or pause_ms < 0 then
+    error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
+  end
+  self.pause_ms = pause_ms
+  holder.stop(self.lease, core.error("canceled", "the holder resigned"))
+end
+
+-- Carries out `moonkeeper singletons move`. A request is tried only once, because the operator is waiting for
+-- the outcome and must not be surprised by a move at some later time.
+local function move(self, held, request)
+  local node = request.node
+  if not node then
+    node = rivals.find_successor(self)
+  elseif type(node) ~= "string" or not rivals.can_take(self, node) then
+    node = nil
+  end
+  if not node then
+    return core.log("warn", "cannot move the singleton: no node is ready", { singleton = self.name })
+  end
+  held.successor = { node = node, moved_by = tostring(request.user) }
+  release(self, ("%s moved it to %s"):format(request.user, node))
+end
+
+-- Releases the singleton at an operator's request, as soon as another node is ready to take it.
+local function hand_over(self, held)
+  local handled
+  local function is_move_requested()
+    return self.move_request ~= handled and (self.move_request or {}).token == held.token
+  end
+  while true do
+    wait_until(self, function() return is_move_requested() or nodes.is_draining() end)
+    if held.lease.stop_error then return end
+    if is_move_requested() then
+      handled = self.move_request
+      move(self, held, handled)
+    elseif rivals.find_successor(self) and nodes.is_draining() then
+      release(self, "the node is draining")
+    else
+      task.sleep(rivals.RECHECK_MS)
+    end
+  end
+end
+
+-- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
+-- then, and a node that is shutting down exits right after the revocation.
+local function before_release(self, held)
+  local lease = held.lease
+  if held.failure ~= nil or not lease.stop_error then return end
+  held.is_recorded = true
+  if lease:is_lost() then return report.loss(self, held.token, lease) end
+  report.release(self, held.token, lease.stop_error.message)
+  if held.successor then
+    reservation.make(self.name, held.successor.node, held.successor.moved_by)
+  elseif (self.will_restart or holder.is_app_restarting()) and not held.pause_ms and self.healthy then
+    reservation.make(self.name, me, self.moved_by)
+  end
+end
+
+local function pause(self, reason, ms)
+  self.backoff_reason = reason
+  candidate.update(self)
+  wait_until(self, is_stopped, ms)
+  self.backoff_reason = nil
+end
+
+local function back_off(self, err, reason)
+  local key = "singleton_error/" .. self.name
+  local delay_ms = math.min(BACKOFF_MIN_MS << math.min(self.failures, 10), BACKOFF_MAX_MS)
+  self.failures = self.failures + 1
+  core.log("error", "singleton failed", { singleton = self.name, err = err, retry_in_ms = delay_ms })
+  core.health.report(key, { severity = "warning",
+    cause = ("singleton %s raised an error: %s"):format(self.name, reason) })
+  pause(self, "it raised an error: " .. reason, delay_ms)
+  core.health.clear(key)
+end
+
+-- Runs the singleton's function until it fails or the lease is stopped. Sets held.failure in the first case.
+local function run_function(self, held, where)
+  local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
+    local _, failure = supervise(where, function()
+      self.fn(held)
+      task.event():wait() -- Keeps the singleton function's processes and timers running.
+    end)
+    held.failure = failure or "the function was canceled"
+  end)
+  if returned then return stop_error end
+  core.check()
+  core.report_error(where, run_error)
+  held.failure = held.failure or run_error
+end
+
+local function hold(self, lease, token, previous)
+  local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
+  local where, started_ms = "singleton " .. self.name, core.now_ms()
+  lease:set_holder(held)
+  lease.is_standby, lease.before_release = false, function() before_release(self, held) end
+  report.acquisition(self, token, previous)
+  -- The view may not contain the claim yet. Until it does, a missing holder key is not a deletion.
+  if not self.last_holder or self.last_holder.token < token then
+    self.last_holder = { node = me, token = token, is_pending = true }
+  end
+  self.last_holder.is_recorded = self.last_holder.token == token
+  self.current = held
+  candidate.update(self)
+  local mover = core.spawn(hand_over, self, held)
+  local stop_error = run_function(self, held, where)
+  mover:cancel "the singleton was released"
+  self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
+  if core.now_ms() - started_ms >= BACKOFF_MAX_MS then self.failures = 0 end
+  local reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
+  if not held.is_recorded then report.release(self, token, reason) end
+  if held.failure ~= nil then
+    back_off(self, held.failure, reason)
+  else
+    core.log("info", "singleton released", { singleton = self.name, reason = reason })
+  end
+  if held.pause_ms then pause(self, "it has resigned", held.pause_ms) end
+end
+
+-- ---- acquisition ---------------------------------------------------------------------------------
+
+local function preempts(self) return self.prefer[self.position] ~= nil and self.failures < FAILURES_MAX end
+
+-- Announces that this node is ready, and waits until the node can claim the singleton or becomes ineligible.
+-- Returns false if the announcement fails or the lease is lost.
+local function wait_as_preferred(self, lease)
+  if not kv.set(keys.path(self.name, "ready/" .. self.position), me, { lease = lease, reserve = true }) then
+    return false
+  end
+  core.spawn(function()
+    lease:wait_end()
+    self.changed:set()
+  end)
+  wait_until(self, function() return can_claim(self) or not is_eligible(self) or not lease:valid() end)
+  return lease:valid()
+end
+
+local function is_open(self) return is_eligible(self) and can_claim(self) end
+
+local function is_closed(self) return not is_open(self) end
+
+-- Waits for as long as a vacancy is better left to another node. Returns true if it is still open then.
+local function wait_for_rivals(self)
+  local deferral = { since_ms = core.now_ms() }
+  while is_open(self) and not reservation.get(self.name) and rivals.should_defer(self, deferral) do
+    self.active_ms = core.now_ms()
+    wait_until(self, is_closed, rivals.RECHECK_MS)
+  end
+  return is_open(self)
+end
+
+-- Makes one attempt to acquire the singleton and, if successful, holds it for as long as possible.
+local function campaign(self)
+  if not preempts(self) then
+    if not core.status().leader_id then return end -- The choice must be made when a claim can succeed.
+    if not wait_for_rivals(self) then return end
+    self.is_claiming = true
+    count_for_spreading(self)
+  end
+  local lease <close> = leases.grant(self.ttl_ms, { grace_ms = self.grace_ms, renew_ms = self.renew_ms })
+  if not lease then return end
+  lease.description, lease.is_standby = "the singleton " .. self.name, true
+  if preempts(self) and not wait_as_preferred(self, lease) then return end
+  if not is_open(self) then return end
+  local reserved, previous = reservation.get(self.name), self.last_holder
+  local claim = kv.set(keys.path(self.name, "holder"), me, { lease = lease, if_version = 0, reserve = true })
+  if not claim then return end
+  reservation.remove(self.name)
+  self.moved_by = reserved and reserved.moved_by
+  if not find_reason_to_release(self) then hold(self, lease, claim.index, previous) end
+end
+
+-- Returns true if the singleton is reserved for this node, but this node is not going to take it.
+local function must_decline(self)
+  if (reservation.get(self.name) or {}).node ~= me or not nodes.is_synced() then return false end
+  -- During a rollout, a node that its old version excludes may be permitted by the new one.
+  if not nodes.allows(self) then return reservation.is_own(self.name) end
+  return self.has_passed == false and not self.healthy
+end
+
+-- Gives up this node's reservation. If a new version has excluded this node, the reservation is passed to a
+-- node that the version permits. Otherwise, a node that still runs the old version could take the singleton,
+-- which would then have to move again.
+local function decline(self)
+  local permitted = not nodes.allows(self) and (rivals.find_successor(self) or rivals.list(self)[1])
+  if permitted then reservation.make(self.name, permitted) else reservation.remove(self.name) end
+end
+
+local function has_work(self)
+  return is_stopped(self) or must_decline(self) or is_eligible(self) and (preempts(self) or can_claim(self))
+end
+
+local function is_reserved_or_stopped(self) return is_stopped(self) or reservation.get(self.name) end
+
+--- Runs until the singleton or the app is stopped.
+function candidate.run(self)
+  core.spawn(report.monitor_holder, self, find_obstacle)
+  if self.check then core.spawn(health.monitor, self, candidate.update) end
+  candidate.update(self)
+  wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)
+  if self.position > 1 then -- When all nodes start together, the most preferred one becomes the first holder.
+    local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
+    wait_until(self, is_reserved_or_stopped, stagger_ms * (self.position - 1) // #self.prefer)
+  end
+  while true do
+    wait_until(self, has_work)
+    if is_stopped(self) then return end
+    local retry_ms = core.now_ms() + RETRY_MS
+    if must_decline(self) then decline(self) else campaign(self) end
+    self.is_claiming, self.moved_by = false, nil
+    candidate.update(self)
+    wait_until(self, is_stopped, math.max(0, retry_ms - core.now_ms()))
+  end
+end
+
+return candidate

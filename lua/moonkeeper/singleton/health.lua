@@ -1,0 +1,56 @@
+-- Runs the health check of a singleton and maintains these fields of the singleton:
+--
+--   healthy         the result after `rise` and `fall` have been applied
+--   has_passed      the result of the latest check; nil before the first result
+--   check_failure   why a check last failed
+local core = require "moonkeeper.core"
+local task = require "moonkeeper.task"
+
+local health = {}
+
+-- Returns the time on a clock that stops while a long computation keeps the callback from running.
+local function unblocked_time_ms() return core.now_ms() - core.blocked_ms() end
+
+--- Calls a callback of the script like pcall, but returns nil if it has not finished within limit_ms.
+function health.call(fn, limit_ms)
+  local call = core.spawn(pcall, task.scope, fn)
+  local returned, result, reason
+  local until_ms = unblocked_time_ms() + limit_ms
+  repeat
+    returned, result, reason = call:join(math.max(0, until_ms - unblocked_time_ms()))
+  until call:done() or unblocked_time_ms() >= until_ms
+  if call:done() then return returned or false, result, reason end
+  core.set_expiry(call, 0)
+end
+
+-- Runs the health check once. Returns a description of the failure, or nil if the check passed.
+local function run_check(self)
+  local returned, result, reason = health.call(self.check, self.interval_ms)
+  if returned == nil then return "the health check timed out" end
+  if not returned then return "the health check raised an error: " .. core.public_error("check", result) end
+  if not result then return tostring(reason or "the health check failed") end
+end
+
+function health.set(self, healthy)
+  self.healthy = healthy
+  core.log(healthy and "info" or "warn", "singleton health changed",
+    { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil })
+end
+
+--- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed.
+function health.monitor(self, on_change)
+  local streak = 0 -- number of consecutive checks with the same result
+  while true do
+    local next_ms = core.now_ms() + self.interval_ms
+    local failure = run_check(self)
+    local has_passed = failure == nil
+    streak = has_passed == self.has_passed and streak + 1 or 1
+    self.has_passed, self.check_failure = has_passed, failure or self.check_failure
+    local flips = has_passed ~= self.healthy and streak >= (has_passed and self.rise or self.fall)
+    if flips then health.set(self, has_passed) end
+    if flips or streak == 1 then on_change(self) end
+    core.sleep_until(next_ms)
+  end
+end
+
+return health

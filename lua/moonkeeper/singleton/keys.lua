@@ -1,0 +1,56 @@
+-- The app's view of the keys of all singletons in the cluster, under lock/singleton/NAME/:
+--
+--   holder       the holder's node ID; the key's version is the fencing token
+--   ready/N      the ID of the node at position N of `prefer`, while that node is ready to take over
+--   next         the reservation for the next holder; see singleton.reservation
+local core = require "moonkeeper.core"
+local follow = require "moonkeeper.kv.follow"
+
+local PREFIX = "lock/singleton/"
+
+local keys = { is_synced = false }
+
+local records = {} -- { value, version } by key without PREFIX
+local loads = {} -- number of singletons that each node holds
+
+function keys.path(name, suffix) return ("%s%s/%s"):format(PREFIX, name, suffix) end
+
+--- Returns the value and version of a key, or nil.
+function keys.get(name, suffix)
+  local record = records[name .. "/" .. suffix]
+  if record then return record.value, record.version end
+end
+
+--- Returns the number of singletons that a node holds, in all apps.
+function keys.load(node) return loads[node] or 0 end
+
+local function count_holder(record, change)
+  if record and type(record.value) == "string" then loads[record.value] = keys.load(record.value) + change end
+end
+
+-- Updates the view. Returns the name of the singleton that the key belongs to, or nil.
+local function apply(key, value, version)
+  local old, new = records[key], version and { value = value, version = version }
+  records[key] = new
+  local name = key:match "^(.*)/holder$"
+  if not name then return key:match "^(.*)/next$" or key:match "^(.*)/ready/%d+$" end
+  count_holder(old, -1)
+  count_holder(new, 1)
+  return name
+end
+
+--- Starts to maintain the view. Calls on_change(name) when a key of a singleton has changed, and
+--- on_change(nil) when any key may have changed.
+function keys.watch(on_change)
+  local follower = core.spawn_shared(follow, PREFIX, function(key, value, version)
+    if not key then
+      keys.is_synced = true
+      return on_change(nil)
+    end
+    local name = apply(key, value, version)
+    if name and keys.is_synced then on_change(name) end
+  end)
+  core.set_urgent(follower, true)
+end
+
+return keys

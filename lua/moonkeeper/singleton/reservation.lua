@@ -1,0 +1,46 @@
+-- A holder that stops on purpose can name its successor: itself if its app is restarting, or the target of
+-- `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and the other nodes do
+-- not claim the singleton while the key exists. It has a lease of its own that is never renewed, so a
+-- successor that does not appear delays the other nodes by at most TTL_MS.
+--
+-- Exclusivity does not depend on reservations. Release 0.2 ignores them.
+local core = require "moonkeeper.core"
+local keys = require "moonkeeper.singleton.keys"
+local kv = require "moonkeeper.kv"
+local raft = require "moonkeeper.raft"
+
+local TTL_MS, WRITE_MS = 5000, 1000
+
+local reservation = {}
+
+local me = core.info().id
+
+--- Returns the reservation of a singleton and its version, or nil.
+function reservation.get(name)
+  local value, version = keys.get(name, "next")
+  if type(value) == "table" then return value, version end
+end
+
+--- Returns true if this node has reserved the singleton for itself, which means that it was the last holder.
+function reservation.is_own(name)
+  local value = reservation.get(name)
+  return value ~= nil and value.node == me and value.from == me
+end
+
+--- Reserves a singleton for a node. After a failure, any node can become the next holder.
+function reservation.make(name, node, moved_by)
+  local lease = raft.propose("kv", "lease_grant", { ttl_ms = TTL_MS, proof = core.request "exit_hash" },
+    { timeout_ms = WRITE_MS })
+  if not lease then return end
+  kv.set(keys.path(name, "next"), { node = node, from = me, moved_by = moved_by },
+    { lease = lease.id, reserve = true, timeout_ms = WRITE_MS })
+end
+
+--- Removes the current reservation without waiting for the result.
+function reservation.remove(name)
+  local _, version = reservation.get(name)
+  if not version then return end
+  core.notify("propose", "kv", "delete", { key = keys.path(name, "next"), if_version = version }, {})
+end
+
+return reservation

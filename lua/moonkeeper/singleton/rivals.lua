@@ -1,0 +1,181 @@
+-- Decides which of several eligible nodes should take a singleton. Candidates ask each other directly when a
+-- decision is due, so an idle standby writes nothing, and a rank is never older than the vacancy.
+--
+-- These decisions affect only placement. If a node does not answer, the others proceed without it.
+local core = require "moonkeeper.core"
+local health = require "moonkeeper.singleton.health"
+local keys = require "moonkeeper.singleton.keys"
+local nodes = require "moonkeeper.job.nodes"
+local task = require "moonkeeper.task"
+
+local ASK_MS = 250 -- time limit for an answer, in addition to the time for computing a rank
+local STARTUP_MS = 2000 -- how long a new singleton waits for nodes that are still starting it
+local DEFER_MAX_MS = 5000 -- how long a vacancy is left to a node that reports that it is ready
+local LOWEST_RANK = -math.huge
+
+local rivals = { RECHECK_MS = 250 }
+
+local me, app = core.info().id, core.info().app
+local TOPIC = "mk.singleton/" .. app
+
+-- ---- inquiries -----------------------------------------------------------------------------------
+
+local function compute_rank(self)
+  local returned, rank = health.call(self.rank, self.interval_ms)
+  if returned and type(rank) == "number" and rank == rank then return rank end
+  if not returned or rank ~= nil then
+    local reason = returned == nil and "it timed out" or returned and "it did not return a number"
+      or core.public_error("rank", rank)
+    core.log("warn", "singleton rank function failed", { singleton = self.name, reason = reason })
+  end
+  return LOWEST_RANK
+end
+
+--- Answers the inquiries of other nodes. describe(name) returns a singleton and its state, or nil.
+function rivals.listen(describe)
+  core.handle(TOPIC, function(request)
+    local self, state = describe(request.name)
+    if not self then return { state = "absent" } end
+    if state == "unhealthy" and self.has_passed ~= false then state = "starting" end
+    -- A node that cannot keep up with the log would not notice a vacancy.
+    if (core.request "health" or {}).is_stale then state = "stale" end
+    local answer = { state = state, sees_vacancy = not keys.get(self.name, "holder") }
+    if request.wants_rank and self.rank and state == "standby" then answer.rank = compute_rank(self) end
+    return answer
+  end)
+end
+
+-- Returns { state, sees_vacancy, rank }. The state is "unreachable" if the node does not answer.
+local function ask(self, node)
+  local wants_rank = self.rank ~= nil
+  local answer, err = core.cluster_call(node, TOPIC, { name = self.name, wants_rank = wants_rank },
+    ASK_MS + (wants_rank and self.interval_ms or 0))
+  return answer or { state = err.code == "not_found" and "absent" or "unreachable" }
+end
+
+local function ask_all(self, list)
+  return task.map(list, math.huge, function(node) return ask(self, node) end)
+end
+
+--- Returns the other eligible nodes, least loaded first. Offline members count until the singleton has had a
+--- holder, because the whole cluster may be starting.
+function rivals.list(self)
+  local list = {}
+  for _, member in ipairs(core.members()) do
+    local is_present = not member.is_self and (member.online or not self.last_holder)
+    if is_present and nodes.is_eligible(self, member.id) then list[#list + 1] = member.id end
+  end
+  table.sort(list, function(a, b)
+    if keys.load(a) ~= keys.load(b) then return keys.load(a) < keys.load(b) end
+    return a < b
+  end)
+  return list
+end
+
+--- Returns true if a node could take the singleton if asked to, even if the singleton has failed there.
+function rivals.can_take(self, node)
+  local state = ask(self, node).state
+  return state == "standby" or state == "failing"
+end
+
+--- Returns the best node that is ready to take the singleton from this one, or nil.
+function rivals.find_successor(self)
+  local list = rivals.list(self)
+  if self.rank then
+    local best, best_rank
+    for i, answer in ipairs(ask_all(self, list)) do
+      local rank = answer.rank or LOWEST_RANK
+      if answer.state == "standby" and (not best or rank > best_rank) then best, best_rank = list[i], rank end
+    end
+    return best
+  end
+  for _, node in ipairs(table.move(list, 1, #list, #self.prefer + 1, { table.unpack(self.prefer) })) do
+    if node ~= me and ask(self, node).state == "standby" then return node end
+  end
+end
+
+-- ---- spreading -----------------------------------------------------------------------------------
+
+-- Numbers of the app's singletons that this node could take, and that it is in the process of taking.
+local counts = { vacant = 0, claiming = 0 }
+
+--- Counts a singleton as "vacant", as "claiming", or not at all.
+function rivals.count(self, category)
+  if self.counted_as then counts[self.counted_as] = counts[self.counted_as] - 1 end
+  if category then counts[category] = counts[category] + 1 end
+  self.counted_as = category
+end
+
+-- Returns the number of singletons per node that results from giving each vacant one to the least loaded
+-- node. `list` has the other candidates.
+local function fair_share(list)
+  local loads = { keys.load(me) }
+  for _, node in ipairs(list) do loads[#loads + 1] = keys.load(node) end
+  table.sort(loads)
+  local total = counts.vacant + counts.claiming
+  for count, load in ipairs(loads) do
+    total = total + load
+    local share = (total + count - 1) // count
+    if count == #loads or share <= loads[count + 1] then return share end
+  end
+end
+
+-- ---- leaving a vacancy to another node -----------------------------------------------------------
+
+local rollout = { checked_ms = math.mininteger }
+
+-- Returns true while a rollout is still loading this app on one node after another.
+local function is_rolling_out()
+  if core.now_ms() - rivals.RECHECK_MS >= rollout.checked_ms then
+    rollout.checked_ms = core.now_ms()
+    local deployed = (core.request("query", "mk.apps", "list", nil, { read = "local" }) or {})[app]
+    rollout.is_switching = deployed and deployed.rollout and deployed.rollout.phase == "switching"
+  end
+  return rollout.is_switching
+end
+
+-- Returns true if a better node that gave this answer is likely to claim the singleton soon. Without the wait
+-- for nodes that are starting, the first node of a rollout would take all singletons.
+local function is_worth_waiting(self, answer, deferral)
+  local now_ms = core.now_ms()
+  if answer.state == "absent" or answer.state == "starting" or answer.state == "unreachable" then
+    if self.last_holder then return false end
+    if answer.state ~= "unreachable" and is_rolling_out() then deferral.since_ms = now_ms end
+    return now_ms - deferral.since_ms < STARTUP_MS
+  end
+  if answer.state ~= "standby" and answer.state ~= "running" then return false end
+  return now_ms - deferral.since_ms < (answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS)
+end
+
+local function defers_by_rank(self, deferral)
+  local list, rank = rivals.list(self), compute_rank(self)
+  for _, answer in ipairs(ask_all(self, list)) do
+    local is_better = answer.rank == nil or answer.rank > rank
+    if is_better and is_worth_waiting(self, answer, deferral) then return true end
+  end
+  return false
+end
+
+-- The previous holder is left out: it has usually failed, and asking it would delay the failover.
+local function defers_by_load(self, deferral)
+  local list, previous = {}, self.last_holder and self.last_holder.node
+  for _, node in ipairs(rivals.list(self)) do
+    if node ~= previous then list[#list + 1] = node end
+  end
+  local share = fair_share(list)
+  if keys.load(me) + counts.claiming < share then return false end
+  for _, node in ipairs(list) do
+    if keys.load(node) < share and is_worth_waiting(self, ask(self, node), deferral) then return true end
+  end
+  return false
+end
+
+--- Returns true if this node should leave the vacant singleton to another node for now: to one with a higher
+--- rank or, if this node already has its share of all singletons, to one with fewer.
+---@param deferral { since_ms: integer } Start of the wait; this function can postpone it.
+function rivals.should_defer(self, deferral)
+  if self.rank then return defers_by_rank(self, deferral) end
+  return #self.prefer == 0 and defers_by_load(self, deferral)
+end
+
+return rivals
