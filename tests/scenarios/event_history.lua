@@ -257,6 +257,33 @@ t.describe("event history", function()
     t.eq(#find(leader, { kind = "member_added", subject = "n4" }), 1)
   end)
 
+  t.it("records the release of a singleton whose holder shuts down or crashes", function()
+    local c <close> = t.cluster { event_history = true, scripts = { "tests/scenarios/scripts/service.lua" },
+      config = { options = { prefer = { "n1", "n2" } } } }
+    c:program("work", { stop_ms = 700 })
+    c:program("undo", { run_ms = 30 })
+    c:start()
+    c:run_for(3000)
+    c:stop(1)
+    c:run_for(3000)
+    c:start(1)
+    t.eq(#find(c:node(3), { message = "n1 released the singleton web: the node is shutting down" }), 1)
+    c:run_for(3000)
+    c:crash(1)
+    wait_for(c, c:node(3), { message = "n1 no longer holds the singleton web: its lease has ended" })
+    t.eq(#find(c:node(3), { kind = "singleton_released" }) + 1,
+      #find(c:node(3), { kind = "singleton_acquired" }))
+  end, { modes = { "sim" } })
+
+  t.it("records an operator's command once", function()
+    local c <close>, leader, other = start()
+    t.ok(c:drain(other.id))
+    t.ok(c:undrain(other.id))
+    wait_for(c, leader, { message = "the test undrained " .. name_of(other) })
+    c:run_for(1000)
+    t.eq(#find(leader, { kind = "operator_command" }), 2)
+  end)
+
   t.it("records the loss of a singleton as earlier than its acquisition by another node", function()
     local c <close>, leader, other = start()
     c:set_wall(nil, 1800000000000)

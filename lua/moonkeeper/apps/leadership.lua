@@ -1,12 +1,15 @@
--- Control loop that transfers leadership away from a node on which an app is missing or has failed.
--- The successor must run a strict superset of this node's apps, so transfers cannot form a cycle.
+-- Control loop that transfers leadership away from a node that is draining, or on which an app is missing or
+-- has failed. The successor is never draining, and in the second case it must run a strict superset of this
+-- node's apps, so transfers cannot form a cycle.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local nodes = require "moonkeeper.job.nodes"
 
 -- A difference between the nodes' apps must persist for this long before leadership is transferred, because
 -- nodes do not start or reload simultaneously.
 local CONFIRM_MS = 2000
+local DRAIN_RETRY_MS = 1000
 
 local situation, backoff
 
@@ -49,20 +52,51 @@ local function fetch_settled_deployments()
   return apps
 end
 
+-- Returns the ID of the healthy voter with the highest positive score(apps), where `apps` is the set of apps
+-- that the voter runs, or nil if there is no such voter.
+local function find_best_voter(deployed, score)
+  local best, best_score = nil, 0
+  for _, member in ipairs(core.members()) do
+    local is_candidate = member.voter and member.online and not member.is_self
+      and not nodes.is_draining(member.id)
+    local status = is_candidate and core.request("status", member.id)
+    if status and status.leader == core.info().id and is_healthy(status) then
+      local value = score(running_apps(status, deployed))
+      if value > best_score then best, best_score = member.id, value end
+    end
+  end
+  return best
+end
+
 -- Returns the ID of the healthy voter that runs all of this node's apps and the most additional apps, or nil
 -- if there is no such voter.
 local function find_successor()
   local deployed, own = fetch_settled_deployments(), core.request "status"
   if not deployed or not own then return nil end
-  local ours, best, best_count = running_apps(own, deployed), nil, 0
-  for _, member in ipairs(core.members()) do
-    local status = member.voter and member.online and not member.is_self and core.request("status", member.id)
-    if status and status.leader == own.id and is_healthy(status) then
-      local count = count_additional(ours, running_apps(status, deployed))
-      if count > best_count then best, best_count = member.id, count end
+  local ours = running_apps(own, deployed)
+  return find_best_voter(deployed, function(theirs) return count_additional(ours, theirs) end)
+end
+
+local function transfer(successor, is_urgent)
+  local _, err = core.request("transfer", successor, nil, is_urgent)
+  if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
+end
+
+-- Transfers leadership to the voter that runs the most apps. A deployed app is required, because the voter
+-- may only be about to start it, and the app's leader-only work would pause until then.
+local function transfer_for_drain()
+  local deployed, own = fetch_settled_deployments(), core.request "status"
+  if not deployed or not own then return end
+  local ours = running_apps(own, deployed)
+  local successor = find_best_voter(deployed, function(theirs)
+    for name in pairs(deployed) do
+      if ours[name] and not theirs[name] then return 0 end
     end
-  end
-  return best
+    return 1 + count_additional({}, theirs)
+  end)
+  if not successor or not nodes.is_draining() then return end
+  core.log("info", "transferring leadership because the node is draining", { to = successor })
+  transfer(successor, false)
 end
 
 local function transfer_if_needed()
@@ -71,8 +105,7 @@ local function transfer_if_needed()
   local successor = find_successor()
   if not successor or not fetch_settled_deployments() or not core.is_leader() then return end
   core.log("warn", "transferring leadership to a node that runs more applications", { to = successor })
-  local _, err = core.request("transfer", successor, nil, true) -- Urgent: an app's work is not running.
-  if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
+  transfer(successor, true) -- Urgent, because an app's work is not running.
 end
 
 -- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to
@@ -81,14 +114,21 @@ local function describe_situation(term)
   local state = host.state()
   local parts = { term, state.reloads, state.deployments, state.failed_apps }
   for _, member in ipairs(core.members()) do
-    if member.online and member.voter then parts[#parts + 1] = member.id end
+    local is_available = member.online and member.voter and not nodes.is_draining(member.id)
+    if is_available then parts[#parts + 1] = member.id end
   end
   return table.concat(parts, " ")
 end
 
+nodes.watch(host.notify)
+
 return function()
   local status = core.status()
   if not status.leader_ready then return nil end
+  if nodes.is_draining() then
+    transfer_for_drain()
+    return DRAIN_RETRY_MS
+  end
   local current = describe_situation(status.term)
   if current ~= situation then
     situation, backoff = current, loop.backoff()

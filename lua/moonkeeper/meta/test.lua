@@ -191,6 +191,24 @@ function Cluster:rollback(name, version) end
 ---@param name string
 ---@return { name: string }?, mk.Error?
 function Cluster:remove_app(name) end
+---Drains a node and waits until it can be stopped, like `moonkeeper drain`. After a timeout, the node is still
+---draining, and the error lists the reasons to wait.
+---@async
+---@param id integer
+---@param timeout_ms integer? Default: 60000.
+---@return true?, mk.Error?
+function Cluster:drain(id, timeout_ms) end
+---Lets a drained node take work again.
+---@async
+---@param id integer
+---@return table?, mk.Error?
+function Cluster:undrain(id) end
+---Replaces the labels of a node.
+---@async
+---@param id integer
+---@param labels string[]
+---@return table?, mk.Error?
+function Cluster:set_labels(id, labels) end
 ---Stops the cluster permanently and checks its invariants.
 ---@async
 function Cluster:close() end

@@ -7,6 +7,7 @@ local expect = require "moonkeeper.test.expect"
 local invariants = require "moonkeeper.test.invariants"
 local explore = require "moonkeeper.test.explore"
 local inject = require "moonkeeper.test.inject"
+local maintenance = require "moonkeeper.test.maintenance"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
 
@@ -114,6 +115,8 @@ end
 
 Cluster.deploy, Cluster.wait_rollout = deployment.deploy, deployment.wait_rollout
 Cluster.rollback, Cluster.remove_app = deployment.rollback, deployment.remove
+Cluster.drain, Cluster.undrain = maintenance.drain, maintenance.undrain
+Cluster.set_labels = maintenance.set_labels
 Cluster.explore, Cluster.inject, Cluster.wait_action = explore.explore, inject.inject, inject.wait_action
 
 -- Skips the invariant checks if the test has already failed.
