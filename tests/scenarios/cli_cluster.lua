@@ -120,7 +120,8 @@ n2 follower
 n3 unreachable
 exit 3
 $ status --output=json
-print: {cluster=c leader=null nodes={{cluster=c id=n4 members={} problems={} role=learner}}}
+print: {cluster=c leader=null nodes={{cluster=c id=n4 members={} problems={} role=learner}}
+    operator_states={}}
 exit 3
 $ status
 error (unreachable): no reply to status

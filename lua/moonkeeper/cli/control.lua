@@ -2,6 +2,7 @@
 local cli = require "moonkeeper.cli"
 
 local PREFIX = "mk.control/"
+local CLUSTER_VERSION = 2 -- first cluster version whose members all follow control records
 
 local control = {}
 
@@ -16,26 +17,59 @@ local function identify_user()
 end
 
 --- Commits a record and returns its version. Adds the fields `user` and `at_ms`. Exits on failure.
----@param record { state: string?, action: string } `action` completes the sentence "USER ...".
-function control.set(kind, name, record)
+---@param record table `action` completes the sentence "USER ...". `moonkeeper status` lists a record that has
+--- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
+---@param if_version integer? If the key has another version, the function returns nil.
+function control.set(kind, name, record, if_version)
   record.user, record.at_ms = identify_user(), cli.now_ms()
   -- An operator must be able to stop work even if that work has exhausted the quota.
-  return cli.propose("kv", "set", { key = key_of(kind, name), value = record, reserve = true }).version
+  local result, err = cli.request_machine("propose", "kv", "set",
+    { key = key_of(kind, name), value = record, if_version = if_version, reserve = true })
+  if err and err.code == "conflict" then return nil end
+  return cli.check(result, err).version
 end
 
 --- Returns a record and its version, or nil. Exits on failure.
 function control.get(kind, name)
   local item = cli.query("kv", "get", { key = key_of(kind, name) })
-  if type(item.value) == "table" then return item.value, item.version end
+  return type(item.value) == "table" and item.value or nil, item.version
 end
 
---- Returns the records of a kind by name. `level` is the value of --read. Exits on failure.
-function control.list(kind, level)
-  local records, prefix = {}, key_of(kind, "")
-  for _, item in ipairs(cli.list(prefix, level)) do
-    if type(item.value) == "table" then records[item.key:sub(#prefix + 1)] = item.value end
-  end
+--- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
+--- KIND/NAME. `level` is the value of --read.
+function control.try_list(kind, level)
+  local records, prefix, after = {}, kind and key_of(kind, "") or PREFIX, nil
+  repeat
+    local page, err = cli.request_machine("query", "kv", "list", { prefix = prefix, after = after },
+      { read = level })
+    if not page then return nil, err end
+    for _, item in ipairs(cli.decode(page.items)) do
+      if type(item.value) == "table" then records[item.key:sub(#prefix + 1)] = item.value end
+    end
+    after = page.next
+  until not after
   return records
+end
+
+--- Like try_list(), but exits on failure.
+function control.list(kind, level) return cli.check(control.try_list(kind, level)) end
+
+--- Exits unless `id` is nil or a member, and all members obey control records.
+---@param operation string Completes the sentence "cannot ... ID".
+function control.require_member(operation, id)
+  local status, ids = cli.call "status", {}
+  if (status.cluster_version or 1) < CLUSTER_VERSION then
+    cli.fail("version", ("cannot %s %s: some members still run release 0.2")
+      :format(operation, id or "a node"), "upgrade all members first")
+  end
+  for i, member in ipairs(status.members) do
+    if member.id == id then return end
+    ids[i] = member.id
+  end
+  if not id then return end
+  table.sort(ids)
+  cli.fail("not_found", ("cannot %s %s: it is not a member; the members are %s")
+    :format(operation, id, table.concat(ids, ", ")))
 end
 
 return control

@@ -1,25 +1,58 @@
 -- Prints the health problems listed in status replies. Used by the status and hooks subcommands.
 local cli = require "moonkeeper.cli"
 
+local SIMILAR_SHOWN = 3 -- problems that are printed from a long series of similar ones
+
 local problems = {}
 
--- Prints each problem with its remedy, merging identical problems from different nodes.
-function problems.print(statuses)
-  local groups, by_cause = {}, {}
+-- Returns each distinct problem once, as { problem, nodes }.
+local function merge_nodes(statuses)
+  local merged, by_cause = {}, {}
   for _, status in ipairs(statuses) do
     for _, problem in ipairs(status.problems) do
       if not by_cause[problem.cause] then
         by_cause[problem.cause] = { problem = problem, nodes = {} }
-        table.insert(groups, by_cause[problem.cause])
+        table.insert(merged, by_cause[problem.cause])
       end
       table.insert(by_cause[problem.cause].nodes, status.id)
     end
   end
-  for _, group in ipairs(groups) do
-    local problem = group.problem
-    cli.alert(problem.severity == "warning" and "warn" or "bad", "%s: %s", table.concat(group.nodes, ", "),
-      problem.cause)
-    cli.printf("  %s (%s): %s", problem.severity, problem.code, problem.remedy)
+  return merged
+end
+
+-- Returns the same text for problems that differ only in their numbers and in the name of their subject,
+-- such as the same failure of different jobs.
+local function shape_of(problem)
+  local name = (problem.subject or ""):match "[^/]*$"
+  local cause = problem.cause:gsub("[%w_.-]+", function(word) return word == name and "*" end)
+  return ("%s %s %s"):format(problem.code, problem.severity, (cause:gsub("%d+", "0")))
+end
+
+local function print_problem(entry)
+  local problem = entry.problem
+  cli.alert(problem.severity == "warning" and "warn" or "bad", "%s: %s", table.concat(entry.nodes, ", "),
+    problem.cause)
+  cli.printf("  %s (%s): %s", problem.severity, problem.code, problem.remedy)
+end
+
+-- Prints each problem with its remedy. Identical problems of different nodes are merged, and a long series of
+-- similar problems is summarized.
+function problems.print(statuses)
+  local series, by_shape = {}, {}
+  for _, entry in ipairs(merge_nodes(statuses)) do
+    local shape = shape_of(entry.problem)
+    if not by_shape[shape] then
+      by_shape[shape] = {}
+      table.insert(series, by_shape[shape])
+    end
+    table.insert(by_shape[shape], entry)
+  end
+  for _, similar in ipairs(series) do
+    local shown = #similar > SIMILAR_SHOWN + 1 and SIMILAR_SHOWN or #similar
+    for i = 1, shown do print_problem(similar[i]) end
+    if shown < #similar then
+      cli.printf("and %d similar problems; to list them, run moonkeeper status -o json", #similar - shown)
+    end
   end
 end
 

@@ -1,8 +1,10 @@
 -- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
 -- the leader.
 local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local problems = require "moonkeeper.cli.problems"
+local singletons = require "moonkeeper.cli.singletons"
 local survey = require "moonkeeper.cli.survey"
 local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
@@ -71,45 +73,36 @@ local function to_row(node, leader)
   }
 end
 
--- The holder's key remains until its lease expires, which can be long after the work has stopped.
-local function format_holder(entry)
-  if not entry.holder then return { "none", "bad" } end
-  local state = entry.states[entry.holder]
-  if state == "running" then return entry.holder end
-  return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
-end
-
-local function format_candidates(entry)
-  local others = {}
-  for id, state in pairs(entry.states) do
-    if id ~= entry.holder and state ~= "running" then others[#others + 1] = ("%s (%s)"):format(id, state) end
-  end
-  table.sort(others)
-  return table.concat(others, ", ")
-end
-
--- Lists each singleton with its latest known holder and the states of the other candidates.
 local function print_singletons(statuses)
-  local by_name, rows = {}, {}
-  for _, status in ipairs(statuses) do
-    for _, app in ipairs(status.apps) do
-      for _, singleton in ipairs(app.singletons) do
-        local entry = by_name[singleton.name] or { states = {} }
-        by_name[singleton.name] = entry
-        if (singleton.token or 0) > (entry.token or 0) then
-          entry.holder, entry.token = singleton.holder, singleton.token
-        end
-        if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
-      end
+  local entries = singletons.collect(statuses)
+  if #entries == 0 then return end
+  cli.printf ""
+  singletons.print_list(entries)
+end
+
+-- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
+-- a quorum. The list is empty for a user who may not read the records.
+local function list_operator_states()
+  local states = mk.array {}
+  for name, record in pairs(control.try_list(nil, "local") or {}) do
+    if record.state then
+      states[#states + 1] = { subject = tostring(record.subject or name), state = tostring(record.state),
+        user = tostring(record.user), at_ms = math.tointeger(record.at_ms), undo = record.undo }
     end
   end
-  for name, entry in pairs(by_name) do
-    rows[#rows + 1] = { name, format_holder(entry), entry.token or NONE, format_candidates(entry) }
-  end
-  if #rows == 0 then return end
-  table.sort(rows, function(a, b) return a[1] < b[1] end)
+  table.sort(states, function(a, b) return a.subject < b.subject end)
+  return states
+end
+
+local function print_operator_states()
+  local states = list_operator_states()
+  if #states == 0 then return end
   cli.printf ""
-  cli.table("SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", rows)
+  cli.print_list(states, "SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT", function(entry)
+    return { entry.subject, { entry.state, "warn" }, entry.user,
+      entry.at_ms and os.date("!%Y-%m-%dT%H:%M:%SZ", entry.at_ms // 1000) or NONE,
+      entry.undo and "moonkeeper " .. tostring(entry.undo) or NONE }
+  end)
 end
 
 -- Lists the while_leader hooks that are enabled on the leader, such as the cron scheduler and leader-bound
@@ -142,6 +135,7 @@ function printers.table(cluster)
     if cluster.leader and node.status == cluster.leader then print_leader_work(node) end
   end
   print_singletons(cluster.statuses)
+  print_operator_states()
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
   problems.print(cluster.statuses)
@@ -155,7 +149,8 @@ function printers.json(cluster)
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
   end
   local leader = cluster.leader and cluster.leader.id or mk.null
-  cli.print { cluster = cluster.contacted.cluster, leader = leader, nodes = nodes }
+  cli.print { cluster = cluster.contacted.cluster, leader = leader, nodes = nodes,
+    operator_states = list_operator_states() }
 end
 
 function printers.simple(cluster)

@@ -1,0 +1,82 @@
+-- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
+-- only writes a control record and watches; the nodes move the work, so interrupting the command is harmless.
+local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
+local drain = require "moonkeeper.job.drain"
+local survey = require "moonkeeper.cli.survey"
+
+local POLL_MS = 250
+local DEADLINE = "1h"
+local PROGRESS_MS, REMINDER_MS = 1000, 30000 -- intervals for changed and for unchanged progress
+local REASONS_SHOWN = 10
+
+-- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
+local function find_obstacles(id, version)
+  local cluster, err = survey.try_collect()
+  local records
+  if cluster then records, err = control.try_list "node" end
+  if not records then return { "cannot read the state of the cluster: " .. err.message } end
+  cluster.draining = {}
+  for name, record in pairs(records) do
+    if record.state then cluster.draining[name:match "^(.*)/drain$" or ""] = true end
+  end
+  if not cluster.draining[id] then
+    cli.fail("conflict", ("cannot drain %s: it was undrained in the meantime"):format(id))
+  end
+  for _, node in ipairs(cluster.nodes) do
+    if node.id == id then return drain.find_obstacles(cluster, node, version) end
+  end
+  cli.fail("not_found", ("cannot drain %s: it was removed from the cluster"):format(id))
+end
+
+local function format_reasons(reasons)
+  local lines = table.move(reasons, 1, math.min(#reasons, REASONS_SHOWN), 1, {})
+  if #reasons > #lines then lines[#lines + 1] = ("and %d more"):format(#reasons - #lines) end
+  return "  " .. table.concat(lines, "\n  ")
+end
+
+-- Returns nil when the node can be stopped, or the remaining reasons to wait at the deadline.
+local function wait(id, version, deadline_ms)
+  local started_ms = cli.now_ms()
+  local shown, shown_ms = nil, started_ms
+  cli.sleep(drain.SETTLE_MS)
+  while true do
+    local reasons = find_obstacles(id, version)
+    local now_ms = cli.now_ms()
+    if #reasons == 0 then return nil end
+    local text = format_reasons(reasons)
+    if now_ms - started_ms >= deadline_ms then return text end
+    if now_ms - shown_ms >= (text == shown and REMINDER_MS or PROGRESS_MS) then
+      cli.note(("draining %s for %d s; waiting because:\n%s"):format(id, (now_ms - started_ms) // 1000, text))
+      shown, shown_ms = text, now_ms
+    end
+    cli.sleep(POLL_MS)
+  end
+end
+
+local function run(args, flags)
+  local id = args[1]
+  local deadline_ms = cli.duration(flags.deadline or DEADLINE)
+    or cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
+  control.require_member("drain", id)
+  local record, version = control.get("node", id .. "/drain")
+  if not (record and record.state) then
+    version = control.set("node", id .. "/drain", drain.record(id, true))
+  end
+  local remaining = wait(id, version, deadline_ms)
+  if remaining then
+    cli.fail("rejected", ("%s cannot be stopped safely after %s:\n%s"):format(id, flags.deadline or DEADLINE,
+      remaining), ("the node is still draining; repeat the command, or run moonkeeper undrain %s"):format(id))
+  end
+  if cli.output == "json" then return cli.print { node = id, drained = true } end
+  cli.printf("%s is drained and can be stopped. Afterward, run: moonkeeper undrain %s", id, id)
+end
+
+return {
+  synopsis = "drain NODE [--deadline DURATION]", min = 1, run = run,
+  about = "Stop starting work on NODE, move its leadership, workers and singletons to other nodes, and wait "
+    .. "for its running jobs. Succeeds when NODE can be stopped without losing the quorum or leaving work "
+    .. "without a healthy, eligible node. The node remains drained, even across restarts, until moonkeeper "
+    .. "undrain. At the deadline, the command exits with status 1 and interrupts nothing.",
+  flags = { { "deadline", "DURATION", "time to wait (default: " .. DEADLINE .. ")" } },
+}

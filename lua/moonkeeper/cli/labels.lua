@@ -1,0 +1,78 @@
+-- moonkeeper labels: lists and changes the labels of the nodes, which the placement of jobs refers to.
+local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
+local mk = require "moonkeeper"
+
+local LABELS_MAX, LABEL_BYTES_MAX = 256, 128
+
+local function labels_of(record) return record and type(record.labels) == "table" and record.labels or {} end
+
+local function print_nodes(nodes)
+  cli.print_list(nodes, "NODE|LABELS", function(node)
+    return { node.id, node.labels[1] and table.concat(node.labels, " ") or { "-", "dim" } }
+  end)
+end
+
+local function list(_, flags)
+  local records, nodes = control.list("node", flags.read), mk.array {}
+  for _, member in ipairs(cli.call "members") do
+    if not member.invited then
+      nodes[#nodes + 1] = { id = member.id, labels = mk.array(labels_of(records[member.id .. "/labels"])) }
+    end
+  end
+  table.sort(nodes, function(a, b) return a.id < b.id end)
+  print_nodes(nodes)
+end
+
+local function check_label(label)
+  if #label <= LABEL_BYTES_MAX and label:find "^%w[%w_.=/-]*$" then return end
+  cli.usage_error(('invalid label "%s": must be at most %d letters, digits and the characters _ . = / -, '
+    .. "starting with a letter or digit"):format(label, LABEL_BYTES_MAX))
+end
+
+-- Returns the sorted labels that result from adding or removing `names`.
+local function apply(id, current, names, is_added)
+  local set, labels = {}, mk.array {}
+  for _, label in ipairs(current) do set[label] = true end
+  for _, label in ipairs(names) do
+    if not is_added and not set[label] then
+      cli.fail("not_found", ("cannot remove the label: %s does not have %s"):format(id, label),
+        "moonkeeper labels list")
+    end
+  end
+  for _, label in ipairs(names) do set[label] = is_added or nil end
+  for label in pairs(set) do labels[#labels + 1] = label end
+  if #labels > LABELS_MAX then
+    cli.fail("too_large", ("cannot add the labels: a node can have at most %d"):format(LABELS_MAX))
+  end
+  table.sort(labels)
+  return labels
+end
+
+local function change(args, is_added)
+  local id, names = args[1], table.move(args, 2, #args, 1, {})
+  for _, label in ipairs(names) do check_label(label) end
+  if is_added then control.require_member("label", id) end
+  local action = (is_added and "added the labels %s to %s" or "removed the labels %s from %s")
+    :format(table.concat(names, ", "), id)
+  local labels
+  repeat -- Another operator may change the labels at the same time.
+    local record, version = control.get("node", id .. "/labels")
+    labels = apply(id, labels_of(record), names, is_added)
+  until control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0)
+  print_nodes(mk.array { { id = id, labels = labels } })
+end
+
+return {
+  about = "Manage the labels of the nodes. A job, worker, task or singleton with the setting `labels` runs "
+    .. "only on nodes that have all of those labels. Labels are replicated and take effect at once.",
+  { name = "list", summary = "list the labels of all nodes", run = list, flags = { cli.READ_FLAG },
+    about = "List the labels of all members." },
+  { name = "add", arguments = "NODE LABEL...", summary = "add labels to a node",
+    min = 2, max = 1 + LABELS_MAX, run = function(args) change(args, true) end,
+    about = "Add labels to NODE. A label is a word such as ssd or zone=east." },
+  { name = "remove", arguments = "NODE LABEL...", summary = "remove labels from a node",
+    min = 2, max = 1 + LABELS_MAX, run = function(args) change(args, false) end,
+    about = "Remove labels from NODE. Singletons and workers that require one of them stop on the node; "
+      .. "cron runs and tasks that have started finish." },
+}

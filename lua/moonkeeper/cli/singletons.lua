@@ -1,0 +1,136 @@
+-- moonkeeper singletons: lists singletons and moves them between nodes.
+local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
+local mk = require "moonkeeper"
+local survey = require "moonkeeper.cli.survey"
+
+local POLL_MS = 100
+local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
+local CAN_TAKE = { standby = true, failing = true }
+
+local singletons = {
+  about = "Inspect and move the singletons of all apps, including sticky workers and virtual IP addresses.",
+}
+
+-- ---- listing -------------------------------------------------------------------------------------
+
+--- Returns the singletons in the status replies, sorted by name. An entry is { name, holder, token, moved_by,
+--- states }, with the latest known holder and the state of each candidate.
+function singletons.collect(statuses)
+  local by_name, entries = {}, mk.array {}
+  for _, status in ipairs(statuses) do
+    for _, app in ipairs(status.apps) do
+      for _, singleton in ipairs(app.singletons) do
+        local entry = by_name[singleton.name] or { name = singleton.name, states = {} }
+        by_name[singleton.name], entry.moved_by = entry, entry.moved_by or singleton.moved_by
+        if (singleton.token or 0) > (entry.token or 0) then
+          entry.holder, entry.token = singleton.holder, singleton.token
+        end
+        if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
+      end
+    end
+  end
+  for _, entry in pairs(by_name) do entries[#entries + 1] = entry end
+  table.sort(entries, function(a, b) return a.name < b.name end)
+  return entries
+end
+
+-- The holder's key remains until its lease expires, which can be long after the work has stopped.
+local function format_holder(entry)
+  if not entry.holder then return { "none", "bad" } end
+  local state = entry.states[entry.holder]
+  if state == "stopping" then return { entry.holder .. " (stopping)", "warn" } end
+  if state ~= "running" then
+    return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
+  end
+  return entry.moved_by and ("%s (moved by %s)"):format(entry.holder, entry.moved_by) or entry.holder
+end
+
+local function format_candidates(entry)
+  local others = {}
+  for id, state in pairs(entry.states) do
+    if id ~= entry.holder and state ~= "running" then others[#others + 1] = ("%s (%s)"):format(id, state) end
+  end
+  table.sort(others)
+  return table.concat(others, ", ")
+end
+
+function singletons.print_list(entries)
+  cli.print_list(entries, "SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", function(entry)
+    return { entry.name, format_holder(entry), entry.token or { "-", "dim" }, format_candidates(entry) }
+  end)
+end
+
+local function list() singletons.print_list(singletons.collect(survey.collect().statuses)) end
+
+-- ---- moving --------------------------------------------------------------------------------------
+
+local function find(cluster, name)
+  local known = {}
+  for i, entry in ipairs(singletons.collect(cluster.statuses)) do
+    if entry.name == name then return entry end
+    known[i] = entry.name
+  end
+  return nil, cli.nearest(name, known)
+end
+
+local function refuse(name, format, ...)
+  cli.fail("rejected", ("cannot move %s: " .. format):format(name, ...), "moonkeeper singletons list")
+end
+
+local function check_movable(entry, target)
+  if entry.states[entry.holder] ~= "running" then refuse(entry.name, "it is not running") end
+  if target then
+    if CAN_TAKE[entry.states[target]] then return end
+    refuse(entry.name, "its state on %s is %s", target, entry.states[target] or "unknown")
+  end
+  for _, state in pairs(entry.states) do
+    if state == "standby" then return end
+  end
+  refuse(entry.name, "no other node is ready to take it")
+end
+
+-- Returns the entry of the next holder. The time for which the old holder is stopping does not count toward
+-- the time limit, because the work may take its whole grace period.
+local function wait_for_move(old)
+  local until_ms, has_stopped = cli.now_ms() + ACCEPT_MS, false
+  while cli.now_ms() < until_ms do
+    cli.sleep(POLL_MS)
+    local cluster = survey.try_collect()
+    local entry = cluster and find(cluster, old.name) or { states = {} }
+    if (entry.token or 0) > old.token and entry.states[entry.holder] == "running" then return entry end
+    if entry.states[old.holder] == "stopping" then
+      if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
+      until_ms, has_stopped = cli.now_ms() + ACCEPT_MS, true
+    end
+  end
+  refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
+end
+
+local function move(args)
+  local name, target = args[1], args[2]
+  control.require_member("move the singleton to", target)
+  local entry, nearest = find(survey.collect(), name)
+  if not entry then
+    cli.fail("not_found", ("cannot move %s: there is no such singleton%s")
+      :format(name, nearest and ("; did you mean %s?"):format(nearest) or ""), "moonkeeper singletons list")
+  end
+  if not target or target ~= entry.holder then
+    check_movable(entry, target)
+    control.set("singleton", name, { token = entry.token, node = target,
+      action = ("requested a move of the singleton %s to %s"):format(name, target or "another node") })
+    entry = wait_for_move(entry)
+  end
+  if target and entry.holder ~= target then refuse(name, "%s has taken it instead", entry.holder) end
+  if cli.output == "json" then return cli.print(entry) end
+  cli.printf("%s is running on %s", name, entry.holder)
+end
+
+singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,
+  about = "List each singleton with its holder, its fencing token and the states of the other candidates." }
+singletons[2] = { name = "move", arguments = "NAME [NODE]", summary = "move a singleton to another node",
+  min = 1, max = 2, run = move,
+  about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
+    .. "it. The singleton stays there, even if it prefers another node, until it has to move again." }
+
+return singletons

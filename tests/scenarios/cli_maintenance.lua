@@ -1,0 +1,280 @@
+-- Output of the subcommands that drain and label nodes and move singletons.
+local fake_cli = require "lib.fake_cli"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local failure, sequence = fake_cli.failure, fake_cli.sequence
+
+local function status(id, fields)
+  local reply = fake_cli.status(id, fields)
+  reply.disk, reply.cluster_version = reply.disk or {}, reply.cluster_version or 2
+  for _, member in ipairs(reply.members) do member.voter = true end
+  return reply
+end
+
+local function with_singleton(id, state, holder, token)
+  local singleton = { name = "web", state = state, holder = holder, token = token }
+  return status(id, { apps = { { app = "a", singletons = { singleton } } } })
+end
+
+-- Returns a session whose control records are stored in `cli.records`. Writes appear in the transcript.
+local function new_cli()
+  local records, version = {}, 10
+  local cli = fake_cli.new {
+    status = status "n1", ["status n2"] = status "n2", ["status n3"] = status "n3", whoami = "ops",
+    members = { { id = "n2" }, { id = "n1" }, { id = "n9", invited = {} } },
+    ["kv get"] = function(_, _, args) return records[args.key] or {} end,
+    ["kv list"] = function()
+      local items = {}
+      for _, item in pairs(records) do items[#items + 1] = item end
+      return { items = items }
+    end,
+    ["kv set"] = function(_, _, args)
+      if args.if_version and args.if_version ~= (records[args.key] or { version = 0 }).version then
+        return failure "conflict"
+      end
+      version = version + 1
+      records[args.key] = { key = args.key, value = args.value, version = version }
+      return { version = version }
+    end,
+  }
+  cli.records = records
+  return cli
+end
+
+t.it("drain reports its progress, and status shows who started it", function()
+  local cli = new_cli()
+  local function app(version, count, ...)
+    return { apps = { { app = "a", singletons = {},
+      drain = { version = version, count = count, reasons = { ... } } } } }
+  end
+  local replies = {}
+  for i = 1, 5 do replies[i] = status("n2", app(0, 0)) end
+  for i = 6, 10 do replies[i] = status("n2", app(11, 3, "job x is running")) end
+  replies[11] = status("n2", app(11, 0))
+  cli.replies["status n2"] = sequence(table.unpack(replies))
+  cli:run("drain n2", "drain n2 --output=json", "status", "undrain n2", "undrain n2")
+  cli:expect [[
+$ drain n2
+> whoami
+> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=started to drain n2
+    at_ms=1700000000000 state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+! draining n2 for 1 s; waiting because:
+  app a has not noticed the drain yet
+! draining n2 for 2 s; waiting because:
+  job x is running
+  app a has 2 more reasons to wait
+n2 is drained and can be stopped. Afterward, run: moonkeeper undrain n2
+$ drain n2 --output=json
+print: {drained=true node=n2}
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1
+n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
+n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
+
+SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT
+node n2|draining<warn>|ops|2023-11-14T22:13:20Z|moonkeeper undrain n2
+
+cluster c: 3 of 3 nodes reachable, quorum is 2
+$ undrain n2
+> whoami
+> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=undrained n2 at_ms=1700000003100
+    user=ops}} {id=ID timeout_ms=5000}
+n2 takes work again
+$ undrain n2
+n2 was not draining
+]]
+end)
+
+t.it("drain explains what it is waiting for at the deadline", function()
+  local cli = new_cli()
+  cli:run("drain n4", "undrain n4", "drain n1 --deadline=soon")
+  cli.replies["status n2"] = status("n2", { disk = { full = true } })
+  cli.replies["status n3"] = nil
+  cli.replies.status = with_singleton("n1", "stopping", "n1", 5)
+  cli.replies.status.problems = { { code = "app_starting", cause = "b is loading" } }
+  cli:run("drain n1 --deadline=0", "drain n3 --deadline=0")
+  cli.replies["kv list"] = sequence(failure "not_leader", { items = {} })
+  cli:run("drain n1 --deadline=0", "drain n1")
+  cli.replies.status = status("n1", { cluster_version = 1 })
+  cli:run "drain n2"
+  cli:expect [[
+$ drain n4
+error (not_found): cannot drain n4: it is not a member; the members are n1, n2, n3
+exit 1
+$ undrain n4
+error (not_found): cannot undrain n4: it is not a member; the members are n1, n2, n3
+exit 1
+$ drain n1 --deadline=soon
+usage: invalid --deadline "soon": must be a duration such as 90s or 2h
+exit 2
+$ drain n1 --deadline=0
+> whoami
+> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
+    at_ms=1700000000000 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+error (rejected): n1 cannot be stopped safely after 0:
+  the cluster would lose its quorum of 2: n2 is not ready, n3 is unreachable
+  n1 is still the leader
+  n1 is still starting: b is loading
+  singleton web is stopping
+  try: the node is still draining; repeat the command, or run moonkeeper undrain n1
+exit 1
+$ drain n3 --deadline=0
+> whoami
+> propose kv set {key=mk.control/node/n3/drain reserve=true value={action=started to drain n3
+    at_ms=1700000000300 state=draining subject=node n3 undo=undrain n3 user=ops}} {id=ID timeout_ms=5000}
+error (rejected): n3 cannot be stopped safely after 0:
+  the cluster would lose its quorum of 2: n1 is draining, n2 is not ready
+  n3 is unreachable, so its work is unknown
+  try: the node is still draining; repeat the command, or run moonkeeper undrain n3
+exit 1
+$ drain n1 --deadline=0
+error (rejected): n1 cannot be stopped safely after 0:
+  cannot read the state of the cluster: not_leader
+  try: the node is still draining; repeat the command, or run moonkeeper undrain n1
+exit 1
+$ drain n1
+error (conflict): cannot drain n1: it was undrained in the meantime
+exit 1
+$ drain n2
+error (version): cannot drain n2: some members still run release 0.2
+  try: upgrade all members first
+exit 1
+]]
+end)
+
+t.it("labels are validated, and a concurrent change is not overwritten", function()
+  local cli = new_cli()
+  local get = cli.replies["kv get"]
+  cli:run "labels add n1 ssd zone=east"
+  cli.replies["kv get"] = sequence({}, get)
+  cli:run("labels add n1 gpu", "labels remove n1 ssd", "labels list", "labels remove n1 ssd",
+    "labels add n1 a,b", "labels add n7 a")
+  cli:expect [[
+$ labels add n1 ssd zone=east
+> whoami
+> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels ssd,
+    zone=east to n1 at_ms=1700000000000 labels={ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
+NODE|LABELS
+n1|ssd zone=east
+$ labels add n1 gpu
+> whoami
+> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels gpu
+    to n1 at_ms=1700000000000 labels={gpu} user=ops}} {id=ID timeout_ms=5000}
+> whoami
+> propose kv set {if_version=11 key=mk.control/node/n1/labels reserve=true value={action=added the labels gpu
+    to n1 at_ms=1700000000000 labels={gpu ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
+NODE|LABELS
+n1|gpu ssd zone=east
+$ labels remove n1 ssd
+> whoami
+> propose kv set {if_version=12 key=mk.control/node/n1/labels reserve=true value={action=removed the labels
+    ssd from n1 at_ms=1700000000000 labels={gpu zone=east} user=ops}} {id=ID timeout_ms=5000}
+NODE|LABELS
+n1|gpu zone=east
+$ labels list
+NODE|LABELS
+n1|gpu zone=east
+n2|-<dim>
+$ labels remove n1 ssd
+error (not_found): cannot remove the label: n1 does not have ssd
+  try: moonkeeper labels list
+exit 1
+$ labels add n1 a,b
+usage: invalid label "a,b": must be at most 128 letters, digits and the characters _ . = / -, starting with a
+    letter or digit
+exit 2
+$ labels add n7 a
+error (not_found): cannot label n7: it is not a member; the members are n1, n2, n3
+exit 1
+]]
+end)
+
+t.it("singletons move waits for a slow stop, and refuses a move that cannot succeed", function()
+  local cli = new_cli()
+  local running = with_singleton("n1", "running", "n1", 5)
+  cli.replies.status = running
+  cli.replies["status n3"] = with_singleton("n3", "unhealthy", "n1", 5)
+  cli:run("singletons list", "singletons move wep", "singletons move web", "singletons move web n3",
+    "singletons move web n2", "singletons move web n1")
+  local standby = with_singleton("n2", "standby", "n1", 5)
+  cli.replies["status n2"] = standby
+  cli:run "singletons move web"
+  local started_ms = cli.now_ms
+  cli.replies.status = function()
+    if cli.now_ms == started_ms then return running end
+    return with_singleton("n1", cli.now_ms < started_ms + 30000 and "stopping" or "standby", "n1", 5)
+  end
+  cli.replies["status n2"] = function()
+    return cli.now_ms < started_ms + 31000 and standby or with_singleton("n2", "running", "n2", 8)
+  end
+  cli:run "singletons move web n2"
+  cli:expect [[
+$ singletons list
+SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES
+web|n1|5|n3 (unhealthy)
+$ singletons move wep
+error (not_found): cannot move wep: there is no such singleton; did you mean web?
+  try: moonkeeper singletons list
+exit 1
+$ singletons move web
+error (rejected): cannot move web: no other node is ready to take it
+  try: moonkeeper singletons list
+exit 1
+$ singletons move web n3
+error (rejected): cannot move web: its state on n3 is unhealthy
+  try: moonkeeper singletons list
+exit 1
+$ singletons move web n2
+error (rejected): cannot move web: its state on n2 is unknown
+  try: moonkeeper singletons list
+exit 1
+$ singletons move web n1
+web is running on n1
+$ singletons move web
+> whoami
+> propose kv set {key=mk.control/singleton/web reserve=true value={action=requested a move of the singleton
+    web to another node at_ms=1700000000000 token=5 user=ops}} {id=ID timeout_ms=5000}
+error (rejected): cannot move web: no other node has taken it; see the log of n1
+  try: moonkeeper singletons list
+exit 1
+$ singletons move web n2
+> whoami
+> propose kv set {key=mk.control/singleton/web reserve=true value={action=requested a move of the singleton
+    web to n2 at_ms=1700000010000 node=n2 token=5 user=ops}} {id=ID timeout_ms=5000}
+! waiting for web to stop on n1
+web is running on n2
+]]
+end)
+
+t.it("status summarizes a long series of similar problems", function()
+  local cli, problems = new_cli(), {}
+  for i, name in ipairs { "backup", "report", "db.dump", "mail", "other", "last" } do
+    problems[i] = { code = "app_report", severity = "error", subject = "cron/" .. name, remedy = "fix it",
+      cause = ("job %s %s %d"):format(name, name == "other" and "timed out after" or "failed with code", i) }
+  end
+  cli.replies.status = status("n1", { problems = problems })
+  cli.replies["status n2"] = status("n2", { problems = problems })
+  cli:run "status"
+  cli:expect [[
+$ status
+NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
+n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1
+n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
+n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
+
+cluster c: 3 of 3 nodes reachable, quorum is 2
+n1, n2: job backup failed with code 1
+  error (app_report): fix it
+n1, n2: job report failed with code 2
+  error (app_report): fix it
+n1, n2: job db.dump failed with code 3
+  error (app_report): fix it
+and 2 similar problems; to list them, run moonkeeper status -o json
+n1, n2: job other timed out after 5
+  error (app_report): fix it
+exit 1
+]]
+end)
