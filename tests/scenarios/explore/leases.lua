@@ -36,6 +36,32 @@ for _, way in ipairs { "local", "deployed" } do
   end, { timeout_ms = 120000 })
 end
 
+t.it("singletons stay exclusive and available while an operator drains nodes and moves them", function()
+  local c <close> = start {}
+  c:program("work", { stop_ms = 20 })
+  c:start()
+  t.ok(c:deploy("placed", "tests/scenarios/scripts/placed.lua", { config = { count = 2 }, trial_ms = 0 }))
+  local operator = mk.task.spawn(function()
+    for id = 1, 2 do
+      c:drain(id, 2000)
+      repeat c:run_for(100) until c:undrain(id)
+      local holder = c:query("kv", "get", { key = "lock/singleton/s1/holder" }) or {}
+      c:propose("kv", "set", { key = "mk.control/singleton/s1", value = { token = holder.version } })
+      c:run_for(1000)
+    end
+  end)
+  c:explore { for_ms = 5000 }
+  operator:join()
+  wait_healthy(c, 30000)
+  t.ok(c:drain(3))
+  local running = {}
+  for _, run in ipairs(c:programs "work") do
+    if not run.ended_ms then running[first_argument(run)] = run.node ~= 3 end
+  end
+  t.eq(running, { s1 = true, s2 = true })
+  c:check_no_overlap { program = "work", key = first_argument }
+end, { timeout_ms = 120000 })
+
 t.it("nested locks are exclusive and are always released", function()
   local c <close> = start { scripts = { "tests/scenarios/scripts/nested_locks.lua" } }
   c:program("work", { run_ms = { 100, 1500 }, stop_ms = 20 })
