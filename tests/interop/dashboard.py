@@ -113,6 +113,9 @@ class Dashboard(unittest.TestCase):
         self.expect(".tiles", r"(Healthy|Warning) .* Leader n\d .* 3 of 3")  # A loaded host causes warnings.
         self.expect("Nodes", r"moonkeeper transfer n\d")
         self.expect("#banner", "^$")
+        self.cli("drain", "n1")
+        self.expect("Set by operators", "node n1 draining operator")
+        self.cli("undrain", "n1")
         self.visit("work")
         self.expect("Workers", "indexer running")
 

@@ -1,14 +1,16 @@
 // The overview: health, nodes and recent history.
-import { attempt, listEvents } from "./api.js";
+import { attempt, failed, list, listEvents } from "./api.js";
 import { timelineChart } from "./chart.js";
 import { h } from "./dom.js";
 import { eventTable } from "./events.js";
 import {
-  badge, command, formatBytes, formatDuration, hrefOf, link, mono, NONE, nowrap, panel, plural, table, tiles,
-  unlessFailed,
+  badge, command, formatBytes, formatDuration, hrefOf, link, mono, NONE, note, nowrap, panel, plural, table,
+  tiles, time, unlessFailed,
 } from "./widgets.js";
 
 const RECENT_EVENTS = 6;
+const PROBLEMS_SHOWN = 20;
+const CONTROL_PREFIX = "mk.control/";
 const SEVERITIES = ["critical", "error", "warning"];
 const RANGES = new Map([["15m", 900e3], ["1h", 3600e3], ["24h", 86400e3], ["all", Infinity]]);
 
@@ -45,11 +47,24 @@ function summary(cluster, groups) {
 }
 
 function problemList(groups) {
-  return h("ul", { class: "problems" }, groups.map(({ problem, nodes }) =>
+  const shown = h("ul", { class: "problems" }, groups.slice(0, PROBLEMS_SHOWN).map(({ problem, nodes }) =>
     h("li", {}, badge(problem.severity), h("div", {},
       h("strong", {}, problem.cause),
       h("p", {}, problem.remedy),
       h("p", { class: "muted" }, mono(problem.code), ` on ${nodes.join(", ")}`)))));
+  const hidden = groups.length - PROBLEMS_SHOWN;
+  return [shown, hidden > 0 && note(`There are ${hidden} more. To list them, run moonkeeper status.`)];
+}
+
+// Lists draining nodes, paused jobs and the like. The panel is absent if the user may not read the records.
+function operatorPanel(controls) {
+  const items = failed(controls) ? [] : controls.items.filter((item) => item.value?.state);
+  const rows = items.map(({ key, value }) =>
+    [value.subject ?? key.slice(CONTROL_PREFIX.length), badge(value.state), value.user, time(value.at_ms)]);
+  return (rows.length > 0 || controls.next) && panel("Set by operators", [
+    table("Subject|State|User|Since", rows),
+    controls.next && note("There may be more. To list them, run moonkeeper status."),
+  ]);
 }
 
 function nodeRow({ id, client, status }, { leader, isStale }) {
@@ -78,14 +93,15 @@ function rangeSelector(selected) {
 
 export const overview = {
   tab: "Overview",
-  load: () => attempt(listEvents()),
-  render(history, cluster, params) {
+  load: () => Promise.all([listEvents(), list(CONTROL_PREFIX)].map(attempt)),
+  render([history, controls], cluster, params) {
     const groups = groupProblems(cluster);
     const range = RANGES.has(params.range) ? params.range : "1h";
     return [
       h("h1", { class: "hidden" }, "Overview"),
       summary(cluster, groups),
       h("div", {}, groups.length > 0 && panel("Problems", problemList(groups))),
+      h("div", {}, operatorPanel(controls)),
       panel("Timeline", unlessFailed(history, (events) => timelineChart(events, cluster, RANGES.get(range))),
         { aside: rangeSelector(range) }),
       nodePanel(cluster),
