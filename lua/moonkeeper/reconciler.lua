@@ -2,6 +2,8 @@
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
+local stopping_count = 0 -- calls of stop_obsolete() that are waiting for instances
+
 local Reconciler = {}
 Reconciler.__index = Reconciler
 
@@ -16,6 +18,8 @@ function Reconciler:stop_obsolete(wanted)
   end
   if #obsolete == 0 then return end
   table.sort(obsolete)
+  stopping_count = stopping_count + 1
+  local _ <close> = setmetatable({}, { __close = function() stopping_count = stopping_count - 1 end })
   task.map(obsolete, #obsolete, function(name)
     local running = self.running[name]
     self.running[name] = nil
@@ -54,4 +58,7 @@ local function new(actions)
   return setmetatable({ actions = actions, key = actions.key or "name", running = {} }, Reconciler)
 end
 
-return { new = new }
+-- Returns true while instances are being stopped. Their replacements start only after that.
+local function is_stopping() return stopping_count > 0 end
+
+return { new = new, is_stopping = is_stopping }

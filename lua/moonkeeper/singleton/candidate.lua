@@ -28,6 +28,7 @@ local task = require "moonkeeper.task"
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
 local FAILURES_MAX = 3 -- consecutive failures after which a preferred node no longer preempts
 local RETRY_MS, RESIGN_MS = 100, 1000
+local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
 local STAGGER_MAX_MS = 500 -- delay of the least preferred node at startup
 
 local candidate = {}
@@ -51,7 +52,9 @@ end
 
 function candidate.state(self)
   if self.current then return self.current.lease.stop_error and "stopping" or "running" end
-  return find_obstacle(self) or self.failures >= FAILURES_MAX and "failing" or "standby"
+  local obstacle = find_obstacle(self)
+  if obstacle then return obstacle end
+  return self.failures >= FAILURES_MAX and "failing" or "standby"
 end
 
 local function is_eligible(self)
@@ -86,10 +89,14 @@ end
 
 local function release(self, reason)
   holder.stop(self.current.lease, core.error("canceled", reason))
-  self.on_state()
 end
 
--- Keeps `last_holder`, which is { node, token, ended_ms }, up to date.
+-- Keeps `last_holder` up to date. It describes the latest holder that this node knows of:
+--
+--   node, token   identity of the holder
+--   ended_ms      wall-clock time at which its key was seen to be gone
+--   is_pending    true from this node's own claim until the view contains it
+--   is_recorded   true if it was this singleton object, which records its own release
 local function track_holder(self)
   local node, token = keys.get(self.name, "holder")
   local last = self.last_holder
@@ -103,8 +110,10 @@ local function track_holder(self)
 end
 
 local function count_for_spreading(self)
-  local is_vacant = not self.stopped and not keys.get(self.name, "holder") and nodes.allows(self)
-  rivals.count(self, is_vacant and (self.is_claiming and "claiming" or "vacant") or nil)
+  if self.stopped or keys.get(self.name, "holder") or not nodes.allows(self) then
+    return rivals.count(self, nil)
+  end
+  rivals.count(self, self.is_claiming and "claiming" or "vacant")
 end
 
 --- Reacts to a change of anything that the decisions of the candidate depend on.
@@ -159,7 +168,7 @@ local function move(self, held, request)
   local node = request.node
   if not node then
     node = rivals.find_successor(self)
-  elseif type(node) ~= "string" or not rivals.can_take(self, node) then
+  elseif not rivals.can_take(self, node) then
     node = nil
   end
   if not node then
@@ -171,7 +180,7 @@ end
 
 -- Releases the singleton at an operator's request, as soon as another node is ready to take it.
 local function hand_over(self, held)
-  local handled
+  local handled, pause_ms = nil, rivals.RECHECK_MS
   local function is_move_requested()
     return self.move_request ~= handled and (self.move_request or {}).token == held.token
   end
@@ -184,7 +193,8 @@ local function hand_over(self, held)
     elseif rivals.find_successor(self) and nodes.is_draining() then
       release(self, "the node is draining")
     else
-      task.sleep(rivals.RECHECK_MS)
+      wait_until(self, is_move_requested, pause_ms)
+      pause_ms = math.min(2 * pause_ms, SEARCH_MAX_MS)
     end
   end
 end
@@ -225,6 +235,7 @@ end
 -- Runs the singleton's function until it fails or the lease is stopped. Sets held.failure in the first case.
 local function run_function(self, held, where)
   local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
+    local _ <close> = setmetatable({}, { __close = self.on_state }) -- The state has become "stopping".
     local _, failure = supervise(where, function()
       self.fn(held)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
@@ -330,7 +341,8 @@ end
 -- node that the version permits. Otherwise, a node that still runs the old version could take the singleton,
 -- which would then have to move again.
 local function decline(self)
-  local permitted = not nodes.allows(self) and (rivals.find_successor(self) or rivals.list(self)[1])
+  if nodes.allows(self) then return reservation.remove(self.name) end
+  local permitted = rivals.find_successor(self) or rivals.list(self)[1]
   if permitted then reservation.make(self.name, permitted) else reservation.remove(self.name) end
 end
 

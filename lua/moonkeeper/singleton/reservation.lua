@@ -1,15 +1,18 @@
 -- A holder that stops on purpose can name its successor: itself if its app is restarting, or the target of
 -- `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and the other nodes do
--- not claim the singleton while the key exists. It has a lease of its own that is never renewed, so a
--- successor that does not appear delays the other nodes by at most TTL_MS.
+-- not claim the singleton while the key exists. It has a lease of its own, which is renewed only while a
+-- restart is waiting for other work of the app to stop. A successor that does not appear therefore delays the
+-- other nodes by at most TTL_MS.
 --
 -- Exclusivity does not depend on reservations. Release 0.2 ignores them.
 local core = require "moonkeeper.core"
+local holder = require "moonkeeper.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local raft = require "moonkeeper.raft"
+local reconciler = require "moonkeeper.reconciler"
 
-local TTL_MS, WRITE_MS = 5000, 1000
+local TTL_MS, RENEW_MS, WRITE_MS = 5000, 1000, 1000
 
 local reservation = {}
 
@@ -27,6 +30,15 @@ function reservation.is_own(name)
   return value ~= nil and value.node == me and value.from == me
 end
 
+-- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
+local function renew_during_restart(lease_id)
+  core.sleep(RENEW_MS)
+  while holder.is_app_restarting() or reconciler.is_stopping() do
+    core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
+    core.sleep(RENEW_MS)
+  end
+end
+
 --- Reserves a singleton for a node. After a failure, any node can become the next holder.
 function reservation.make(name, node, moved_by)
   local lease = raft.propose("kv", "lease_grant", { ttl_ms = TTL_MS, proof = core.request "exit_hash" },
@@ -34,6 +46,7 @@ function reservation.make(name, node, moved_by)
   if not lease then return end
   kv.set(keys.path(name, "next"), { node = node, from = me, moved_by = moved_by },
     { lease = lease.id, reserve = true, timeout_ms = WRITE_MS })
+  if node == me then core.start_daemon(renew_during_restart, lease.id) end
 end
 
 --- Removes the current reservation without waiting for the result.

@@ -5,6 +5,7 @@
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.singleton.health"
 local keys = require "moonkeeper.singleton.keys"
+local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 local task = require "moonkeeper.task"
 
@@ -22,13 +23,28 @@ local TOPIC = "mk.singleton/" .. app
 
 local function compute_rank(self)
   local returned, rank = health.call(self.rank, self.interval_ms)
+  if returned and rank == nil then return LOWEST_RANK end
   if returned and type(rank) == "number" and rank == rank then return rank end
-  if not returned or rank ~= nil then
-    local reason = returned == nil and "it timed out" or returned and "it did not return a number"
-      or core.public_error("rank", rank)
-    core.log("warn", "singleton rank function failed", { singleton = self.name, reason = reason })
+  local reason = "it timed out"
+  if returned then
+    reason = "it did not return a number"
+  elseif returned == false then
+    reason = core.public_error("rank", rank)
   end
+  core.log("warn", "singleton rank function failed", { singleton = self.name, reason = reason })
   return LOWEST_RANK
+end
+
+-- Returns a task whose result is this node's rank. During a vacancy, all nodes must compare the same values.
+-- With a rank that grows over time, each node would otherwise find the others better.
+local function start_ranking(self)
+  local ranking, now_ms = self.ranking, core.now_ms()
+  if keys.get(self.name, "holder") then return core.spawn_shared(compute_rank, self) end
+  if not ranking or ranking.after ~= self.last_holder or now_ms >= ranking.until_ms then
+    self.ranking = { task = core.spawn_shared(compute_rank, self), after = self.last_holder,
+      until_ms = now_ms + self.interval_ms + DEFER_MAX_MS }
+  end
+  return self.ranking.task
 end
 
 --- Answers the inquiries of other nodes. describe(name) returns a singleton and its state, or nil.
@@ -37,10 +53,13 @@ function rivals.listen(describe)
     local self, state = describe(request.name)
     if not self then return { state = "absent" } end
     if state == "unhealthy" and self.has_passed ~= false then state = "starting" end
+    if state == "standby" and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
     if (core.request "health" or {}).is_stale then state = "stale" end
     local answer = { state = state, sees_vacancy = not keys.get(self.name, "holder") }
-    if request.wants_rank and self.rank and state == "standby" then answer.rank = compute_rank(self) end
+    if request.wants_rank and self.rank and state == "standby" then
+      answer.rank = start_ranking(self):join()
+    end
     return answer
   end)
 end
@@ -74,6 +93,7 @@ end
 
 --- Returns true if a node could take the singleton if asked to, even if the singleton has failed there.
 function rivals.can_take(self, node)
+  if not names.is_one_of(node, rivals.list(self)) then return false end
   local state = ask(self, node).state
   return state == "standby" or state == "failing"
 end
@@ -89,8 +109,10 @@ function rivals.find_successor(self)
     end
     return best
   end
-  for _, node in ipairs(table.move(list, 1, #list, #self.prefer + 1, { table.unpack(self.prefer) })) do
-    if node ~= me and ask(self, node).state == "standby" then return node end
+  for _, order in ipairs { self.prefer, list } do
+    for _, node in ipairs(order) do
+      if names.is_one_of(node, list) and ask(self, node).state == "standby" then return node end
+    end
   end
 end
 
@@ -148,8 +170,11 @@ local function is_worth_waiting(self, answer, deferral)
 end
 
 local function defers_by_rank(self, deferral)
-  local list, rank = rivals.list(self), compute_rank(self)
-  for _, answer in ipairs(ask_all(self, list)) do
+  local ranking = start_ranking(self)
+  local answers = ask_all(self, rivals.list(self))
+  local rank = ranking:join()
+  if not deferral.has_ranks then deferral.has_ranks, deferral.since_ms = true, core.now_ms() end
+  for _, answer in ipairs(answers) do
     local is_better = answer.rank == nil or answer.rank > rank
     if is_better and is_worth_waiting(self, answer, deferral) then return true end
   end
