@@ -54,7 +54,9 @@ t.it("drain reports its progress, and status shows who started it", function()
   for i = 6, 10 do replies[i] = status("n2", app(11, 3, "job x is running")) end
   replies[11] = status("n2", app(11, 0))
   cli.replies["status n2"] = sequence(table.unpack(replies))
-  cli:run("drain n2", "drain n2 --output=json", "status", "undrain n2", "undrain n2")
+  cli:run "drain n2"
+  cli.replies["status n2"] = status "n2"
+  cli:run("drain n2 --output=json", "status", "undrain n2", "undrain n2")
   cli:expect [[
 $ drain n2
 > whoami
@@ -67,6 +69,9 @@ $ drain n2
   app a has 2 more reasons to wait
 n2 is drained and can be stopped. Afterward, run: moonkeeper undrain n2
 $ drain n2 --output=json
+> whoami
+> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=started to drain n2
+    at_ms=1700000002800 state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 print: {drained=true node=n2}
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
@@ -75,7 +80,7 @@ n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
 n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
 
 SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT
-node n2|draining<warn>|ops|2023-11-14T22:13:20Z|moonkeeper undrain n2
+node n2|draining<warn>|ops|2023-11-14T22:13:22Z|moonkeeper undrain n2
 
 cluster c: 3 of 3 nodes reachable, quorum is 2
 $ undrain n2
@@ -116,7 +121,7 @@ $ drain n1 --deadline=0
     at_ms=1700000000000 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   the cluster would lose its quorum of 2: n2 is not ready, n3 is unreachable
-  n1 is still the leader
+  n1 is still the leader; no other voter runs a
   n1 is still starting: b is loading
   singleton web is stopping
   try: the node is still draining; repeat the command, or run moonkeeper undrain n1
@@ -131,11 +136,17 @@ error (rejected): n3 cannot be stopped safely after 0:
   try: the node is still draining; repeat the command, or run moonkeeper undrain n3
 exit 1
 $ drain n1 --deadline=0
+> whoami
+> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
+    at_ms=1700000000600 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   cannot read the state of the cluster: not_leader
   try: the node is still draining; repeat the command, or run moonkeeper undrain n1
 exit 1
 $ drain n1
+> whoami
+> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
+    at_ms=1700000000900 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (conflict): cannot drain n1: it was undrained in the meantime
 exit 1
 $ drain n2

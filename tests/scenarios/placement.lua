@@ -142,6 +142,14 @@ t.describe("a singleton", function()
     t.eq(holders(c), { 2, 1, 3 })
   end, SEEDS)
 
+  t.it("fails over at once although every rank keeps growing", function()
+    local c <close> = start { n = 5, scripts = { SCRIPT }, config = { ranks = true } }
+    wait_for_all(c, 1)
+    c:run_for(2000)
+    c:crash(holders(c)[1])
+    wait_for_all(c, 1, 500)
+  end, SEEDS)
+
   t.it("stays where an operator has moved it, despite its preference and a redeployment", function()
     local c <close> = start()
     local config = { checks = true, options = { prefer = { "n1", "n2" } } }
@@ -151,6 +159,7 @@ t.describe("a singleton", function()
     set(c, "sick/n2", true)
     c:run_for(3000)
     request_move(c, "n2")
+    request_move(c, "")
     set(c, "sick/n2", false)
     c:run_for(5000)
     t.eq(#holders(c), before, "a request that could not be carried out is dropped")
@@ -176,6 +185,17 @@ t.describe("a redeployment", function()
     local first = holders(c)[1]
     t.eq(holders(c), { first, first, first })
     t.le(longest_gap_ms(c), 100)
+  end, SEEDS)
+
+  t.it("keeps a singleton on its node while another one takes long to stop", function()
+    local c <close> = start()
+    c:program("slow", { stop_ms = 20000 })
+    local config = { count = 6, slow = 1, options = { grace_ms = 30000 } }
+    deploy(c, config)
+    local before = wait_for_all(c, 5)
+    config.version = 2
+    deploy(c, config)
+    t.eq({ wait_for_all(c, 5), #holders(c) }, { before, 10 })
   end, SEEDS)
 
   for target = 1, 3 do
@@ -255,6 +275,34 @@ t.describe("drain", function()
     t.match(obstacles(c, 2, 1000), "lose its quorum of 2: n1 is unreachable$")
     c:start(1)
     t.ok(c:drain(2))
+  end, SEEDS)
+
+  t.it("does not count a voter whose disk has just stalled", function()
+    local c <close> = start()
+    t.ok(c:transfer(3))
+    c:disk(2, "stall", { ms = 5000 })
+    t.match(obstacles(c, 1, 1000), "lose its quorum of 2: n2 is not ready$")
+  end, SEEDS)
+
+  t.it("does not rely on a successor that has just failed a check, or on which the function fails", function()
+    local c <close> = start { scripts = { SCRIPT },
+      config = { checks = true, options = { fall = 100, prefer = { "n1" }, nodes = { "n1", "n2" } } } }
+    c:allow_errors "planned failure"
+    c:run_for(3000)
+    set(c, "sick/n2", true)
+    c:run_for(1100)
+    t.match(obstacles(c, 1, 3000), "waiting for another healthy")
+    set(c, "fails/n2", true)
+    set(c, "sick/n2", false)
+    t.match(obstacles(c, 1, 10000), "^singleton s1 ")
+    t.eq(holders(c)[2], 2)
+  end, SEEDS)
+
+  t.it("keeps the leadership on the only node that has some leader-only work", function()
+    local c <close> = start()
+    t.ok(c:transfer(1))
+    c:node(1):eval "mk.while_leader('work', function() mk.task.event():wait() end) return true"
+    t.match(obstacles(c, 1, 3000), "^n1 is still the leader; no other voter runs ")
   end, SEEDS)
 
   t.it("waits for the work that an app reports", function()

@@ -82,15 +82,14 @@ local function transfer(successor, is_urgent)
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 
--- Transfers leadership to the voter that runs the most apps. A deployed app is required, because the voter
--- may only be about to start it, and the app's leader-only work would pause until then.
+-- Transfers leadership to the voter that runs the most apps, provided that it runs all apps that have
+-- leader-only work on this node.
 local function transfer_for_drain()
-  local deployed, own = fetch_settled_deployments(), core.request "status"
-  if not deployed or not own then return end
-  local ours = running_apps(own, deployed)
+  local deployed, hooks = fetch_settled_deployments(), core.request "hooks"
+  if not deployed or not hooks then return end
   local successor = find_best_voter(deployed, function(theirs)
-    for name in pairs(deployed) do
-      if ours[name] and not theirs[name] then return 0 end
+    for _, hook in ipairs(hooks) do
+      if hook.event == "while_leader" and hook.state == "on" and not theirs[hook.app] then return 0 end
     end
     return 1 + count_additional({}, theirs)
   end)

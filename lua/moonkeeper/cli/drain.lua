@@ -11,7 +11,7 @@ local PROGRESS_MS, REMINDER_MS = 1000, 30000 -- intervals for changed and for un
 local REASONS_SHOWN = 10
 
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
-local function find_obstacles(id, version)
+local function find_obstacles(id, check)
   local cluster, err = survey.try_collect()
   local records
   if cluster then records, err = control.try_list "node" end
@@ -24,7 +24,7 @@ local function find_obstacles(id, version)
     cli.fail("conflict", ("cannot drain %s: it was undrained in the meantime"):format(id))
   end
   for _, node in ipairs(cluster.nodes) do
-    if node.id == id then return drain.find_obstacles(cluster, node, version) end
+    if node.id == id then return check:find_obstacles(cluster, node, cli.now_ms()) end
   end
   cli.fail("not_found", ("cannot drain %s: it was removed from the cluster"):format(id))
 end
@@ -37,11 +37,11 @@ end
 
 -- Returns nil when the node can be stopped, or the remaining reasons to wait at the deadline.
 local function wait(id, version, deadline_ms)
-  local started_ms = cli.now_ms()
+  local check, started_ms = drain.new_check(version), cli.now_ms()
   local shown, shown_ms = nil, started_ms
   cli.sleep(drain.SETTLE_MS)
   while true do
-    local reasons = find_obstacles(id, version)
+    local reasons = find_obstacles(id, check)
     local now_ms = cli.now_ms()
     if #reasons == 0 then return nil end
     local text = format_reasons(reasons)
@@ -59,10 +59,8 @@ local function run(args, flags)
   local deadline_ms = cli.duration(flags.deadline or DEADLINE)
     or cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
   control.require_member("drain", id)
-  local record, version = control.get("node", id .. "/drain")
-  if not (record and record.state) then
-    version = control.set("node", id .. "/drain", drain.record(id, true))
-  end
+  -- Even if the node is already draining, the write tests whether the other voters can store entries.
+  local version = control.set("node", id .. "/drain", drain.record(id, true))
   local remaining = wait(id, version, deadline_ms)
   if remaining then
     cli.fail("rejected", ("%s cannot be stopped safely after %s:\n%s"):format(id, flags.deadline or DEADLINE,

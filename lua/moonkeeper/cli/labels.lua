@@ -5,7 +5,14 @@ local mk = require "moonkeeper"
 
 local LABELS_MAX, LABEL_BYTES_MAX = 256, 128
 
-local function labels_of(record) return record and type(record.labels) == "table" and record.labels or {} end
+-- Ignores anything in a record that is not a label, so that a change repairs the record.
+local function labels_of(record)
+  local labels = mk.array {}
+  for _, label in ipairs(record and type(record.labels) == "table" and record.labels or {}) do
+    if type(label) == "string" then labels[#labels + 1] = label end
+  end
+  return labels
+end
 
 local function print_nodes(nodes)
   cli.print_list(nodes, "NODE|LABELS", function(node)
@@ -17,7 +24,7 @@ local function list(_, flags)
   local records, nodes = control.list("node", flags.read), mk.array {}
   for _, member in ipairs(cli.call "members") do
     if not member.invited then
-      nodes[#nodes + 1] = { id = member.id, labels = mk.array(labels_of(records[member.id .. "/labels"])) }
+      nodes[#nodes + 1] = { id = member.id, labels = labels_of(records[member.id .. "/labels"]) }
     end
   end
   table.sort(nodes, function(a, b) return a.id < b.id end)

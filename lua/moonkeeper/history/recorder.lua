@@ -102,13 +102,21 @@ local function on_config_change(ev)
   record_local_change(ev, "app_reconfigured", "the configuration of the local app %s was changed")
 end
 
+local states = {} -- versions of the control records that are in effect, by name
+
 -- Every node sees the same control records, so the ID is derived from the version of the key.
-local function on_control(name, record, version)
-  if type(record) ~= "table" or type(record.action) ~= "string" then return end
-  store.record {
-    id = "control/" .. version, source = "operator", kind = "operator_command", subject = name,
-    time_ms = math.tointeger(record.at_ms), message = ("%s %s"):format(record.user, record.action),
-  }
+local function on_control(name, value, version)
+  if not name then return end
+  local record, ended = type(value) == "table" and value or {}, states[name]
+  local event = { source = "operator", kind = "operator_command", subject = name }
+  states[name] = record.state and version or nil
+  if type(record.action) == "string" then
+    event.id, event.time_ms = "control/" .. version, math.tointeger(record.at_ms)
+    event.message = ("%s %s"):format(record.user, record.action)
+  elseif ended and not version then
+    event.id, event.message = "control_deleted/" .. ended, controls.PREFIX .. name .. " was deleted"
+  end
+  if event.id then store.record(event) end
 end
 
 local is_flush_queued = false

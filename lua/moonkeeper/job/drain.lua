@@ -1,10 +1,13 @@
--- Decides from the status replies of all members whether a draining node can be stopped. The functions have
--- no side effects; `moonkeeper drain` and c:drain in scenarios call them repeatedly.
+-- Decides from the status replies of all members whether a draining node can be stopped. The module performs
+-- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
 local drain = {
   -- Delay before the first check. An older status may lack an app that started just before the drain.
   SETTLE_MS = 300,
 }
 
+-- A singleton has moved only if its new holder keeps it for this long. The time covers a function that fails
+-- at its start.
+local STABLE_MS = 2000
 local IS_STARTING = { app_starting = true, catching_up = true }
 
 --- Returns the control record that starts or ends the drain of a node. Its name is ID/drain.
@@ -16,24 +19,34 @@ end
 
 local function add(reasons, format, ...) reasons[#reasons + 1] = format:format(...) end
 
--- Returns true if a voter would accept and store entries while the drained node is down.
-local function supports_quorum(status)
-  if not status or status.leader == "" or status.disk.full then return false end
+local function find_leader(cluster)
+  for _, member in ipairs(cluster.nodes) do
+    if member.status and member.status.role == "leader" then return member.status end
+  end
+end
+
+-- Returns true if a voter would accept and store entries while the drained node is down. A node needs several
+-- seconds to notice that its disk has stalled, so it must also have stored the entry at `index`.
+local function supports_quorum(status, leader, index)
+  if not status or not leader or status.leader == "" or status.disk.full then return false end
   for _, problem in ipairs(status.problems) do
     if problem.severity == "critical" or problem.code == "catching_up" then return false end
+  end
+  for _, peer in ipairs(leader.peers) do
+    if peer.id == status.id and peer.match and peer.match < index then return false end
   end
   return true
 end
 
 -- A node that is also draining may be stopped at any moment, so it does not count.
-local function check_quorum(reasons, cluster, node)
-  local voters, available, missing = 0, 0, {}
+local function check_quorum(reasons, cluster, node, index)
+  local voters, available, missing, leader = 0, 0, {}, find_leader(cluster)
   for _, member in ipairs(cluster.nodes) do
     if member.voter then voters = voters + 1 end
     if member.voter and member ~= node then
       if cluster.draining[member.id] then
         add(missing, "%s is draining", member.id)
-      elseif not supports_quorum(member.status) then
+      elseif not supports_quorum(member.status, leader, index) then
         add(missing, "%s is %s", member.id, member.status and "not ready" or "unreachable")
       else
         available = available + 1
@@ -46,21 +59,43 @@ local function check_quorum(reasons, cluster, node)
     missing[1] and table.concat(missing, ", ") or "it has too few voters")
 end
 
--- Returns the set of the singletons that are running on other nodes.
-local function list_running_elsewhere(cluster, node)
+-- Returns { token, since_ms } for each singleton that is running on another node. `known` is the previous
+-- result.
+local function track_singletons(cluster, node, known, now_ms)
   local running = {}
   for _, member in ipairs(cluster.nodes) do
     for _, app in ipairs(member ~= node and member.status and member.status.apps or {}) do
       for _, singleton in ipairs(app.singletons) do
-        if singleton.state == "running" then running[singleton.name] = true end
+        local old = known[singleton.name]
+        if singleton.state == "running" and old and old.token == singleton.token then
+          running[singleton.name] = old
+        elseif singleton.state == "running" then
+          running[singleton.name] = { token = singleton.token, since_ms = now_ms }
+        end
       end
     end
   end
   return running
 end
 
+-- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of a delay.
+local function check_leadership(reasons, cluster, node)
+  if node.status.role ~= "leader" then return end
+  local elsewhere, missing = {}, {}
+  for _, member in ipairs(cluster.nodes) do
+    for _, app in ipairs(member ~= node and member.voter and member.status and member.status.apps or {}) do
+      if app.state ~= "failed" then elsewhere[app.app] = true end
+    end
+  end
+  for _, app in ipairs(node.status.apps) do
+    if not elsewhere[app.app] then missing[#missing + 1] = app.app end
+  end
+  add(reasons, "%s is still the leader%s", node.id,
+    missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or "")
+end
+
 -- A singleton that this node could not hold anyway does not depend on the node.
-local function check_singleton(reasons, singleton, running_elsewhere)
+local function check_singleton(reasons, singleton, successor, now_ms)
   local name, state = singleton.name, singleton.state
   if state == "running" then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
@@ -68,8 +103,10 @@ local function check_singleton(reasons, singleton, running_elsewhere)
     add(reasons, "singleton %s is stopping", name)
   elseif state == "standby" or state == "failing" then
     add(reasons, "singleton %s may be about to start", name)
-  elseif state == "draining" and not running_elsewhere[name] then
+  elseif state == "draining" and not successor then
     add(reasons, "singleton %s is not running on another node yet", name)
+  elseif state == "draining" and now_ms - successor.since_ms < STABLE_MS then
+    add(reasons, "singleton %s must keep running on its node for %d s", name, STABLE_MS // 1000)
   end
 end
 
@@ -83,26 +120,37 @@ local function check_app(reasons, app, version)
   end
 end
 
---- Returns the reasons why a node cannot be stopped yet, one sentence each.
+local Check = {}
+Check.__index = Check
+
+--- Returns an object that follows the progress of a drain.
+---@param version integer Version of the node's drain record.
+function drain.new_check(version)
+  return setmetatable({ version = version, index = version, singletons = {} }, Check)
+end
+
+--- Returns the reasons why the node cannot be stopped yet, one sentence each.
 ---@param cluster { nodes: { id: string, voter: boolean, status: table? }[], draining: table<string, true> }
 ---@param node table The element of cluster.nodes that is being drained.
----@param version integer Version of the node's drain record.
 ---@return string[]
-function drain.find_obstacles(cluster, node, version)
-  local reasons, status = {}, node.status
-  check_quorum(reasons, cluster, node)
+function Check:find_obstacles(cluster, node, now_ms)
+  local reasons, status, leader = {}, node.status, find_leader(cluster)
+  check_quorum(reasons, cluster, node, self.index)
+  if leader then self.index = math.max(self.index, leader.commit_index) end -- Due by the next call.
+  self.singletons = track_singletons(cluster, node, self.singletons, now_ms)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)
     return reasons
   end
-  if status.role == "leader" then add(reasons, "%s is still the leader", node.id) end
+  check_leadership(reasons, cluster, node)
   for _, problem in ipairs(status.problems) do
     if IS_STARTING[problem.code] then add(reasons, "%s is still starting: %s", node.id, problem.cause) end
   end
-  local running_elsewhere = list_running_elsewhere(cluster, node)
   for _, app in ipairs(status.apps) do
-    for _, singleton in ipairs(app.singletons) do check_singleton(reasons, singleton, running_elsewhere) end
-    if app.state ~= "failed" then check_app(reasons, app, version) end
+    for _, singleton in ipairs(app.singletons) do
+      check_singleton(reasons, singleton, self.singletons[singleton.name], now_ms)
+    end
+    if app.state ~= "failed" then check_app(reasons, app, self.version) end
   end
   return reasons
 end

@@ -27,7 +27,7 @@ local function apply(name, record, version)
   if field == "labels" then
     labels[node] = record and type(record.labels) == "table" and record.labels or nil
   elseif field == "drain" then
-    drains[node] = record and record.state and version
+    drains[node] = record and record.state and version or nil
   end
 end
 

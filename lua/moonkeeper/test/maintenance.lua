@@ -24,7 +24,7 @@ function maintenance.undrain(c, id)
   return set(c, name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
 end
 
-local function find_obstacles(c, name, version)
+local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
   if not status then return { "there is no leader" } end
@@ -37,16 +37,18 @@ local function find_obstacles(c, name, version)
       status = c:node(tonumber(member.id:sub(2))):status() }
     if member.id == name then drained = cluster.nodes[i] end
   end
-  return drained and drain.find_obstacles(cluster, drained, version) or { name .. " is not a member" }
+  if not drained then return { name .. " is not a member" } end
+  return check:find_obstacles(cluster, drained, core.now_ms())
 end
 
 function maintenance.drain(c, id, timeout_ms)
   local name, until_ms = name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_TIMEOUT_MS)
   local written, err = set(c, name .. "/drain", drain.record(name, true))
   if not written then return nil, err end
+  local check = drain.new_check(written.version)
   core.sleep(drain.SETTLE_MS)
   while true do
-    local reasons = find_obstacles(c, name, written.version)
+    local reasons = find_obstacles(c, name, check)
     if #reasons == 0 then return true end
     if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
     core.sleep(POLL_MS)
