@@ -302,6 +302,7 @@ t.describe("drain", function()
     local c <close> = start()
     t.ok(c:transfer(1))
     c:node(1):eval "mk.while_leader('work', function() mk.task.event():wait() end) return true"
+    c:run_for(500)
     t.match(obstacles(c, 1, 3000), "^n1 is still the leader; no other voter runs ")
   end, SEEDS)
 
