@@ -2,6 +2,7 @@
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
+local trial = require "moonkeeper.apps.trial"
 local watch = require "moonkeeper.watch"
 
 local INTERVAL_MS = 5000
@@ -10,7 +11,7 @@ local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one chec
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
 local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
-local health = { report = core.health.report, clear = core.health.clear }
+local health = { report = core.health.report, clear = core.health.clear, trial = trial.find }
 
 local Monitor = {}
 Monitor.__index = Monitor

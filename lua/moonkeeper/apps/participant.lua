@@ -1,12 +1,13 @@
 -- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
 -- and every command is idempotent, so a request with an unknown outcome is simply repeated.
 local core = require "moonkeeper.core"
+local format_failure = require("moonkeeper.apps.trial").format_failure
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
 -- Minimum time that a new version must run on this node before the next node switches to that version.
 local SOAK_MS = 1000
-local REPORTS_PER_TIMEOUT, REASON_BYTES_MAX = 5, 8000
+local REPORTS_PER_TIMEOUT = 5
 
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
@@ -90,11 +91,7 @@ end
 
 -- Rejects the candidate version. The accepted version is restored even if the cluster cannot be reached.
 function Participant:reject(app)
-  local reason = ("%s: %s"):format(NODE, self.trial.failure)
-  if #reason > REASON_BYTES_MAX then
-    reason = reason:sub(1, REASON_BYTES_MAX) .. " [truncated; see the node's log]"
-  end
-  self:send_once(app.rollout, "fail", { reason = reason })
+  self:send_once(app.rollout, "fail", { reason = format_failure(NODE, self.trial.failure) })
   self.instance:converge(app.current)
   return loop.RETRY_MS
 end

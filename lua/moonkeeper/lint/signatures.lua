@@ -209,6 +209,8 @@ return {
   ["mk.health.monitor"] = { options = { [2] = { interval_ms = true, prefix = true } }, result = {
     class = "mk.Monitor" } },
   ["mk.health.status"] = {},
+  ["mk.Trial:fail"] = {},
+  ["mk.health.trial"] = { result = { class = "mk.Trial" } },
   ["mk.history.record"] = { options = { [3] = { subject = true, severity = { "info", "warning",
     "error" } } } },
   ["mk.on_reload"] = {},

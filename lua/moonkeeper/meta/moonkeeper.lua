@@ -1349,6 +1349,21 @@ function mk.health.monitor(check, opts) end
 ---@return mk.HealthStatus? status, mk.Error? err
 function mk.health.status() end
 
+---@class mk.Trial
+---@field version integer Version of the application that is on trial.
+---@field previous integer? Version that a rollback restores.
+local Trial = {}
+-- Rejects the version, so that all nodes return to the previous one. Has no effect if the trial has ended.
+---@async
+---@param reason string Shown by `moonkeeper apps deploy`.
+---@return true? done, mk.Error? err
+function Trial:fail(reason) end
+
+-- Returns the trial of a deployment if this node is running the version on trial, or nil otherwise.
+---@async
+---@return mk.Trial? trial
+function mk.health.trial() end
+
 ---@class mk.history
 mk.history = {}
 
@@ -1380,6 +1395,7 @@ mk.saved = nil
 ---@field cluster string Cluster name.
 ---@field uptime_ms integer Time since the node started.
 ---@field app string Application name.
+---@field app_version integer? Version number of a deployed application.
 ---@field generation integer Script generation, which increases with each reload.
 ---@field simulated boolean Whether the node runs in the simulator.
 

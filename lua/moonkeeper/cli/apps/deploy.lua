@@ -124,8 +124,8 @@ local function list_problems(name)
   return causes
 end
 
--- A failing child process does not end a trial, so a version can be accepted even though the programs that
--- the app runs are failing.
+-- A health problem does not end a trial, so a version can be accepted even though the programs that the app
+-- runs are failing.
 local function warn_about_problems(name, version, history)
   local causes = list_problems(name)
   if #causes == 0 then return end
