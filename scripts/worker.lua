@@ -2,123 +2,100 @@
 -- settings, keys and guarantees.
 --
 -- A worker that exits is restarted with exponential backoff. After repeated failures, it moves to
--- another node.
+-- another node if that interrupts no other work.
 --
 --   worker.placement   ownership of a worker, through the leadership or a singleton
 --   worker.attempts    replicated attempt counters, which survive a node crash
+--   worker.failover    choice of another node for a failing worker
 --   worker.probation   serialized startup, to identify a worker that crashes nodes
+--   worker.orders      an operator's orders to stop, start or restart a worker
+--   worker.roster      the workers and processes of this node, as shown in its status
 --   worker.probe       queries about the workers that a node is running
 --   worker.monitor     health problems and metrics
+--   worker.commands    the `moonkeeper workers` subcommands
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local attempts = require "worker.attempts"
+local failover = require "worker.failover"
 local monitor = require "worker.monitor"
+local orders = require "worker.orders"
 local placement = require "worker.placement"
 local probation = require "worker.probation"
 local probe = require "worker.probe"
+local roster = require "worker.roster"
 
 local POLL_MS = 1000 -- interval for checking whether a suspended worker was reset
 local OUTPUT_BYTES = 1024
+local TRIAL_EXITS = 2 -- consecutive exits that fail the trial of a deployment
 
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "worker" },
   avoid_ms = { type = "integer", min = 0, default = 600000 },
-  workers = { type = "table", required = true, min = 1, unique = "name", items = { type = "table", fields = {
-    name = { type = "string", required = true, max = 56, format = "name" },
-    argv = { type = "table", required = true, min = 1, items = { type = "string" } },
-    env = { type = "table", values = { type = "string" }, format = "environment" },
-    cwd = { type = "string" },
-    sticky = { type = "boolean", default = false },
-    lease_ms = { type = "integer", min = 1000, default = 7000 },
-    stop_signal = { type = "string", default = "TERM",
-      one_of = { "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL" } },
-    stop_ms = { type = "integer", min = 0, default = 5000 },
-    restart_ms = { type = "integer", min = 1, default = 500 },
-    restart_max_ms = { type = "integer", min = 1, default = 60000 },
-    well_after_ms = { type = "integer", min = 1, default = 10000 },
-    give_up_after = { type = "integer", min = 0, default = 5 },
-  } } },
+  workers = { type = "table", required = true, min = 1, unique = "name", items = {
+    type = "table", check = placement.find_error, fields = mk.job.fields {
+      name = { type = "string", required = true, max = 56, format = "name" },
+      sticky = { type = "boolean" },
+      lease_ms = { type = "integer", min = 1000, default = 7000 },
+      stop_ms = { type = "integer", min = 0, default = 5000 },
+      restart_ms = { type = "integer", min = 1, default = 500 },
+      restart_max_ms = { type = "integer", min = 1, default = 60000 },
+      well_after_ms = { type = "integer", min = 1, default = 10000 },
+      give_up_after = { type = "integer", min = 0, default = 5 },
+      fails_trial = { type = "boolean", default = true },
+    },
+  } },
 }
 
-local me = mk.info().id
+-- Attempts ----------------------------------------------------------------------------------------
 
--- Failover ----------------------------------------------------------------------------------------
-
-local function given_up_key(node) return settings.prefix .. "/given_up/" .. node end
-
--- Returns an online voter that has no recent record of repeated worker failures.
-local function find_failover_node()
-  for _, peer in ipairs(mk.raft.status().peers) do
-    if peer.id ~= me and peer.voter and peer.online then
-      local record, err = mk.kv.get(given_up_key(peer.id))
-      if not record and not err then return peer.id end
-      if record and mk.time.wall_ms() - record.at_ms >= settings.avoid_ms then return peer.id end
-    end
-  end
-end
-
--- Records that the worker cannot run on this node, and moves the worker to another node. A successful move
--- cancels this task.
-local function fail_over(owner, worker, reason)
-  owner.write { op = "set", key = given_up_key(me),
-    value = { worker = worker.name, reason = reason, at_ms = mk.time.wall_ms() } }
-  local other = find_failover_node()
-  if not other then
-    mk.log.error("worker: failing, but no other node is eligible", { worker = worker.name, reason = reason })
-    return
-  end
-  mk.log.warn("worker: failing, moving to another node", { worker = worker.name, reason = reason })
-  local _, err = owner.move(other)
-  mk.log.warn("worker: cannot move to another node", { worker = worker.name, err = tostring(err) })
-end
-
--- Supervision -------------------------------------------------------------------------------------
-
--- Runs the worker until it exits. Returns a description of how it exited and the last part of its output.
-local function run(worker, state)
-  local env = { MOONKEEPER_FENCE = tostring(state.owner.token) }
-  for name, value in pairs(worker.env or {}) do env[name] = value end
+-- Runs the worker until it exits. Returns { reason, output, has_started }.
+local function run(worker, state, attempt)
   state:begin()
-  local process, err = mk.exec.spawn(worker.argv, { env = env, cwd = worker.cwd,
-    stop_signal = worker.stop_signal, stop_ms = worker.stop_ms, tail_bytes = OUTPUT_BYTES })
-  if not process then return core.public_error("worker " .. worker.name, err) end
+  local process, err = mk.job.spawn(worker, { tail_bytes = OUTPUT_BYTES, should_wait = function()
+    if not attempt.is_queued then state:write("running", { is_queued = true }) end
+    attempt.is_queued = true
+    return true
+  end })
+  if not process then return { reason = core.public_error("worker " .. worker.name, err) } end
   state.owner.process = process
+  roster.set_process(attempt, process)
   mk.log.info("worker: started", { worker = worker.name, pid = process.pid, token = state.owner.token })
   state:write("running", { pid = process.pid })
   local status = process:wait(worker.well_after_ms)
   if not status then
-    state:mark_healthy()
+    state:forget_failures()
     state:write("running", { pid = process.pid })
     probation.finish(worker.name)
-    state.owner.write { op = "delete", key = given_up_key(me) }
+    failover.clear(settings, state.owner)
     status = process:wait()
-    state.failures = 1 -- Restart the backoff from its initial delay.
+    state.failures = 1
   end
-  local reason = status.signal and "killed by SIG" .. status.signal or "exited with code " .. status.code
-  return reason, process:tail()
+  return { reason = mk.job.describe_exit(status), output = process:tail(), has_started = true }
 end
 
 -- Runs one attempt. An attempt that is stopped gracefully does not count as a failure. Must be called in a
 -- dedicated task.
 local function run_attempt(worker, state)
+  local attempt = roster.begin_attempt(worker.name, state.owner.token)
   probation.begin(worker.name, state.losses)
-  local finished, stopped_ms = false, nil
+  local exit
   mk.task.defer(function()
-    if finished or state.owner.is_lost() then return end
+    if exit or state.owner.is_lost() then return end
     -- The write is retried indefinitely, and exceeding the grace period would be a script error.
-    local left_ms = stopped_ms + placement.cleanup_ms(worker) - mk.time.now_ms()
+    local left_ms = attempt.stopped_ms + placement.cleanup_ms(worker) - mk.time.now_ms()
     mk.task.with_timeout(math.max(0, left_ms), state.refund, state)
   end)
   -- This is closed before the deferred functions stop the process and update the record.
-  local _ <close> = setmetatable({}, { __close = function() stopped_ms = mk.time.now_ms() end })
-  local reason, output = run(worker, state)
-  finished = true
+  local _ <close> = setmetatable({}, { __close = function() roster.set_stopping(attempt) end })
+  exit = run(worker, state, attempt)
   state:clear_losses() -- The attempt did not crash the node.
-  return reason, output
+  return exit
 end
 
+-- Supervision -------------------------------------------------------------------------------------
+
 local function backoff_ms(worker, count)
-  return math.min(worker.restart_ms << math.min(count, 30), worker.restart_max_ms)
+  return mk.job.backoff_ms(worker.restart_ms, worker.restart_max_ms, count)
 end
 
 -- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until the
@@ -135,7 +112,7 @@ local function suspend(worker, state)
   while mk.time.cluster_time_ms() < until_ms do
     if state:fetch() == nil then
       mk.log.info("worker: resumed manually", { worker = worker.name })
-      state:mark_healthy()
+      state:forget_failures()
       return
     end
     state:review_losses()
@@ -148,46 +125,82 @@ local function suspend(worker, state)
   state.losses = worker.give_up_after - 1 -- one more attempt
 end
 
-local function supervise(owner, worker)
-  if settings.prefix ~= "worker" then assert(mk.kv.protect(settings.prefix .. "/")) end
-  probation.finish(worker.name) -- Clean up after any attempt that was killed when the lease expired.
-  local state = attempts.new(owner, settings.prefix, worker)
+-- Records and reports an exit. Returns the delay before the next attempt.
+local function handle_exit(worker, state, exit)
+  local trial = mk.health.trial()
+  state:record_exit(exit.reason, exit.output, trial)
+  local wait_ms = backoff_ms(worker, state.exits)
+  mk.log.warn("worker: " .. exit.reason,
+    { worker = worker.name, failures = state.failures, retry_in_ms = wait_ms })
+  local message = ("worker %s: %s"):format(worker.name, exit.reason)
+  mk.history.record("worker_exited", message, { subject = worker.name, severity = "error" })
+  if worker.fails_trial and state.trial and (not exit.has_started or state.exits >= TRIAL_EXITS) then
+    trial:fail(message .. "; set fails_trial = false to deploy a failing worker")
+  end
+  return wait_ms
+end
+
+local function keep_running(worker, state)
   if worker.give_up_after > 0 and state.losses >= worker.give_up_after then
     suspend(worker, state)
   elseif state.losses > 1 then
     mk.log.warn("worker: delaying start after node failures", { worker = worker.name, losses = state.losses,
-      retry_in_ms = backoff_ms(worker, state.losses - 1) })
-    mk.task.sleep(backoff_ms(worker, state.losses - 1))
+      retry_in_ms = backoff_ms(worker, state.losses) })
+    mk.task.sleep(backoff_ms(worker, state.losses))
   end
   while true do
-    local attempt = mk.task.spawn(run_attempt, worker, state)
-    probe.track(worker.name, attempt, owner.token)
-    local reason, output = assert(attempt:join())
-    local wait_ms = backoff_ms(worker, state.failures - 1)
-    mk.log.warn("worker: " .. reason,
-      { worker = worker.name, failures = state.failures, retry_in_ms = wait_ms })
-    mk.history.record("worker_exited", ("worker %s: %s"):format(worker.name, reason),
-      { subject = worker.name, severity = "error" })
-    state:record_exit(reason, output)
+    local exit = assert(mk.task.spawn(run_attempt, worker, state):join())
+    local wait_ms = handle_exit(worker, state, exit)
     if worker.give_up_after > 0 and state.failures >= worker.give_up_after then
-      fail_over(owner, worker, reason)
+      failover.try(settings, worker, state)
       state.failures = 0
     end
     mk.task.sleep(wait_ms)
   end
 end
 
+local function obey(worker, state, order)
+  if order.version ~= state.order then state:accept_order(order.version) end
+  if order.is_stopped then return state:write "stopped" end
+  keep_running(worker, state)
+end
+
+-- Runs for as long as this node owns the worker. A stopped worker keeps its owner, which confirms each order.
+local function supervise(owner, worker)
+  if settings.prefix ~= "worker" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  probation.finish(worker.name) -- Clean up after any attempt that was killed when the lease expired.
+  local state = attempts.new(owner, settings.prefix, worker)
+  local order = orders.fetch(worker.name)
+  while true do
+    local task = mk.task.spawn(obey, worker, state, order)
+    orders.wait_change(worker.name, order)
+    task:cancel "an operator has given a new order"
+    core.wait_task(task)
+    roster.wait_stopped(worker.name)
+    order = orders.fetch(worker.name)
+  end
+end
+
+mk.job.watch_nodes(function() end) -- for failover and monitor
+orders.start(settings.prefix)
+roster.start(settings.prefix)
 probe.listen(settings.prefix)
 monitor.start(settings.prefix)
 
 mk.config.reconcile("workers", {
   start = function(worker)
     local stop = placement.start(settings.prefix, worker, supervise)
-    monitor.add(worker.name)
+    roster.add(worker.name, placement.describe(worker))
+    monitor.add(worker)
     return { name = worker.name, stop = stop }
   end,
+  -- Waiting for the process keeps the trial of a deployment from ending before the new command has run.
   stop = function(instance, is_removed)
-    if is_removed then monitor.remove(instance.name) end
-    instance.stop()
+    if is_removed then
+      monitor.remove(instance.name)
+      roster.remove(instance.name)
+    end
+    instance.stop(is_removed)
+    roster.wait_stopped(instance.name)
   end,
 })

@@ -6,10 +6,15 @@
 --   suspects      process ID of each node whose failure is not yet confirmed to be a crash
 --   exits         exits on any node since the worker was last healthy
 --   exits_total   all exits
+--   failed_on     set of the nodes that have given up on the worker since it was last healthy
+--   trial         version of the app on whose trial all of those exits occurred, if there is one
+--   order         version of the last order that an owner has carried out; see worker.orders
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local probe = require "worker.probe"
 
 local RETRY_MS = 100
+local ARGV_BYTES_MAX = 512
 
 local Attempts = {}
 Attempts.__index = Attempts
@@ -26,30 +31,48 @@ local function fingerprint(worker)
   return ("%016x"):format(hash)
 end
 
+-- Returns the command for display, or nil if any part of it may be secret. The record is rewritten often, so
+-- a long command is shortened.
+local function abbreviate(argv)
+  if core.has_secrets() then return nil end
+  local shown, bytes = {}, 0
+  for i, word in ipairs(argv) do
+    bytes = bytes + #word + 1
+    if bytes > ARGV_BYTES_MAX then
+      shown[i] = "..."
+      break
+    end
+    shown[i] = word
+  end
+  return shown
+end
+
 local function count(value) return math.type(value) == "integer" and value >= 0 and value or 0 end
 
--- Probes each suspect node to determine whether it crashed. If the node still has the same process ID, it was
--- only paused or partitioned, so the failure is no longer counted. A node that does not respond remains
--- suspect.
+-- Probes each suspect node to determine whether it crashed. The failure is no longer counted if the node was
+-- only paused or partitioned, or if it shut down when it had no quorum to record that. A node that does not
+-- respond remains suspect.
 function Attempts:review_losses()
   for node, process in pairs(self.suspects) do
-    local reply = node == mk.info().id and probe or probe.ask(node)
-    if reply then self.suspects[node] = nil end
-    if reply and reply.process == process then self.losses = math.max(0, self.losses - 1) end
+    local fate = probe.ask_fate(node, process)
+    if fate then self.suspects[node] = nil end
+    if fate and fate ~= "crashed" then self.losses = math.max(0, self.losses - 1) end
+    if fate == "stopped" and node == mk.info().id then self.failures = math.max(0, self.failures - 1) end
   end
 end
 
 -- Loads the state of a worker for a new owner; see worker.placement.
 function attempts.new(owner, prefix, worker)
   local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
-    command = fingerprint(worker), failures = 0, losses = 0, exits = 0, exits_total = 0,
-    suspects = {} }, Attempts)
+    command = fingerprint(worker), argv = abbreviate(worker.argv), failures = 0, losses = 0, exits = 0,
+    exits_total = 0, order = 0, suspects = {}, failed_on = {} }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
-  self.exits_total = count(record.exits_total)
+  self.exits_total, self.order = count(record.exits_total), count(record.order)
   if record.command ~= self.command then return self end
   self.losses, self.exits = count(record.losses), count(record.exits)
-  self.reason, self.output = record.reason, record.output
+  self.reason, self.output, self.trial = record.reason, record.output, record.trial
+  if type(record.failed_on) == "table" then self.failed_on = record.failed_on end
   if record.node == mk.info().id then self.failures = count(record.failures) end
   if type(record.suspects) == "table" then self.suspects = record.suspects end
   if record.state == "running" and count(record.failures) > 0 and record.node then
@@ -92,10 +115,12 @@ end
 -- Stores the state so that operators and the next owner can read it. Retries until the write is committed.
 function Attempts:write(state, extra)
   local owner = self.owner
-  local record = { state = state, node = mk.info().id, process = probe.process, at_ms = mk.time.wall_ms(),
-    token = owner.token, term = owner.term, ticket = owner.ticket, command = self.command,
+  local record = { state = state, node = mk.info().id, process = mk.job.process_id(),
+    at_ms = mk.time.wall_ms(), token = owner.token, term = owner.term, ticket = owner.ticket,
+    command = self.command, argv = self.argv, order = self.order, trial = self.trial,
     failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
-    reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects }
+    reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects,
+    failed_on = next(self.failed_on) and self.failed_on }
   for name, value in pairs(extra or {}) do record[name] = value end
   while true do
     local results, err = owner.write { op = "set", key = self.key, value = record, if_version = self.version }
@@ -116,14 +141,24 @@ end
 
 function Attempts:clear_losses() self.losses, self.suspects = 0, {} end
 
-function Attempts:mark_healthy()
-  self.failures, self.exits = 0, 0
+function Attempts:forget_failures()
+  self.failures, self.exits, self.failed_on = 0, 0, {}
   self:clear_losses()
-  self.reason, self.output = nil, nil
+  self.reason, self.output, self.trial = nil, nil, nil
 end
 
--- Records an exit. The reason and output remain in the record until the worker is healthy again.
-function Attempts:record_exit(reason, output)
+-- An order gives the worker a fresh start, without a backoff or a suspension.
+function Attempts:accept_order(version)
+  self.order, self.suspended_until_ms = version, nil
+  self:forget_failures()
+end
+
+-- Records an exit. The reason and output remain in the record until the worker is healthy again. `trial` is
+-- the result of mk.health.trial(). That version is not to blame if the same command was already failing under
+-- an accepted version.
+function Attempts:record_exit(reason, output, trial)
+  local is_new = trial and (self.exits == 0 or self.trial ~= nil and self.trial ~= trial.previous)
+  self.trial = is_new and trial.version or nil
   self.exits, self.exits_total = self.exits + 1, self.exits_total + 1
   self.reason, self.output = reason, output
   self:write "waiting"

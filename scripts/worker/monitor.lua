@@ -1,6 +1,7 @@
 -- Reports health problems and metrics for workers. Every node compares the replicated records with the
 -- workers that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
+local orders = require "worker.orders"
 local probe = require "worker.probe"
 
 local INTERVAL_MS = 1000
@@ -8,7 +9,7 @@ local ABSENT_MS = 5000 -- longer than an election takes
 
 local monitor = {}
 
-local watched = {} -- metrics by worker name
+local watched = {} -- { worker, running, exits } by worker name; the last two are metrics
 
 local given_up = mk.metrics.gauge("worker_given_up", nil,
   { help = "Number of workers suspended after repeated node failures." })
@@ -22,11 +23,20 @@ local function is_ticket_held(record)
   return ticket and ticket.version and ticket.created == record.token
 end
 
-local function suggest_remedy(record)
+local function has_eligible_node(worker)
+  for _, member in ipairs(mk.cluster.members()) do
+    if mk.job.is_eligible(worker, member.id) then return true end
+  end
+  return false
+end
+
+local function suggest_remedy(name, record)
   if (mk.health.status() or {}).has_leader == false then
     return "Restore the quorum, or this node's connection to it. No worker can start without a leader"
   elseif is_ticket_held(record) then
     return ("Wait until the lease of %s expires; the worker then starts automatically"):format(record.node)
+  elseif not has_eligible_node(watched[name].worker) then
+    return "No node is eligible. Compare its nodes and labels with moonkeeper labels list, or undrain a node"
   end
   return "Check that every node runs this application and that election_ms suits the network"
 end
@@ -36,11 +46,13 @@ local function describe_absence(name, record, state)
   local cause = state == "unknown"
     and ("worker %s may not be running; its last node, %s, does not respond"):format(name, record.node)
     or ("worker %s is not running"):format(name)
-  return { after_ms = ABSENT_MS, cause = cause, remedy = suggest_remedy(record) }
+  return { after_ms = ABSENT_MS, cause = cause, remedy = suggest_remedy(name, record) }
 end
 
 local function find_problem(name, key, record, state)
-  if record.state == "given_up" then
+  if orders.is_stopped(name) then
+    return nil
+  elseif record.state == "given_up" then
     return { cause = ("worker %s is suspended after repeated node failures"):format(name),
       remedy = "To resume it, run moonkeeper kv del " .. key }
   elseif record.reason then
@@ -48,14 +60,18 @@ local function find_problem(name, key, record, state)
       cause = ("worker %s failed: %s"):format(name, record.reason),
       remedy = ("See its output with moonkeeper kv get %s. If a deployment caused the failure, run "
         .. "moonkeeper apps rollback %s"):format(key, mk.info().app) }
+  elseif state == "queued" then
+    return { after_ms = ABSENT_MS,
+      cause = ("worker %s is waiting for a process slot on %s"):format(name, record.node),
+      remedy = "Run fewer programs on that node. Sticky workers are spread over the nodes" }
   elseif state ~= "running" then
     return describe_absence(name, record, state)
   end
 end
 
--- Returns the records and the states, both indexed by worker name. A state is "running" if the recorded node
--- confirms it, "unknown" if that node does not respond, and nil otherwise. The read is local, so that the
--- check also works without a quorum.
+-- Returns the records and the states, both indexed by worker name. A state is "running" or "queued" if the
+-- recorded node confirms it, "unknown" if that node does not respond, and nil otherwise. The read is local,
+-- so that the check also works without a quorum.
 local function survey(prefix)
   local items = mk.kv.list(prefix, { read = "local" })
   if not items then return nil end
@@ -63,10 +79,14 @@ local function survey(prefix)
   for _, item in ipairs(items) do
     local name, record = item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {}
     records[name] = record
-    if watched[name] and record.pid and record.token and record.node then
+    if watched[name] and (record.pid or record.is_queued) and record.token and record.node then
       replies[record.node] = replies[record.node] or probe.ask(record.node) or {}
       local tokens = replies[record.node].tokens
-      states[name] = not tokens and "unknown" or tokens[name] == record.token and "running" or nil
+      if not tokens then
+        states[name] = "unknown"
+      elseif tokens[name] == record.token then
+        states[name] = record.pid and "running" or "queued"
+      end
     end
   end
   return records, states
@@ -94,9 +114,10 @@ local function check(prefix)
   return next(problems) and is_lagging() and {} or problems
 end
 
-function monitor.add(name)
-  local labels = { name = name }
-  watched[name] = {
+function monitor.add(worker)
+  local labels = { name = worker.name }
+  watched[worker.name] = {
+    worker = worker,
     running = mk.metrics.gauge("worker_running", labels, { help = "Whether any node runs the worker." }),
     exits = mk.metrics.counter("worker_exits_total", labels,
       { help = "Number of times that the worker exited or could not be started, on any node." }),
@@ -104,7 +125,8 @@ function monitor.add(name)
 end
 
 function monitor.remove(name)
-  for _, metric in pairs(watched[name]) do metric:remove() end
+  watched[name].running:remove()
+  watched[name].exits:remove()
   watched[name] = nil
 end
 

@@ -8,32 +8,66 @@
 --   term, ticket  Raft term of the leadership, or key that exists while the singleton is held
 --   write(op)     commits one key-value operation unless the ownership has ended; see mk.kv.txn
 --   is_lost()     returns true if the ownership was lost rather than given up
+--   can_move()    returns true if a move would interrupt no other work
 --   move(node)    gives up the ownership, which cancels the caller; returns only on failure
 --   process       most recent process of the worker, which the supervising function sets
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local WRITE_MS = 2000
 local REFUND_MS = 1000 -- time allowed for updating the record after the process has stopped
-local MOVE_MS = 5000 -- time limit for a move, in addition to stop_ms
+local MOVE_MS = 5000 -- time limit for a move
+local RESIGN_MS = 3000 -- time for another node to take a singleton that this node has given up
 local CHECK_MS = 500
 local RENEWALS_PER_LEASE = 8
 
 local placement = {}
 
-local longest_stop_ms = 0 -- A leadership transfer waits for all workers on the leader to stop.
+local function is_restricted(worker) return worker.nodes ~= nil or worker.labels ~= nil end
 
---- Returns the time within which a canceled attempt must finish: slightly less than its grace period.
+local function is_sticky(worker) return worker.sticky or is_restricted(worker) end
+
+-- Returns an error message if the worker's settings contradict each other, or nil.
+function placement.find_error(worker)
+  if worker.sticky == false and is_restricted(worker) then
+    return "a worker with nodes or labels cannot follow the leader; remove sticky = false"
+  end
+end
+
+-- Returns a text such as "leader", "any node" or "nodes n1,n2 labels ssd".
+function placement.describe(worker)
+  if not is_restricted(worker) then return worker.sticky and "any node" or "leader" end
+  local parts = {}
+  for _, field in ipairs { "nodes", "labels" } do
+    if worker[field] then parts[#parts + 1] = field .. " " .. table.concat(worker[field], ",") end
+  end
+  return table.concat(parts, " ")
+end
+
+-- Returns the time within which a canceled attempt must finish: slightly less than its grace period.
 function placement.cleanup_ms(worker) return worker.stop_ms + REFUND_MS * 9 // 10 end
 
+-- Returns true if the hook with this name is the only leader-only work of all apps and `moonkeeper lead`.
+local function is_only_leader_work(name)
+  local hooks, status = core.request "hooks", core.request "status"
+  if not hooks or not status or status.has_delegated_lease then return false end
+  for _, hook in ipairs(hooks) do
+    local is_own = hook.app == mk.info().app and hook.name == name
+    if hook.event == "while_leader" and hook.state == "on" and not is_own then return false end
+  end
+  return true
+end
+
 local function start_on_leader(worker, supervise)
-  longest_stop_ms = math.max(longest_stop_ms, worker.stop_ms)
-  local hook = mk.while_leader("worker " .. worker.name, function(lead)
+  local name = "worker " .. worker.name
+  local hook = mk.while_leader(name, function(lead)
     local opts = { fence = lead.token, reserve = true, timeout_ms = WRITE_MS }
     supervise({
       token = lead.token, term = lead.term,
       write = function(op) return mk.kv.txn({ op }, opts) end,
       is_lost = function() return lead:is_lost() end,
-      move = function(node) return mk.raft.transfer_leadership(node, longest_stop_ms + MOVE_MS) end,
+      can_move = function() return is_only_leader_work(name) end,
+      move = function(node) return mk.raft.transfer_leadership(node, MOVE_MS) end,
     }, worker)
   end, { grace_ms = worker.stop_ms + REFUND_MS })
   return function() hook:remove() end
@@ -46,40 +80,42 @@ local function is_stranded(owner)
   return (mk.health.status() or {}).is_stale
 end
 
--- To move the worker, the holder deliberately fails its health check until it has lost the singleton. It must
--- then pass several checks to become eligible again, which gives the other nodes time to take over.
-local function start_sticky(prefix, worker, supervise)
-  local grace_ms = worker.stop_ms + REFUND_MS
-  local current -- most recent ownership on this node: { held, owner, is_moving }
-  local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
-    local is_held = { key = held.key, created = held.token }
-    local opts = { compare = { is_held }, reserve = true, timeout_ms = WRITE_MS }
-    local owner = {
-      token = held.token, ticket = held.key,
-      write = function(op) return mk.kv.txn({ op }, opts) end,
-      is_lost = function() return held.lease:is_lost() end,
-      move = function()
-        current.is_moving = true
-        mk.task.sleep(MOVE_MS)
-        return nil, "the singleton was not released in time"
-      end,
-    }
-    current = { held = held, owner = owner }
-    supervise(owner, worker)
-  end, {
-    check = function()
-      return not (current and current.held:valid() and (current.is_moving or is_stranded(current.owner)))
+local function hold(held, worker, supervise)
+  local is_held = { key = held.key, created = held.token }
+  local opts = { compare = { is_held }, reserve = true, timeout_ms = WRITE_MS }
+  local owner = {
+    token = held.token, ticket = held.key,
+    write = function(op) return mk.kv.txn({ op }, opts) end,
+    is_lost = function() return held.lease:is_lost() end,
+    can_move = function() return true end,
+    move = function()
+      held:resign(RESIGN_MS)
+      mk.task.sleep(MOVE_MS)
+      return nil, "the singleton was not released in time"
     end,
-    interval_ms = CHECK_MS, rise = 3, fall = 1,
-    ttl_ms = mk.lease.ttl_for(worker.lease_ms, grace_ms),
-    grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
-  })
-  return function() singleton:stop() end
+  }
+  mk.timer.every(CHECK_MS, function()
+    if is_stranded(owner) then held:resign(RESIGN_MS) end
+  end)
+  supervise(owner, worker)
 end
 
--- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function that stops it.
+local function start_sticky(prefix, worker, supervise)
+  local grace_ms = worker.stop_ms + REFUND_MS
+  local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
+    hold(held, worker, supervise)
+  end, {
+    nodes = worker.nodes, labels = worker.labels,
+    -- Only the grace period after a failed renewal must fit in the TTL, and it never exceeds lease_ms.
+    ttl_ms = mk.lease.ttl_for(worker.lease_ms, math.min(grace_ms, worker.lease_ms)),
+    grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
+  })
+  return function(is_removed) singleton:stop { will_restart = not is_removed } end
+end
+
+-- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function stop(is_removed).
 function placement.start(prefix, worker, supervise)
-  if worker.sticky then return start_sticky(prefix, worker, supervise) end
+  if is_sticky(worker) then return start_sticky(prefix, worker, supervise) end
   return start_on_leader(worker, supervise)
 end
 

@@ -1,32 +1,55 @@
--- Lets nodes ask each other which workers they are running. The replicated record is not a reliable source
--- for this information, because a node that has lost its lease can no longer update it.
+-- Lets nodes ask each other which workers they are running, and how their earlier processes ended. The
+-- replicated record is not a reliable source for this information, because a node that has lost its lease or
+-- its quorum can no longer update it.
 local mk = require "moonkeeper"
+local roster = require "worker.roster"
 
 local TIMEOUT_MS = 1000
+local STOPPED_FILE, STOPPED_MAX = "worker-stopped", 8
 
--- `process` identifies this node process across script reloads.
-local probe = { process = mk.saved or ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31)) }
-mk.on_reload(function() return probe.process end)
+local probe = {}
 
 local topic
-local latest = {} -- maps each worker name to its last attempt on this node: { task, token }
+local stopped -- IDs of this node's last processes that shut down gracefully, newest first
 
--- Registers the task of an attempt. A task finishes only after its processes have exited.
-function probe.track(name, task, token) latest[name] = { task = task, token = token } end
+local function list_stopped()
+  if stopped then return stopped end
+  local list = {}
+  for id in (mk.fs.read(STOPPED_FILE) or ""):gmatch "%S+" do list[#list + 1] = id end
+  stopped = list
+  return list
+end
+
+local function record_shutdown()
+  local ids = { mk.job.process_id(), table.unpack(list_stopped(), 1, math.min(#list_stopped(), STOPPED_MAX)) }
+  local _, err = mk.fs.write(STOPPED_FILE, table.concat(ids, "\n"))
+  if err then mk.log.warn("worker: cannot record the shutdown", { err = tostring(err) }) end
+end
 
 function probe.listen(prefix)
   topic = prefix .. ".probe"
-  mk.cluster.handle(topic, function()
-    local tokens = {}
-    for name, attempt in pairs(latest) do
-      if not attempt.task:done() then tokens[name] = attempt.token end
-    end
-    return { process = probe.process, tokens = tokens }
+  mk.cluster.handle(topic, function(request)
+    local reply = { process = mk.job.process_id(), tokens = roster.tokens() }
+    -- Only this request reads a file, so that a hung disk does not affect the others.
+    if request and request.wants_stopped then reply.stopped = list_stopped() end
+    return reply
   end)
+  mk.on("shutdown", record_shutdown, { name = "worker" })
 end
 
 -- Returns { process, tokens }, or nil if the node does not answer. `tokens` has the fencing token of
 -- each attempt in progress, by worker name.
 function probe.ask(node) return (mk.cluster.call(tostring(node), topic, nil, TIMEOUT_MS)) end
+
+-- Returns "running", "stopped" or "crashed" for a process of a node, or nil if the node does not answer.
+function probe.ask_fate(node, process)
+  local reply = mk.cluster.call(tostring(node), topic, { wants_stopped = true }, TIMEOUT_MS)
+  if not reply then return nil end
+  if reply.process == process then return "running" end
+  for _, id in ipairs(reply.stopped or {}) do -- Release 0.2 does not send the list.
+    if id == process then return "stopped" end
+  end
+  return "crashed"
+end
 
 return probe

@@ -318,6 +318,7 @@ void app_free(struct app *app)
     free(app->failure);
     slice_close(&app->singletons);
     slice_close(&app->drain);
+    slice_close(&app->workers);
     free(app->traceback);
     free(app->reload_error);
     free(app->withheld_error);

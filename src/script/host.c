@@ -493,7 +493,7 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
-    write_map(out, app->drain.size > 0 ? 16 : 15);
+    write_map(out, 15u + (app->drain.size > 0) + (app->workers.size > 0));
     write_text_field(out, "app", app->name);
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
@@ -526,6 +526,10 @@ static void write_app(struct buffer *out, const struct app *app)
     if (app->drain.size > 0) {
         write_text(out, "drain");
         write_raw(out, slice_bytes(app->drain));
+    }
+    if (app->workers.size > 0) {
+        write_text(out, "workers");
+        write_raw(out, slice_bytes(app->workers));
     }
 }
 

@@ -126,6 +126,7 @@ struct app {
     struct problems reports;       /* from mk.health.report() */
     struct slice singletons;       /* MessagePack array for the node status, or empty */
     struct slice drain;            /* MessagePack map for `moonkeeper drain`, or empty */
+    struct slice workers;          /* MessagePack map for `moonkeeper workers`, or empty */
     char last_error[256];          /* last reported error, including its location */
     uint64_t last_error_us;
     char *withheld_error;         /* replaces the text of errors; NULL unless the app has secrets */

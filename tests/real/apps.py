@@ -167,7 +167,7 @@ class Apps(unittest.TestCase):
         self.start()
         program = '{ { from_file = "%s" } }' % self.write("secret", "/missing/swordfish")
         for name, config in (("cron", 'jobs = { { name = "j", schedule = "@daily", argv = %s } }'),
-                             ("worker", 'workers = { { name = "w", argv = %s } }'),
+                             ("worker", 'workers = { { name = "w", argv = %s, fails_trial = false } }'),
                              ("tasks", "kinds = { k = { argv = %s } }")):
             path = self.write(name + ".lua", "return { %s }" % (config % program))
             self.cli("apps", "deploy", name, "bundled:" + name, "--config", path, "--trial", "0")

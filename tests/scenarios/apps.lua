@@ -125,7 +125,7 @@ t.describe("a deployment", function()
     c:program("failing", { run_ms = 10, code = 1 })
     local config = { workers = { { name = "steady", argv = { "steady" } } } }
     t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 1000 }), 1)
-    config.workers[2] = { name = "failing", argv = { "failing" } }
+    config.workers[2] = { name = "failing", argv = { "failing" }, fails_trial = false }
     t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 3000 }), 2)
     t.ok(#c:programs "failing" > 0)
     t.eq(#c:programs "steady", 1)

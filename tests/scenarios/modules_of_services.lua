@@ -224,6 +224,7 @@ must have exactly one of http and argv false must be a URL such as http://127.0.
 ]=])
 
 check("worker.attempts", "counts only the node failures that it cannot rule out", [=[
+> node.job = { process_id = function() return "process" end }
 > owner = { token = 1, write = function(op)
 >>   written = op.value
 >>   return { { version = 2 } }
@@ -252,10 +253,21 @@ check("worker.attempts", "counts only the node failures that it cannot rule out"
 >> state:review_losses()
 >> return state.losses, state.suspects
 1 {}
+> node.answers.n1 = { process = "process", stopped = { "older", "old" } }
+> resume { node = "n1", failures = 1, state = "running", process = "old" }
+0 0 0 0 {} nil
 > resume { node = "n1", failures = 1, state = "running", process = "process" }
 1 0 0 0 {} nil
 > state:refund() return written.state, written.failures, written.suspects
 stopped 0 nil
+> function exit(trial)
+>>   state:record_exit("reason", nil, trial)
+>>   return written.trial
+>> end
+> exit { version = 2, previous = 1 }, exit { version = 3, previous = 1 }, exit { version = 4, previous = 3 }
+2 3 nil
+> state:forget_failures() return exit(nil), exit { version = 5, previous = 4 }
+nil nil
 > function is_elsewhere(record)
 >>   record.state = record.state or "running"
 >>   return state:has_other_instance(record)
@@ -274,8 +286,9 @@ true
 ]=])
 
 check("worker.monitor", "explains why a worker is not running", [=[
+> node.job = { is_eligible = function() return not node.keys.excluded end }
 > m.start "p"
->> m.add "w"
+>> m.add { name = "w" }
 >> function node.raft.query() return { version = 1, created = 8 } end
 >> function problem(record)
 >>   node.keys["p/workers/w"] = record
@@ -294,6 +307,10 @@ nil
     election_ms suits the network}
 > problem { token = 8, node = "n2" }.cause
 worker w is not running
+> problem { is_queued = true, token = 8, node = "n2" }.cause
+worker w is waiting for a process slot on n2
+> node.keys.excluded = true return problem {}.remedy
+No node is eligible. Compare its nodes and labels with moonkeeper labels list, or undrain a node
 > node.status = { has_leader = false, is_stale = true } return problem {}.remedy
 Restore the quorum, or this node's connection to it. No worker can start without a leader
 > node.status.has_leader = true return problem {}

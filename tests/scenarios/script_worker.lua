@@ -301,6 +301,8 @@ t.describe("worker", function()
     t.match(failure_of { name = "a", argv = {} }, "workers%[1%]%.argv must have at least 1")
     t.match(failure_of { name = "a/b", argv = { "a" } }, "name must contain only letters")
     t.match(failure_of { name = "a", argv = { "a" }, stop_signal = "FOO" }, "stop_signal must be one of TERM")
+    t.match(failure_of { name = "a", argv = { "a" }, sticky = false, labels = { "x" } },
+      "workers%[1%]: a worker with nodes or labels cannot follow the leader")
     t.match(failure_of { name = "a", argv = { "a" }, env = { ["A=B"] = "" } },
       "env: invalid variable name 'A=B'")
     t.match(failure_of({ name = "a", argv = { "a" } }, { name = "a", argv = { "b" } }),

@@ -259,7 +259,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 35);
+    write_map(out, 36);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -279,6 +279,7 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "quorum", quorum_size(members_current(n)));
     write_u64_field(out, "lease_remaining_ms", lease_us / 1000);
     write_u64_field(out, "leader_silence_max_us", leader_contact_longest_us(n));
+    write_bool_field(out, "has_delegated_lease", delegated_lease_is_active(n));
     write_u64_field(out, "grace_ms", transfer_grace_us(n) / 1000);
     write_u64_field(out, "pending", node_pending(n));
     write_text(out, "members");

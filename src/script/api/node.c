@@ -266,13 +266,14 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
-/* publish_status("singletons" | "drain", table): sets that field of the app in the node status */
+/* publish_status("singletons" | "drain" | "workers", table): sets that field of the app in the node
+ * status */
 static int core_publish_status(lua_State *L)
 {
-    static const char *const fields[] = {"singletons", "drain", NULL};
+    static const char *const fields[] = {"singletons", "drain", "workers", NULL};
     struct app *app = thread_app(L);
-    struct slice *field =
-        luaL_checkoption(L, 1, NULL, fields) == 0 ? &app->singletons : &app->drain;
+    struct slice *const values[] = {&app->singletons, &app->drain, &app->workers};
+    struct slice *field = values[luaL_checkoption(L, 1, NULL, fields)];
     struct buffer encoded = {0};
     struct errmsg errmsg = {0};
     luaL_checktype(L, 2, LUA_TTABLE);

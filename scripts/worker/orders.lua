@@ -1,0 +1,46 @@
+-- An operator's orders for the workers, which `moonkeeper workers` writes as control records. An order is
+-- { version, is_stopped }. Every new version stops the current process, so a restart needs no field.
+local mk = require "moonkeeper"
+
+local RETRY_MS = 100
+
+local orders = {}
+
+local prefix
+local stopped = {} -- names of the workers that this node has seen an operator stop
+local changes = {} -- events by worker name
+
+local function is_stop(record) return type(record) == "table" and record.state == "stopped" end
+
+function orders.start(key_prefix)
+  prefix = key_prefix .. "/"
+  mk.job.watch_controls("worker", function(full_name, record)
+    if not full_name or full_name:sub(1, #prefix) ~= prefix then return end
+    local name = full_name:sub(#prefix + 1)
+    stopped[name] = is_stop(record) or nil
+    if changes[name] then changes[name]:set() end
+  end)
+end
+
+-- Answers from this node's view, which can be out of date.
+function orders.is_stopped(name) return stopped[name] ~= nil end
+
+-- Returns the current order. The read is linearizable, so that a new owner never starts a stopped worker.
+function orders.fetch(name)
+  changes[name] = changes[name] or mk.task.event()
+  while true do
+    changes[name]:clear()
+    local record, version = mk.kv.get(mk.job.control_key("worker", prefix .. name))
+    if type(version) ~= "table" then return { version = version or 0, is_stopped = is_stop(record) } end
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+-- Waits until the order that fetch() last returned has been replaced.
+function orders.wait_change(name, order)
+  repeat
+    changes[name]:wait()
+  until orders.fetch(name).version ~= order.version
+end
+
+return orders
