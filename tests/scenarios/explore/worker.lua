@@ -1,9 +1,15 @@
 -- A worker never runs on two nodes at once, and always runs again after the faults.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
 local wait_healthy = require "lib.wait_healthy"
 
 t.requires "sim"
+
+local function give_order(c, name, state)
+  local args = { key = "mk.control/worker/worker/" .. name, value = { state = state, action = "ordered" } }
+  while not c:propose("kv", "set", args) do mk.task.sleep(100) end
+end
 
 for _, sticky in ipairs { false, true } do
   t.it(sticky and "sticky workers are exclusive" or "workers on the leader are exclusive", function()
@@ -20,7 +26,15 @@ for _, sticky in ipairs { false, true } do
     local broken_node = math.random(3)
     c:program("b", { run_ms = 10, code = 1, node = broken_node })
     c:start()
+    -- An operator stops, starts and restarts "a" in the meantime. The last order starts it.
+    local operator = mk.task.spawn(function()
+      for _, state in ipairs { "stopped", false, false } do
+        mk.task.sleep(math.random(1000, 5000))
+        give_order(c, "a", state or nil)
+      end
+    end)
     c:explore { for_ms = 20000 }
+    operator:join()
     for _, name in ipairs { "a", "b" } do
       singleton.wait_for(c, name)
       c:check_no_overlap { program = name }

@@ -1,0 +1,214 @@
+-- The bundled worker script in an operator's hands: orders, placement, deployments and maintenance.
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+local singleton = require "lib.singleton"
+
+t.requires "sim" -- for c:program()
+
+local LONG = { timeout_ms = 200000 }
+
+-- Returns the settings of a worker that runs the program with the same name.
+local function worker(name, settings)
+  settings = settings or {}
+  settings.name, settings.argv = name, settings.argv or { name }
+  return settings
+end
+
+local function start(workers, programs)
+  local c = t.cluster(workers and { scripts = { "bundled:worker" }, config = { workers = workers } } or {})
+  for name, behavior in pairs(programs) do c:program(name, behavior) end
+  c:start()
+  c:wait_leader()
+  return c
+end
+
+local function record(c, name)
+  return t.ok(c:query("kv", "get", { key = "worker/workers/" .. name })).value
+end
+
+-- Returns the version of the order.
+local function order(c, name, state)
+  local value = { state = state, action = "gave an order", user = "ann" }
+  return t.ok(c:propose("kv", "set", { key = "mk.control/worker/worker/" .. name, value = value })).version
+end
+
+local function wait_order(c, name, version)
+  c:run_until(function() return record(c, name).order == version end, 5000, "the order is carried out")
+end
+
+local function roster(c, node) return t.ok(c:node(node):status()).apps[1].workers.list end
+
+local function problems(c, node)
+  local causes = {}
+  for i, problem in ipairs(t.ok(c:node(node):status()).problems) do causes[i] = problem.cause end
+  return table.concat(causes, "\n")
+end
+
+local function deploy(c, workers, trial_ms)
+  return c:deploy("worker", "bundled:worker", { config = { workers = workers }, trial_ms = trial_ms or 2000 })
+end
+
+for _, sticky in ipairs { false, true } do
+  t.describe(sticky and "a sticky worker" or "a worker on the leader", function()
+    t.it("stays stopped through a failover, without a problem, until it is started", function()
+      local c <close> = start({ worker("a", { sticky = sticky }) }, { a = { stop_ms = 500 } })
+      local node = singleton.wait_for(c, "a").node
+      c:run_for(100)
+      wait_order(c, "a", order(c, "a", "stopped"))
+      t.eq({ c:programs("a")[1].code, record(c, "a").state }, { 0, "stopped" })
+      c:crash(node)
+      c:restart(node)
+      c:run_for(7000)
+      t.eq({ #c:programs "a", problems(c, node) }, { 1, "" })
+      order(c, "a", nil)
+      singleton.wait_for(c, "a")
+    end)
+
+    t.it("restarts once for each order, on the same node", function()
+      local workers = { worker("a", { sticky = sticky }), worker "b" }
+      local c <close> = start(workers, { a = { stop_ms = 500 }, b = {} })
+      local node = singleton.wait_for(c, "a").node
+      c:run_for(100)
+      wait_order(c, "a", order(c, "a", nil))
+      c:run_for(2000)
+      local runs = c:check_no_overlap { program = "a" }
+      t.eq({ #runs, runs[1].code, runs[2].node, #c:programs "b" }, { 2, 0, node, 1 })
+    end)
+
+    t.it("that keeps failing restarts no other work, and reaches its maximum backoff", function()
+      local failing = worker("a",
+        { sticky = sticky, restart_ms = 10, restart_max_ms = 3000, give_up_after = 2 })
+      local c <close> = start({ failing, worker "b" }, { a = { run_ms = 1, code = 1 }, b = {} })
+      c:run_for(20000)
+      local runs = c:programs "a"
+      t.ge(runs[#runs].started_ms - runs[#runs - 1].started_ms, 3000)
+      t.eq({ #c:programs "b", #c:events { name = "leader_ready" } }, { 1, 1 })
+    end)
+
+    t.it("is not blamed for a shutdown that it could not record", function()
+      local workers = { worker("a", { sticky = sticky, give_up_after = 1 }) }
+      local c <close> = start(workers, { a = { stop_ms = 100 } })
+      local node = singleton.wait_for(c, "a").node
+      c:run_for(100)
+      c:stop(node % 3 + 1)
+      c:stop((node + 1) % 3 + 1)
+      c:stop(node)
+      c:start()
+      c:run_until(function() return c:programs("a")[2] end, 20000, "the next run")
+      t.eq({ record(c, "a").losses, record(c, "a").failures }, { 0, 1 })
+    end)
+
+    t.it("is listed and delays a drain while it is stopping, even if it was removed", function()
+      local c <close> = start(nil, { a = { stop_ms = 20000 }, b = {} })
+      local other = worker("b", { sticky = true })
+      t.ok(deploy(c, { worker("a", { sticky = sticky, stop_ms = 600000 }), other }, 0))
+      local run = singleton.wait_for(c, "a")
+      local reloads = mk.task.spawn(deploy, c, { other }, 0)
+      c:run_until(function()
+        c:run_for(250)
+        run = c:programs("a")[#c:programs "a"]
+        return roster(c, run.node)[1].is_stopping
+      end, 5000, "the stop")
+      t.eq(roster(c, run.node)[1], { name = "a", pid = run.pid, is_stopping = true })
+      t.match(select(2, c:drain(run.node, 1000)).message, "worker a is stopping")
+      t.ok(reloads:join())
+      t.eq(c:programs("a")[1].code, 0)
+      c:run_for(500)
+      t.eq(roster(c, run.node)[1].name, "b")
+    end, LONG)
+
+    t.it("fails a trial if it cannot start or keeps exiting, but not if it exits once", function()
+      local c <close> = start(nil, { a = {}, exits = { run_ms = 10, code = 3 } })
+      local function deploy_command(program)
+        return deploy(c, { worker("a", { sticky = sticky, argv = { program } }) })
+      end
+      t.eq(deploy_command "a", 1)
+      t.match(select(2, deploy_command "typo").message, "worker a: not_found: cannot run typo")
+      t.match(select(2, deploy_command "exits").message, "worker a: exited with code 3")
+      singleton.wait_for(c, "a")
+      c:program("once", function() return { run_ms = #c:programs "once" > 1 and math.huge or 0 } end)
+      t.eq(deploy_command "once", 4)
+    end)
+  end)
+end
+
+t.it("a worker that was already failing does not fail an unrelated deployment", function()
+  local c <close> = start(nil, { a = {}, b = {} })
+  local a = worker("a", { restart_ms = 100, restart_max_ms = 100, well_after_ms = 500 })
+  t.ok(deploy(c, { a }, 0))
+  c:program("a", { run_ms = 10, code = 1 })
+  order(c, "a", nil)
+  c:run_for(500)
+  t.eq(deploy(c, { a, worker "b" }), 2)
+end)
+
+t.it("a worker that has failed one trial also fails the next", function()
+  local c <close> = start(nil, {})
+  t.err("rejected", deploy(c, { worker "typo" }))
+  t.err("rejected", deploy(c, { worker("typo", { stop_ms = 1 }) }))
+end)
+
+t.it("an order ends the suspension of a worker", function()
+  local c <close> = start({ worker("a", { give_up_after = 1 }) }, { a = {} })
+  local node = singleton.wait_for(c, "a").node
+  c:crash(node)
+  c:restart(node)
+  c:wait_leader()
+  c:run_until(function() return record(c, "a").state == "given_up" end, 5000, "the suspension")
+  order(c, "a", nil)
+  singleton.wait_for(c, "a")
+end)
+
+t.it("a restricted worker runs only on permitted nodes, and also fails over only to those", function()
+  local a = worker("a", { labels = { "ssd" }, restart_ms = 10, give_up_after = 2 })
+  local c <close> = start({ a, worker("b", { nodes = { "n3" } }) }, { a = {}, b = {} })
+  t.eq(singleton.wait_for(c, "b").node, 3)
+  c:run_for(6500)
+  t.match(problems(c, 1), "worker a is not running")
+  c:program("a", { node = 1, run_ms = 1, code = 1 })
+  t.ok(c:set_labels(1, { "ssd" }))
+  c:run_for(1000)
+  t.ge(#c:programs "a", 5, "the worker is not given up while no other node has the label")
+  t.ok(c:set_labels(2, { "ssd" }))
+  t.eq(singleton.wait_for(c, "a", 1).node, 2)
+  t.eq(roster(c, 3)[1], { name = "a", placement = "labels ssd" })
+end)
+
+t.it("one broken worker does not keep another from failing over", function()
+  local a, b = worker("a", { sticky = true }), worker("b", { sticky = true })
+  a.restart_ms, a.give_up_after, b.restart_ms, b.give_up_after = 100, 1, 100, 1
+  local c <close> = start({ a, b }, { a = { run_ms = 1, code = 1 }, b = { run_ms = 9000 } })
+  local node = singleton.wait_for(c, "b").node
+  c:run_for(8000)
+  for id = 1, 3 do t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id }).value) end
+  singleton.wait_for(c, "b", node)
+end)
+
+t.it("a long stop_ms does not delay the failover of a sticky worker", function()
+  local workers = { worker("a", { sticky = true, stop_ms = 600000 }) }
+  local c <close> = start(workers, { a = { ignores_stop = true } })
+  local node, failed_ms = singleton.wait_for(c, "a").node, c:now_ms()
+  c:isolate(node)
+  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 20000)
+  c:check_no_overlap { program = "a" }
+end)
+
+t.it("100 sticky workers are spread over the nodes, and survive a drain", function()
+  local workers = {}
+  for i = 1, 100 do workers[i] = worker("w" .. i, { sticky = true, argv = { "w", tostring(i) } }) end
+  local c <close> = start(workers, { w = {} })
+  local function count_running()
+    local counts = { 0, 0, 0 }
+    for _, run in ipairs(c:programs "w") do
+      if not run.ended_ms then counts[run.node] = counts[run.node] + 1 end
+    end
+    return counts
+  end
+  c:run_for(3000)
+  t.eq(#c:programs "w", 100)
+  t.le(math.max(table.unpack(count_running())), 40)
+  t.ok(c:drain(1))
+  c:run_for(500)
+  local counts = count_running()
+  t.eq({ counts[1], counts[2] + counts[3], problems(c, 2) }, { 0, 100, "" })
+end)
