@@ -45,6 +45,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"recover", "recover [DIR]", "recover from permanent quorum loss", cmd_recover},
     {"machines", "machines list|load|dump|remove ...", "manage state machines", cmd_lua},
     {"tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
+    {"workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},
     {"cron", "cron list|history|run|simulate ...", "manage scheduled jobs", cmd_lua},
     {"lint", "lint FILE.lua ...", "check scripts and state machines", cmd_lint},
     {"hooks", "hooks", "list script hooks and their statistics", cmd_lua},

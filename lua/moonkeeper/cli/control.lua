@@ -54,14 +54,21 @@ end
 --- Like try_list(), but exits on failure.
 function control.list(kind, level) return cli.check(control.try_list(kind, level)) end
 
+--- Exits unless all members obey control records. Returns the status of the contacted node.
+---@param operation string Completes the sentence "cannot ...".
+function control.require_upgrade(operation)
+  local status = cli.call "status"
+  if (status.cluster_version or 1) < CLUSTER_VERSION then
+    cli.fail("version", ("cannot %s: some members still run release 0.2"):format(operation),
+      "upgrade all members first")
+  end
+  return status
+end
+
 --- Exits unless `id` is nil or a member, and all members obey control records.
 ---@param operation string Completes the sentence "cannot ... ID".
 function control.require_member(operation, id)
-  local status, ids = cli.call "status", {}
-  if (status.cluster_version or 1) < CLUSTER_VERSION then
-    cli.fail("version", ("cannot %s %s: some members still run release 0.2")
-      :format(operation, id or "a node"), "upgrade all members first")
-  end
+  local status, ids = control.require_upgrade(("%s %s"):format(operation, id or "a node")), {}
   for i, member in ipairs(status.members) do
     if member.id == id then return end
     ids[i] = member.id

@@ -62,18 +62,39 @@ function jobPanel(result, cluster, params) {
   return panel("Cron jobs", recordTable(result, columns, (items) => items.map(toRow), "There are no cron jobs."));
 }
 
+// Returns what the nodes report about each worker that they define or run; see scripts/worker/roster.lua.
+function collectWorkers({ statuses }, prefix) {
+  const workers = new Map();
+  for (const app of statuses.flatMap((status) => status.apps)) {
+    for (const entry of app.workers?.prefix === prefix ? app.workers.list : []) {
+      workers.set(entry.name, { ...workers.get(entry.name), ...entry });
+    }
+  }
+  return workers;
+}
+
+// A node that runs release 0.2 does not report its workers.
+function stateOfWorker(worker, reported, cluster) {
+  if (reported?.is_stopping) return "stopping";
+  const isRemoved = !reported && !cluster.isStale && cluster.statuses.every((status) => "grace_ms" in status);
+  const state = worker.state === "waiting" ? "restarting" : confirmState(worker.state, worker.node, cluster);
+  if (isRemoved && state !== "unconfirmed") return "removed";
+  return state === "running" && worker.is_queued ? "queued" : state;
+}
+
 function workerPanel(result, cluster, params) {
-  const start = `${prefixOf(params, "worker")}/workers/`.length;
+  const prefix = prefixOf(params, "worker");
+  const reports = collectWorkers(cluster, prefix);
   const toRow = (item) => {
-    const worker = fieldsOf(item);
-    const state = worker.state === "waiting" ? "restarting" : confirmState(worker.state, worker.node, cluster);
+    const [name, worker] = [item.key.slice(`${prefix}/workers/`.length), fieldsOf(item)];
     return [
-      item.key.slice(start), badge(state), worker.node,
+      name, badge(stateOfWorker(worker, reports.get(name), cluster)), worker.node,
+      reports.get(name)?.placement, mono(commandLine(worker.argv)),
       time(worker.at_ms), describeResult(worker), worker.pid, worker.exits_total,
     ];
   };
-  return panel("Workers", recordTable(result, "Worker|State|Node|Updated|Last exit|>PID|>Exits",
-    (items) => items.map(toRow), "There are no workers."));
+  const columns = "Worker|State|Node|Placement|Command|Updated|Last exit|>PID|>Exits";
+  return panel("Workers", recordTable(result, columns, (items) => items.map(toRow), "There are no workers."));
 }
 
 function taskPanel(result, cluster, params) {
