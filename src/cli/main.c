@@ -35,7 +35,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {"quota", "quota show|set ...", "show or change the state quota", cmd_lua},
     {"transfer", "transfer [ID]", "transfer leadership to another node", cmd_lua},
-    {"drain", "drain NODE", "move all work away from a node for maintenance", cmd_lua},
+    {"drain", "drain NODE", "move all work away from a node", cmd_lua},
     {"undrain", "undrain NODE", "let a drained node take work again", cmd_lua},
     {"labels", "labels list|add|remove ...", "manage the labels of the nodes", cmd_lua},
     {"singletons", "singletons list|move ...", "list singletons or move one", cmd_lua},

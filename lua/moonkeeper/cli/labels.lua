@@ -71,6 +71,7 @@ local function change(args, is_added)
 end
 
 return {
+  synopsis = "labels list|add|remove ...",
   about = "Manage the labels of the nodes. A job, worker, task or singleton with the setting `labels` runs "
     .. "only on nodes that have all of those labels. Labels are replicated and take effect at once.",
   { name = "list", summary = "list the labels of all nodes", run = list, flags = { cli.READ_FLAG },

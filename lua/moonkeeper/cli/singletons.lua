@@ -9,6 +9,7 @@ local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for th
 local CAN_TAKE = { standby = true, failing = true }
 
 local singletons = {
+  synopsis = "singletons list|move ...",
   about = "Inspect and move the singletons of all apps, including sticky workers and virtual IP addresses.",
 }
 

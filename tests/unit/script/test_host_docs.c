@@ -41,7 +41,8 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_text(&result, "items");
         write_array(&result, 0);
     } else {
-        write_map(&result, 3);
+        write_map(&result, 4);
+        write_u64_field(&result, "index", 4);
         write_u64_field(&result, "acknowledged", 0);
         write_text(&result, "id");
         write_u64(&result, 4);
