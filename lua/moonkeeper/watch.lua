@@ -377,9 +377,12 @@ function Watch:is_listed(event)
     self.pages = nil -- All later events are also newer than the listing.
     return false
   end
-  for i = 1, #pages do
-    if not pages[i].upto or event.key <= pages[i].upto then return event.index <= pages[i].index end
+  local low, high = 1, #pages -- bounds of the first page that reaches the key; the last page has no `upto`
+  while low < high do
+    local middle = (low + high) // 2
+    if event.key <= pages[middle].upto then high = middle else low = middle + 1 end
   end
+  return event.index <= pages[low].index
 end
 
 -- Returns true if no further event will be delivered for the log entry at `index`, and none of that entry's
@@ -465,6 +468,7 @@ function Watch:next(ms)
           event.last = self:is_entry_complete(event.index)
           return event
         end
+        core.reset_budget() -- A long listing can make a long run of changes redundant.
       end
     end
   end

@@ -373,6 +373,22 @@ t.describe("watches", function()
     return { synced, count > 3, stale }
   ]], { keys = 30000, want = { true, true, 0 } }), { modes = { "sim" }, seeds = 3 })
 
+  t.it("changes that a listing contains are skipped without blocking other tasks", eval_test([[
+    local watch <close> = mk.kv.watch("w/", { initial = true })
+    for first = 1001, 4000, 100 do
+      local ops = {}
+      for i = 1, 100 do ops[i] = { op = "set", key = "w/" .. first + i - 1, value = 0 } end
+      assert(mk.kv.txn(ops))
+    end
+    watch:next() -- Reads the first of three pages.
+    for _, key in ipairs { "w/2001", "w/4000", "w/2000" } do assert(mk.kv.set(key, 1)) end
+    repeat until watch:next().type == "synced"
+    mk.task.sleep(100)
+    local has_yielded = false
+    mk.task.spawn(function() has_yielded = true end)
+    return { watch:next().key, has_yielded }
+  ]], { want = { "w/2000", true } }), { modes = { "sim" } })
+
   t.it("10,000 watches that request an initial listing can start concurrently", eval_test([[
     local synced, seen, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
