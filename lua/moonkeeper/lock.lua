@@ -29,9 +29,10 @@ function Lock:release() return self.lease:revoke() end
 
 function Lock:__close() self.lease:__close() end
 
-local option_types = { ttl_ms = "number", timeout_ms = "number" }
+local acquire_options = { ttl_ms = "number", timeout_ms = "number" }
+local with_options = { ttl_ms = "number", timeout_ms = "number", stop_on_shutdown = "boolean" }
 
-local function check_args(name, opts, level)
+local function check_args(name, opts, option_types, level)
   if type(name) ~= "string" or name == "" then error("lock name must be a non-empty string", level + 1) end
   names.check_options(opts, option_types, level + 1)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
@@ -117,7 +118,7 @@ local Attempt = {
 -- released, the task finishes, or the node is disconnected for longer than ttl_ms.
 function lock.acquire(name, opts)
   opts = opts or {}
-  check_args(name, opts, 2)
+  check_args(name, opts, acquire_options, 2)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
   local function limits() return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) } end
@@ -148,10 +149,12 @@ end
 -- processes started by fn have finished and the lock's cleanup commands have succeeded.
 function lock.with(name, opts, fn)
   if fn == nil then opts, fn = {}, opts end
-  check_args(name, opts or {}, 2)
+  opts = opts or {}
+  check_args(name, opts, with_options, 2)
   if type(fn) ~= "function" then error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2) end
-  local held, err = lock.acquire(name, opts)
+  local held, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
   if not held then return nil, err end
+  held.lease.outlasts_shutdown = opts.stop_on_shutdown == false
   return held.lease:run(fn, held)
 end
 

@@ -137,7 +137,9 @@ function holder.stop_all(err, is_restart)
   ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
   local leases = {}
   for _, lease in pairs(running) do leases[#leases + 1] = lease end
-  for _, lease in ipairs(leases) do holder.stop(lease, err) end
+  for _, lease in ipairs(leases) do
+    if not (lease.outlasts_shutdown and err.code == "shutdown") then holder.stop(lease, err) end
+  end
   for _, lease in ipairs(leases) do core.wait_task(lease.releaser) end
 end
 

@@ -111,8 +111,8 @@ return {
   ["mk.Lock:release"] = {},
   ["mk.lock.acquire"] = { options = { [2] = { ttl_ms = true, timeout_ms = true } }, result = {
     class = "mk.Lock" } },
-  ["mk.lock.with"] = { options = { [2] = { ttl_ms = true, timeout_ms = true } }, callbacks = {
-    [3] = { { class = "mk.Lock" } } } },
+  ["mk.lock.with"] = { options = { [2] = { ttl_ms = true, timeout_ms = true, stop_on_shutdown = true
+    } }, callbacks = { [3] = { { class = "mk.Lock" } } } },
   ["mk.Held:valid"] = {},
   ["mk.Held:remaining_ms"] = {},
   ["mk.Held:resign"] = {},

@@ -728,6 +728,9 @@ function Lock:release() end
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
+---@class mk.LockWithOptions: mk.LockOptions
+---@field stop_on_shutdown boolean? If false, a graceful shutdown waits for the function instead of canceling it, and a `shutdown` hook must stop it. Default: true.
+
 ---@class mk.lock
 mk.lock = {}
 -- Acquires a lock, waiting until it is available.
@@ -740,7 +743,7 @@ function mk.lock.acquire(name, opts) end
 -- nil and a `fenced` error. A graceful shutdown also cancels fn, but the error is `shutdown`.
 ---@async
 ---@param name string
----@param opts mk.LockOptions?
+---@param opts mk.LockWithOptions?
 ---@param fn async fun(lock: mk.Lock): ...
 ---@return any ...
 function mk.lock.with(name, opts, fn) end
