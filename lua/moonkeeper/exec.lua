@@ -273,19 +273,19 @@ local function write_input(p, input)
   core.process_close_input(p.handle)
 end
 
--- Runs a program to completion. Returns an mk.RunResult, or nil and an error if the program cannot
--- be started. Output is captured by default.
-function exec.run(argv, opts)
-  opts = opts or {}
-  check_args(argv, opts, 2)
+-- The first half of exec.run(), for mk.job. Returns the process, or nil and an error.
+function exec.start_run(argv, opts)
+  check_args(argv, opts, 3)
   if opts.stdin ~= nil and type(opts.stdin) ~= "string" then
-    error("stdin of mk.exec.run must be a string", 2)
+    error("stdin of mk.exec.run must be a string", 3)
   end
-  local output = { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" }
-  local p, err = start(argv, opts, output)
-  if not p then return nil, err end
+  return start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
+end
+
+-- The second half of exec.run(). Returns an mk.RunResult.
+function exec.finish_run(p, opts)
   local result, collected = { timed_out = false, truncated = false }, {}
-  for stream, kind in pairs(output) do
+  for stream, kind in pairs(p.output) do
     if kind == "capture" then
       local done = task.event()
       collected[#collected + 1] = done
@@ -302,6 +302,15 @@ function exec.run(argv, opts)
   result.tail = opts.tail_bytes and p:tail()
   result.code, result.signal = status and status.code, status and status.signal
   return result
+end
+
+-- Runs a program to completion. Returns an mk.RunResult, or nil and an error if the program cannot
+-- be started. Output is captured by default.
+function exec.run(argv, opts)
+  opts = opts or {}
+  local p, err = exec.start_run(argv, opts)
+  if not p then return nil, err end
+  return exec.finish_run(p, opts)
 end
 
 -- Registers a cleanup command for the enclosing lease. Every failure raises an error, so that the caller

@@ -39,7 +39,7 @@ local mk = {
   cluster = cluster,
   config = config,
   cron = cron,
-  exec = exec,
+  exec = { spawn = exec.spawn, run = exec.run, defer = exec.defer },
   fs = core.fs,
   http = http,
   job = job,

@@ -15,6 +15,7 @@ local PROCESS_ID_DIGITS = 16
 
 local job = {
   spawn = program.spawn,
+  run = program.run,
   describe_exit = program.describe_exit,
   watch_nodes = nodes.watch,
   labels = nodes.labels,

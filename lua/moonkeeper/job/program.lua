@@ -1,4 +1,5 @@
 -- The program of a job: its settings, and how it is started.
+local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local names = require "moonkeeper.names"
 local slots = require "moonkeeper.job.slots"
@@ -14,8 +15,10 @@ program.FIELDS = {
   stop_ms = { type = "integer", min = 0 },
 }
 
-local option_types = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number",
+local spawn_options = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number",
   should_wait = "function" }
+local run_options = { timeout_ms = "number", max_output = "number" }
+for name, kind in pairs(spawn_options) do run_options[name] = kind end
 
 local function expand(argv, values)
   if not values then return argv end
@@ -24,18 +27,37 @@ local function expand(argv, values)
   return expanded
 end
 
+-- Returns the arguments for mk.exec.
+local function prepare(spec, opts)
+  local env = {}
+  for name, value in pairs(spec.env or {}) do env[name] = value end
+  for name, value in pairs(opts.env or {}) do env[name] = value end
+  local stop_ms = spec.stop_ms or opts.stop_ms
+  -- A canceled task would otherwise be killed after five seconds, together with its program.
+  if stop_ms then core.extend_grace(math.floor(stop_ms)) end
+  return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd,
+    stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
+    tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output }
+end
+
 -- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
 -- error.
 function program.spawn(spec, opts)
   opts = opts or {}
-  names.check_options(opts, option_types, 2)
-  local env = {}
-  for name, value in pairs(spec.env or {}) do env[name] = value end
-  for name, value in pairs(opts.env or {}) do env[name] = value end
-  local argv = expand(spec.argv, opts.values)
-  local exec_options = { env = env, cwd = spec.cwd, stop_signal = spec.stop_signal,
-    stop_scope = spec.stop_scope, stop_ms = spec.stop_ms or opts.stop_ms, tail_bytes = opts.tail_bytes }
+  names.check_options(opts, spawn_options, 2)
+  local argv, exec_options = prepare(spec, opts)
   return slots.start(function() return exec.spawn(argv, exec_options) end, opts.should_wait)
+end
+
+-- Like spawn(), but captures the output and waits for the program. Returns an mk.RunResult, or nil and an
+-- error.
+function program.run(spec, opts)
+  opts = opts or {}
+  names.check_options(opts, run_options, 2)
+  local argv, exec_options = prepare(spec, opts)
+  local process, err = slots.start(function() return exec.start_run(argv, exec_options) end, opts.should_wait)
+  if not process then return nil, err end
+  return exec.finish_run(process, exec_options)
 end
 
 -- Describes an mk.ExitStatus.

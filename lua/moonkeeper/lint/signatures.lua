@@ -142,6 +142,8 @@ return {
   ["mk.job.fields"] = {},
   ["mk.job.spawn"] = { options = { [2] = { env = true, values = true, stop_ms = true,
     tail_bytes = true, should_wait = true } }, result = { class = "mk.Process" } },
+  ["mk.job.run"] = { options = { [2] = { env = true, values = true, stop_ms = true,
+    tail_bytes = true, should_wait = true, timeout_ms = true, max_output = true } } },
   ["mk.job.describe_exit"] = {},
   ["mk.job.backoff_ms"] = {},
   ["mk.job.process_id"] = {},

@@ -904,6 +904,10 @@ mk.job = {}
 ---@field tail_bytes integer? Amount of output that `process:tail()` returns.
 ---@field should_wait (fun(): boolean)? Polled during the wait for a process slot. If it returns false, the call fails with `busy` and has started nothing.
 
+---@class mk.JobRunOptions: mk.JobSpawnOptions
+---@field timeout_ms number? Time limit, which does not include the wait for a process slot.
+---@field max_output integer? Maximum bytes captured per stream. Default: 1 MiB.
+
 -- Returns a schema for `mk.config.declare` that combines the
 -- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
 -- precedence.
@@ -919,6 +923,13 @@ function mk.job.fields(own, selected) end
 ---@param opts mk.JobSpawnOptions?
 ---@return mk.Process? process, mk.Error? err
 function mk.job.spawn(spec, opts) end
+
+-- Starts the program of a job like `mk.job.spawn`, and completes it like `mk.exec.run`.
+---@async
+---@param spec table a job with the shared settings
+---@param opts mk.JobRunOptions?
+---@return mk.RunResult? result, mk.Error? err
+function mk.job.run(spec, opts) end
 
 -- Returns a text such as "exited with code 1" or "killed by SIGTERM".
 ---@param status { code: integer?, signal: string? }

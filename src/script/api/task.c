@@ -510,6 +510,24 @@ static int task_cancel_method(lua_State *L)
     return 0;
 }
 
+static void extend_grace(struct task *task, uint64_t grace_us)
+{
+    task->grace_us = max_u64(task->grace_us, grace_us);
+    task->app->grace_us = max_u64(task->app->grace_us, grace_us);
+}
+
+/* extend_grace(grace_ms): lets the current task unwind for at least grace_ms after a cancellation.
+ * The deadline of its lease or leadership still applies. */
+static int core_extend_grace(lua_State *L)
+{
+    enum { GRACE_MS_MAX = INT32_MAX }; /* prevents an overflow of the deadline */
+    lua_Integer grace_ms = luaL_checkinteger(L, 1);
+    luaL_argcheck(L, grace_ms >= 0, 1, "must not be negative");
+    task_require_waitable(L);
+    extend_grace(thread_app(L)->host->current, min_u64((uint64_t)grace_ms, GRACE_MS_MAX) * 1000);
+    return 0;
+}
+
 /* set_expiry(task, at_ms, grace_ms?, cancels?): prevents the task and its descendants from running
  * after at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the
  * time allowed for unwinding after a cancellation. For `cancels`, see task_enforce_expiry(). */
@@ -520,8 +538,7 @@ static int core_set_expiry(lua_State *L)
     uint64_t grace_us = (uint64_t)luaL_optinteger(L, 3, 0) * 1000;
     if (task->state != TASK_ENDED) {
         task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
-        task->grace_us = max_u64(task->grace_us, grace_us);
-        task->app->grace_us = max_u64(task->app->grace_us, grace_us);
+        extend_grace(task, grace_us);
         task->cancels_at_expiry = lua_toboolean(L, 4);
         task_enforce_expiry(task);
     }
@@ -678,6 +695,7 @@ void api_task_add(lua_State *L)
         {"next_exit", core_next_exit},
         {"wait_task", core_wait_task},
         {"failed", core_failed},
+        {"extend_grace", core_extend_grace},
         {"set_expiry", core_set_expiry},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},

@@ -129,7 +129,7 @@ struct task {
     bool overdue;           /* the deadline was extended to allow time for killing the children */
     uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
     bool cancels_at_expiry; /* see task_enforce_expiry() */
-    uint64_t grace_us;      /* grace period of its lease or while_leader hook, or 0; inherited */
+    uint64_t grace_us;      /* grace period of its lease, hook or job, or 0; inherited */
 
     /* CPU accounting; see preempt.h. */
     uint64_t burst_us; /* CPU time of completed slices since the last yield */
