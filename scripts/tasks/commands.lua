@@ -1,8 +1,10 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process and communicate with the
 -- bundled script through its keys (see scripts/README.md).
 local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
+local record = require "tasks.record"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
@@ -12,8 +14,7 @@ local PREFIX = { "prefix", "KEY", "key prefix of the script (default: tasks)" }
 
 local function prefix_of(flags) return flags.prefix or "tasks" end
 
--- Returns the display ID: "2a" for tasks/task/000000000000002a.
-local function short_id(key) return (key:match("[^/]*$"):gsub("^0+(.)", "%1")) end
+local function short_id(key) return record.short_id(key:match "[^/]*$") end
 
 local function key_of(id, flags)
   if not id:match "^[0-9a-f]+$" or #id > ID_DIGITS then
@@ -32,14 +33,8 @@ end
 
 -- ---- submit --------------------------------------------------------------------------------------
 
--- Fails with a suggestion unless some node offers the given kind or label.
-local function check_offer(offers, field, message, name)
-  local known = {}
-  for _, item in ipairs(offers) do
-    for _, offered in ipairs(type(item.value) == "table" and item.value[field] or {}) do
-      known[offered] = true
-    end
-  end
+-- Fails with a suggestion unless the name is in the set.
+local function check_known(known, message, name)
   if known[name] then return end
   local names = tables.sorted_keys(known)
   local nearest = cli.nearest(name, names)
@@ -48,14 +43,31 @@ local function check_offer(offers, field, message, name)
     or names[1] and "available: " .. table.concat(names, ", ") or "none are configured"))
 end
 
+-- Adds the elements of a list in a record to the set.
+local function collect(value, field, set)
+  if type(value) == "table" and type(value[field]) == "table" then tables.set_of(value[field], set) end
+end
+
 local function check_offers(task, flags)
   local offers = cli.list(prefix_of(flags) .. "/node/")
   if not offers[1] then
     cli.fail("not_found", "no node is running the tasks script",
       'add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua')
   end
-  if task.kind then check_offer(offers, "kinds", "unknown kind", task.kind) end
-  if task.label then check_offer(offers, "labels", "no node has the label", task.label) end
+  local nodes, offered_kinds, labels = {}, {}, {}
+  for _, offer in ipairs(offers) do
+    nodes[offer.key:match "[^/]*$"] = true
+    collect(offer.value, "kinds", offered_kinds)
+    collect(offer.value, "labels", labels)
+  end
+  if task.kind then check_known(offered_kinds, "unknown kind", task.kind) end
+  for _, node in ipairs(task.nodes or {}) do
+    check_known(nodes, "the tasks script is not running on", node)
+  end
+  if task.label and not labels[task.label] then
+    for _, value in pairs(control.list "node") do collect(value, "labels", labels) end
+    check_known(labels, "no node has the label", task.label)
+  end
 end
 
 local function submit(args, flags, is_command)
@@ -66,6 +78,10 @@ local function submit(args, flags, is_command)
     state = "queued", attempt = 0, label = flags.label, exclusive = flags.exclusive, movable = flags.movable,
     kind = not is_command and args[1] or nil, argv = is_command and args or nil,
   }
+  if flags.nodes then
+    task.nodes = {}
+    for node in flags.nodes:gmatch "[^,]*" do task.nodes[#task.nodes + 1] = node end
+  end
   if flags.retries then
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
       or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
@@ -106,7 +122,7 @@ end
 local function text(value) return type(value) == "string" and value or "" end
 
 local function list_tasks(_, flags)
-  if flags.state and not tables.has(STATES, flags.state) then
+  if flags.state and not tables.set_of(STATES)[flags.state] then
     local nearest = cli.nearest(flags.state, STATES)
     cli.usage_error(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s')
       :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
@@ -167,7 +183,7 @@ local function as_submitted(task)
   local function keep(name)
     if task[name] ~= mk.null then fresh[name] = task[name] end
   end
-  for name in pairs(kinds.rule.fields) do keep(name) end
+  for _, name in ipairs(kinds.OPTIONS) do keep(name) end
   keep "kind"
   keep "args"
   keep "attempt"
@@ -189,6 +205,7 @@ return {
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
     flags = {
       { "label", "LABEL", "run only on nodes with this label" },
+      { "nodes", "ID,...", "run only on these nodes" },
       { "exclusive", false, "hold a lock so that attempts never overlap" },
       { "movable", false, "allow restarting the task on another node to balance load" },
       { "retries", "N", "number of retries after a task or node failure" },

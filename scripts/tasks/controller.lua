@@ -1,68 +1,162 @@
--- The controller runs on the leader. It applies scheduling decisions and trims the task history.
+-- The controller runs on the leader. In each step, it decides on a batch of changes, commits them, and waits
+-- until the view contains them, so that the next step starts from the true load of the nodes.
 local mk = require "moonkeeper"
+local Placement = require "tasks.placement"
 local plan = require "tasks.plan"
-local record = require "tasks.record"
+local Store = require "tasks.store"
 local tables = require "tasks.tables"
 
-local RETRY_MS, PROBE_MS = 500, 1000
+local RETRY_MS, PROBE_MS, TRIM_MS = 500, 1000, 250
+local PAUSE_MS = 50 -- delay after a step in which no write succeeded
 
 local Controller = {}
 Controller.__index = Controller
 
--- Applies changes to a task. Returns the new value, or nil and an error.
-function Controller:change(id, changes)
-  local task = self.view.store.by_id[id]
-  return self.view.store:write(id, tables.with(task.value, changes), task.version, self.lead.token)
+-- ---- scheduling ----------------------------------------------------------------------------------
+
+-- Returns the time until an active task counts as lost, or nil if its node is online.
+function Controller:patience_ms(placement, node, state)
+  if not placement.is_member[node] then return 0 end
+  local since_ms = self.view.offline_since[node]
+  if not since_ms then return nil end
+  return since_ms + (state == "running" and self.settings.move_after_ms or 0) - mk.time.now_ms()
 end
 
--- Schedules one task. Returns the delay until it must be checked again, or nil to wait for a
--- change.
-function Controller:schedule(id, survey)
-  local task = self.view.store.by_id[id]
-  if not task or record.FINISHED[task.value.state] then return nil end
-  local changes, wait_ms = plan.decide(self.settings, task, survey, self.view.offline_since,
-    mk.time.wall_ms())
-  local before = task.value.node
-  if changes and self:change(id, changes) then
-    local after = changes.state == "assigned" and changes.node
-    if before then survey.load[before] = (survey.load[before] or 1) - 1 end
-    if after then survey.load[after] = (survey.load[after] or 0) + 1 end
-    if changes.state == "queued" then wait_ms = 0 end
+-- Adds the writes that take tasks away from lost nodes. Returns the time until there can be more.
+function Controller:recover(placement, writes)
+  local soonest_ms, has_absent_node = math.huge, false
+  for node in pairs(self.view.load) do
+    if self:patience_ms(placement, node) then has_absent_node = true end
   end
+  if not has_absent_node then return soonest_ms end
+  for _, task in pairs(self.view.active) do
+    local wait_ms = self:patience_ms(placement, task.value.node, task.value.state) or math.huge
+    if wait_ms <= 0 then
+      writes[#writes + 1] = Store.change(task, plan.recover(self.settings, task.value))
+    else
+      soonest_ms = math.min(soonest_ms, wait_ms)
+    end
+  end
+  return soonest_ms
+end
+
+-- Takes the oldest entries that can leave the queue. An entry has the `node` whose slot it occupies, unless
+-- its task is rejected or has an `error`.
+local function take_entries(queue, placement)
+  return queue:take(Store.BATCH_MAX, mk.time.cluster_time_ms(), function(class)
+    if not class.requirements then return {} end
+    local err = placement:check(class.requirements)
+    if err then return { error = err } end
+    local node = placement:choose(class.requirements)
+    if not node then return nil end
+    node.load = node.load + 1
+    return { node = node.id }
+  end)
+end
+
+-- Returns the changes for an entry whose record has been read, or nil if the entry is obsolete.
+local function decide(queue, entry)
+  local task = entry.task
+  if not task or task.phase ~= "queued" then return nil end
+  if not queue.is_in_class(task, entry.class) then return queue:put_back(task) end
+  if not entry.node then return plan.reject(task, entry.error) end
+  local not_before_ms = task.value.not_before_ms
+  if not_before_ms and not_before_ms > mk.time.cluster_time_ms() then
+    return queue:put_back(task, not_before_ms)
+  end
+  return plan.assign(task.value, entry.node)
+end
+
+-- Adds the writes that assign or reject queued tasks. Returns true if it took any entries from the queue.
+function Controller:assign(placement, writes)
+  local queue = self.view.queue
+  local entries = take_entries(queue, placement)
+  if not entries[1] then return false end
+  self.store:read_all(entries)
+  for _, entry in ipairs(entries) do
+    local changes = decide(queue, entry)
+    if changes then writes[#writes + 1] = Store.change(entry.task, changes) end
+  end
+  return true
+end
+
+-- Adds the write that moves a task, if it is time for one. Returns the time until the next.
+function Controller:rebalance(placement, writes)
+  if mk.time.now_ms() >= self.next_rebalance_ms then
+    self.next_rebalance_ms = mk.time.now_ms() + self.settings.rebalance_ms
+    local task, node = placement:choose_move()
+    if task then writes[#writes + 1] = Store.change(task, plan.move(task.value, node)) end
+  end
+  return self.next_rebalance_ms - mk.time.now_ms()
+end
+
+function Controller:commit(writes)
+  local index
+  self.view:wait_for(function()
+    index = self.store:write_all(writes, self.lead.token)
+    return index
+  end)
   self.lead:check()
-  return wait_ms
-end
-
-function Controller:rebalance(survey)
-  if mk.time.now_ms() < self.next_rebalance_ms then return end
-  self.next_rebalance_ms = mk.time.now_ms() + self.settings.rebalance_ms
-  local id, changes = plan.move(self.settings, self.view.store.by_id, survey, mk.time.wall_ms())
-  if id then self:change(id, changes) end
-end
-
-function Controller:trim_history()
-  local tasks, finished = self.view.store.by_id, {}
-  for id, task in pairs(tasks) do
-    if record.FINISHED[task.value.state] then finished[#finished + 1] = id end
+  for _, write in ipairs(writes) do
+    -- The delay keeps a task that cannot be written from occupying a slot in every step.
+    if write.err and write.task.phase == "queued" then
+      self.view.queue:put_back(write.task, mk.time.cluster_time_ms() + RETRY_MS)
+    end
   end
-  if #finished <= self.settings.history then return end
-  -- Sort by completion order.
-  table.sort(finished, function(a, b) return tasks[a].version < tasks[b].version end)
-  for i = 1, #finished - self.settings.history do self.view.store:delete(finished[i], self.lead.token) end
+  if not index then mk.task.sleep(PAUSE_MS) end
 end
 
--- Performs all pending work and returns the delay until the next step.
+-- Performs one batch of work. Returns the time to wait for a change of the view before the next step.
 function Controller:step()
-  local survey, soonest = plan.survey(self.settings, self.view), self.settings.rebalance_ms
-  self.load = survey.load
-  mk.task.checkpoint()
-  for _, id in ipairs(survey.todo) do
-    soonest = math.min(soonest, self:schedule(id, survey) or soonest)
+  local view = self.view
+  if view.is_synced and view.queue:is_index_bloated() then view:build_index() end
+  if not view.is_synced then return math.huge end
+  local placement, writes = Placement.new(self.settings, view), {}
+  local wait_ms = self:recover(placement, writes)
+  if self:assign(placement, writes) then
+    wait_ms = 0
+  elseif not writes[1] then
+    local release_ms = math.max(0, view.queue:next_release_ms()) - mk.time.cluster_time_ms()
+    wait_ms = math.min(wait_ms, release_ms, self:rebalance(placement, writes))
   end
-  self:rebalance(survey)
-  self:trim_history()
-  return soonest
+  if not writes[1] then return wait_ms end
+  self:commit(writes)
+  return 0
 end
+
+function Controller:schedule()
+  while true do
+    self.view.changed:clear()
+    local ok, result = pcall(self.step, self)
+    if not ok then
+      self.lead:check()
+      mk.log.warn("tasks: retrying after error", { err = tostring(result) })
+      mk.task.sleep(RETRY_MS)
+      self.view:build_index() -- The step may have taken entries from the queue.
+    elseif result > 0 then
+      self.view.changed:wait(result)
+    else
+      mk.task.checkpoint()
+    end
+  end
+end
+
+-- ---- history -------------------------------------------------------------------------------------
+
+-- Deletes the tasks that finished first. A deletion that fails is repeated in the next call.
+function Controller:trim_history()
+  local excess = self.view.finished_count - self.settings.history
+  if excess <= 0 or not self.view.is_synced then return end
+  local summaries, writes = {}, {}
+  for _, summary in pairs(self.view.finished) do summaries[#summaries + 1] = summary end
+  table.sort(summaries, self.view.finished_before)
+  for i = 1, excess do writes[i] = { task = summaries[i] } end
+  self.store:write_all(writes, self.lead.token)
+end
+
+-- ---- probes --------------------------------------------------------------------------------------
+
+local function probe_topic(settings) return settings.prefix .. ".probe" end
 
 -- The following nodes are not assigned new tasks, but keep their running tasks as long as they respond to
 -- probes:
@@ -70,44 +164,59 @@ end
 --   * A node that was briefly unreachable several times, and is reported as offline for up to 30 s.
 --   * A stale node, such as one with a full disk, which is online but cannot see its assignments.
 function Controller:probe(node)
-  local view, reply = self.view, mk.cluster.call(node, self.view.probe_topic, nil, PROBE_MS)
+  local view, reply = self.view, mk.cluster.call(node, probe_topic(self.settings), nil, PROBE_MS)
   if not reply then return end
   if view.stale[node] and not reply.is_stale then
-    view.stale[node], view.offline_since[node] = nil, nil
-    view.changed:set()
+    view:set_offline(node, nil)
   elseif view.offline_since[node] then
     view.offline_since[node] = mk.time.now_ms()
   elseif reply.is_stale then
-    view.stale[node], view.offline_since[node] = true, mk.time.now_ms()
-    view.changed:set()
+    view:set_offline(node, mk.time.now_ms(), true)
   end
 end
 
--- Probes the nodes that are offline or have tasks assigned to them.
+-- Probes the nodes that are offline or have active tasks.
 function Controller:probe_nodes()
-  local nodes = tables.with(self.load, self.view.offline_since)
+  local nodes = tables.with(self.view.load, self.view.offline_since)
   mk.task.map(tables.sorted_keys(nodes), math.huge, function(node) self:probe(node) end)
 end
 
--- Runs until the leadership ends. `view` is the cluster view maintained by tasks.lua.
-local function run_controller(lead, settings, view)
-  local controller = setmetatable({ lead = lead, settings = settings, view = view,
-    load = {}, -- number of tasks by node, as of the last step
-    next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller)
+-- ---- interface -----------------------------------------------------------------------------------
+
+local controller = {}
+
+-- Runs until the leadership ends.
+function Controller:run()
+  local lead, view = self.lead, self.view
+  mk.raft.barrier()
+  lead:on("member_removed", function(ev) mk.kv.delete(view.node_prefix .. ev.id, { fence = lead.token }) end)
+  mk.log.info("tasks: controller started", { token = lead.token })
   mk.task.defer(function()
-    for node in pairs(view.stale) do view.stale[node], view.offline_since[node] = nil, nil end
+    view:drop_index()
+    for node in pairs(view.stale) do view:set_offline(node, nil) end
   end)
-  controller:probe_nodes()
-  lead:every(PROBE_MS, function() controller:probe_nodes() end)
-  while true do
-    view.changed:clear()
-    local ok, wait_ms = pcall(controller.step, controller)
-    if not ok then
-      lead:check()
-      mk.log.warn("tasks: retrying after error", { err = tostring(wait_ms) })
-    end
-    view.changed:wait(ok and math.max(10, wait_ms) or RETRY_MS)
-  end
+  view:build_index()
+  self:probe_nodes()
+  lead:every(PROBE_MS, function() self:probe_nodes() end)
+  lead:every(TRIM_MS, function() self:trim_history() end)
+  self:schedule()
 end
 
-return run_controller
+-- Runs the controller whenever this node is the leader.
+function controller.start(settings, view, store)
+  mk.cluster.handle(probe_topic(settings), function()
+    return { is_leader = mk.raft.is_leader(), is_stale = assert(mk.health.status()).is_stale }
+  end)
+  mk.while_leader("tasks", function(lead)
+    setmetatable({ lead = lead, settings = settings, view = view, store = store,
+      next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller):run()
+  end)
+end
+
+-- Returns true if the node confirms within timeout_ms that it is the leader and runs this script.
+function controller.runs_on(settings, node, timeout_ms)
+  local reply = mk.cluster.call(node, probe_topic(settings), nil, timeout_ms)
+  return reply ~= nil and reply.is_leader
+end
+
+return controller

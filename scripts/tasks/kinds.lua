@@ -1,18 +1,14 @@
--- Configured task kinds and node labels.
+-- Configured task kinds, and the options that a task inherits from its kind.
 local tables = require "tasks.tables"
 
 local kinds = {}
 
--- Schema of a task kind. A task can override every field except `handler`.
-kinds.rule = { type = "table", fields = {
-  argv = { type = "table", min = 1, items = { type = "string" } },
-  handler = { type = "string" },
-  label = { type = "string" },
-  exclusive = { type = "boolean", default = false },
-  movable = { type = "boolean", default = false },
-  retries = { type = "integer", min = 0, default = 0 },
-  timeout_ms = { type = "integer", min = 1 },
-} }
+local METRIC_LABEL_MAX = 128 -- bytes
+
+kinds.NONE = "(none)"
+
+-- The settings of a kind that a task can override.
+kinds.OPTIONS = { "argv", "label", "labels", "nodes", "exclusive", "movable", "retries", "timeout_ms" }
 
 -- Returns an option of a task. If the task does not set the option, returns the default for its
 -- kind.
@@ -22,37 +18,41 @@ function kinds.option(settings, value, name)
   return kind and kind[name]
 end
 
--- Returns the exponential backoff for the given number of failures.
-function kinds.backoff_ms(settings, failures)
-  return settings.retry_ms << math.max(0, math.min(failures - 1, 10))
+-- Returns what determines the nodes on which a task can run. The result is also an mk.Placement.
+function kinds.requirements(settings, value)
+  return { kind = value.kind, label = kinds.option(settings, value, "label"),
+    labels = kinds.option(settings, value, "labels"), nodes = kinds.option(settings, value, "nodes") }
 end
 
--- Returns the set of all node labels.
-function kinds.labels_of(nodes)
+-- Returns the name of a task's kind for metrics, events and health problems. All unknown kinds are reported
+-- as NONE.
+function kinds.name_of(settings, value)
+  if settings.kinds[value.kind] then return value.kind:sub(1, METRIC_LABEL_MAX) end
+  return kinds.NONE
+end
+
+-- Returns the set of the labels in the `nodes` setting.
+function kinds.configured_labels(settings)
   local labels = {}
-  for _, node in pairs(nodes) do
-    for _, label in ipairs(node.labels or {}) do labels[label] = true end
-  end
+  for _, node in pairs(settings.nodes) do tables.set_of(node.labels, labels) end
   return labels
 end
 
--- Returns an error message if no node has the label.
-local function check_label(label, labels)
-  if not label or labels[label] then return nil end
-  local known = tables.sorted_keys(labels)
-  return ("no node has the label '%s'; %s"):format(label,
-    #known > 0 and "available: " .. table.concat(known, ", ") or "no labels are configured")
+local function describe_choices(set, noun)
+  if not next(set) then return ("no %s are configured"):format(noun) end
+  return "available: " .. table.concat(tables.sorted_keys(set), ", ")
 end
 
--- Returns an error message if the task can never be scheduled.
-function kinds.validate(settings, value, labels)
-  if value.kind and not settings.kinds[value.kind] then
-    local known = tables.sorted_keys(settings.kinds)
-    return ("unknown kind '%s'; %s"):format(value.kind,
-      #known > 0 and "available: " .. table.concat(known, ", ") or "no kinds are configured")
-  end
-  if not value.kind and not value.argv then return "task has neither a kind nor argv" end
-  return check_label(kinds.option(settings, value, "label"), labels)
+-- Returns an error message unless the label is in the set.
+function kinds.check_label(label, labels)
+  if labels[label] then return nil end
+  return ("no node has the label '%s'; %s"):format(label, describe_choices(labels, "labels"))
+end
+
+-- Returns an error message unless the kind is configured.
+function kinds.check_name(settings, name)
+  if settings.kinds[name] then return nil end
+  return ("unknown kind '%s'; %s"):format(name, describe_choices(settings.kinds, "kinds"))
 end
 
 -- Resolves a name such as "thumbnails.make" to a function of a module in handlers_dir.
@@ -68,13 +68,13 @@ end
 -- failure.
 function kinds.load(settings)
   if settings.handlers_dir then package.path = settings.handlers_dir .. "/?.lua;" .. package.path end
-  local labels = kinds.labels_of(settings.nodes)
+  local labels = kinds.configured_labels(settings)
   for _, name in ipairs(tables.sorted_keys(settings.kinds)) do
     local kind, path = settings.kinds[name], "config: kinds." .. name
     if (kind.argv == nil) == (kind.handler == nil) then
       error(path .. " must have either argv or handler", 0)
     end
-    local err = check_label(kind.label, labels)
+    local err = kind.label and kinds.check_label(kind.label, labels)
     if err then error(path .. ".label: " .. err, 0) end
     if kind.handler then
       kind.fn, err = find_handler(kind.handler)

@@ -1,21 +1,19 @@
--- Replicated task records and node offers. Clients write these keys, so all values are validated.
+-- The values of task records and node offers. Clients write these keys, so all values are validated.
 local mk = require "moonkeeper"
 local tables = require "tasks.tables"
 
 local record = {}
 
-local LABEL_MAX = 128 -- maximum length of a metric label value, in bytes
-local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
+local PHASES = { assigned = "active", running = "active", done = "finished", failed = "finished",
+  canceled = "finished" }
 
-record.NO_KIND = "(none)"
-record.FINISHED = { done = true, failed = true, canceled = true }
-
-local fields = {
+local NAMES = "a list of strings"
+local FIELD_TYPES = {
   state = "string", node = "string", process = "string", kind = "string", label = "string",
-  attempt = "integer",
-  failures = "integer", moves = "integer", retries = "integer", timeout_ms = "integer",
+  attempt = "integer", failures = "integer", moves = "integer", retries = "integer", timeout_ms = "integer",
   not_before_ms = "integer", ended_ms = "integer",
   exclusive = "boolean", movable = "boolean", cancel = "boolean",
+  argv = NAMES, nodes = NAMES, labels = NAMES,
 }
 
 local function is_string_list(value)
@@ -26,130 +24,58 @@ local function is_string_list(value)
   return true
 end
 
--- Returns an error message if the value is not a valid task.
+-- Returns an error message if a field has the wrong type.
 local function validate(value)
-  if type(value) ~= "table" then return "record must be a table" end
-  for name, kind in pairs(fields) do
-    local field = value[name]
-    if field ~= nil and (math.type(field) or type(field)) ~= kind then
-      return name .. " must be of type " .. kind
+  for name, field in pairs(value) do
+    local expected = FIELD_TYPES[name]
+    if expected == NAMES then
+      if not (is_string_list(field) and field[1]) then return name .. " must be " .. NAMES end
+    elseif expected and expected ~= (math.type(field) or type(field)) then
+      return name .. " must be of type " .. expected
     end
   end
-  if value.argv ~= nil and not (is_string_list(value.argv) and value.argv[1]) then
-    return "argv must be a list of strings"
-  end
 end
 
-local function as_table(value)
-  if type(value) ~= "table" then value = {} end
+function record.is_finished(value) return PHASES[value.state] == "finished" end
+
+-- Returns the ID as users see it: "2a" for 000000000000002a.
+function record.short_id(id) return (id:gsub("^0+(.)", "%1")) end
+
+-- Returns the error or the exit status of a failed task.
+function record.describe_failure(value)
+  if type(value.error) == "string" then return value.error end
+  if type(value.signal) == "string" then return mk.job.describe_exit { signal = value.signal } end
+  if math.type(value.code) then return mk.job.describe_exit { code = value.code } end
+  return "no reason was recorded"
+end
+
+---@class Task
+---@field id string
+---@field value table The record. Its fields have the right types unless the task is invalid or finished.
+---@field version integer
+---@field phase "queued"|"active"|"finished" An active task is assigned to a node or running on it.
+---@field invalid string? What is wrong with the record. An invalid task is queued until it is marked failed.
+
+--- Interprets the value of a task's key.
+---@return Task
+function record.task(id, value, version)
+  local invalid
+  if type(value) ~= "table" then value, invalid = {}, "record must be a table" end
+  local phase = PHASES[value.state] or "queued"
+  if phase ~= "finished" then invalid = invalid or validate(value) end
+  if invalid or phase == "active" and not value.node then phase = "queued" end
   value.attempt = value.attempt or 0
-  return value
+  return { id = id, value = value, version = version, phase = phase, invalid = invalid }
 end
 
--- { slots, labels, kinds }
-function record.is_offer(value)
-  return type(value) == "table" and math.type(value.slots) == "integer" and is_string_list(value.labels)
-    and is_string_list(value.kinds)
-end
-
-local failed_total = mk.metrics.counter("tasks_failed_total", nil, { help = "Permanently failed tasks." })
-
--- Local cache of the tasks under a prefix. by_id maps IDs to { key, value, version, invalid }.
-local Store = {}
-Store.__index = Store
-
-function record.new_store(prefix, kinds)
-  return setmetatable({ prefix = prefix, kinds = kinds, by_id = {} }, Store)
-end
-
--- Returns the name of a task's kind for use in metrics and health problems. All unknown kinds are reported as
--- NO_KIND.
-function Store:kind_of(value)
-  if self.kinds[value.kind] then return value.kind:sub(1, LABEL_MAX) end
-  return record.NO_KIND
-end
-
--- Caches a value from a watch, read or write, unless a newer version is already cached.
-function Store:cache(id, value, version)
-  local task = self.by_id[id]
-  if not task or task.version < version then
-    self.by_id[id] = { key = self.prefix .. id, value = as_table(value), version = version,
-      invalid = validate(value) }
-  end
-end
-
--- Evicts a task that was deleted at the given log index.
-function Store:evict(id, index)
-  local task = self.by_id[id]
-  if task and task.version < index then self.by_id[id] = nil end
-end
-
-function Store:clear() self.by_id = {} end
-
--- Reads a task and returns its value and version, nil if it does not exist, or nil and an error.
-function Store:fetch(id)
-  local value, version = mk.kv.get(self.prefix .. id)
-  if value == nil then return nil, version end
-  self:cache(id, value, version)
-  return as_table(value), version
-end
-
--- Marks an oversized task as failed and removes its large fields.
-local function fail_oversized(value)
-  return tables.with(value, {
-    state = "failed", ended_ms = mk.time.wall_ms(),
-    error = "task record exceeds the command size limit; its arguments and output were dropped",
-    args = mk.null, argv = mk.null, result = mk.null, output = mk.null,
-  })
-end
-
--- The quota reserve is intended for changes to a task's state. Large results would exhaust it and prevent all
--- bundled scripts from making progress.
-local function fit_for_reserve(value)
-  if #mk.msgpack.encode { result = value.result, output = value.output } <= RESERVE_PAYLOAD_MAX then
-    return value
-  end
-  return tables.with(value, { result = mk.null, output = mk.null,
-    error = "cannot store the result and output: the state quota is exhausted" })
-end
-
--- Writes a task if its version is unchanged, and returns the stored value. An oversized task is
--- stored as failed.
-function Store:write(id, value, version, fence)
-  local options = { if_version = version, fence = fence }
-  local done, err = mk.kv.set(self.prefix .. id, value, options)
-  if err and err.code == "too_large" then
-    mk.log.warn("tasks: task record too large", { id = id })
-    value = fail_oversized(value)
-    done, err = mk.kv.set(self.prefix .. id, value, options)
-  end
-  if err and err.code == "quota_exceeded" then
-    value, options.reserve = fit_for_reserve(value), true
-    done, err = mk.kv.set(self.prefix .. id, value, options)
-  end
-  if not done then return nil, err end
-  self:cache(id, value, done.version)
-  if record.FINISHED[value.state] then
-    mk.metrics.counter("tasks_runs_total", { kind = self:kind_of(value), outcome = value.state },
-      { help = "Number of tasks that this node recorded as finished, by outcome." }):add()
-  end
-  if value.state == "failed" then
-    failed_total:add()
-    local kind = self:kind_of(value)
-    local name = "task " .. id:gsub("^0+(.)", "%1")
-    if kind ~= record.NO_KIND then name = name .. " of kind " .. kind end
-    mk.history.record("run_failed", name .. " failed", { subject = kind, severity = "error" })
-    mk.log.error("tasks: task failed", { id = id, attempt = value.attempt, err = value.error,
-      code = value.code, signal = value.signal })
-  end
-  return value
-end
-
--- Deletes a task if its version is unchanged.
-function Store:delete(id, fence)
-  local task = self.by_id[id]
-  assert(mk.kv.delete(task.key, { if_version = task.version, fence = fence }))
-  self.by_id[id] = nil
+--- Interprets the value of a node's key. Returns { slots, lookahead, labels, kinds }, of which the last two
+--- are sets, or nil. A node of release 0.2 offers no lookahead.
+function record.offer(value)
+  local is_valid = type(value) == "table" and math.type(value.slots) == "integer"
+    and is_string_list(value.labels) and is_string_list(value.kinds)
+  if not is_valid then return nil end
+  return { slots = value.slots, lookahead = math.type(value.lookahead) and value.lookahead or 0,
+    labels = tables.set_of(value.labels), kinds = tables.set_of(value.kinds) }
 end
 
 return record

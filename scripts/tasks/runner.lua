@@ -1,5 +1,5 @@
--- The runner executes the tasks assigned to this node. It updates a task only while its attempt is
--- still the current one.
+-- The runner executes the tasks assigned to this node. It changes a task only while its attempt is still the
+-- current one.
 local mk = require "moonkeeper"
 local attempt = require "tasks.attempt"
 local kinds = require "tasks.kinds"
@@ -7,151 +7,215 @@ local plan = require "tasks.plan"
 local tables = require "tasks.tables"
 
 local RETRY_MS = 500
+local SLOT_WAIT_MS = 1000 -- time after which a task that was assigned in advance is returned to the queue
+local RECORD_MS = 2000 -- time that a shutdown waits for the attempts to be recorded
 local me = mk.info().id
 
--- Process identifier stored in running tasks and preserved across reloads. A running task with a
--- different identifier was interrupted by a restart of this node.
-local process = mk.saved or ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31))
-mk.on_reload(function() return process end)
+---@class Run An attempt, from its assignment until its end is recorded.
+---@field task Task? The latest known record, or nil if it was deleted.
+---@field attempt integer
+---@field process string? The node process that started or will start the attempt.
+---@field job table? The coroutine that starts and executes the attempt.
+---@field is_canceled boolean?
+---@field is_executing boolean? True while the handler or program may be running.
+---@field outcome Outcome?
 
 local Runner = {}
 Runner.__index = Runner
 
-local runner = {}
-
-function runner.new(settings, store)
-  return setmetatable({
-    settings = settings, store = store,
-    running = {}, -- current attempt by task ID: { number, job, finished }
-    stopping = false,
+function Runner.new(settings, view, store, slots)
+  local free_slots = mk.task.channel(slots)
+  for _ = 1, slots do free_slots:send(true) end
+  return setmetatable({ settings = settings, view = view, store = store, free_slots = free_slots,
+    runs = {}, -- by task ID
+    progressed = mk.task.event(), -- set when a run stops executing or ends
+    directory = settings.prefix:gsub("[^%w_-]", "_") .. "/",
   }, Runner)
 end
 
-local function is_assigned_here(value, number)
-  return value and value.node == me and value.attempt == number
-    and (value.state == "assigned" or value.state == "running")
+-- Returns true if the task is active on this node, with the given attempt or any.
+local function is_here(task, number)
+  return task ~= nil and task.phase == "active" and task.value.node == me
+    and task.value.attempt == (number or task.value.attempt)
 end
 
--- Updates a task for the given attempt. Returns the new value, or nil if the attempt is no longer
--- assigned to this node or the node is shutting down.
-function Runner:update(id, number, changes)
-  while true do
-    local value, version = self.store:fetch(id)
-    local err = not value and version
-    local written = value and value.attempt == number and value.state == changes.state
-    if written then -- An earlier write succeeded, possibly from a previous process.
-      return (not changes.process or value.process == process) and value or nil
+-- ---- attempts of an earlier process --------------------------------------------------------------
+
+-- A node that shuts down without a quorum cannot record how its attempts ended. It saves them in a file, so
+-- that the next process neither takes them for crashes nor repeats those that have finished.
+local function save_runs(self)
+  local saved = {}
+  for id, run in pairs(self.runs) do
+    saved[id] = { attempt = run.attempt, process = run.process, outcome = run.outcome }
+  end
+  local _, err = mk.fs.write(self.directory .. "unrecorded", mk.msgpack.encode(saved), { mode = "0600" })
+  if err then mk.log.warn("tasks: cannot save the interrupted attempts", { err = tostring(err) }) end
+end
+
+-- Must be called before check().
+function Runner:load()
+  self.process = mk.job.process_id()
+  local data = mk.fs.read(self.directory .. "unrecorded")
+  self.saved = data and mk.msgpack.decode(data) or {}
+  self.stopped_process = mk.fs.read(self.directory .. "stopped") -- Release 0.2 saves only this.
+end
+
+-- Returns the outcome of an attempt that is recorded as running, although this runner did not start it.
+function Runner:inherited_outcome(task)
+  local value, saved = task.value, self.saved[task.id]
+  if saved and saved.attempt == value.attempt and saved.process == value.process then return saved.outcome end
+  local was_reloaded = value.process == self.process
+  if was_reloaded or value.process and value.process == self.stopped_process then return nil end
+  return { error = me .. " crashed while running the task", lost = true }
+end
+
+-- ---- one attempt ---------------------------------------------------------------------------------
+
+-- Applies the changes that decide(value) returns, if any, and updates run.task. Retries until the write
+-- succeeds or the attempt is no longer the current one.
+function Runner:update(run, decide)
+  while is_here(run.task, run.attempt) do
+    local id, changes = run.task.id, decide(run.task.value)
+    if not changes then return end
+    local task, err = self.store:write(run.task, changes)
+    if task then
+      run.task = task
+      return
     end
-    if not err and not is_assigned_here(value, number) then return nil end
-    if value then
-      local new, reason = self.store:write(id, tables.with(value, changes), version)
-      if new then return new end
-      err = reason
-    end
-    if err.code == "shutdown" then return nil end
     if err.code ~= "conflict" then mk.task.sleep(RETRY_MS) end
+    task, err = self.store:read(id) -- This also reveals a write that succeeded despite its error.
+    if err then mk.task.sleep(RETRY_MS) else run.task = task end
   end
 end
 
--- Requeues a task without counting a failure.
-function Runner:requeue(id, number) self:update(id, number, { state = "queued", node = mk.null }) end
-
--- Records an interrupted attempt. It counts as a failure only if it had started.
-function Runner:record_loss(id, number, reason)
-  local task = self.store.by_id[id]
-  if not task or task.value.state ~= "running" then return self:requeue(id, number) end
-  self:update(id, number,
-    plan.after_attempt(self.settings, task.value, { error = reason, lost = true }, false))
+-- The controller may have assigned the task before it learned of a change on this node.
+function Runner:can_start(value)
+  if value.cancel or self.is_closed or mk.job.is_draining() then return false end
+  return not value.kind or self.settings.kinds[value.kind] ~= nil
 end
 
--- Returns the path of the file that records a clean shutdown. The file is needed because a node
--- cannot requeue its tasks if there is no quorum when it shuts down.
-function Runner:stopped_file() return self.settings.prefix:gsub("[^%w_-]", "_") .. "/stopped" end
-
-function Runner:run_once(id, number)
-  local value = self:update(id, number,
-    { state = "running", process = process, started_ms = mk.time.wall_ms() })
-  if not value or value.state ~= "running" or value.cancel then return end
-  self:update(id, number, attempt.run(self.settings, id, value))
-end
-
-function Runner:run(id, number, exclusive)
-  if not exclusive then return self:run_once(id, number) end
-  local lock = self.settings.prefix .. "/" .. id
-  local _, err = mk.lock.with(lock, { ttl_ms = self.settings.lock_ms }, function()
-    self:run_once(id, number)
+-- Commits the start of the attempt and then executes it.
+function Runner:execute(run)
+  self:update(run, function(value)
+    if value.state ~= "assigned" or not self:can_start(value) then return nil end
+    return { state = "running", process = self.process, started_ms = mk.time.wall_ms() }
   end)
-  if err and err.code == "shutdown" then mk.task.event():wait() end -- Canceled by requeue_all().
-  if err then self:record_loss(id, number, tostring(err)) end
-end
-
--- Returns the task if this node should work on it, or nil.
-function Runner:assigned_task(id)
-  local task = self.store.by_id[id]
-  if self.stopping or not task or task.invalid then return nil end
-  return is_assigned_here(task.value, task.value.attempt) and task.value or nil
-end
-
--- Runs successive attempts of a task while it is assigned to this node.
-function Runner:run_attempts(id)
-  local value = self:assigned_task(id)
-  while value do
-    local active = { number = value.attempt, finished = mk.task.event() }
-    self.running[id] = active
-    -- The scope waits until all child tasks have finished and the lock is released.
-    local ok, err = pcall(mk.task.scope, function()
-      active.job = mk.task.spawn(function()
-        if value.cancel or active.canceled or self.stopping then return end
-        if value.state == "assigned" then
-          return self:run(id, value.attempt, kinds.option(self.settings, value, "exclusive"))
-        end
-        local owner = value.process
-        if owner and (owner == process or owner == mk.fs.read(self:stopped_file())) then
-          return self:requeue(id, value.attempt)
-        end
-        self:record_loss(id, value.attempt, me .. " crashed while running the task")
-      end)
-    end)
-    active.finished:set()
-    if not ok and not active.canceled and not self.stopping then
-      mk.task.checkpoint() -- Raises an error if the runner itself was canceled.
-      mk.log.warn("tasks: retrying after error", { id = id, err = tostring(err) })
-      mk.task.sleep(RETRY_MS)
-    end
-    local current = self.store:fetch(id)
-    if current and current.cancel then
-      self:update(id, value.attempt, { state = "canceled", ended_ms = mk.time.wall_ms() })
-    end
-    value = self:assigned_task(id)
+  local task = run.task
+  if not is_here(task, run.attempt) or task.value.state ~= "running" or task.value.cancel then return end
+  if task.value.process ~= self.process then -- The view was behind the log of an earlier process.
+    run.process, run.outcome = task.value.process, self:inherited_outcome(task)
+    return
   end
-  self.running[id] = nil
+  run.is_executing = true
+  run.outcome = attempt.run(self.settings, task)
 end
 
--- Starts or cancels the local attempt after a task record changes.
-function Runner:on_change(id)
-  local value, active = self.store.by_id[id].value, self.running[id]
-  if not active and self:assigned_task(id) then
-    self.running[id] = {}
-    mk.task.spawn(self.run_attempts, self, id)
-  elseif active and active.number and (value.cancel or not is_assigned_here(value, active.number)) then
-    active.canceled = true
-    if active.job then active.job:cancel("task canceled or moved to another node") end
+function Runner:execute_exclusively(run)
+  local options = { ttl_ms = self.settings.lock_ms, stop_on_shutdown = false } -- finish() stops the attempt.
+  local name = self.settings.prefix .. "/" .. run.task.id
+  local _, err = mk.lock.with(name, options, function() self:execute(run) end)
+  if err and not run.outcome then
+    run.outcome = { error = tostring(err), lost = true }
   end
 end
+
+-- Executes the attempt in a coroutine that cancel() can stop. Returns when everything that the attempt
+-- started has ended and its lock is released.
+function Runner:supervise(run)
+  local execute = self.execute
+  if kinds.option(self.settings, run.task.value, "exclusive") then execute = self.execute_exclusively end
+  local ok, err = pcall(mk.task.scope, function()
+    if not run.is_canceled then run.job = mk.task.spawn(execute, self, run) end
+  end)
+  run.is_executing = false
+  self.progressed:set()
+  if ok or run.is_canceled or run.outcome then return end
+  mk.task.checkpoint() -- Raises an error if the runner itself was canceled.
+  mk.log.warn("tasks: attempt aborted", { err = tostring(err) })
+  run.outcome = { error = "the attempt was aborted; see the log of " .. me, lost = true }
+  mk.task.sleep(RETRY_MS) -- An attempt that has not started is requeued without a delay.
+end
+
+local function cancel(run, reason)
+  run.is_canceled = true
+  if run.job then run.job:cancel(reason) end
+end
+
+function Runner:complete(id, run)
+  local value = run.task.value
+  if value.state == "assigned" and self:can_start(value) and self.free_slots:recv(SLOT_WAIT_MS) then
+    self:supervise(run)
+    self.free_slots:send(true) -- The next start is then committed together with this result.
+  end
+  self:update(run, function(latest) return plan.conclude(self.settings, latest, run.outcome) end)
+  self.runs[id] = nil
+  self.progressed:set()
+  -- The task may have been assigned to this node again. Otherwise, the view shows it here only if the view
+  -- has yet to see how this attempt ended.
+  local task = self.view.active[id]
+  if task and task.version > (run.task and run.task.version or run.version) then self:check(id) end
+end
+
+-- ---- interface -----------------------------------------------------------------------------------
+
+-- Starts or cancels the local attempt after the view of a task has changed.
+function Runner:check(id)
+  local task, run = self.view.active[id], self.runs[id]
+  if run then
+    if not is_here(task, run.attempt) or task.value.cancel then
+      cancel(run, "task canceled or moved to another node")
+    end
+  elseif is_here(task) then
+    run = { task = task, version = task.version, attempt = task.value.attempt, process = self.process }
+    if task.value.state == "running" then
+      run.process, run.outcome = task.value.process, self:inherited_outcome(task)
+    end
+    self.runs[id] = run
+    mk.task.spawn(self.complete, self, id, run)
+  end
+end
+
+-- Cancels the attempts whose records were deleted while the view was incomplete.
+function Runner:check_all()
+  for id in pairs(self.runs) do self:check(id) end
+end
+
+-- Returns the IDs of the tasks whose attempts on this node have not been recorded as ended.
+function Runner:task_ids() return tables.sorted_keys(self.runs) end
 
 -- Prevents new attempts from starting.
-function Runner:close() self.stopping = true end
+function Runner:close() self.is_closed = true end
 
--- Stops and requeues all running tasks.
-function Runner:requeue_all()
-  if next(self.running) then mk.fs.write(self:stopped_file(), process) end
-  mk.task.map(tables.sorted_keys(self.running), 16, function(id)
-    local active = self.running[id]
-    if not active.number then return end
-    if active.job then active.job:cancel("node is shutting down") end
-    active.finished:wait()
-    self:requeue(id, active.number)
-  end)
+local function is_executing(runs)
+  for _, run in pairs(runs) do
+    if run.is_executing then return true end
+  end
+  return false
 end
 
-return runner
+local function wait_while(self, condition, timeout_ms)
+  local until_ms = mk.time.now_ms() + timeout_ms
+  while condition(self.runs) and mk.time.now_ms() < until_ms do
+    self.progressed:clear()
+    self.progressed:wait(until_ms - mk.time.now_ms())
+  end
+end
+
+-- Lets the running attempts finish for finish_ms, and then stops and requeues the rest.
+function Runner:finish()
+  wait_while(self, is_executing, self.settings.finish_ms)
+  if not next(self.runs) then return end
+  for _, run in pairs(self.runs) do cancel(run, "node is shutting down") end
+  save_runs(self)
+  wait_while(self, is_executing, math.huge)
+  wait_while(self, next, RECORD_MS)
+end
+
+-- Returns the time that finish() can take.
+function Runner:finish_limit_ms()
+  local stop_ms = self.settings.stop_ms
+  for _, kind in pairs(self.settings.kinds) do stop_ms = math.max(stop_ms, kind.stop_ms or 0) end
+  return self.settings.finish_ms + stop_ms + RECORD_MS
+end
+
+return Runner

@@ -483,14 +483,16 @@ t.describe("tasks", function()
   t.it("submits only tasks that a node offers to run", function()
     local cli = fake_cli.new { ["kv create"] = { key = "tasks/task/000000000000002a" }, range = serve_keys {
       ["tasks/node/n1"] = { kinds = { "resize", "mail" }, labels = {} }, ["tasks/node/n2"] = 7,
-      ["tasks2/node/n1"] = { kinds = {}, labels = { "gpu" } } } }
+      ["tasks2/node/n1"] = { kinds = {}, labels = { "gpu" } } },
+      ["kv list"] = { items = { { key = "mk.control/node/n1/labels", value = { labels = { "ssd" } } } } } }
     cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable",
       "tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a", "tasks submit echo a",
         "tasks submit mial",
       "tasks submit resiz", "tasks submit mail --label=gpu", "tasks submit mail --prefix=none",
       "tasks submit mail --retries=x", "tasks submit mail --retries=1000000000",
         "tasks submit mail --run-timeout=x",
-      "tasks submit mail --args={")
+      "tasks submit mail --args={", "tasks submit mail --label=ssd --nodes=n1,n2",
+      "tasks submit mail --nodes=n1,")
     cli:expect [[
 $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable
 > propose kv create {prefix=tasks/task/ value={args={1} attempt=0 exclusive=true kind=mail movable=true
@@ -510,7 +512,7 @@ $ tasks submit resiz
 error (not_found): unknown kind "resiz"; did you mean "resize"?
 exit 1
 $ tasks submit mail --label=gpu
-error (not_found): no node has the label "gpu"; none are configured
+error (not_found): no node has the label "gpu"; available: ssd
 exit 1
 $ tasks submit mail --prefix=none
 error (not_found): no node is running the tasks script
@@ -528,6 +530,13 @@ exit 2
 $ tasks submit mail --args={
 usage: --args: invalid JSON
 exit 2
+$ tasks submit mail --label=ssd --nodes=n1,n2
+> propose kv create {prefix=tasks/task/ value={attempt=0 kind=mail label=ssd nodes={n1 n2} state=queued}}
+    {id=ID timeout_ms=5000}
+2a
+$ tasks submit mail --nodes=n1,
+error (not_found): the tasks script is not running on ""; available: n1, n2
+exit 1
 ]]
   end)
 

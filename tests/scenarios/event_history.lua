@@ -323,7 +323,7 @@ t.describe("event history", function()
     t.ok(leader:eval 'return mk.kv.create("tasks/task/", { kind = "build" })')
     local event = wait_for(c, other, { kind = "run_failed", app = "tasks", subject = "build" })
     t.eq({ event.severity, event.count }, { "error", 1 })
-    t.match(event.message, "^task [1-9]%d* of kind build failed$")
+    t.match(event.message, "^task [1-9a-f]%x* of kind build failed$")
   end)
 
   t.it("lists each time that a worker exits", function()

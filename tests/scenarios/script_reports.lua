@@ -313,7 +313,7 @@ observe("bundled:tasks", "tasks reports results, invalid records and stranded ta
 >>   wait(seconds or 0.1)
 >>   fields(get("tasks/task/" .. id), "state attempt failures code signal error output result")
 >> end
-{kinds={bad ok sum} labels={} slots=4}
+{kinds={bad ok sum} labels={} lookahead=12 slots=4}
 info: tasks: controller started {}
 > submit("01", { kind = "ok" }, 3)
 {attempt=1 code=0 output=out err state=done}
@@ -360,7 +360,7 @@ problem app/failed/(none) warning: application "app": the last task without a ki
 >> submit("09", { kind = "ok", retries = "1" })
 >> submit("10", { kind = "ok", label = "ssd" })
 >> set("tasks/task/11", 7)
->> wait(2)
+>> wait(3)
 >> show(get "tasks/task/11".error, get "tasks/task/08", get "tasks/task/09".state)
 {attempt=0 error=unknown kind 'other'; available: bad, ok, sum state=failed}
 {attempt=0 error=task has neither a kind nor argv state=failed}

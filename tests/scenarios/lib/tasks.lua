@@ -12,6 +12,7 @@ function tasks.cluster(mode, config, o)
     greet = { argv = { "greets" } },
     stubborn = { handler = "tasks_handlers.stubborn", timeout_ms = 500, retries = 1 },
     hasty = { handler = "tasks_handlers.hasty", retries = 1 },
+    patient = { argv = { "stubborn" }, stop_ms = 20000 },
     flaky = { argv = { "fails" }, retries = 2 },
   }
   config.handlers_dir = "tests/scenarios/scripts"
@@ -79,6 +80,28 @@ function tasks.count(c, state)
     count = count + ((not state or item.value.state == state) and 1 or 0)
   end
   return count
+end
+
+-- Writes `count` tasks with the same record and consecutive IDs, which follow those of earlier calls with a
+-- lower `first`. Returns the IDs.
+function tasks.submit_many(c, first, count, value)
+  local ids, ops = {}, {}
+  value.state = "queued"
+  for i = 1, count do
+    ids[i] = ("%016x"):format((1 << 32) + first + i - 1)
+    ops[#ops + 1] = { op = "set", key = "tasks/task/" .. ids[i], value = value }
+    if #ops == 128 or i == count then
+      t.ok(c:propose("kv", "txn", { ops = ops }))
+      ops = {}
+    end
+  end
+  return ids
+end
+
+-- Unlike c:drain, does not wait.
+function tasks.start_drain(c, id)
+  return c:propose("kv", "set", { key = ("mk.control/node/n%d/drain"):format(id),
+    value = { action = "test", state = "draining" } })
 end
 
 -- Returns the active runs of a program.
