@@ -9,7 +9,7 @@ local function task_id(run) return run.arguments end
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 4, rebalance_ms = 2000, lock_ms = 2000,
-      move_after_ms = 100 })
+      move_after_ms = 100, finish_ms = math.random(0, 1) * 3000 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
     tasks.start(c)
     local submitted = {}
@@ -27,8 +27,17 @@ t.describe("tasks", function()
         c:run_for(math.random(2000))
       end
     end)
+    local operator = mk.task.spawn(function()
+      for _ = 1, 3 do
+        local id = math.random(c.n)
+        c:run_for(math.random(3000))
+        c:drain(id, 3000)
+        repeat c:run_for(100) until c:undrain(id)
+      end
+    end)
     c:explore { for_ms = 20000 }
     client:join()
+    operator:join()
     c:run_until(function()
       for _, item in ipairs(tasks.all(c)) do
         if item.value.state ~= "done" then return false end
@@ -45,22 +54,25 @@ t.describe("tasks", function()
     c:check_no_overlap { program = "works", key = task_id,
       where = function(run) return submitted[task_id(run)] end }
     wait_healthy(c, 60000)
+    t.ok(c:drain(3))
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
 
-  -- The faults exclude those whose interrupted attempts do not count.
+  -- The faults exclude those whose interrupted attempts do not count. The runs of "greets" are short
+  -- enough for tasks to be assigned before a slot is free.
   t.it("start at most 1 + retries times, and always reach a final state", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2, lock_ms = 2000 })
     tasks.start(c)
     local retries = {}
-    for number = 1, 8 do
-      local value = { argv = { number % 3 == 0 and "fails" or "works", "{id}" }, retries = number % 2 }
+    local programs = { "works", "fails", "greets", "greets", "greets" }
+    for number = 1, 20 do
+      local value = { argv = { programs[number % #programs + 1], "{id}" }, retries = number % 2 }
       retries[tasks.submit(c, value)] = value.retries
     end
     c:explore { for_ms = 5000,
       faults = { "crash", "power_loss", "pause", "partition", "transfer", "lose_request", "lose_reply" } }
     c:run_until(function()
       c:run_for(200)
-      return tasks.count(c, "done") + tasks.count(c, "failed") == 8
+      return tasks.count(c, "done") + tasks.count(c, "failed") == 20
     end, 120000, "all have ended")
     for _, run in ipairs(c:programs()) do
       t.ge(retries[task_id(run)], 0, "the retries that remain for another start")

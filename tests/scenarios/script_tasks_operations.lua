@@ -1,0 +1,214 @@
+-- Placement, maintenance and long queues in the bundled tasks script.
+local t = require "moonkeeper.test"
+local mk = require "moonkeeper"
+local tasks = require "lib.tasks"
+
+t.requires "sim"
+
+local OPTIONS = { seeds = 2, timeout_ms = 300000 }
+
+-- Starts a cluster whose leader is n1.
+local function start(config, options)
+  local c = tasks.cluster("sim", config, options)
+  if tasks.start(c).id ~= 1 then t.ok(c:transfer(1)) end
+  return c
+end
+
+local function wait_running(c, program, count)
+  c:run_until(function() return #tasks.running(c, program) == count end, 5000, program .. " is running")
+  return tasks.running(c, program)[count]
+end
+
+local function find_problem(c, subject)
+  c:run_for(8000)
+  for _, problem in ipairs(t.ok(c:node(2):status()).problems) do
+    if problem.subject == "tasks/" .. subject then return problem.cause end
+  end
+end
+
+local function drain_reasons(c, id)
+  c:run_for(500)
+  return t.ok(c:node(id):status()).apps[1].drain.reasons
+end
+
+t.describe("placement", function()
+  t.it("follows the nodes and replicated labels of a task", function()
+    local c <close> = start()
+    t.ok(c:set_labels(2, { "gpu" }))
+    t.ok(c:set_labels(3, { "gpu", "ssd" }))
+    local function node_of(task)
+      task.argv = { "greets" }
+      return tasks.wait(c, tasks.submit(c, task), "done").node
+    end
+    t.eq({ node_of { labels = { "gpu", "ssd" } }, node_of { label = "ssd" } }, { "n3", "n3" })
+    t.eq({ node_of { nodes = { "n1" } }, node_of { nodes = { "n1", "n3" } } }, { "n1", "n3" })
+    local waiting = tasks.submit(c, { argv = { "greets" }, nodes = { "n2" }, labels = { "ssd" } })
+    t.match(find_problem(c, "stranded"), "1 task in the queue cannot run")
+    t.ok(c:set_labels(2, { "ssd" }))
+    t.eq(tasks.wait(c, waiting, "done", 100).node, "n2")
+    t.eq(find_problem(c, "stranded"), nil)
+  end, OPTIONS)
+
+  t.it("uses the leader if no other node offers slots", function()
+    local c <close> = start { nodes = { n2 = { slots = 0 }, n3 = { slots = 0 } } }
+    t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").node, "n1")
+  end)
+
+  t.it("uses every eligible one of 32 members, and no other", function()
+    local c <close> = start({ slots = 1 }, { n = 32 })
+    local expected = {}
+    for id = 2, 32, 2 do t.ok(c:set_labels(id, { "even" })) end
+    for id = 4, 32, 4 do t.ok(tasks.start_drain(c, id)) end
+    for id = 2, 32, 4 do expected[id] = 2 end
+    tasks.submit_many(c, 1, 16, { argv = { "works" }, labels = { "even" } })
+    c:run_for(1500)
+    local counts = {}
+    for _, run in ipairs(c:programs "works") do counts[run.node] = (counts[run.node] or 0) + 1 end
+    t.eq(counts, expected)
+  end)
+end)
+
+t.describe("a draining node", function()
+  t.it("finishes its tasks, starts no others, and reports what remains", function()
+    local c <close> = start()
+    local running = tasks.submit(c, { argv = { "slow" }, nodes = { "n2" } })
+    wait_running(c, "slow", 1)
+    t.ok(tasks.start_drain(c, 2))
+    local pinned = tasks.submit(c, { argv = { "works" }, nodes = { "n2" } })
+    tasks.submit(c, { argv = { "works" }, labels = { "not on n2 either" } })
+    tasks.submit_many(c, 1, 9, { argv = { "hangs" } })
+    local stranded = "no other node is eligible for 1 task in the queue"
+    t.eq(drain_reasons(c, 2), { stranded, ("task %x is running"):format(tonumber(running, 16)) })
+    t.eq(tasks.wait(c, running, "done").attempt, 1)
+    t.eq(drain_reasons(c, 2), { stranded })
+    t.eq(#c:programs(), 1 + 4, "only n3 has started tasks")
+    t.eq(t.ok(c:query("kv", "get", { key = "tasks/node/n2" })).value.slots, 0, "for a leader of release 0.2")
+    t.ok(c:undrain(2))
+    t.eq(tasks.wait(c, pinned, "done").attempt, 1)
+  end, OPTIONS)
+
+  t.it("returns a task that was assigned just before the drain", function()
+    local c <close> = start()
+    t.ok(tasks.start_drain(c, 2))
+    t.eq(drain_reasons(c, 2), {})
+    t.ok(c:propose("kv", "set", { key = "tasks/task/a",
+      value = { state = "assigned", node = "n2", attempt = 1, kind = "greet" } }))
+    local value = tasks.wait(c, "a", "done")
+    t.eq({ value.node, value.attempt }, { "n3", 1 })
+  end)
+end)
+
+t.describe("a graceful shutdown", function()
+  t.it("lets tasks finish for finish_ms, even exclusive ones, and requeues the others", function()
+    local c <close> = start { finish_ms = 15000 }
+    c:program("long", { run_ms = 12000 })
+    local finishes = tasks.submit(c, { argv = { "long" }, exclusive = true, nodes = { "n2" } })
+    local interrupted = tasks.submit(c, { argv = { "hangs" }, exclusive = true, nodes = { "n2" } })
+    local run = wait_running(c, "hangs", 1)
+    wait_running(c, "long", 1)
+    c:stop(2)
+    t.eq({ tasks.get(c, finishes).state, tasks.get(c, interrupted).state }, { "done", "queued" })
+    t.eq(tasks.get(c, interrupted).failures, nil)
+    t.eq((c:programs("hangs")[1].ended_ms - run.started_ms) // 1000, 15)
+  end, OPTIONS)
+
+  t.it("of all nodes neither counts as a crash nor loses a result", function()
+    local c <close> = start { finish_ms = 8000 }
+    local finishes = tasks.submit(c, { argv = { "slow" }, nodes = { "n2" } })
+    local interrupted = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
+    wait_running(c, "hangs", 1)
+    wait_running(c, "slow", 1)
+    for _, id in ipairs { 3, 1, 2 } do c:stop(id) end
+    c:start(2) -- A process that never has a quorum must preserve what the previous one saved.
+    c:run_for(2000)
+    c:stop(2)
+    c:start()
+    c:wait_leader()
+    t.eq(tasks.wait(c, finishes, "done").attempt, 1)
+    wait_running(c, "hangs", 1)
+    t.eq({ tasks.get(c, interrupted).attempt, tasks.get(c, interrupted).failures }, { 2, nil })
+    t.eq(#c:programs "slow", 1)
+  end, OPTIONS)
+end)
+
+t.it("a planned stop honors a long stop_ms", function()
+  local c <close> = start { finish_ms = 0 }
+  local stops = {
+    function(id) tasks.cancel(c, id) end,
+    function() c:stop(2) end,
+    function() c:reload(3, { force = true }) end,
+  }
+  for i, stop in ipairs(stops) do
+    local id = tasks.submit(c, { kind = "patient", exclusive = i == 2, nodes = { i == 3 and "n3" or "n2" } })
+    wait_running(c, "stubborn", 1)
+    local since_ms = c:now_ms()
+    local stopping = mk.task.spawn(stop, id)
+    c:run_for(21000)
+    t.eq((c:programs("stubborn")[i].ended_ms - since_ms + 100) // 1000, 20)
+    stopping:join()
+  end
+end, { timeout_ms = 300000 })
+
+t.it("deleting the key of a running task stops it", function()
+  local c <close> = start()
+  local id = tasks.submit(c, { argv = { "hangs" } })
+  wait_running(c, "hangs", 1)
+  t.ok(c:propose("kv", "delete", { key = "tasks/task/" .. id }))
+  wait_running(c, "hangs", 0)
+end)
+
+t.it("the problem of a failed task clears when its kind is removed", function()
+  local c <close> = start()
+  tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed")
+  t.match(find_problem(c, "failed/flaky"), "exited with code 3")
+  t.ok(c:reload(2, { scripts = { "bundled:tasks" }, config = { slots = 1 } }))
+  t.eq({ find_problem(c, "failed/flaky"), find_problem(c, "failed/(none)") }, {})
+end)
+
+t.describe("a long queue", function()
+  local function heap_bytes(c, id)
+    return t.ok(c:node(id):eval 'collectgarbage() return collectgarbage "count"') * 1024
+  end
+
+  t.it("of blocked tasks delays no others, even after a leader change, and is not kept in memory", function()
+    local c <close> = start()
+    local before = { heap_bytes(c, 2), heap_bytes(c, 3) }
+    local args = ("x"):rep(500)
+    tasks.submit_many(c, 1, 1500, { kind = "sum", args = args, labels = { "missing" } })
+    tasks.submit_many(c, 2000, 1500, { kind = "sum", args = args, not_before_ms = math.maxinteger })
+    t.ok(c:transfer(2))
+    tasks.wait(c, tasks.submit_many(c, 4000, 1, { kind = "sum", args = { 1 } })[1], "done", 300)
+    t.lt(heap_bytes(c, 2) - before[1], 3000 * 150)
+    t.lt(heap_bytes(c, 3) - before[2], 3000 * 10)
+    t.match(find_problem(c, "stranded"), "^[^%d]*1500 tasks")
+  end)
+
+  t.it("of empty tasks needs fewer log entries than tasks", function()
+    local c <close> = start { slots = 16 }
+    local first_index = c:node(1):commit_index()
+    tasks.submit_many(c, 1, 500, { kind = "sum", args = {} })
+    c:run_for(1000)
+    t.eq(tasks.count(c, "done"), 500)
+    t.lt(c:node(1):commit_index() - first_index, 250)
+  end)
+
+  t.it("of short tasks is assigned in advance, but runs within the slots", function()
+    local c <close> = start { slots = 4, nodes = { n3 = { slots = 0 } } }
+    tasks.submit_many(c, 1, 60, { kind = "greet" })
+    c:run_until(function() return tasks.count(c, "assigned") > 4 end, 1000, "tasks are assigned in advance")
+    c:run_for(1000)
+    local runs = c:programs()
+    t.eq({ tasks.count(c, "done"), #runs }, { 60, 60 })
+    for i = 5, #runs do t.ge(runs[i].started_ms, runs[i - 4].ended_ms) end
+  end, OPTIONS)
+
+  t.it("gets back the tasks that were assigned in advance if the slots stay busy", function()
+    local c <close> = start { slots = 1, nodes = { n3 = { slots = 0 } } }
+    tasks.submit_many(c, 1, 10, { kind = "greet" })
+    tasks.submit_many(c, 11, 1, { argv = { "slow" } })
+    local last = tasks.submit_many(c, 12, 1, { kind = "greet" })[1]
+    tasks.wait(c, last, "assigned")
+    tasks.wait(c, last, "queued", 1500)
+    t.eq(tasks.wait(c, last, "done").attempt, 1)
+  end, OPTIONS)
+end)
