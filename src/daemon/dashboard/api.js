@@ -2,7 +2,7 @@
 
 const TIMEOUT_MS = 8000;
 const PAGE_KEYS = 1000;
-const PAGES_MAX = 20;
+const PAGES_MAX = 100;
 const SESSION_ITEM = "moonkeeper-session";
 
 /** A failed request. `code` is an error code of the RPC API, or "offline" if nothing replied. */
@@ -64,15 +64,23 @@ export const list = (prefix, options) => query("kv", "list", { prefix, limit: PA
 
 /** Returns { items, total } for the last `count` keys with a prefix, last key first. */
 export async function listLast(prefix, count) {
-  const keys = [];
-  let page = {};
+  // Keys can only be read forward. Counting skips them in large steps, without transferring them.
+  let total = 0, start, page = {};
   for (let pages = 0; pages === 0 || page.next; pages++) {
     if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
+    const after = page.next;
+    page = await query("kv", "list", { prefix, count_only: true, after });
+    total += page.count;
+    if (page.count >= count) start = after;
+  }
+  const keys = [];
+  page = { next: start };
+  do {
     page = await list(prefix, { keys_only: true, after: page.next });
     keys.push(...page.items.map((item) => item.key));
-  }
-  page = await list(prefix, { after: keys.at(-count - 1), limit: count });
-  return { items: page.items.reverse(), total: keys.length };
+  } while (page.next);
+  page = await list(prefix, { after: keys.at(-count - 1) ?? start, limit: count });
+  return { items: page.items.reverse(), total };
 }
 
 let history = { events: [] };
