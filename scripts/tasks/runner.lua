@@ -150,10 +150,9 @@ function Runner:complete(id, run)
   self:update(run, function(latest) return plan.conclude(self.settings, latest, run.outcome) end)
   self.runs[id] = nil
   self.progressed:set()
-  -- The task may have been assigned to this node again. Otherwise, the view shows it here only if the view
-  -- has yet to see how this attempt ended.
+  -- The task may have been assigned to this node again. If the view is behind, a later change will tell.
   local task = self.view.active[id]
-  if task and task.version > (run.task and run.task.version or run.version) then self:check(id) end
+  if task and (not run.task or task.version >= run.task.version) then self:check(id) end
 end
 
 -- ---- interface -----------------------------------------------------------------------------------
@@ -166,7 +165,7 @@ function Runner:check(id)
       cancel(run, "task canceled or moved to another node")
     end
   elseif is_here(task) then
-    run = { task = task, version = task.version, attempt = task.value.attempt, process = self.process }
+    run = { task = task, attempt = task.value.attempt, process = self.process }
     if task.value.state == "running" then
       run.process, run.outcome = task.value.process, self:inherited_outcome(task)
     end

@@ -149,6 +149,18 @@ t.it("a planned stop honors a long stop_ms", function()
   end
 end, { timeout_ms = 300000 })
 
+t.it("a task that is reassigned to its node while the previous attempt stops runs again", function()
+  local c <close> = start()
+  local id = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
+  wait_running(c, "hangs", 1)
+  local value = tasks.get(c, id)
+  value.state, value.attempt = "assigned", 2
+  t.ok(c:propose("kv", "set", { key = "tasks/task/" .. id, value = value }))
+  t.eq(tasks.wait(c, id, "running").attempt, 2)
+  c:run_for(100)
+  t.le(c:programs()[1].ended_ms, c:programs()[2].started_ms)
+end)
+
 t.it("deleting the key of a running task stops it", function()
   local c <close> = start()
   local id = tasks.submit(c, { argv = { "hangs" } })
