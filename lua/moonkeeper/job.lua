@@ -7,6 +7,7 @@
 --   job.controls   the replicated records that operator commands write
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
+local json = require "moonkeeper.json"
 local nodes = require "moonkeeper.job.nodes"
 local program = require "moonkeeper.job.program"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -51,6 +52,16 @@ function job.backoff_ms(first_ms, max_ms, failures)
   local doublings = math.max(0, failures - 1)
   if first_ms > max_ms >> doublings then return max_ms end -- The comparison cannot overflow.
   return first_ms << doublings
+end
+
+-- Returns the FNV-1a hash of the settings in JSON. Records of release 0.2 contain this hash.
+function job.fingerprint(settings)
+  local text, hash = json.encode(settings), 0xcbf29ce484222325
+  for i = 1, #text do
+    hash = (hash ~ text:byte(i)) * 0x100000001b3
+    if i % 65536 == 0 then core.checkpoint() end
+  end
+  return ("%016x"):format(hash)
 end
 
 local process_id

@@ -208,7 +208,7 @@ function Lease:__close()
   if not self.expired and not self.work then self:send_revocation(core.notify) end
 end
 
-local grant_options = { grace_ms = "number", renew_ms = "number" }
+local grant_options = { grace_ms = "number", renew_ms = "number", stop_on_shutdown = "boolean" }
 for name, kind in pairs(options.propose) do grant_options[name] = kind end
 
 local exit_hash -- identifies this incarnation
@@ -216,6 +216,7 @@ local exit_hash -- identifies this incarnation
 local function new_lease(ttl_ms, opts)
   return setmetatable({
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms, renew_ms = opts.renew_ms,
+    outlasts_shutdown = opts.stop_on_shutdown == false,
     description = "the lease", owner = core.current(), granted_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.
     is_bound = not core.runs_as_user(),

@@ -21,14 +21,9 @@ Attempts.__index = Attempts
 
 local attempts = {}
 
--- Returns an FNV-1a hash of the command. Changing the command resets the counters.
+-- Changing the command resets the counters.
 local function fingerprint(worker)
-  local text, hash = mk.json.encode { worker.argv, worker.env or 0, worker.cwd or 0 }, 0xcbf29ce484222325
-  for i = 1, #text do
-    hash = (hash ~ text:byte(i)) * 0x100000001b3
-    if i % 65536 == 0 then mk.task.checkpoint() end
-  end
-  return ("%016x"):format(hash)
+  return mk.job.fingerprint { worker.argv, worker.env or 0, worker.cwd or 0 }
 end
 
 -- Returns the command for display, or nil if any part of it may be secret. The record is rewritten often, so

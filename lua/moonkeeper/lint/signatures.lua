@@ -101,8 +101,8 @@ return {
   ["mk.Lease:run"] = {},
   ["mk.Lease:revoke"] = {},
   ["mk.lease.grant"] = { options = { [2] = { timeout_ms = true, forward = true, fence = true,
-    batchable = true, id = true, grace_ms = true, renew_ms = true } }, result = { class = "mk.Lease"
-    } },
+    batchable = true, id = true, grace_ms = true, renew_ms = true, stop_on_shutdown = true } },
+    result = { class = "mk.Lease" } },
   ["mk.lease.ttl_for"] = {},
   ["mk.lease.get"] = { options = { [2] = { read = { "linearizable", "lease", "local" },
     timeout_ms = true } } },
@@ -146,6 +146,7 @@ return {
     tail_bytes = true, should_wait = true, timeout_ms = true, max_output = true } } },
   ["mk.job.describe_exit"] = {},
   ["mk.job.backoff_ms"] = {},
+  ["mk.job.fingerprint"] = {},
   ["mk.job.process_id"] = {},
   ["mk.job.watch_nodes"] = {},
   ["mk.job.labels"] = {},

@@ -686,6 +686,7 @@ function Lease:revoke() end
 ---@class mk.LeaseOptions: mk.ProposeOptions
 ---@field grace_ms integer? Time allowed for the `lease:run` function to stop after it is canceled.
 ---@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
+---@field stop_on_shutdown boolean? If false, a graceful shutdown does not cancel the `lease:run` function, so that a `shutdown` hook can decide when it ends. Default: true.
 
 ---@class mk.lease
 mk.lease = {}
@@ -942,6 +943,13 @@ function mk.job.describe_exit(status) end
 ---@param failures integer
 ---@return integer
 function mk.job.backoff_ms(first_ms, max_ms, failures) end
+
+-- Returns a short hash of settings, by which a script can detect that a job has been changed. The hash is not
+-- cryptographic.
+---@async
+---@param settings any a value that can be encoded as JSON
+---@return string
+function mk.job.fingerprint(settings) end
 
 -- Returns a string that identifies this node process. It is the same in all applications and across reloads.
 ---@async
