@@ -4,23 +4,36 @@
 -- A slot is a point in time at which a job is scheduled to run. The leader processes slots in order and
 -- commits each state change before acting on it:
 --
---   queued -> running -> ok, failed, timeout, killed, interrupted (or queued for a retry)
---   skipped   the previous run was still in progress
---   missed    there was no leader at the scheduled time, and the policy does not allow a late run
+--   queued -> running -> ok, failed, timeout, killed, canceled, interrupted (or queued for a retry)
+--   skipped   the previous run was still in progress, or the job was paused or removed
+--   missed    no node could start the run in time, and the policy does not allow a late run
 --
 -- Once started, a run has its own lease and remains on the node that started it. All other state is
 -- replicated, so any new leader can take over.
 --
---   cron.scheduler   the leader's set of jobs
+-- On the leader:
+--   cron.scheduler   the set of jobs
 --   cron.job         scheduling loop for one job
 --   cron.plan        overlap and catch-up policies
---   cron.records     replicated job state and run history
---   cron.run         execution of one attempt under a lease
---   cron.monitor     health problems and metrics
+--   cron.clock       steps of the wall clock
+--   cron.placement   choice of a node, and waiting for a free slot
+--   cron.records     replicated state of a job and its runs
+--   cron.outcome     what the end of an attempt means for its run
+--   cron.history     limits on the number and size of run records
 --   cron.spans       sets of time intervals
+--
+-- On every node:
+--   cron.executor    the attempts on this node, drain and shutdown
+--   cron.attempt     execution of one attempt under a lease
+--   cron.results     delivery of results to the leader
+--   cron.controls    the operator's pause and cancel commands
+--   cron.monitor     health problems
+--   cron.metrics     metrics
 local mk = require "moonkeeper"
+local clock = require "cron.clock"
+local controls = require "cron.controls"
+local executor = require "cron.executor"
 local monitor = require "cron.monitor"
-local run = require "cron.run"
 local scheduler = require "cron.scheduler"
 
 local function check_schedule(spec)
@@ -33,37 +46,47 @@ local function check_zone(tz)
   return err and err.message
 end
 
+local job_fields = mk.job.fields {
+  name = { type = "string", required = true, max = 128, format = "name" },
+  schedule = { type = "string", required = true, check = check_schedule },
+  tz = { type = "string", default = "UTC", check = check_zone },
+  spread = { type = "boolean", default = false },
+  timeout_ms = { type = "integer", min = 1 },
+  lease_ms = { type = "integer", min = 1000, default = 7000 },
+  overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
+  missed = { type = "string", one_of = { "run_once", "run_all", "skip" }, default = "run_once" },
+  window_ms = { type = "integer", min = 1000, default = 60000 },
+  retries = { type = "integer", min = 0, default = 0 },
+  retry_ms = { type = "integer", min = 0, default = 1000 },
+  history = { type = "integer", min = 1, max = 10000, default = 100 },
+}
+
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "cron" },
   stop_ms = { type = "integer", min = 0, default = 5000 },
-  jobs = { type = "table", required = true, unique = "name", items = { type = "table", fields = {
-    name = { type = "string", required = true, max = 128, format = "name" },
-    schedule = { type = "string", required = true, check = check_schedule },
-    tz = { type = "string", default = "UTC", check = check_zone },
-    argv = { type = "table", required = true, min = 1, items = { type = "string" } },
-    env = { type = "table", values = { type = "string" }, format = "environment" },
-    cwd = { type = "string" },
-    timeout_ms = { type = "integer", min = 1 },
-    lease_ms = { type = "integer", min = 1000, default = 7000 },
-    overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
-    missed = { type = "string", one_of = { "run_once", "run_all", "skip" }, default = "run_once" },
-    window_ms = { type = "integer", min = 1000, default = 60000 },
-    retries = { type = "integer", min = 0, default = 0 },
-    retry_ms = { type = "integer", min = 0, default = 1000 },
-    history = { type = "integer", min = 1, max = 10000, default = 100 },
-  } } },
+  finish_ms = { type = "integer", min = 0, default = 30000 },
+  -- A node can run 256 processes. The default leaves some to other apps.
+  concurrency = { type = "integer", min = 1, max = 256, default = 224 },
+  history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
+  jobs = { type = "table", required = true, unique = "name",
+    items = { type = "table", fields = job_fields } },
 }
 
 local configured = {} -- maps each job name to its options
 local current -- scheduler created when this node last became leader
 
-local health = monitor.start(settings, configured, function() return current and current:describe() end)
+local health = monitor.start(settings, configured, function() return current end)
+
+-- Reacts to a change that concerns one job or, without a name, all jobs.
+local function notify(name)
+  if current then current:notify(name) end
+  health:notify(name)
+end
 
 -- Adds or changes a job, or removes it if options is nil. A run in progress is not affected.
 local function configure(name, options)
   configured[name] = options
-  if current then current:reconfigure(name) end
-  health:wake()
+  notify(name)
   return name
 end
 
@@ -73,7 +96,13 @@ mk.config.reconcile("jobs", {
   stop = function(name) configure(name, nil) end,
 })
 
-run.start_executor(settings.prefix)
+mk.job.watch_nodes(notify)
+for _, event in ipairs { "node_online", "node_offline", "member_added", "member_removed" } do
+  mk.on(event, function() notify() end, { name = "cron" })
+end
+controls.start(settings.prefix, notify)
+clock.start()
+executor.start(settings, configured)
 
 mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end

@@ -1,29 +1,33 @@
 -- The leader's scheduling loop for one job. Runs are recorded before they are started.
 local mk = require "moonkeeper"
+local controls = require "cron.controls"
+local executor = require "cron.executor"
+local history = require "cron.history"
+local outcome = require "cron.outcome"
+local placement = require "cron.placement"
 local plan = require "cron.plan"
 local records = require "cron.records"
-local run = require "cron.run"
 local spans = require "cron.spans"
 
-local POLL_MS = 10000 -- polling interval, to detect wall clock changes
 local RETRY_MS = 1000
-local DAY_MS = 24 * 3600 * 1000
-local CLOCK_SETTLE_MS = 60000 -- delay before trusting a forward clock jump of more than a day
-local BATCH = 50 -- slots recorded per command
+local NO_NODE_MS = 10000 -- polling interval of a run that has no eligible node
+local BATCH = 50 -- records written per command
 
 local Job = {}
 Job.__index = Job
 
 local job = {}
 
--- Creates a job whose options are configured[name]. If that entry is nil, the job is treated as removed.
-function job.new(lead, settings, name, configured)
+-- Creates a job whose options are scheduler.configured[name]. If that entry is nil, the job has been removed.
+function job.new(scheduler, name)
   return setmetatable({
-    lead = lead, settings = settings, name = name, configured = configured,
+    scheduler = scheduler, name = name, history = history.new(scheduler.budget),
     wake = mk.task.event(), -- set when work arrives before the next slot
     unread = {}, -- kinds of keys that may have changed: "requests", "results" and "active"
     is_leased = false, -- whether the active key exists
-    -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step.
+    refused_by = {}, -- nodes that have refused the next attempt since all candidates were last tried
+    -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step, and `refusal`
+    -- explains why the last node refused the next attempt.
   }, Job)
 end
 
@@ -33,65 +37,19 @@ function Job:notify(kind)
   self.wake:set()
 end
 
--- Records a decision for each slot that has become due.
-function Job:decide(now_ms)
-  local store, o = self.records, self.options
-  local slots = plan.due(self.schedule, store.state.considered_ms, now_ms)
-  if #slots == 0 then return end
-  local decided, omitted, must_kill = plan.decide(o, slots, {
-    ms = now_ms, considered_ms = store.state.considered_ms,
-    is_running = store:running() ~= nil, queued = #store:find "queued",
-    is_known = function(slot_ms) return store:is_known(slot_ms) end,
-  })
-  if omitted > 0 then
-    mk.log.warn("cron: missed slots exceed the history limit", { job = o.name, slots = omitted })
-    store.state.counts.missed = (store.state.counts.missed or 0) + omitted
-  end
-  if must_kill then store:request_kill() end
-  for first = 1, math.max(#decided, 1), BATCH do
-    local last, changed = math.min(first + BATCH - 1, #decided), {}
-    for i = first, last do
-      local slot = decided[i]
-      changed[#changed + 1] = store:add(slot.slot_ms, slot.state)
-      if slot.state ~= "missed" then spans.add(store.state.processed, slot.after_ms, slot.slot_ms) end
-    end
-    store.state.considered_ms = last < #decided and decided[last].slot_ms or slots[#slots]
-    store:commit(changed)
-  end
+function Job:load()
+  local scheduler = self.scheduler
+  local options = scheduler.configured[self.name]
+  local schedule = options and mk.cron.parse(options.schedule, { tz = options.tz })
+  self.records = records.load { lead = scheduler.lead, prefix = scheduler.settings.prefix, name = self.name,
+    options = options, previous_options = self.options, schedule = schedule, history = self.history }
+  self.options, self.schedule = options, schedule
+  -- The failed step may have consumed a notification, and the deletion of an active key leaves none.
+  if self.err then self.unread.requests = true end
+  if self.err or self.records:running() then self.unread.results = true end
 end
 
--- Handles manual requests from `moonkeeper cron run`.
-function Job:handle_requests(now_ms)
-  local store = self.records
-  self.unread.requests = nil
-  for _, request in ipairs(assert(mk.kv.list(store.requests_prefix))) do
-    if self.options then
-      local state, must_kill = plan.on_time(self.options, store:running() ~= nil, #store:find "queued")
-      if must_kill then store:request_kill() end
-      store:commit({ store:add(now_ms, state, request) },
-        { op = "delete", key = request.key, if_version = request.version })
-    else
-      mk.log.warn("cron: run requested for unknown job", { job = self.name })
-      assert(mk.kv.delete(request.key, { fence = self.lead.token }))
-    end
-  end
-end
-
--- Starts the first queued run that is due, unless an attempt still holds its lease. Returns the time
--- to wait for a retry, or POLL_MS.
-function Job:start()
-  local wait_ms = POLL_MS
-  if self.is_leased then return wait_ms end
-  for _, record in ipairs(self.records:find "queued") do
-    wait_ms = math.min(wait_ms, (record.due_ms or 0) - mk.time.now_ms())
-    if wait_ms <= 0 then
-      self.is_leased = true
-      run.start(self.records, record, self.settings.stop_ms)
-      return POLL_MS
-    end
-  end
-  return wait_ms
-end
+-- ---- ending runs ---------------------------------------------------------------------------------
 
 -- Records the results of attempts that have ended. An attempt stores its result before it releases its lease,
 -- so the active key must be read first.
@@ -101,68 +59,229 @@ function Job:collect_results()
   local holder, err = mk.kv.get(store.active_key)
   if holder == nil and err then error(err, 0) end
   self.is_leased = holder ~= nil
-  for _, item in ipairs(assert(mk.kv.list(store.results_prefix))) do store:apply_result(item) end
+  for _, item in ipairs(assert(mk.kv.list(store.results_prefix))) do
+    local record = outcome.apply_result(store, item.key:sub(#store.results_prefix + 1), item.value)
+    store:commit({ record }, { op = { op = "delete", key = item.key } })
+  end
   for _, record in ipairs(store:find "running") do
     if not holder or record.value.lease ~= holder then
-      record.value.reason = ("%s crashed or was unreachable until the lease of the run expired")
-        :format(record.value.node)
-      store:complete(record, "interrupted")
+      outcome.lose_attempt(store, record)
       store:commit { record }
     end
   end
 end
 
-function Job:load()
-  local options = self.configured[self.name]
-  self.unread = { requests = true, results = true }
-  self.options, self.schedule = options, options and mk.cron.parse(options.schedule, { tz = options.tz })
-  self.records = records.load(self.lead, self.settings.prefix, self.name, options, self.schedule)
+-- Carries out `moonkeeper cron cancel`. A slot is never reused, so the command needs no acknowledgment.
+function Job:apply_cancellation()
+  local store = self.records
+  local slot, user = controls.cancellation(self.name)
+  local record = slot and store:find_open(slot)
+  if not record or record.value.canceled_by then return end
+  record.value.canceled_by = user
+  if record.value.state == "running" then return store:request_kill() end
+  outcome.drop(store, record, "canceled", "canceled by " .. user)
+  store:commit { record }
 end
 
--- Skips the queued runs of a removed job.
-function Job:skip_queue()
-  local queue = self.records:find "queued"
-  for i = 1, #queue, BATCH do
-    local changed = table.move(queue, i, i + BATCH - 1, 1, {})
-    for _, record in ipairs(changed) do
-      record.skip_reason = "the job was removed"
-      self.records:complete(record, "skipped")
+-- Ends the queued runs for which should_drop(value) is true.
+function Job:drop_queued(state, reason, should_drop)
+  local store, changed = self.records, {}
+  for _, record in ipairs(store:find "queued") do
+    if should_drop(record.value) then
+      outcome.drop(store, record, state, reason)
+      changed[#changed + 1] = record
     end
-    self.records:commit(changed)
+    if #changed == BATCH then
+      store:commit(changed)
+      changed = {}
+    end
+  end
+  if changed[1] then store:commit(changed) end
+end
+
+-- ---- adding runs ---------------------------------------------------------------------------------
+
+local function is_scheduled(value) return not value.slot:find("+", 1, true) end
+
+-- Returns the `now` argument of the functions of cron.plan.
+function Job:situation(now_ms)
+  local store = self.records
+  return {
+    ms = now_ms, is_paused = store.state.paused_by ~= nil, is_running = store:running() ~= nil,
+    queued = #store:find "queued", queued_max = self.history:queued_max(self.options.history),
+    is_known = function(slot_ms) return store:is_known(slot_ms) end,
+  }
+end
+
+function Job:add_run(slot_ms, state, request)
+  local store = self.records
+  local record = store:add(slot_ms, request)
+  if state == "queued" then return record end
+  if store.state.paused_by and not request then
+    outcome.skip_paused(store, record)
+  else
+    outcome.drop(store, record, state)
+  end
+  return record
+end
+
+-- Records a decision for each slot that has become due.
+function Job:decide(now_ms)
+  local store, now = self.records, self:situation(now_ms)
+  local slots, omitted = plan.due(self.schedule, store.state.considered_ms, now_ms, now.queued_max)
+  if #slots == 0 then return end
+  local decided, must_kill = plan.decide(self.options, slots, now)
+  if must_kill then store:request_kill() end
+  if omitted > 0 then
+    mk.log.warn("cron: missed slots exceed the history limit", { job = self.name, slots = omitted })
+    store:count(now.is_paused and "skipped" or "missed", omitted)
+  end
+  for first = 1, math.max(#decided, 1), BATCH do
+    local last, changed = math.min(first + BATCH - 1, #decided), {}
+    for i = first, last do
+      local slot = decided[i]
+      changed[#changed + 1] = self:add_run(slot.slot_ms, slot.state)
+      if slot.state ~= "missed" then spans.add(store.state.processed, slot.after_ms, slot.slot_ms) end
+    end
+    store.state.considered_ms = last < #decided and decided[last].slot_ms or slots[#slots]
+    store:commit(changed)
   end
 end
 
--- Returns true if the wall clock recently jumped forward by more than a day.
-function Job:is_clock_suspect(now_ms)
-  local steady_ms = mk.time.now_ms()
-  local jump_ms = now_ms - steady_ms - (self.offset_ms or now_ms - steady_ms)
-  self.offset_ms = now_ms - steady_ms
-  if jump_ms > DAY_MS then
-    mk.log.warn("cron: clock jumped forward by more than a day; pausing for one minute",
-      { job = self.options.name, days = jump_ms // DAY_MS })
-    self.suspect_until_ms = steady_ms + CLOCK_SETTLE_MS
-  elseif jump_ms < -DAY_MS then
-    self.suspect_until_ms = nil
-  end
-  return self.suspect_until_ms and steady_ms < self.suspect_until_ms
+function Job:set_paused_by(user)
+  if self.records.state.paused_by == user then return end
+  self.records.state.paused_by = user
+  self.records:commit {}
 end
 
--- Performs all pending work and returns the delay until the next step, or nil to wait for a change.
-function Job:step()
-  if self.err or not self.records or self.options ~= self.configured[self.name] then self:load() end
-  if self.unread.results or self.unread.active then self:collect_results() end
-  local now_ms = mk.time.wall_ms()
-  if not self.options then
-    self:handle_requests(now_ms)
-    return self:skip_queue()
+-- Processes the slots that have become due. A slot that may have fallen within a pause does not run, so a
+-- pause begins before the decision and ends after it.
+function Job:advance(now_ms)
+  local store, paused_by = self.records, controls.paused_by(self.name)
+  local earliest_ms = store:earliest_ms(now_ms)
+  local position_ms = math.max(now_ms, earliest_ms)
+  if position_ms < store.state.considered_ms then store:rewind(position_ms) end
+  if earliest_ms > store.state.considered_ms then
+    store.state.considered_ms = earliest_ms
+    store:commit {}
   end
-  if self:is_clock_suspect(now_ms) then return POLL_MS end
-  if now_ms < self.records.state.considered_ms then self.records:rewind(now_ms) end
+  if paused_by then self:set_paused_by(paused_by) end
   self:decide(now_ms)
+  if store.state.paused_by then
+    self:drop_queued("skipped", outcome.describe_pause(store), is_scheduled)
+  end
+  self:set_paused_by(paused_by)
+end
+
+-- Handles manual requests from `moonkeeper cron run`.
+function Job:handle_requests(now_ms)
+  local store = self.records
+  self.unread.requests = nil
+  for _, request in ipairs(assert(mk.kv.list(store.requests_prefix))) do
+    if self.options then
+      local state, must_kill = plan.on_time(self.options, self:situation(now_ms))
+      if must_kill then store:request_kill() end
+      store:commit({ self:add_run(now_ms, state, request) },
+        { op = { op = "delete", key = request.key, if_version = request.version } })
+    else
+      mk.log.warn("cron: run requested for unknown job", { job = self.name })
+      assert(mk.kv.delete(request.key, { fence = self.scheduler.lead.token }))
+    end
+  end
+end
+
+-- ---- starting runs -------------------------------------------------------------------------------
+
+-- Returns the first queued run that may start. Otherwise returns nil and the time until a retry is due.
+function Job:next_run()
+  local wait_ms = math.huge
+  if self.is_leased then return nil, wait_ms end
+  for _, record in ipairs(self.records:find "queued") do
+    wait_ms = math.min(wait_ms, (record.due_ms or 0) - mk.time.now_ms())
+    if wait_ms <= 0 then return record end
+  end
+  return nil, wait_ms
+end
+
+-- Returns the delay until the nodes are tried again. A job that forbids late runs does not wait for a node
+-- beyond its window.
+function Job:wait_for_node()
+  local options = self.options
+  self.scheduler.placement:occupy(self, nil)
+  self.refused_by = {}
+  if options.missed ~= "skip" then return self.refusal and RETRY_MS or NO_NODE_MS end
+  self:drop_queued("missed", nil, function(value)
+    local is_late = mk.time.wall_ms() - value.slot_ms > options.window_ms
+    return is_late and is_scheduled(value) and value.attempt == 0
+  end)
+  return RETRY_MS
+end
+
+-- Starts the next attempt of a run if a node accepts it. Returns the delay until the next step.
+function Job:start(record)
+  local eligible, candidates = placement.candidates(self.options), {}
+  for _, id in ipairs(eligible) do
+    if not self.refused_by[id] then candidates[#candidates + 1] = id end
+  end
+  if not eligible[1] then self.refusal = nil end -- cron.monitor reports that problem.
+  if not candidates[1] then return self:wait_for_node() end
+  local node = self.scheduler.placement:reserve(self, candidates)
+  if not node then return math.huge end
+  local lease_id, refusal = executor.offer(node, self.name, record)
+  if not lease_id then
+    self.refused_by[node], self.refusal = true, ("%s cannot start it: %s"):format(node, refusal)
+    return 0
+  end
+  self.refused_by, self.refusal, self.is_leased = {}, nil, true
+  self.records:claim(record, node, lease_id, self.pause_comparison)
+  return math.huge
+end
+
+-- ---- the loop ------------------------------------------------------------------------------------
+
+-- Brings the records up to date. Returns a delay if the job cannot be scheduled now.
+function Job:update()
+  if self.err or not self.records or self.options ~= self.scheduler.configured[self.name] then self:load() end
+  if self.unread.results or self.unread.active then self:collect_results() end
+  self:apply_cancellation()
+  self.records:trim()
+  if not self.options then
+    if self.unread.requests then self:handle_requests() end
+    self:drop_queued("skipped", "the job was removed", function() return true end)
+    return math.huge
+  end
+  local now_ms, wait_ms = self.scheduler.clock:read()
+  if not now_ms then return wait_ms end
+  self.pause_comparison = controls.comparison(self.name) -- the state of the pause on which advance() acts
+  self:advance(now_ms)
   if self.unread.requests then self:handle_requests(now_ms) end
-  local wait_ms = self:start()
-  local next_ms = self.schedule:next(self.records.state.considered_ms)
-  return math.max(0, math.min(wait_ms, next_ms and next_ms - mk.time.wall_ms() or POLL_MS))
+end
+
+-- Thousands of jobs can wake at once. Without a limit, they would exhaust the node's pending requests.
+function Job:update_in_turn()
+  local updates = self.scheduler.updates
+  updates:send(true)
+  local ok, result = pcall(self.update, self)
+  updates:recv()
+  if not ok then error(result, 0) end
+  return result
+end
+
+-- Performs all pending work and returns the delay until the next step, which may be infinite.
+function Job:step()
+  local record, wait_ms = nil, self:update_in_turn()
+  local is_scheduling = not wait_ms
+  if is_scheduling then record, wait_ms = self:next_run() end
+  if record then
+    wait_ms = self:start(record)
+  else
+    local running = self.records:running()
+    self.scheduler.placement:occupy(self, running and running.value.node)
+    self.refusal = nil
+  end
+  local next_ms = is_scheduling and self.records:next_slot()
+  if not next_ms then return wait_ms end
+  return math.max(0, math.min(wait_ms, next_ms - mk.time.wall_ms()))
 end
 
 -- Runs the job until the leadership ends.
@@ -176,7 +295,8 @@ function Job:run_loop()
       mk.log.warn("cron: retrying after error", { job = self.name, err = self.err })
       wait_ms = RETRY_MS
     end
-    self.wake:wait(wait_ms)
+    self.scheduler.failing[self.name] = self.err or self.refusal
+    self.wake:wait(wait_ms < math.huge and wait_ms or nil)
   end
 end
 

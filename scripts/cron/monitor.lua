@@ -1,48 +1,19 @@
 -- Reports health problems and metrics for cron jobs. Every node computes them from the replicated state, so
--- they remain available after a leader change and when the leader is not running this script.
+-- they remain available after a leader change and when the leader is not running this script. A job is
+-- examined again only when something about it has changed.
 local mk = require "moonkeeper"
+local controls = require "cron.controls"
+local follow = require "moonkeeper.kv.follow"
+local metrics = require "cron.metrics"
+local placement = require "cron.placement"
 
 local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
-
-local OUTCOMES = { "ok", "failed", "timeout", "killed", "interrupted", "skipped", "missed" }
-local HELP = {
-  cron_runs_total = "Number of finished runs in the cluster, by outcome.",
-  cron_last_success_timestamp_seconds = "Unix time at which the last successful run ended, or 0.",
-  cron_last_duration_seconds = "Duration of the last attempt.",
-  cron_running = "Whether the job is running.",
-}
-
-local series = {} -- exported metrics, by job name and then by outcome or metric name
+local JOBS_PER_CHECKPOINT = 100
 
 local function as_table(value) return type(value) == "table" and value or {} end
 local function as_count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
 
-local function export(name, state)
-  series[name] = series[name] or {}
-  local function set(metric, value, outcome)
-    local id, open = outcome or metric, outcome and mk.metrics.counter or mk.metrics.gauge
-    series[name][id] = series[name][id]
-      or open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
-    series[name][id]:set(value)
-  end
-  set("cron_last_success_timestamp_seconds", as_count(state.succeeded_ms) // 1000)
-  set("cron_last_duration_seconds", as_count(state.duration_ms) / 1000)
-  set("cron_running", state.running and 1 or 0)
-  for _, outcome in ipairs(OUTCOMES) do
-    local count = as_count(as_table(state.counts)[outcome])
-    -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
-    if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
-  end
-end
-
-local function remove_stale_series(configured)
-  for name, metrics in pairs(series) do
-    if not configured[name] then
-      for _, metric in pairs(metrics) do metric:remove() end
-      series[name] = nil
-    end
-  end
-end
+-- ---- problems of one job -------------------------------------------------------------------------
 
 local function describe_failure(name, failure)
   if type(failure) ~= "table" then return nil end
@@ -56,12 +27,18 @@ local function describe_failure(name, failure)
   }
 end
 
+-- A slot that was skipped for any other cause than an overlap has a reason.
+local function has_skipped_overlap(state)
+  local last = as_table(state.last)
+  return last.state == "skipped" and not last.reason
+end
+
 local function describe_waiting(name, state)
-  if as_count(state.queued) == 0 or as_table(state.last).state ~= "skipped" then return nil end
+  if as_count(state.queued) == 0 or not has_skipped_overlap(state) then return nil end
   return {
     severity = "warning", after_ms = WAITING_MS,
-    cause = ("job %s is behind schedule because its next run is waiting for a retry or for the lease of an "
-      .. "earlier run"):format(name),
+    cause = ("job %s is behind schedule because its next run is waiting for a retry, a free slot or the "
+      .. "lease of an earlier run"):format(name),
     remedy = "See moonkeeper cron history " .. name,
   }
 end
@@ -70,54 +47,137 @@ end
 local function describe_overrun(name, state)
   if type(state.running) ~= "table" then return describe_waiting(name, state) end
   local expected_waiting = state.overlap == "kill" and 1 or 0
-  local is_blocking = as_table(state.last).state == "skipped" or as_count(state.queued) > expected_waiting
-  if not is_blocking then return nil end
+  if not has_skipped_overlap(state) and as_count(state.queued) <= expected_waiting then return nil end
   return {
     severity = "warning",
     cause = ("job %s is behind schedule because its run %s is still in progress on %s")
       :format(name, state.running.slot, state.running.node),
-    remedy = "Stop the process if it hangs, and set timeout_ms to limit later runs",
+    remedy = ("If the run hangs, use moonkeeper cron cancel %s, and set timeout_ms to limit later runs")
+      :format(name),
   }
 end
 
--- `state` is the job's entry in Scheduler:describe() on the leader.
-local function describe_unscheduled(name, leader, state)
-  if state == true then return nil end
+-- An absence of the job's nodes is an error only once it holds up a run.
+local function describe_placement(options, state, members)
+  if placement.has_node(options, members) then return nil end
+  local problem = {
+    after_ms = UNSCHEDULED_MS,
+    cause = ("job %s has no eligible node: no member matches its nodes and labels"):format(options.name),
+    remedy = "Change the job's nodes or labels, or label a node",
+  }
+  for _, member in ipairs(members) do
+    if mk.job.allows(options, member.id) then
+      problem.severity = as_count(state.queued) > 0 and "error" or "warning"
+      problem.cause = ("job %s has no eligible node: its nodes are offline or draining"):format(options.name)
+      problem.remedy = "Start or undrain one of the nodes, or pause the job"
+    end
+  end
+  return problem
+end
+
+local function describe_unscheduled(name, leader, reason)
   return {
     after_ms = UNSCHEDULED_MS,
     cause = ("job %s is not being scheduled by the leader %s%s")
-      :format(name, leader, state and ": " .. state or ""),
-    remedy = "Check that the leader runs this application with the same jobs, and see its log",
+      :format(name, leader, reason and ": " .. reason or ""),
+    remedy = "Check that all nodes run this application with the same jobs, and see the leader's log",
   }
 end
 
-local function check(prefix, topic, configured)
-  local leader = mk.raft.status().leader_id
-  local items = leader and mk.kv.list(prefix)
-  if not items then return nil end
-  local scheduled = mk.cluster.call(leader, topic, nil, PROBE_MS) or {}
-  local states, problems = {}, {}
-  for _, item in ipairs(items) do states[item.key:sub(#prefix + 1)] = item.value end
-  for name in pairs(configured) do
-    local state = as_table(states[name])
-    export(name, state)
-    problems[name] = describe_failure(name, state.failure)
-    problems[name .. "/overrun"] = describe_overrun(name, state)
-    problems[name .. "/scheduler"] = describe_unscheduled(name, leader, scheduled[name])
+-- ---- probing the leader --------------------------------------------------------------------------
+
+-- Returns { failing }, which maps the name of each job that cannot make progress to the reason. Release 0.2
+-- sends no request and expects a map from every job to its reason or true.
+local function answer_probe(scheduler, request)
+  if not scheduler or not scheduler:is_active() then return nil end
+  if request then return { failing = scheduler.failing } end
+  local jobs = {}
+  for name in pairs(scheduler.configured) do jobs[name] = scheduler.failing[name] or true end
+  return jobs
+end
+
+-- Returns the reasons of the failing jobs by name, or nil if the leader is not scheduling any job.
+local function probe(leader, topic)
+  local reply = mk.cluster.call(leader, topic, { only_failing = true }, PROBE_MS)
+  if type(reply) ~= "table" then return nil end
+  if type(reply.failing) == "table" then return reply.failing end
+  for name, reason in pairs(reply) do
+    if type(reason) ~= "string" then reply[name] = nil end
   end
-  remove_stale_series(configured)
+  return reply
+end
+
+-- ---- the monitor ---------------------------------------------------------------------------------
+
+local Monitor = {}
+Monitor.__index = Monitor
+
+-- Updates the metrics of a job and the problems that follow from its key.
+function Monitor:examine(name, members)
+  local options, state = self.configured[name], as_table(self.states[name])
+  if options or state.running then metrics.export(name, state) else metrics.remove(name) end
+  local is_expected = options and not controls.paused_by(name) -- whether the job is expected to work
+  self.problems[name] = is_expected and describe_failure(name, state.failure) or nil
+  self.problems[name .. "/overrun"] = is_expected and describe_overrun(name, state) or nil
+  self.problems[name .. "/placement"] = is_expected and describe_placement(options, state, members) or nil
+  self.is_unknown[name] = is_expected and (not self.states[name] or state.removed) or nil
+end
+
+function Monitor:examine_changed()
+  local changed, members, count = self.changed, mk.cluster.members(), 0
+  self.changed = {}
+  -- The member list can change after the event that announces it, so all jobs are examined periodically.
+  if mk.time.now_ms() >= self.examine_all_ms then
+    self.examine_all_ms = mk.time.now_ms() + INTERVAL_MS
+    for name in pairs(self.configured) do changed[name] = true end
+  end
+  for name in pairs(changed) do
+    self:examine(name, members)
+    count = count + 1
+    if count % JOBS_PER_CHECKPOINT == 0 then mk.task.checkpoint() end
+  end
+end
+
+function Monitor:check()
+  local leader = mk.raft.status().leader_id
+  if not leader or not self.is_synced then return nil end
+  local failing = probe(leader, self.topic)
+  self:examine_changed()
+  local problems = {}
+  for key, problem in pairs(self.problems) do problems[key] = problem end
+  for _, names in ipairs(failing and { self.is_unknown, failing } or { self.configured }) do
+    for name in pairs(names) do
+      if self.configured[name] and not controls.paused_by(name) then
+        problems[name .. "/scheduler"] = describe_unscheduled(name, leader, failing and failing[name])
+      end
+    end
+  end
   return problems
 end
 
--- Returns an mk.Monitor for the configured jobs. describe_scheduler is the handler for probe requests from
--- any node.
-local function start(settings, configured, describe_scheduler)
-  local prefix, topic = settings.prefix .. "/jobs/", settings.prefix .. ".scheduler"
-  mk.cluster.handle(topic, describe_scheduler)
-  local monitor = mk.health.monitor(function() return check(prefix, topic, configured) end,
-    { interval_ms = INTERVAL_MS, prefix = prefix })
-  mk.on("leader_elected", function() monitor:wake() end, { name = "cron" })
-  return monitor
+-- Schedules the examination of one job or, without a name, of all jobs.
+function Monitor:notify(name)
+  if name then self.changed[name] = true else self.examine_all_ms = 0 end
+  self.health:wake()
+end
+
+-- Returns the monitor of the configured jobs. get_scheduler() returns this node's scheduler or nil.
+local function start(settings, configured, get_scheduler)
+  local self = setmetatable({
+    configured = configured, topic = settings.prefix .. ".scheduler", examine_all_ms = 0,
+    states = {}, -- values of the job keys, by name
+    changed = {}, -- set of the jobs to examine
+    problems = {}, -- by key
+    is_unknown = {}, -- set of the jobs that no leader has stored
+  }, Monitor)
+  mk.cluster.handle(self.topic, function(request) return answer_probe(get_scheduler(), request) end)
+  self.health = mk.health.monitor(function() return self:check() end, { interval_ms = INTERVAL_MS })
+  mk.on("leader_elected", function() self:notify() end, { name = "cron" })
+  mk.task.spawn(follow, settings.prefix .. "/jobs/", function(name, state)
+    if name then self.states[name] = state else self.is_synced = true end
+    self:notify(name)
+  end)
+  return self
 end
 
 return { start = start }

@@ -5,23 +5,27 @@ local CATCH_UP_MAX_MS = 366 * 24 * 3600 * 1000 -- maximum catch-up period
 
 local plan = {}
 
--- Returns the slots in (after_ms, now_ms], oldest first.
-function plan.due(schedule, after_ms, now_ms)
-  local slots, at = {}, math.max(after_ms, now_ms - CATCH_UP_MAX_MS)
-  while true do
+-- Returns the latest `limit` slots in (after_ms, now_ms], oldest first, and the number of earlier ones. The
+-- element at index 0 is the time that precedes the first slot.
+function plan.due(schedule, after_ms, now_ms, limit)
+  local slots, count = { [0] = after_ms }, 0
+  local at = schedule:next(math.max(after_ms, now_ms - CATCH_UP_MAX_MS))
+  while at and at <= now_ms do
+    count = count + 1
+    slots[count], slots[count - limit - 1] = at, nil
+    if count % 1000 == 0 then mk.task.checkpoint() end
     at = schedule:next(at)
-    if not at or at > now_ms then return slots end
-    slots[#slots + 1] = at
-    if #slots % 1000 == 0 then mk.task.checkpoint() end
   end
+  local omitted = math.max(0, count - limit)
+  return table.move(slots, omitted, count, 0, {}), omitted
 end
 
--- Returns "queued" or "skipped" for an on-time slot, and whether to kill the current run.
-function plan.on_time(options, is_running, queued)
-  local overlap = options.overlap
-  if not is_running and queued == 0 then return "queued" end
-  local can_queue = overlap ~= "skip" and queued < options.history
-  return can_queue and "queued" or "skipped", is_running and overlap == "kill"
+-- Returns "queued" or "skipped" for an on-time slot, and whether to kill the current run. `now` is
+-- { is_running, queued = count, queued_max = count }.
+function plan.on_time(options, now)
+  if not now.is_running and now.queued == 0 then return "queued" end
+  local can_queue = options.overlap ~= "skip" and now.queued < now.queued_max
+  return can_queue and "queued" or "skipped", now.is_running and options.overlap == "kill"
 end
 
 -- Returns the state of a late slot. With run_once, only the latest missed slot runs.
@@ -30,29 +34,27 @@ local function late_state(options, is_last)
   return (missed == "run_all" or missed == "run_once" and is_last) and "queued" or "missed"
 end
 
--- Decides the state of each due slot. `now` is { ms, considered_ms, is_running, queued = count,
--- is_known = function(slot_ms) }. Returns:
+-- Decides the state of each slot from plan.due(). `now` also has the fields `ms`, `is_paused` and
+-- `is_known = function(slot_ms)`. Returns:
 --   1. A list of { slot_ms, after_ms, state }, oldest first. There is no slot between after_ms and slot_ms.
---   2. The number of older slots omitted because of the history limit.
---   3. Whether to kill the current run.
+--   2. Whether to kill the current run.
 function plan.decide(options, slots, now)
-  local decided, omitted, must_kill = {}, math.max(0, #slots - options.history), false
-  local state
-  for i = omitted + 1, #slots do
-    local slot_ms = slots[i]
+  local decided, must_kill, state = {}, false, nil
+  for i, slot_ms in ipairs(slots) do
     if not now.is_known(slot_ms) then
-      if now.ms - slot_ms > options.window_ms then
+      if now.is_paused then
+        state = "skipped"
+      elseif now.ms - slot_ms > options.window_ms then
         state = late_state(options, i == #slots)
       elseif state ~= "queued" then -- Once a slot is queued, later slots queue behind it.
         local kill
-        state, kill = plan.on_time(options, now.is_running, now.queued)
+        state, kill = plan.on_time(options, now)
         must_kill = must_kill or kill
       end
-      local after_ms = slots[i - 1] or now.considered_ms
-      decided[#decided + 1] = { slot_ms = slot_ms, after_ms = after_ms, state = state }
+      decided[#decided + 1] = { slot_ms = slot_ms, after_ms = slots[i - 1], state = state }
     end
   end
-  return decided, omitted, must_kill
+  return decided, must_kill
 end
 
 return plan

@@ -1,6 +1,14 @@
--- Manages the jobs on the leader. Applies configuration changes and routes key changes to each job.
+-- Manages the jobs on the leader. Routes changes to each job, and holds what the jobs share.
 local mk = require "moonkeeper"
+local clock = require "cron.clock"
+local controls = require "cron.controls"
+local history = require "cron.history"
 local job = require "cron.job"
+local placement = require "cron.placement"
+
+local KINDS = { "requests", "results", "active" } -- keys that others write: PREFIX/KIND/JOB[/...]
+local POLL_MS = 10000 -- interval for checking the wall clock and the size of the history
+local UPDATES_MAX = 128 -- jobs that read or write their records at the same time
 
 local Scheduler = {}
 Scheduler.__index = Scheduler
@@ -8,50 +16,68 @@ Scheduler.__index = Scheduler
 -- Returns the job with this name, starting its loop if necessary.
 function Scheduler:job(name)
   if not self.jobs[name] then
-    local instance = job.new(self.lead, self.settings, name, self.configured)
+    local instance = job.new(self, name)
     self.jobs[name] = instance
     self.lead:spawn(instance.run_loop, instance)
   end
   return self.jobs[name]
 end
 
--- Notifies jobs of changes to the keys PREFIX/KIND/JOB[/...]. An event without a key means that
--- changes may have been missed.
-function Scheduler:watch(kind)
+-- Wakes one job or, without a name, all jobs. `kind` tells which of its keys have changed. May be called from
+-- any task.
+function Scheduler:notify(name, kind) self.notices:send { name = name, kind = kind } end
+
+function Scheduler:watch(kind, listed)
   local prefix = ("%s/%s/"):format(self.settings.prefix, kind)
   for ev in mk.kv.watch(prefix, { initial = true }) do
-    self.notices:send { name = ev.key and ev.key:match("[^/]*", #prefix + 1), kind = kind }
-  end
-end
-
--- Starts a scheduling loop for each job that is no longer configured but still has stored state to update.
-function Scheduler:adopt_removed_jobs()
-  for _, item in ipairs(assert(mk.kv.list(self.settings.prefix .. "/jobs/"))) do
-    local state = item.value
-    if type(state) == "table" and (not state.removed or state.running or state.queued ~= 0) then
-      self:job(item.key:match "[^/]*$")
+    if ev.type == "synced" then
+      listed:set()
+    elseif ev.type == "gap" then
+      self:notify(nil, kind)
+    elseif ev.type == "set" or kind == "active" then
+      self:notify(ev.key:match("[^/]*", #prefix + 1), kind)
     end
   end
 end
 
--- Tells the scheduler that a job was added, changed or removed. May be called from any task.
-function Scheduler:reconfigure(name) self.notices:send { name = name } end
-
--- Returns a table that maps each job name to true if the job is being scheduled, or to its last error
--- otherwise.
-function Scheduler:describe()
-  local states = {}
-  for name, instance in pairs(self.lead:valid() and not self.lead:is_lost() and self.jobs or {}) do
-    states[name] = self.configured[name] and (instance.err or instance.records ~= nil)
+-- A job reads its keys only when it is notified, so the watches must be complete before any job starts.
+function Scheduler:start_watches()
+  for _, kind in ipairs(KINDS) do
+    local listed = mk.task.event()
+    mk.task.spawn(self.watch, self, kind, listed)
+    listed:wait()
   end
-  return states
+  controls.wait_synced()
 end
+
+-- A removed job may have runs to finish, and its records count toward the limit on their size.
+function Scheduler:adopt_stored_jobs()
+  for _, item in ipairs(assert(mk.kv.list(self.settings.prefix .. "/jobs/"))) do
+    if type(item.value) == "table" then self:job(item.key:match "[^/]*$") end
+  end
+end
+
+-- Jobs sleep until their next slot. This loop detects what should wake them earlier without any event.
+function Scheduler:poll()
+  while true do
+    mk.task.sleep(POLL_MS)
+    self.clock:detect_step()
+    if self.budget.used_bytes > self.budget.limit_bytes then
+      for _, instance in pairs(self.jobs) do
+        if instance.history:is_over_budget() then instance:notify() end
+      end
+    end
+  end
+end
+
+function Scheduler:is_active() return self.lead:valid() and not self.lead:is_lost() end
 
 -- Runs until this node loses leadership or a watch fails.
 function Scheduler:run()
+  self:start_watches()
   for name in pairs(self.configured) do self:job(name) end
-  self:adopt_removed_jobs()
-  for _, kind in ipairs { "requests", "results", "active" } do mk.task.spawn(self.watch, self, kind) end
+  self:adopt_stored_jobs()
+  mk.task.spawn(self.poll, self)
   while true do
     local notice = self.notices:recv()
     for _, instance in pairs(notice.name and { self:job(notice.name) } or self.jobs) do
@@ -62,8 +88,18 @@ end
 
 -- `configured` maps the names of the jobs to their current options.
 local function new(lead, settings, configured)
-  return setmetatable({ lead = lead, settings = settings, configured = configured, jobs = {},
-    notices = mk.task.channel(math.maxinteger) }, Scheduler)
+  local self = setmetatable({
+    lead = lead, settings = settings, configured = configured, jobs = {},
+    notices = mk.task.channel(math.maxinteger),
+    updates = mk.task.channel(UPDATES_MAX), -- has one element for each job that is updating its records
+    placement = placement.new(settings.concurrency),
+    budget = history.budget(settings.history_bytes),
+    failing = {}, -- the reason why a job cannot make progress, by name
+  }, Scheduler)
+  self.clock = clock.reader(function()
+    for _, instance in pairs(self.jobs) do instance:notify() end
+  end)
+  return self
 end
 
 return { new = new }

@@ -22,50 +22,96 @@ false true false
 ]=])
 
 check("cron.plan", "applies the overlap and catch-up policies", [=[
-> function decide(overlap, missed, slots, is_running, queued)
->>   local decided, omitted, must_kill = m.decide({ overlap = overlap, missed = missed, history = 3,
->>     window_ms = 10 }, slots, { ms = 100, considered_ms = 0, is_running = is_running, queued = queued or 0,
->>     is_known = function(ms) return ms == 50 end })
+> function decide(overlap, missed, slots, is_running, queued, is_paused)
+>>   slots[0] = 0
+>>   local decided, must_kill = m.decide({ overlap = overlap, missed = missed, window_ms = 10 }, slots,
+>>     { ms = 100, is_running = is_running, queued = queued or 0, queued_max = 3, is_paused = is_paused,
+>>       is_known = function(ms) return ms == 50 end })
 >>   for i, slot in ipairs(decided) do
 >>     decided[i] = ("%d-%d:%s"):format(slot.after_ms, slot.slot_ms, slot.state)
 >>   end
->>   return decided, omitted, must_kill or false
+>>   return decided, must_kill or false
 >> end
+> decide("kill", "run_all", { 10, 95 }, true, 0, true)
+{0-10:skipped 10-95:skipped} false
 > decide("skip", "run_once", { 10, 20, 50, 60 })
-{10-20:missed 50-60:queued} 1 false
+{0-10:missed 10-20:missed 50-60:queued} false
 > decide("skip", "run_all", { 10, 95 }, true)
-{0-10:queued 10-95:queued} 0 false
+{0-10:queued 10-95:queued} false
 > decide("skip", "skip", { 10, 95, 99 })
-{0-10:missed 10-95:queued 95-99:queued} 0 false
+{0-10:missed 10-95:queued 95-99:queued} false
 > decide("skip", "skip", { 95 }, false, 1)
-{0-95:skipped} 0 false
+{0-95:skipped} false
 > decide("queue", "skip", { 95 }, true, 2)
-{0-95:queued} 0 false
+{0-95:queued} false
 > decide("queue", "skip", { 95 }, true, 3)
-{0-95:skipped} 0 false
+{0-95:skipped} false
 > decide("kill", "skip", { 95 }, true)
-{0-95:queued} 0 true
+{0-95:queued} true
 > decide("kill", "skip", { 95 }, false, 1)
-{0-95:queued} 0 false
-> m.due(mk.cron.parse "@yearly", 0, 1700000000000), m.due({ next = function() end }, 0, 1)
-{1672531200000} {}
+{0-95:queued} false
+> m.due(mk.cron.parse "@yearly", 0, 1700000000000, 5)
+{1672531200000 0=0} 0
+> m.due({ next = function(_, ms) return ms + 10 end }, 5, 75, 2)
+{65 75 0=55} 5
+> m.due({ next = function() end }, 0, 1, 5)
+{0=0} 0
 ]=])
 
-check("cron.monitor", "derives problems from job records", [=[
-> node.on, node.answers = function() end, { n2 = { j = true } }
->> m.start({ prefix = "cron" }, { j = {} }, function() end)
+check("cron.history", "limits the number and size of records", [=[
+> budget = m.budget(2000)
+>> a, b = m.new(budget), m.new(budget)
+>> function put(h, id, bytes) h:put { id = id, key = "", value = ("x"):rep(bytes - 130) } end
+>> for id = 1, 9 do put(a, id, 300) end
+>> return budget, a:queued_max(100), a:queued_max(3)
+{limit_bytes=2000 used_bytes=2700 users=1} 7 3
+> put(b, 1, 200) put(b, 1, 300) put(b, 2, 300) return b:trim(9, {}, 9), a:queued_max(100)
+{} 3
+> a:trim(9, { { id = 2 } }, 2)
+{1 3}
+> a:trim(9, { { id = 2 } }, 9), budget
+{4 5 6} {limit_bytes=2000 used_bytes=1800 users=2}
+> b:trim(1, {}, 9), b:has(1), b:newest()
+{1} false 2
+> budget.limit_bytes = 1 return a:trim(9, { { id = 2 } }, 9), a.ids, a:queued_max(100)
+{7 8} {2 9} 1
+> a:clear() b:remove(2) return budget
+{limit_bytes=1 used_bytes=0 users=0}
+]=])
+
+check("cron.monitor", "derives problems from job records and from leaders of either release", [=[
+> node.on, node.answers, node.job = function() end, { n2 = { j = true } }, { allows = function() end }
+>> function node.job.is_eligible() return true end
+>> function node.cluster.members() return { { online = true } } end
+>> function node.cluster.handle(_, fn) answer = fn end
+>> node.task = { spawn = function(_, _, fn) update = fn end }
+>> function node.health.monitor() return { wake = function() end } end
+>> monitor = m.start({ prefix = "cron" }, { j = {} }, function() return scheduler end)
 >> function causes(state)
->>   node.keys["cron/jobs/j"] = state
+>>   update("j", state)
 >>   local found = {}
->>   for _, p in pairs(node.check()) do table.insert(found, { p.severity or "error", p.cause }) end
+>>   for _, p in pairs(monitor:check()) do table.insert(found, { p.severity or "error", p.cause }) end
 >>   return found
 >> end
+>> return monitor:check(), update(nil)
+nil
+> causes(nil), causes { removed = true }
+{{error job j is not being scheduled by the leader n2}} {{error job j is not being scheduled by the leader
+    n2}}
+> causes { running = {}, last = { state = "skipped", reason = "paused" } }
+{}
+> scheduler = { configured = { a = {}, b = {} }, failing = { b = "x" } }
+>> function scheduler.is_active() return true end
+>> return answer(), answer {}
+{a=true b=x} {failing={b=x}}
+> function scheduler.is_active() end return answer {}
+nil
 > causes(7), causes { queued = 1 }, causes { last = { state = "skipped" } },
 >>   causes { running = {}, counts = 7 }
 {} {} {} {}
 > causes { queued = 1, last = { state = "skipped" } }
-{{warning job j is behind schedule because its next run is waiting for a retry or for the lease of an earlier
-    run}}
+{{warning job j is behind schedule because its next run is waiting for a retry, a free slot or the lease of an
+    earlier run}}
 > causes { running = { slot = "s", node = "n1" }, queued = 1 }
 {{warning job j is behind schedule because its run s is still in progress on n1}}
 > causes { running = {}, queued = 1, overlap = "kill" }
@@ -76,9 +122,11 @@ check("cron.monitor", "derives problems from job records", [=[
 {{warning job j did not succeed on n1 (killed): due}}
 > node.answers.n2.j = "broken" return causes {}
 {{error job j is not being scheduled by the leader n2: broken}}
+> node.answers.n2 = { failing = { j = "stuck", other = "x" } } return causes {}
+{{error job j is not being scheduled by the leader n2: stuck}}
 > node.answers = {} return causes {}
 {{error job j is not being scheduled by the leader n2}}
-> node.leader_id = false return node.check()
+> node.leader_id = false return monitor:check()
 nil
 ]=])
 
@@ -92,15 +140,16 @@ check("cron.records", "settles a write whose reply was lost, and retries only wh
 >>   end
 >>   return not reply.code and { { version = 1 } } or nil, reply
 >> end
+>> history, outcome = require "cron.history", package.loaded["cron.outcome"]
 >> function open(retries)
 >>   writes = 0
->>   store = m.load({}, "p", "j", { name = "j", schedule = "s", history = 2, retries = retries or 0,
->>     retry_ms = 50 })
+>>   store = m.load { lead = {}, prefix = "p", name = "j", history = history.new(history.budget(1 << 20)),
+>>     options = { schedule = "s", argv = { "j" }, history = 2, retries = retries or 0, retry_ms = 50 } }
 >>   return writes
 >> end
 >> function attempt(state, is_planned)
->>   store:claim(run, 7)
->>   store:complete(run, state, is_planned)
+>>   store:claim(run, "n1", 7)
+>>   store:commit { outcome.apply_result(store, "7", { state = state, is_planned = is_planned }) }
 >>   return run.value.state, run.value.attempt, run.due_ms, run.value.not_before_ms, #store.open
 >> end
 > replies = { { code = "outcome_unknown", applies = true } } return open()
@@ -109,7 +158,7 @@ check("cron.records", "settles a write whose reply was lost, and retries only wh
 3
 > replies = { { code = "fenced" } } return pcall(open)
 false {code=fenced}
-> open(1) run = store:add(1000, "queued") return attempt("interrupted", true)
+> open(1) run = store:add(1000) return attempt("interrupted", true)
 queued 1 1000050 1000050 1
 > attempt "timeout"
 queued 2 1000050 1000050 1
@@ -120,15 +169,37 @@ queued 2 1000050 1000050 1
 1000050 true false
 > attempt "failed"
 failed 3 1000050 nil 0
-> run = store:add(2000, "queued") return attempt "killed"
+> run = store:add(2000) return attempt "killed"
 killed 1 nil nil 0
-> node.keys = {} open(0) run = store:add(3000, "queued") return attempt("interrupted", true)
+> node.keys = {} open(0) run = store:add(3000) return attempt("interrupted", true)
 interrupted 1 nil nil 0
-> store:apply_result { key = "p/results/j/7", value = { state = "ok", code = 3 } }
+> run = outcome.apply_result(store, "7", { state = "ok", code = 3 }) -- as sent by release 0.2
 >> return run.value.state, run.value.code
 interrupted 3
-> store:apply_result { key = "p/results/j/7", value = 7 } return run.value.code
-3
+> outcome.apply_result(store, "7", 7), outcome.apply_result(store, "8", {})
+nil
+> function lose(slot_ms)
+>>   run = store:add(slot_ms)
+>>   for lease = slot_ms + 1, slot_ms + 2 do
+>>     store:claim(run, "n1", lease)
+>>     outcome.lose_attempt(store, run)
+>>   end
+>>   store:commit { run }
+>> end
+>> function report(lease, slot)
+>>   run = outcome.apply_result(store, tostring(lease),
+>>     { slot = "1970-01-01T00:00:" .. slot, is_planned = true })
+>>   store:commit { run }
+>>   return run.value.state, run.value.refunded, #store.open
+>> end
+>> open(1) lose(4000) lose(5000) return report(4002, "04Z")
+interrupted 1 0
+> report(5009, "05Z")
+interrupted nil 0
+> report(5002, "05Z")
+queued 1 1
+> report(5002, "05Z")
+queued 1 1
 > node.keys = { ["p/jobs/j"] = { schedule = "s", considered_ms = 5, counts = 7 } }
 >> open()
 >> return store.state.considered_ms, store.state.counts
@@ -145,9 +216,11 @@ interrupted 3
 >>   record[field] = value
 >>   node.keys = { ["p/runs/j/a"] = record, ["p/runs/j/b"] = 7 }
 >>   open()
->>   assert(#store.all == 0, field)
+>>   assert(#store.history.ids == 0, field)
 >> end
-> store:commit { store:add(1000, "missed"), store:add(9000, "missed") }
+> past, future = store:add(1000), store:add(9000)
+>> outcome.drop(store, past, "missed") outcome.drop(store, future, "missed")
+>> store:commit { past, future }
 >> store:rewind(5000)
 >> return store:is_known(1000), store:is_known(9000), node.keys["p/runs/j/1970-01-01T00:00:09Z"],
 >>   node.keys["p/jobs/j"].considered_ms
@@ -155,33 +228,6 @@ true false nil 5000
 > function node.kv.get() return nil, "unavailable" end return pcall(open)
 false unavailable
 ]=])
-
-t.it("cron.run determines the outcome of a claim whose reply was lost", function()
-  for holder, expected in pairs { [7] = { "9" }, [8] = {}, none = {} } do
-    local node, tokens, reads = modules.new_node(), {}, 0
-    local lease = { id = 7, run = function(_, fn, run) mk.task.scope(fn, run) end,
-      is_lost = function() return false end }
-    node.lease, node.exec, node.on = { grant = function() return lease end, ttl_for = math.max }, {},
-      function() end
-    function node.kv.get()
-      reads = reads + 1
-      if reads == 1 then return nil, { code = "timeout" } end
-      if holder ~= "none" then return holder, 9 end
-    end
-    function lease.valid() return true end
-    function node.exec.spawn(_, options)
-      table.insert(tokens, options.env.MOONKEEPER_FENCE)
-      return nil, "not started"
-    end
-    local run = fakes.require("cron.run", { moonkeeper = node })
-    local records = { claim = function() error("reply lost", 0) end, results_prefix = "results/",
-      options = { name = "j", argv = {}, lease_ms = 1000 } }
-    run.start_executor "p"
-    t.eq({ pcall(run.start, records, { value = { slot = "s", attempt = 0 } }, 0) }, { false, "reply lost" })
-    mk.task.sleep(1000)
-    t.eq({ tokens, reads, node.keys["results/7"] ~= nil }, { expected, 2, holder == 7 })
-  end
-end)
 
 check("backup.monitor", "reports a leader that takes no backups", [=[
 > m.start("last", mk.cron.parse "* * * * *") return node.check()
@@ -196,3 +242,19 @@ check("backup.monitor", "reports a leader that takes no backups", [=[
 > function node.kv.get() return nil, {} end return node.check()
 nil
 ]=])
+
+t.it("cron.job records a long backlog of slots in batches, each slot once", function()
+  local history = require "cron.history"
+  local job = fakes.require("cron.job", { moonkeeper = modules.new_node() })
+    .new({ budget = history.budget(1 << 20) })
+  local commits, store = {}, { state = { considered_ms = 0, processed = {} } }
+  job.options = { history = 200, missed = "run_all", window_ms = -1 }
+  job.schedule, job.records = { next = function(_, ms) return ms + 1 end }, store
+  function store.running() end
+  function store.is_known() end
+  function store.find() return {} end
+  function store.add(_, slot_ms) return slot_ms end
+  function store.commit(_, slots) table.insert(commits, { slots[1], #slots, store.state.considered_ms }) end
+  job:decide(120)
+  t.eq(commits, { { 1, 50, 50 }, { 51, 50, 100 }, { 101, 20, 120 } })
+end)

@@ -408,14 +408,14 @@ t.describe("cron and clocks", function()
     cron.set_clocks(c, "2024-01-01 11:30")
     c:start()
     local leader = c:wait_leader(10 * MINUTE)
-    c:run_for(MINUTE)
-    cron.set_clocks(c, "2024-01-01 12:30")
-    cron.settle(c, "a", 1)
+    c:run_for(40 * MINUTE)
+    cron.set_clocks(c, "2024-01-01 13:30")
+    cron.settle(c, "a", 2)
     local crash = c:inject { fault = "crash", kind = "write", subject = "cron/runs/a/", point = "effect",
       for_ms = 5 * MINUTE }
-    c:set_wall(leader.id, cron.time "2024-01-01 11:40")
+    c:set_wall(leader.id, cron.time "2024-01-01 12:40")
     crash:wait(5 * MINUTE)
-    t.eq(cron.states(c, "a"), { "12:00 missed" })
+    t.eq(cron.states(c, "a"), { "12:00 ok", "13:00 missed" })
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("a retry waits no longer than retry_ms on a new leader whose clock is behind", function(mode)
@@ -471,7 +471,9 @@ t.describe("cron and clocks", function()
   t.it("after many clock changes, no slot has run twice and the job record stays bounded", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
+    cron.set_clocks(c, "2023-12-31 23:55")
     c:start()
+    c:run_for(3 * MINUTE)
     for i = 60, 0, -1 do
       c:set_wall(nil, cron.time "2024-01-01 00:00" + i * 7 * MINUTE)
       c:run_for(3 * MINUTE)
@@ -521,6 +523,65 @@ t.describe("cron and clocks", function()
     end
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
+
+  -- Each history happens to a daily job that is deployed at 12:05, five minutes after its slot.
+  local histories = {
+    ["is set back for a while"] = function(c)
+      cron.set_clocks(c, "2024-01-03 11:55")
+      c:run_for(10 * MINUTE)
+    end,
+    ["is set back by years and corrected"] = function(c)
+      cron.set_clocks(c, "1970-01-01 13:00")
+      c:run_for(MINUTE)
+      cron.set_clocks(c, "2024-01-03 12:10")
+    end,
+    ["of the next leader is behind"] = function(c, follower)
+      c:set_wall(follower, cron.time "2024-01-03 11:55")
+      t.ok(c:transfer(follower))
+    end,
+  }
+  for name, change_clock in pairs(histories) do
+    t.it("a slot from before the deployment does not run if the clock " .. name, function(mode)
+      local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 12 * * *" } })
+      c:program("job", { run_ms = 1000 })
+      cron.set_clocks(c, "2024-01-03 12:05")
+      c:start()
+      c:run_for(MINUTE)
+      change_clock(c, c:wait_leader().id % 3 + 1)
+      c:run_for(10 * MINUTE)
+      t.eq({ cron.runs(c, "a"), cron.state(c, "a").next_ms }, { {}, cron.time "2024-01-04 12:00" })
+    end, { modes = SIM, timeout_ms = DAY })
+  end
+
+  for _, wrong in ipairs { "1970-01-01 13:00", "2024-01-03 09:00" } do
+    t.it("a job that is deployed while the clock shows " .. wrong .. " does not catch up", function(mode)
+      for _, is_transferred in ipairs { false, true } do
+        local c <close> = cron.cluster(mode, { { name = "a", schedule = "0,20 12 * * *" } })
+        c:program("job", { run_ms = 1000 })
+        cron.set_clocks(c, wrong)
+        c:start()
+        c:run_for(MINUTE)
+        local follower = c:wait_leader().id % 3 + 1
+        c:set_wall(is_transferred and follower or nil, cron.time "2024-01-03 12:05")
+        if is_transferred then t.ok(c:transfer(follower)) end
+        c:run_for(20 * MINUTE)
+        t.eq({ cron.states(c, "a"), cron.state(c, "a").counts }, { { "12:20 ok" }, { ok = 1 } })
+      end
+    end, { modes = SIM, timeout_ms = DAY })
+  end
+
+  t.it("an outage right after the deployment is not mistaken for a clock error", function(mode)
+    local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 12 * * *" } })
+    c:program("job", { run_ms = 1000 })
+    cron.set_clocks(c, "2024-01-03 11:30")
+    c:start()
+    c:run_for(1000)
+    for id = 1, 3 do c:crash(id) end
+    c:run_for(HOUR)
+    c:start()
+    c:run_for(5 * MINUTE)
+    t.eq(cron.states(c, "a"), { "12:00 ok" })
+  end, { modes = SIM, timeout_ms = DAY })
 
   t.it("deleting a job's key does not repeat slots that have a run record", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all" } })

@@ -147,8 +147,8 @@ history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an e
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="skipped"} 1
 problem app/j/overrun warning: application "app": job j is behind schedule because its run
-    2023-11-14T22:16:00Z is still in progress on n1. Stop the process if it hangs, and set timeout_ms to limit
-    later runs
+    2023-11-14T22:16:00Z is still in progress on n1. If the run hangs, use moonkeeper cron cancel j, and set
+    timeout_ms to limit later runs
 > wait(10)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -217,26 +217,34 @@ observe("bundled:cron", "cron reports clock changes and invalid records", [=[
 >> wait(1)
 info: cron: scheduler started {}
 warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
-> c:set_wall(nil, 1700000040000 + 4 * 3600000) wait(11) show(get "cron/jobs/j".counts)
-{missed=3 ok=1}
-9s run: j 2023-11-15T02:00:00Z
-warn: cron: missed slots exceed the history limit {job=j slots=2}
-warn: cron: missed {attempt=0 job=j slot=2023-11-15T01:00:00Z}
-info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T02:00:00Z}
-history: run_skipped warning job j missed its run of 2023-11-15T01:00:00Z: no node could start it in time
-metric cron_last_success_timestamp_seconds{name="j"} 14409
-metric cron_runs_total{name="j",outcome="missed"} 3
-metric cron_runs_total{name="j",outcome="ok"} 1
-> c:set_wall(nil, 1700000040000) wait(11)
-warn: cron: clock moved backward; resuming from the current time {before=2023-11-15T02:00:00Z
-    clock=2023-11-14T22:14:08Z job=j}
-> c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
-warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1 job=j}
-> c:set_wall(nil, 1700000040000 + 3600000) wait(11)
-7s run: j 2023-11-14T23:00:00Z
+> c:set_wall(nil, 1700000040000 + 46 * 60000) wait(11)
+9s run: j 2023-11-14T23:00:00Z
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T23:00:00Z}
-metric cron_last_success_timestamp_seconds{name="j"} 3607
+metric cron_last_success_timestamp_seconds{name="j"} 2769
+metric cron_runs_total{name="j",outcome="ok"} 1
+> c:set_wall(nil, 1700000040000 + 5 * 3600000) wait(11) show(get "cron/jobs/j".counts)
+{missed=3 ok=2}
+8s run: j 2023-11-15T03:00:00Z
+warn: cron: missed slots exceed the history limit {job=j slots=2}
+warn: cron: missed {attempt=0 job=j slot=2023-11-15T02:00:00Z}
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T03:00:00Z}
+history: run_skipped warning job j missed its run of 2023-11-15T02:00:00Z: no node could start it in time
+metric cron_last_success_timestamp_seconds{name="j"} 18008
+metric cron_runs_total{name="j",outcome="missed"} 3
 metric cron_runs_total{name="j",outcome="ok"} 2
+> c:set_wall(nil, 1700000040000) wait(11)
+warn: cron: clock moved backward {seconds=18011}
+warn: cron: clock moved backward; resuming from the current time {before=2023-11-15T03:00:00Z
+    clock=2023-11-14T22:14:06Z job=j}
+warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
+> c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
+warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1}
+> c:set_wall(nil, 1700000040000 + 2 * 3600000) wait(11)
+6s run: j 2023-11-15T00:00:00Z
+warn: cron: clock moved backward {seconds=165630}
+info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T00:00:00Z}
+metric cron_last_success_timestamp_seconds{name="j"} 7206
+metric cron_runs_total{name="j",outcome="ok"} 3
 ]=])
 
 observe("bundled:backup", "backup reports failures and retries with backoff", [=[

@@ -1,0 +1,50 @@
+-- This node's view of the control records that the `moonkeeper cron` commands write. NAME is PREFIX/JOB.
+--
+--   mk.control/cron/NAME          { state = "paused" or nil, user }
+--   mk.control/cron-cancel/NAME   { slot, user }
+local mk = require "moonkeeper"
+
+local controls = {}
+
+local prefix
+local views = { cron = {}, ["cron-cancel"] = {} } -- { record, version } by kind and job name
+local synced = { cron = mk.task.event(), ["cron-cancel"] = mk.task.event() }
+
+-- Calls on_change(job) whenever a record of a job changes.
+function controls.start(key_prefix, on_change)
+  prefix = key_prefix .. "/"
+  for kind, view in pairs(views) do
+    mk.job.watch_controls(kind, function(name, record, version)
+      if not name then return synced[kind]:set() end
+      local job = name:sub(1, #prefix) == prefix and name:match("^[^/]+$", #prefix + 1)
+      if not job then return end
+      view[job] = version and { record = record or {}, version = version }
+      on_change(job)
+    end)
+  end
+end
+
+-- Waits until the existing records are known.
+function controls.wait_synced()
+  for _, event in pairs(synced) do event:wait() end
+end
+
+-- Returns the user who has paused a job, or nil.
+function controls.paused_by(job)
+  local entry = views.cron[job]
+  if entry and entry.record.state == "paused" then return tostring(entry.record.user) end
+end
+
+-- Returns a comparison that fails if the job has been paused or resumed without this node knowing it yet.
+function controls.comparison(job)
+  local entry = views.cron[job]
+  return { key = mk.job.control_key("cron", prefix .. job), version = entry and entry.version or 0 }
+end
+
+-- Returns the slot of the run that was last canceled and the user who did so, or nil.
+function controls.cancellation(job)
+  local entry = views["cron-cancel"][job]
+  if entry then return entry.record.slot, tostring(entry.record.user) end
+end
+
+return controls

@@ -1,0 +1,147 @@
+-- Owns the attempts on this node. Decides whether to accept the leader's offers, and lets the accepted
+-- attempts finish when the node is drained or shut down.
+local mk = require "moonkeeper"
+local attempt = require "cron.attempt"
+local controls = require "cron.controls"
+local placement = require "cron.placement"
+local results = require "cron.results"
+
+local REPORT_MS = 3000 -- time to deliver the results of the runs that a shutdown has stopped
+local SAVE_MS = 2000 -- time to save the results that could not be delivered
+
+local executor = {}
+
+local settings, configured
+local attempts = {} -- set of the attempts that have not ended
+local accepted, has_accepted = {}, mk.task.event() -- attempts that do not have their task yet
+local ended = mk.task.event() -- set whenever an attempt ends
+local is_shutting_down = false
+local stop_max_ms -- the longest grace period of any attempt so far
+
+-- ---- shutdown ------------------------------------------------------------------------------------
+
+local function wait_until_idle(ms)
+  local until_ms = mk.time.now_ms() + ms
+  while next(attempts) and mk.time.now_ms() < until_ms do
+    ended:clear()
+    ended:wait(until_ms - mk.time.now_ms())
+  end
+end
+
+-- Lets the running programs finish for finish_ms, and then stops the rest.
+local function shut_down()
+  is_shutting_down = true
+  local ending = { state = "interrupted", reason = mk.info().id .. " was shut down", is_planned = true }
+  for unfinished in pairs(attempts) do
+    if not unfinished.process then unfinished:stop(ending) end
+  end
+  wait_until_idle(settings.finish_ms)
+  for unfinished in pairs(attempts) do unfinished:stop(ending) end
+  wait_until_idle((stop_max_ms or 0) + REPORT_MS)
+  results.save()
+end
+
+-- The time limit of the hook extends that of the node's shutdown, so it must cover every attempt.
+local function extend_shutdown(stop_ms)
+  if stop_max_ms and stop_ms <= stop_max_ms then return end
+  stop_max_ms = stop_ms
+  local timeout_ms = settings.finish_ms + stop_ms + REPORT_MS + SAVE_MS
+  mk.on("shutdown", shut_down, { name = "cron", timeout_ms = timeout_ms })
+end
+
+-- ---- offers --------------------------------------------------------------------------------------
+
+local function count_unfinished()
+  local count = 0
+  for running in pairs(attempts) do
+    if not running.result then count = count + 1 end
+  end
+  return count
+end
+
+-- The leader checks most of these conditions too, but its view can be older than this node's.
+local function find_refusal(options)
+  if is_shutting_down then return "the node is shutting down" end
+  if not options then return "the job is not in the node's configuration" end
+  if not mk.job.is_eligible(options) then return "the node is not eligible" end
+  if count_unfinished() >= settings.concurrency then return "the node has no free slot" end
+end
+
+-- The node runs its own definition of the job, whose references to files and variables it has resolved.
+-- Returns { lease } or { refusal }.
+local function answer(offer)
+  local options = configured[offer.job]
+  local refusal = find_refusal(options)
+  if refusal then return { refusal = refusal } end
+  local new = attempt.new(settings, options, offer)
+  -- Nothing yields between the check and the registration, so a drain cannot overlook the attempt.
+  attempts[new], accepted[#accepted + 1] = true, new
+  has_accepted:set()
+  new.replied:wait()
+  if new.lease_id then return { lease = new.lease_id } end
+  return { refusal = new.refusal or "the lease of the run has ended" }
+end
+
+-- Asks a node to prepare the next attempt of a run. Returns the ID of its lease, or nil and a reason.
+function executor.offer(node, job, record)
+  local offer = { job = job, key = record.key, slot = record.value.slot, attempt = record.value.attempt + 1 }
+  local reply, err
+  if node == mk.info().id then
+    reply = answer(offer)
+  else
+    reply, err = mk.cluster.call(node, settings.prefix .. ".offer", offer)
+  end
+  if reply then return reply.lease, reply.refusal end
+  if err.code == "not_found" then return nil, "the node does not run this release of the application" end
+  return nil, tostring(err)
+end
+
+local function run(new)
+  mk.task.defer(function()
+    attempts[new] = nil
+    ended:set()
+  end)
+  new:run()
+end
+
+-- Attempts must not be children of the task that accepts them, which ends with the call or the leadership.
+local function run_accepted()
+  while has_accepted:wait() do
+    has_accepted:clear()
+    while accepted[1] do
+      local new = table.remove(accepted, 1)
+      if not is_shutting_down then extend_shutdown(new.stop_ms) end
+      mk.task.spawn(run, new)
+    end
+  end
+end
+
+-- ---- drain ---------------------------------------------------------------------------------------
+
+local function list_drain_reasons()
+  local running, stranded, members = {}, {}, mk.cluster.members()
+  for unfinished in pairs(attempts) do
+    running[#running + 1] = ("cron job %s is running"):format(unfinished.options.name)
+  end
+  for name, options in pairs(configured) do
+    local depends_on_node = mk.job.allows(options) and not placement.has_node(options, members)
+    if depends_on_node and not controls.paused_by(name) then
+      stranded[#stranded + 1] = ("cron job %s has no other eligible node"):format(name)
+    end
+  end
+  table.sort(running)
+  table.sort(stranded)
+  return table.move(stranded, 1, #stranded, #running + 1, running)
+end
+
+-- `jobs` maps the names of the jobs to their current options.
+function executor.start(app_settings, jobs)
+  settings, configured = app_settings, jobs
+  results.start(settings.prefix)
+  mk.task.spawn(run_accepted)
+  mk.cluster.handle(settings.prefix .. ".offer", answer)
+  mk.job.on_drain(list_drain_reasons)
+  mk.on("shutdown", shut_down, { name = "cron" })
+end
+
+return executor

@@ -1,0 +1,187 @@
+-- What the end of an attempt means for its run and its job. These functions change a cron.records object in
+-- memory; the caller commits the record.
+local core = require "moonkeeper.core"
+local mk = require "moonkeeper"
+
+local RESULT_FIELDS = { "code", "signal", "err", "reason", "output", "duration_ms" }
+local MAY_RETRY = { failed = true, timeout = true, interrupted = true }
+local DROP_REASONS = {
+  skipped = "an earlier run had not finished", missed = "no node could start it in time",
+}
+
+local outcome = {}
+
+-- ---- the job's last failure ----------------------------------------------------------------------
+
+-- Identifies the settings that can make a run fail.
+local function fingerprint(o)
+  return mk.job.fingerprint { o.argv, o.env or 0, o.cwd or 0, o.timeout_ms or 0, o.nodes or 0, o.labels or 0 }
+end
+
+-- Returns true if a job has been changed since its failure.
+function outcome.is_obsolete(failure, options, previous_options)
+  if type(failure) ~= "table" then return false end
+  local before = previous_options and fingerprint(previous_options) or failure.command
+  return before ~= nil and before ~= fingerprint(options)
+end
+
+local function describe_exit(value)
+  if value.reason or value.err then return value.reason or value.err end
+  if not value.signal and not value.code then return "ended without an exit status" end
+  return mk.job.describe_exit(value)
+end
+
+-- Updates the fields of the job key from which cron.monitor derives problems and metrics.
+local function summarize_attempt(store, value, state, is_retrying)
+  local job = store.state
+  job.duration_ms = value.duration_ms or job.duration_ms
+  if state == "ok" then
+    job.succeeded_ms, job.failure = mk.time.wall_ms(), nil
+  elseif state ~= "canceled" then
+    job.failure = { state = state, node = value.node, lease = value.lease, reason = describe_exit(value),
+      is_retrying = is_retrying }
+    -- A hash could reveal a referenced secret, whose value may also differ between nodes.
+    if not job.removed and not core.has_secrets() then job.failure.command = fingerprint(store.options) end
+  end
+end
+
+-- ---- runs ----------------------------------------------------------------------------------------
+
+local function finish(store, record, state)
+  local job, value = store.state, record.value
+  store:close(record)
+  value.state, value.ended_ms = state, mk.time.wall_ms()
+  store:count(state, 1)
+  job.last = { slot_ms = value.slot_ms, state = state, ended_ms = value.ended_ms }
+  if state == "skipped" then job.last.reason = value.reason end
+  -- The failure no longer has a retry ahead. An operator who cancels that retry has dealt with the failure.
+  if value.attempt > 0 and type(job.failure) == "table" and job.failure.is_retrying then
+    job.failure.is_retrying = false
+    if state == "canceled" then job.failure = nil end
+  end
+end
+
+local function requeue(store, record, after)
+  local value, retry_ms = record.value, store.options.retry_ms
+  value.state, value.retry_after = "queued", after
+  value.not_before_ms = mk.time.cluster_time_ms() + retry_ms
+  record.due_ms = mk.time.now_ms() + retry_ms
+end
+
+-- Exempts an attempt from the retry limit. A job without retries is never started twice.
+local function refund(store, value)
+  if store.options.retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end
+end
+
+local function has_attempts_left(store, value)
+  local retries = store.options.retries
+  return retries > 0 and value.attempt <= retries + (math.tointeger(value.refunded) or 0)
+end
+
+local function log(store, value, state)
+  mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = store.name, slot = value.slot,
+    attempt = value.attempt, code = value.code, signal = value.signal, err = value.err or value.reason })
+end
+
+-- Ends a queued run without a further attempt. `reason` is stored if the state does not imply it.
+function outcome.drop(store, record, state, reason)
+  local value = record.value
+  value.reason = reason or value.reason
+  log(store, value, state)
+  mk.history.record("run_skipped", ("job %s %s its run of %s: %s"):format(store.name, state, value.slot,
+    reason or DROP_REASONS[state]), { subject = store.name, severity = "warning" })
+  finish(store, record, state)
+end
+
+function outcome.describe_pause(store) return "the job was paused by " .. tostring(store.state.paused_by) end
+
+-- Skips a slot of a paused job. That is expected, so it is neither logged nor recorded as an event.
+function outcome.skip_paused(store, record)
+  record.value.reason = outcome.describe_pause(store)
+  finish(store, record, "skipped")
+end
+
+-- ---- attempts ------------------------------------------------------------------------------------
+
+-- Finishes a running record or queues it for a retry.
+local function end_attempt(store, record, state)
+  local value = record.value
+  if value.canceled_by and state ~= "ok" then
+    state, value.reason = "canceled", "canceled by " .. tostring(value.canceled_by)
+  end
+  log(store, value, state)
+  if state ~= "ok" then
+    mk.history.record("run_failed",
+      ("job %s did not succeed on %s: %s"):format(store.name, value.node, describe_exit(value)),
+      { subject = store.name, severity = (state == "failed" or state == "timeout") and "error" or "warning" })
+  end
+  local is_retrying = MAY_RETRY[state] ~= nil and has_attempts_left(store, value)
+  summarize_attempt(store, value, state, is_retrying)
+  if is_retrying then return requeue(store, record, state) end
+  finish(store, record, state)
+end
+
+-- Ends an attempt whose lease is gone although it has not stored a result.
+function outcome.lose_attempt(store, record)
+  local value = record.value
+  value.reason = ("%s crashed or was unreachable until the lease of the run expired"):format(value.node)
+  value.lost_lease = value.lease
+  end_attempt(store, record, "interrupted")
+end
+
+local function copy_result(value, result)
+  for _, name in ipairs(RESULT_FIELDS) do value[name] = result[name] or value[name] end
+end
+
+local function apply_timely_result(store, record, result)
+  local value = record.value
+  if result.is_unstarted and not value.kill then -- The claim is undone.
+    value.state, value.attempt = "queued", value.attempt - 1
+    value.node, value.lease, value.started_ms = nil, nil, nil
+    return
+  end
+  copy_result(value, result)
+  if result.is_planned then refund(store, value) end
+  end_attempt(store, record, tostring(result.state))
+end
+
+-- Corrects the record of an attempt that was considered lost, for example because its node was the last one
+-- to shut down. The run may have been retried or finished in the meantime.
+local function apply_late_result(store, record, lease_id, result)
+  local value, failure = record.value, store.state.failure
+  if tostring(value.lease) == lease_id then
+    copy_result(value, result)
+    if value.canceled_by then value.reason = "canceled by " .. tostring(value.canceled_by) end
+    local is_last_failure = type(failure) == "table" and failure.lease == value.lease
+    if is_last_failure then failure.reason = describe_exit(value) end
+  end
+  if not result.is_planned or tostring(value.lost_lease) ~= lease_id then return end
+  value.lost_lease = nil -- A result can be delivered twice.
+  refund(store, value)
+  local is_superseded = store.history:newest() ~= record.id
+  if value.state == "interrupted" and not is_superseded and has_attempts_left(store, value) then
+    value.ended_ms = nil
+    store.open[#store.open + 1] = record
+    requeue(store, record, "interrupted")
+  end
+end
+
+-- Applies the result that the attempt with this lease has stored. Returns the changed record, or nil.
+function outcome.apply_result(store, lease_id, result)
+  if type(result) ~= "table" then return nil end
+  local running = store:running()
+  if running and tostring(running.value.lease) == lease_id then
+    apply_timely_result(store, running, result)
+    return running
+  end
+  for _, stored in ipairs(store:read_runs()) do
+    -- The results of release 0.2 have no slot.
+    if stored.value.slot == result.slot or not result.slot and tostring(stored.value.lease) == lease_id then
+      local record = store:find_open(stored.value.slot) or stored
+      apply_late_result(store, record, lease_id, result)
+      return record
+    end
+  end
+end
+
+return outcome
