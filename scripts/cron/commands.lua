@@ -1,13 +1,15 @@
 -- The `moonkeeper cron` subcommands. They run in the client process and communicate with the
 -- bundled script through its keys (see scripts/README.md).
 local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
+local APPLY_MS, POLL_MS = 3000, 20 -- time to wait for the leader to act on a command
 local PREFIX = { "prefix", "PREFIX", "key prefix of the script (default: cron)" }
 local STYLES = {
   ok = "good", running = "good", queued = "warn", skipped = "warn", missed = "warn", removed = "dim",
-  waiting = "plain",
+  waiting = "plain", paused = "warn", canceled = "warn",
 }
 
 local function prefix_of(flags) return flags.prefix or "cron" end
@@ -37,9 +39,9 @@ end
 
 -- A job is listed even if this host cannot parse its schedule, for example because of a missing
 -- time zone.
-local function fetch_jobs(flags)
+local function fetch_jobs(flags, name_prefix)
   local prefix, jobs = prefix_of(flags) .. "/jobs/", {}
-  local items = cli.list(prefix, flags.read)
+  local items = cli.list(prefix .. (name_prefix or ""), flags.read)
   for i, item in ipairs(items) do
     local job, err = read_job(item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {})
     if err then
@@ -78,12 +80,39 @@ local function find(jobs, name)
     nearest and ('; did you mean "%s"?'):format(nearest) or ""), "moonkeeper cron list")
 end
 
+-- Reads all jobs only if that is necessary to suggest another name.
+local function fetch_job(flags, name)
+  local job = fetch_jobs(flags, name)[1]
+  if job and job.name == name then return job end
+  return find(fetch_jobs(flags), name)
+end
+
+local function fetch_runs(flags, name)
+  return cli.list(("%s/runs/%s/"):format(prefix_of(flags), name), flags.read)
+end
+
 -- ---- list ----------------------------------------------------------------------------------------
 
 local function state_of(state)
-  if state.removed == true then return "removed" end
   if type(state.running) == "table" then return "running" end
-  return (math.tointeger(state.queued) or 0) > 0 and "queued" or "waiting"
+  if state.removed == true then return "removed" end
+  if (math.tointeger(state.queued) or 0) > 0 then return "queued" end
+  return state.paused_by and "paused" or "waiting"
+end
+
+-- A run continues when its job is paused or removed.
+local function describe_state(state)
+  local name = state_of(state)
+  local cell = styled(name)
+  if name == "running" and type(state.running.node) == "string" then
+    cell[1] = "running on " .. state.running.node
+  end
+  if name == "paused" then
+    cell[1] = "paused by " .. text(state.paused_by)
+  elseif name ~= "removed" and (state.removed == true or state.paused_by) then
+    cell[1] = cell[1] .. (state.removed == true and " (removed)" or " (paused)")
+  end
+  return cell
 end
 
 -- Returns true if the next slot is in the past and the leader has not processed it.
@@ -93,11 +122,11 @@ end
 
 local function row_of(job)
   local state, last = job.state, type(job.state.last) == "table" and job.state.last or {}
-  local is_due = state.removed ~= true and not job.is_unparsed
+  local is_due = state.removed ~= true and not state.paused_by and not job.is_unparsed
   local next_ms = is_due and job.schedule:next(math.tointeger(state.considered_ms) or 0)
   job.is_overdue = is_overdue(job, next_ms)
   return {
-    job.name, job.spec, job.tz, styled(state_of(state)),
+    job.name, job.spec, job.tz, describe_state(state),
     next_ms and job.schedule:text(next_ms) or { "-", "dim" },
     last.state and { last.state .. " " .. job.schedule:text(last.slot_ms), styled(last.state)[2] }
       or { "-", "dim" },
@@ -117,11 +146,14 @@ local function list_jobs(_, flags)
   end
   if cli.output ~= "table" then return end
   cli.table("JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", rows)
+  local overdue = {}
   for _, job in ipairs(jobs) do
-    if job.is_overdue then
-      cli.note(job.name .. " is overdue; check that the leader runs the cron script: moonkeeper hooks")
-    end
+    if job.is_overdue then overdue[#overdue + 1] = job.name end
   end
+  if not overdue[1] then return end
+  local subject = overdue[1] .. " is"
+  if overdue[2] then subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job")) end
+  cli.note(subject .. " overdue; check that the leader runs the cron script: moonkeeper hooks")
 end
 
 -- ---- history, run --------------------------------------------------------------------------------
@@ -144,8 +176,8 @@ local function print_failure_output(items)
 end
 
 local function history(args, flags)
-  local job = find(fetch_jobs(flags), args[1])
-  local items = cli.list(("%s/runs/%s/"):format(prefix_of(flags), job.name), flags.read)
+  local job = fetch_job(flags, args[1])
+  local items = fetch_runs(flags, job.name)
   if cli.output ~= "table" then return cli.print(values_of(items)) end
   local rows = {}
   for i, item in ipairs(items) do
@@ -165,11 +197,94 @@ local function history(args, flags)
 end
 
 local function run(args, flags)
-  local job = find(fetch_jobs(flags), args[1])
+  local job = fetch_job(flags, args[1])
   local created = cli.propose("kv", "create",
     { prefix = ("%s/requests/%s/"):format(prefix_of(flags), job.name), value = true })
   if cli.output ~= "table" then return cli.print(created) end
   print("run requested; check its status with: moonkeeper cron history " .. job.name)
+end
+
+-- ---- pause, resume, cancel -----------------------------------------------------------------------
+
+local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
+
+local function describe_job(flags, name)
+  if prefix_of(flags) == "cron" then return "the cron job " .. name end
+  return ("the cron job %s (prefix %s)"):format(name, flags.prefix)
+end
+
+-- Writes a control record, and waits until is_applied(value of the key) shows that the leader has acted.
+local function command_leader(kind, name, record, key, is_applied, message)
+  control.set(kind, name, record)
+  local until_ms = cli.now_ms() + APPLY_MS
+  while true do
+    local value = cli.query("kv", "get", { key = key }).value
+    if type(value) ~= "table" or is_applied(value) then break end
+    if cli.now_ms() >= until_ms then
+      cli.fail("timeout", "the command is recorded, but the leader has not acted on it yet; it may not be "
+        .. "running the cron script, or may need an upgrade", "moonkeeper status")
+    end
+    cli.sleep(POLL_MS)
+  end
+  if cli.output == "table" then return print(message) end
+  cli.print(record)
+end
+
+local function pause(args, flags)
+  local job = fetch_job(flags, args[1])
+  if job.state.removed == true then
+    cli.fail("not_found", ("cannot pause %s: the job has been removed"):format(job.name))
+  end
+  local message = job.name .. " is paused"
+  if job.state.running then
+    message = ("%s; to stop the run in progress, use: moonkeeper cron cancel %s"):format(message, job.name)
+  end
+  command_leader("cron", control_name(flags, job.name),
+    { state = "paused", action = "paused " .. describe_job(flags, job.name) },
+    ("%s/jobs/%s"):format(prefix_of(flags), job.name), function(state) return state.paused_by end, message)
+end
+
+-- A pause can outlive its job, and must still be possible to lift.
+local function resume(args, flags)
+  local name = args[1]
+  local record = control.get("cron", control_name(flags, name))
+  if not record or not record.state then
+    fetch_job(flags, name)
+    if cli.output == "table" then return print(name .. " is not paused") end
+    return cli.print(record or {})
+  end
+  command_leader("cron", control_name(flags, name), { action = "resumed " .. describe_job(flags, name) },
+    ("%s/jobs/%s"):format(prefix_of(flags), name),
+    function(state) return not state.paused_by or state.removed end, name .. " is resumed")
+end
+
+-- Returns the record of the running run or else of the oldest queued one.
+local function find_current_run(items)
+  local queued
+  for _, item in ipairs(items) do
+    local state = type(item.value) == "table" and item.value.state
+    if state == "running" then return item end
+    if state == "queued" then queued = queued or item end
+  end
+  return queued
+end
+
+-- The command names the run, so that it cannot hit a later one if this run ends in the meantime.
+local function cancel(args, flags)
+  local job = fetch_job(flags, args[1])
+  local item = find_current_run(fetch_runs(flags, job.name))
+  if not item then
+    cli.fail("not_found", ("cannot cancel a run of %s: none is running or queued"):format(job.name),
+      "moonkeeper cron history " .. job.name)
+  end
+  local slot = text(item.value.slot)
+  local message = ("canceled the queued run %s"):format(slot)
+  if item.value.state == "running" then
+    message = ("stopping the run %s on %s"):format(slot, text(item.value.node))
+  end
+  command_leader("cron-cancel", control_name(flags, job.name),
+    { slot = slot, action = ("canceled the run %s of %s"):format(slot, describe_job(flags, job.name)) },
+    item.key, function(value) return value.canceled_by or value.ended_ms end, message)
 end
 
 -- ---- simulate ------------------------------------------------------------------------------------
@@ -225,7 +340,7 @@ local function simulate(args, flags)
 end
 
 return {
-  synopsis = "cron list|history|run|simulate ...",
+  synopsis = "cron list|history|run|pause|resume|cancel|simulate ...",
   about = "Manage the jobs of the bundled cron script.",
   {
     name = "list", run = list_jobs,
@@ -236,13 +351,33 @@ return {
   {
     name = "history", arguments = "JOB", min = 1, run = history,
     summary = "show the recent runs of a job",
-    about = "Show the recent runs of a job, oldest first. The job's `history` setting limits their number.",
+    about = "Show the recent runs of a job, oldest first. The `history` settings limit their number.",
     flags = { PREFIX, cli.READ_FLAG },
   },
   {
     name = "run", arguments = "JOB", min = 1, run = run,
     summary = "run a job immediately",
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies.",
+    flags = { PREFIX },
+  },
+  {
+    name = "pause", arguments = "JOB", min = 1, run = pause,
+    summary = "stop scheduling a job",
+    about = "Skip the slots of a job until it is resumed, even if the script is deployed again. A run in "
+      .. "progress continues, and `cron run` still works.",
+    flags = { PREFIX },
+  },
+  {
+    name = "resume", arguments = "JOB", min = 1, run = resume,
+    summary = "schedule a paused job again",
+    about = "Schedule a paused job again from its next slot. The slots of the pause do not run.",
+    flags = { PREFIX },
+  },
+  {
+    name = "cancel", arguments = "JOB", min = 1, run = cancel,
+    summary = "stop the current run of a job",
+    about = "Stop the run in progress on whichever node it runs, or else drop the oldest queued run. The run "
+      .. "is not retried. Later slots are not affected.",
     flags = { PREFIX },
   },
   {

@@ -333,6 +333,10 @@ t.describe("cron", function()
       ["cron/jobs/busy"] = job { running = {}, considered_ms = 0,
         last = { state = "failed", slot_ms = NOW_MS } },
       ["cron/jobs/gone"] = job { removed = true, last = { state = "ok", slot_ms = NOW_MS } },
+      ["cron/jobs/gone2"] = job { removed = true, running = { node = "n2" } },
+      ["cron/jobs/held"] = job { paused_by = "ann", considered_ms = 0 },
+      ["cron/jobs/held2"] = job { paused_by = "ann", queued = 1 },
+      ["cron/jobs/later"] = job { considered_ms = 0 },
       ["cron/jobs/idle"] = job { tz = "Asia/Kolkata" },
         ["cron/jobs/late"] = job { considered_ms = NOW_MS - 7200000 },
       ["cron/jobs/queued"] = job { queued = 1 }, ["other/jobs/edited"] = 7, ["one/jobs/a"] = job {},
@@ -344,15 +348,23 @@ $ cron list
 JOB|SCHEDULE|ZONE|STATE|NEXT|LAST
 busy|@hourly|UTC|running<good>|01-01 01:00|failed 11-14 22:13<bad>
 gone|@hourly|UTC|removed<dim>|-<dim>|ok 11-14 22:13<good>
+gone2|@hourly|UTC|running on n2 (removed)<good>|-<dim>|-<dim>
+held|@hourly|UTC|paused by ann<warn>|-<dim>|-<dim>
+held2|@hourly|UTC|queued (paused)<warn>|-<dim>|-<dim>
 idle|@hourly|Asia/Kolkata|waiting<plain>|11-14 22:30|-<dim>
 late|@hourly|UTC|waiting<plain>|11-14 21:00|-<dim>
+later|@hourly|UTC|waiting<plain>|01-01 01:00|-<dim>
 queued|@hourly|UTC|queued<warn>|11-14 23:00|-<dim>
-! late is overdue; check that the leader runs the cron script: moonkeeper hooks
+! late and 1 other job are overdue; check that the leader runs the cron script: moonkeeper hooks
 $ cron list --output=simple
 busy
 gone
+gone2
+held
+held2
 idle
 late
+later
 queued
 $ cron list --prefix=other
 error (invalid): job edited: cron expression '-': found 1 field, expected 5: minute, hour, day of month,
@@ -423,6 +435,75 @@ run requested; check its status with: moonkeeper cron history report
 $ cron run report --output=json
 > propose kv create {prefix=cron/requests/report/ value=true} {id=ID timeout_ms=5000}
 print: {key=k}
+]]
+  end)
+
+  t.it("pauses, resumes and cancels, and waits for the leader to act", function()
+    local keys = { ["cron/jobs/a"] = job { running = {} }, ["cron/jobs/ab"] = job { removed = true },
+      ["own/jobs/a"] = job {}, ["mk.control/cron/cron/deleted"] = { state = "paused" },
+      ["cron/runs/a/1"] = { slot = "1", state = "queued" },
+      ["cron/runs/a/2"] = { slot = "2", state = "running", node = "n2" } }
+    local effects = { ["mk.control/cron/cron/a"] = function(record)
+      keys["cron/jobs/a"].paused_by = record.state and record.user
+    end, ["mk.control/cron-cancel/cron/a"] = function(record)
+      keys["cron/runs/a/" .. record.slot] = { canceled_by = record.user }
+    end }
+    local cli = fake_cli.new { range = serve_keys(keys), whoami = "ann",
+      ["kv get"] = function(_, _, args) return { value = keys[args.key] } end,
+      ["kv set"] = function(_, _, args)
+        keys[args.key] = args.value
+        if effects[args.key] then effects[args.key](args.value) end
+        return { version = 1 }
+      end }
+    cli:run("cron resume a", "cron pause a", "cron resume a --output=json", "cron pause ab", "cron resume b",
+      "cron resume deleted", "cron pause a --prefix=own", "cron cancel a", "cron cancel a", "cron cancel a")
+    cli:expect [[
+$ cron resume a
+a is not paused
+$ cron pause a
+> whoami
+> propose kv set {key=mk.control/cron/cron/a reserve=true value={action=paused the cron job a
+    at_ms=1700000000000 state=paused user=ann}} {id=ID timeout_ms=5000}
+a is paused; to stop the run in progress, use: moonkeeper cron cancel a
+$ cron resume a --output=json
+> whoami
+> propose kv set {key=mk.control/cron/cron/a reserve=true value={action=resumed the cron job a
+    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+print: {action=resumed the cron job a at_ms=1700000000000 user=ann}
+$ cron pause ab
+error (not_found): cannot pause ab: the job has been removed
+exit 1
+$ cron resume b
+error (not_found): unknown job "b"; did you mean "a"?
+  try: moonkeeper cron list
+exit 1
+$ cron resume deleted
+> whoami
+> propose kv set {key=mk.control/cron/cron/deleted reserve=true value={action=resumed the cron job deleted
+    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+deleted is resumed
+$ cron pause a --prefix=own
+> whoami
+> propose kv set {key=mk.control/cron/own/a reserve=true value={action=paused the cron job a (prefix own)
+    at_ms=1700000000000 state=paused user=ann}} {id=ID timeout_ms=5000}
+error (timeout): the command is recorded, but the leader has not acted on it yet; it may not be running the
+    cron script, or may need an upgrade
+  try: moonkeeper status
+exit 1
+$ cron cancel a
+> whoami
+> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 2 of the cron
+    job a at_ms=1700000003000 slot=2 user=ann}} {id=ID timeout_ms=5000}
+stopping the run 2 on n2
+$ cron cancel a
+> whoami
+> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 1 of the cron
+    job a at_ms=1700000003000 slot=1 user=ann}} {id=ID timeout_ms=5000}
+canceled the queued run 1
+$ cron cancel a
+error (not_found): cannot cancel a run of a: none is running or queued
+  try: moonkeeper cron history a
+exit 1
 ]]
   end)
 
