@@ -1,5 +1,6 @@
 -- A slot is never started more often than the retry limit allows, and is skipped only as the configured
 -- policy requires. Each process receives its slot as an argument, so the runs identify every start.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 
@@ -59,4 +60,62 @@ t.describe("bundled:cron", function()
     local slots = check_runs(c, "kill", runs.kill, 0, killed)
     t.ge(slots, 2)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 3 * cron.HOUR })
+
+  t.it("obeys placement, drain, pause and cancel", function(mode)
+    local jobs = {
+      { name = "spread", spread = true, nodes = { "n1", "n2" }, retries = 1 },
+      { name = "paused", spread = true, missed = "run_all" },
+      { name = "hung", nodes = { "n2", "n3" }, retries = 5, schedule = "1 12 * * *" },
+    }
+    for _, job in ipairs(jobs) do
+      job.schedule, job.argv = job.schedule or "* * * * *", { job.name, "{slot}", "{attempt}" }
+      job.retry_ms, job.lease_ms = 100, 10000
+    end
+    local c <close> = cron.cluster(mode, jobs, { heartbeat_ms = 300, election_ms = { 1000, 1200 },
+      config = { jobs = jobs, concurrency = 2, finish_ms = 2000 } })
+    c:program("spread", { run_ms = { 100, 10000 }, code = math.random(0, 1) })
+    c:program("paused", { run_ms = { 100, 10000 } })
+    c:program("hung", { stop_ms = 300 })
+    c:set_wall(nil, cron.time "2024-01-01 12:00" + 50000)
+    c:start()
+    c:wait_leader()
+
+    -- Returns a time after which no program can still start because of an earlier decision.
+    local function command(key, record)
+      while not c:propose("kv", "set", { key = "mk.control/" .. key, value = record }) do c:run_for(100) end
+      return c:now_ms() + 20000
+    end
+    local paused_ms, drained_ms
+    local operator = mk.task.spawn(function()
+      c:run_for(10000)
+      paused_ms = command("cron/cron/paused", { state = "paused" })
+      drained_ms = command("node/n1/drain", { state = "draining" })
+      c:run_for(15000)
+      command("cron-cancel/cron/hung", { slot = "2024-01-01T12:01:00Z", user = "ann" })
+    end)
+    c:explore { for_ms = 80000, runs = 160 }
+    operator:join()
+    c:run_for(30000)
+    local resumed_ms = c:now_ms()
+    command("cron/cron/paused", {})
+    local runs = {}
+    c:run_until(function()
+      c:run_for(1000)
+      for _, job in ipairs(jobs) do
+        runs[job.name] = cron.runs(c, job.name)
+        if not runs[job.name][#runs[job.name]].ended_ms then return false end
+      end
+      return runs.paused[#runs.paused].state == "ok"
+    end, 10 * cron.MINUTE, "all runs finish")
+
+    local late = { ok = true, interrupted = true, skipped = true, missed = true }
+    check_runs(c, "paused", runs.paused, 0, late)
+    check_runs(c, "spread", runs.spread, 1, setmetatable({ failed = true }, { __index = late }))
+    check_runs(c, "hung", runs.hung, 5, { canceled = true })
+    for _, run in ipairs(c:programs()) do
+      t.ok(run.node ~= 1 or run.name ~= "hung" and run.started_ms < drained_ms, "a start on n1")
+      t.ok(run.node ~= 3 or run.name ~= "spread", "a start on n3")
+      t.ok(run.name ~= "paused" or run.started_ms < paused_ms or run.started_ms > resumed_ms, "while paused")
+    end
+  end, { modes = { "sim" }, seeds = 2, timeout_ms = 3 * cron.HOUR })
 end)

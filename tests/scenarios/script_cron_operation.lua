@@ -1,0 +1,393 @@
+-- Placement, operator commands, maintenance and scale of the bundled cron script, with the default timeouts.
+local t = require "moonkeeper.test"
+local cron = require "lib.cron"
+
+t.requires "sim"
+
+local MINUTE = cron.MINUTE
+local OPTIONS = { timeout_ms = cron.HOUR }
+
+-- Returns a job that runs the program of the same name, by default only on request.
+local function job(name, options)
+  options = options or {}
+  options.name, options.schedule = name, options.schedule or "@yearly"
+  options.argv = options.argv or { name, "{slot}", "{attempt}" }
+  return options
+end
+
+-- Starts a cluster at 11:59:50 and returns it with the IDs of the leader and two followers.
+local function start(config, programs, n)
+  local c = t.cluster { n = n or 3, scripts = { "bundled:cron" }, config = config }
+  for name, behavior in pairs(programs) do c:program(name, behavior) end
+  c:set_wall(nil, cron.time "2024-01-01 11:59" + 50000)
+  c:start()
+  local leader = c:wait_leader().id
+  c:run_for(500)
+  return c, leader, leader % c.n + 1, (leader + 1) % c.n + 1
+end
+
+local function reload(c, id, config)
+  return c:reload(id, { scripts = { "bundled:cron" }, config = config })
+end
+
+local function reconfigure(c, config)
+  for id = 1, c.n do t.ok(reload(c, id, config)) end
+  c:run_for(1000)
+end
+
+local function request(c, name)
+  t.ok(c:propose("kv", "create", { prefix = "cron/requests/" .. name .. "/", value = true }))
+  c:run_for(500)
+end
+
+local function control(c, name, record)
+  record.user = "ann"
+  t.ok(c:propose("kv", "set", { key = "mk.control/" .. name, value = record }))
+  c:run_for(500)
+end
+
+local function label(c, id, ...) control(c, ("node/n%d/labels"):format(id), { labels = { ... } }) end
+local function drain(c, id) control(c, ("node/n%d/drain"):format(id), { state = "draining" }) end
+local function drain_reasons(c, id) return c:node(id):status().apps[1].drain.reasons end
+
+local function nodes_of(c, program)
+  local nodes = {}
+  for i, run in ipairs(c:programs(program)) do nodes[i] = run.node end
+  return nodes
+end
+
+-- Returns the problems of the cron app by key, after a delay.
+local function problems(c, id, after_ms)
+  c:run_for(after_ms or 1000)
+  local found = {}
+  for _, problem in ipairs(t.ok(c:node(id):status()).problems) do
+    local key = problem.subject:match "^cron/(.*)"
+    if key then found[key] = problem end
+  end
+  return found
+end
+
+t.describe("placement", function()
+  t.it("prefers the leader, and otherwise uses a node with the job's labels", function()
+    local c <close>, leader, follower = start({ jobs = { job("a", { labels = { "db" } }) } },
+      { a = { run_ms = 100 } })
+    label(c, follower, "db")
+    request(c, "a")
+    label(c, leader, "db")
+    request(c, "a")
+    request(c, "a")
+    t.eq(nodes_of(c, "a"), { follower, leader, leader })
+    t.eq({ cron.runs(c, "a")[1].node, cron.state(c, "a").labels }, { "n" .. follower, { "db" } })
+    c:check_token_order { program = "a" }
+  end, OPTIONS)
+
+  t.it("spreads runs over the eligible nodes of a large cluster, by load and then in turn", function()
+    local nodes = { "n3", "n9", "n12", "n16" }
+    local c <close> = start({ jobs = { job("long", { nodes = { "n3" } }),
+      job("a", { spread = true, nodes = nodes }) } }, { long = {}, a = { run_ms = 100 } }, 16)
+    drain(c, 12)
+    request(c, "long")
+    for _ = 1, 4 do request(c, "a") end
+    local used = nodes_of(c, "a")
+    t.eq({ used[1] + used[2], used[3], used[4] }, { 9 + 16, used[1], used[2] })
+    t.eq(drain_reasons(c, 12), {})
+  end, OPTIONS)
+
+  t.it("reports a job without an eligible node, and starts its run when there is one", function()
+    local c <close>, leader, follower = start({ jobs = { job("a", { labels = { "db" } }) } },
+      { a = { run_ms = 100 } })
+    local problem = problems(c, leader, 7000)["a/placement"]
+    t.eq({ problem.severity, problem.cause:match "no member matches" }, { "error", "no member matches" })
+    c:stop(follower)
+    label(c, follower, "db")
+    t.eq(problems(c, leader, 7000)["a/placement"].severity, "warning")
+    request(c, "a")
+    t.eq({ problems(c, leader)["a/placement"].severity, cron.runs(c, "a")[1].attempt }, { "error", 0 })
+    c:start(follower)
+    t.eq({ problems(c, leader, 4000), nodes_of(c, "a") }, { {}, { follower } })
+  end, OPTIONS)
+
+  t.it("does not wait for a node beyond the window of a job that forbids late runs", function()
+    local function hourly(name, missed)
+      return job(name, { schedule = "@hourly", labels = { "db" }, window_ms = 5000, missed = missed })
+    end
+    local c <close> = start({ jobs = { hourly("a", "skip"), hourly("b", "run_once") } },
+      { a = { run_ms = 100 }, b = { run_ms = 100 } }, 1)
+    c:run_for(12000)
+    t.eq(cron.states(c, "a"), { "12:00 queued" })
+    c:run_for(5000)
+    label(c, 1, "db")
+    t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 missed" }, { "12:00 ok" } })
+  end, OPTIONS)
+
+  t.it("passes over nodes that refuse a run, and reports it if all do", function()
+    local c <close>, leader, first, second = start({ jobs = { job("a", { labels = { "db" } }) } },
+      { a = { run_ms = 100 } })
+    for _, id in ipairs { first, second } do
+      label(c, id, "db")
+      t.ok(reload(c, id, { jobs = { job "other" } }))
+    end
+    request(c, "a")
+    t.match(problems(c, leader, 7000)["a/scheduler"].cause, "n%d cannot start it: the job is not in the")
+    t.ok(reload(c, second, { jobs = { job "a" } }))
+    t.eq({ problems(c, leader, 3000), cron.runs(c, "a")[1].attempt }, { {}, 1 })
+    request(c, "a")
+    t.eq(nodes_of(c, "a"), { second, second })
+  end, OPTIONS)
+
+  t.it("undoes the claim of an attempt that its node has not started", function()
+    local c <close>, leader, follower = start({ jobs = { job("a", { labels = { "db" } }) } },
+      { a = { run_ms = 100 }, hog = {} })
+    label(c, follower, "db")
+    t.ok(c:node(follower):eval [[mk.timer.after(0, function()
+      for _ = 1, 256 do mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" }) end
+      mk.task.event():wait()
+    end) return true]])
+    c:run_for(1000)
+    request(c, "a")
+    t.eq({ cron.runs(c, "a")[1].state, #c:programs "a" }, { "running", 0 })
+    c:stop(follower)
+    label(c, leader, "db")
+    local run = cron.runs(c, "a")[1]
+    t.eq({ run.state, run.attempt, nodes_of(c, "a") }, { "ok", 1, { leader } })
+  end, OPTIONS)
+end)
+
+t.describe("maintenance", function()
+  t.it("a draining node finishes its runs, starts none, and names the jobs that need it", function()
+    local c <close>, leader = start({ jobs = { job "a", job("pinned", { labels = { "db" } }),
+      job("elsewhere", { labels = { "none" } }) } }, { a = { run_ms = 5000 } })
+    label(c, leader, "db")
+    request(c, "a")
+    drain(c, leader)
+    t.eq(drain_reasons(c, leader), { "cron job a is running", "cron job pinned has no other eligible node" })
+    control(c, "cron/cron/pinned", { state = "paused" })
+    c:run_for(5000)
+    request(c, "a")
+    t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
+    t.ne(c:programs("a")[2].node, leader)
+  end, OPTIONS)
+
+  t.it("a shutdown lets a run finish for finish_ms, and then honors the job's stop settings", function()
+    local slow = job("slow", { stop_signal = "INT", stop_ms = 10 * MINUTE })
+    local c <close>, leader = start({ finish_ms = 20000, jobs = { job "short", job "stuck", slow } },
+      { short = { run_ms = 15000 }, stuck = {}, slow = { stop_ms = 40000 } })
+    for _, name in ipairs { "short", "stuck", "slow" } do request(c, name) end
+    local lease = cron.runs(c, "slow")[1].lease
+    t.lt(t.ok(c:node(leader):eval("mk.lease.get(...)", lease)).ttl_ms, 20000)
+    local stop_ms = c:now_ms()
+    c:stop(leader)
+    c:run_for(500)
+    local stuck, stopped = cron.runs(c, "stuck")[1], cron.runs(c, "slow")[1]
+    t.eq(cron.runs(c, "short")[1].state, "ok")
+    t.eq({ stuck.state, stuck.reason }, { "interrupted", ("n%d was shut down"):format(leader) })
+    t.eq((c:programs("stuck")[1].ended_ms - stop_ms) // 1000, 20)
+    t.eq({ stopped.state, stopped.code, (c:programs("slow")[1].ended_ms - stop_ms) // 1000 },
+      { "interrupted", 0, 60 })
+  end, OPTIONS)
+
+  -- The node with the run stops last, when it can no longer commit the result.
+  local function stop_all(c, delay_ms)
+    local runs = c:programs "a"
+    local last = runs[#runs].node
+    for id = 1, 3 do
+      if id ~= last then c:stop(id) end
+    end
+    c:run_for(delay_ms)
+    c:stop(last)
+    return last
+  end
+
+  for _, delay_ms in ipairs { 0, 20000 } do
+    t.it(("a shutdown of all nodes within %d ms does not use up a retry"):format(delay_ms), function()
+      local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = {} })
+      request(c, "a")
+      for attempt = 2, 3 do
+        stop_all(c, delay_ms)
+        c:start()
+        c:run_until(function() return #c:programs "a" == attempt end, MINUTE, "the next attempt")
+        t.match(cron.state(c, "a").failure.reason, "was shut down$")
+      end
+      t.eq(cron.runs(c, "a")[1].refunded, 2)
+    end, OPTIONS)
+  end
+
+  t.it("a node that returns late from a shutdown of all nodes corrects the record", function()
+    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 100, code = 1 } })
+    request(c, "a")
+    c:program("a", {})
+    c:run_for(2000)
+    local last = stop_all(c, 0)
+    for id = 1, 3 do
+      if id ~= last then c:start(id) end
+    end
+    c:run_for(30000)
+    t.match(cron.runs(c, "a")[1].reason, "crashed or was unreachable")
+    c:program("a", { run_ms = 100, code = 1 })
+    for _ = 1, 2 do
+      c:start(last)
+      c:run_for(5000)
+      c:crash(last)
+    end
+    local run = cron.runs(c, "a")[1]
+    t.eq({ run.state, run.attempt, run.refunded, #c:programs "a" }, { "failed", 3, 1, 3 })
+  end, OPTIONS)
+end)
+
+t.describe("operator commands", function()
+  t.it("a paused job skips its slots across leaders and restarts, and does not catch up", function()
+    local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue" }) }
+    local c <close> = start({ jobs = jobs }, { a = { run_ms = 70000 } }, 1)
+    c:run_for(75000)
+    control(c, "cron/cron/a", { state = "paused" })
+    t.eq(cron.states(c, "a"), { "12:00 running", "12:01 skipped" })
+    t.eq({ problems(c, 1), cron.state(c, "a").paused_by }, { {}, "ann" })
+    c:run_for(MINUTE)
+    -- The job is resumed while no leader is running the script.
+    t.ok(c:reload(1, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
+    c:run_for(MINUTE)
+    control(c, "cron/cron/a", {})
+    t.ok(reload(c, 1, { jobs = jobs }))
+    c:run_for(MINUTE)
+    t.eq(cron.states(c, "a"),
+      { "12:00 ok", "12:01 skipped", "12:02 skipped", "12:03 skipped", "12:04 running" })
+    t.eq({ cron.runs(c, "a")[3].reason, problems(c, 1) }, { "the job was paused by ann", {} })
+  end, OPTIONS)
+
+  t.it("a paused job runs on request, and a pause for another prefix does not apply", function()
+    local c <close> = start({ jobs = { job "a", job "b" } }, { a = { run_ms = 100 } }, 1)
+    control(c, "cron/cron/a", { state = "paused" })
+    control(c, "cron/cron/sub/b", { state = "paused" })
+    control(c, "cron/corn/b", { state = "paused" })
+    request(c, "a")
+    t.eq({ cron.state(c, "a").counts, cron.state(c, "b").paused_by }, { { ok = 1 } })
+  end, OPTIONS)
+
+  t.it("no run starts after a pause has been committed", function()
+    local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", labels = { "db" } }) } },
+      { a = {} })
+    label(c, follower, "db")
+    c:wait_action { kind = "message", subject = "cron.offer", point = "before" }
+    control(c, "cron/cron/a", { state = "paused" })
+    c:run_for(15000)
+    t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 skipped" }, {} })
+    t.eq(t.ok(c:query("kv", "list", { prefix = "cron/results/" })).items, {})
+  end, OPTIONS)
+
+  t.it("cancel stops a hung run on another node without a retry, and records the user", function()
+    local c <close>, leader, follower = start({ jobs = { job("a", { retries = 3 }) } },
+      { a = { ignores_stop = true } })
+    request(c, "a")
+    t.ok(c:transfer(follower))
+    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    t.eq(problems(c, leader, 8000), {})
+    local run = cron.runs(c, "a")[1]
+    t.eq({ run.state, run.canceled_by, run.reason, run.signal },
+      { "canceled", "ann", "canceled by ann", "KILL" })
+    request(c, "a")
+    t.eq({ cron.runs(c, "a")[2].state, cron.runs(c, "a")[2].kill, #c:programs "a" }, { "running", nil, 2 })
+  end, OPTIONS)
+
+  t.it("cancel ends a run that is waiting for a retry, and clears its problem", function()
+    local c <close> = start({ jobs = { job("a", { retries = 1, retry_ms = 5000 }) } },
+      { a = { run_ms = 100, code = 1 } }, 1)
+    request(c, "a")
+    t.ok(problems(c, 1).a)
+    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    t.eq({ problems(c, 1, 6000), cron.state(c, "a").counts, #c:programs "a" }, { {}, { canceled = 1 }, 1 })
+  end, OPTIONS)
+end)
+
+t.it("a failure is no longer a problem when the job is paused, changed or removed", function()
+  local c <close> = start({ jobs = { job "a" } }, { a = { run_ms = 100, code = 1 } }, 1)
+  local function has_problem(jobs, stop_ms)
+    reconfigure(c, { jobs = jobs, stop_ms = stop_ms })
+    return problems(c, 1).a ~= nil
+  end
+  request(c, "a")
+  t.eq(has_problem { job("a", { history = 7 }) }, true, "a change that cannot be the remedy")
+  t.eq(has_problem({ job "a" }, 4000), true, "a restart")
+  control(c, "cron/cron/a", { state = "paused" })
+  t.eq(problems(c, 1), {})
+  control(c, "cron/cron/a", {})
+  t.ok(problems(c, 1).a)
+  t.eq(has_problem({ job("a", { cwd = "/srv" }) }, 4000), false, "a change")
+  request(c, "a")
+  t.eq(has_problem { job "a" }, false, "a change with a restart")
+  request(c, "a")
+  t.eq({ has_problem { job "b" }, has_problem { job "a" } }, { false, false }, "a removal")
+end, OPTIONS)
+
+t.describe("scale", function()
+  local function jobs_named(count, options)
+    local jobs = {}
+    for i = 1, count do jobs[i] = job("j" .. i, options(i)) end
+    return jobs
+  end
+
+  t.it("runs wait for a slot in order, without using up their window, timeout or attempts", function()
+    local jobs = jobs_named(6, function()
+      return { argv = { "a", "{job}" }, timeout_ms = 4000, window_ms = 1000, missed = "skip",
+        overlap = "queue" }
+    end)
+    local c <close>, _, follower = start({ concurrency = 2, jobs = jobs }, { a = { run_ms = 3500 } })
+    for _, i in ipairs { 1, 1, 6, 3, 5, 2 } do request(c, "j" .. i) end
+    c:run_for(10000)
+    local order = {}
+    for i, run in ipairs(c:programs "a") do order[i] = run.arguments end
+    t.eq(order, { "j1", "j6", "j3", "j5", "j2", "j1" })
+    t.eq({ cron.runs(c, "j2")[1].state, cron.runs(c, "j2")[1].attempt }, { "ok", 1 })
+    -- A new leader counts the runs that its predecessor has started.
+    local node = { "n" .. c:wait_leader().id }
+    for _, each in ipairs(jobs) do each.nodes = node end
+    reconfigure(c, { concurrency = 2, jobs = jobs })
+    for i = 1, 2 do request(c, "j" .. i) end
+    t.ok(c:transfer(follower))
+    request(c, "j3")
+    t.eq(#c:programs "a", 8)
+    c:run_for(2500)
+    t.eq(#c:programs "a", 9)
+  end, OPTIONS)
+
+  t.it("history_bytes takes records only from jobs above their share, including removed ones", function()
+    local function count(c, name) return #cron.runs(c, name) end
+    local config = { history_bytes = 20000, jobs = { job "a", job "b", job "c" } }
+    local loud = { run_ms = 10, stdout = ("x"):rep(1000) }
+    local c <close> = start(config, { a = loud, b = loud, c = loud }, 1)
+    request(c, "c")
+    for _ = 1, 12 do request(c, "a") end
+    t.eq(count(c, "a"), 12, "within the total")
+    table.remove(config.jobs, 1)
+    reconfigure(c, config)
+    t.ok(c:reload(1, { force = true }))
+    for _ = 1, 12 do
+      request(c, "b")
+      c:run_for(2000)
+    end
+    t.eq({ count(c, "c"), count(c, "a") + count(c, "b"), cron.state(c, "b").counts.ok }, { 1, 13, 12 })
+    t.ge(math.min(count(c, "a"), count(c, "b")), 4)
+    t.lt(count(c, "a"), 12)
+  end, OPTIONS)
+
+  t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program("a", { run_ms = 2000, code = 1 })
+    c:start()
+    c:wait_leader()
+    c:set_wall(nil, cron.time "2024-01-01 11:59" + 50000)
+    local slot_ms = c:now_ms() + 10000
+    t.ok(c:deploy("cron", "bundled:cron", { trial_ms = 1000, config = { jobs = jobs_named(2000, function(i)
+      return { schedule = i % 2 == 0 and "@hourly" or "@yearly", argv = { "a", "{job}" } }
+    end) } }))
+    local found = problems(c, 1, 25000)
+    local runs = c:check_at_most_once { program = "a" }
+    t.eq(#runs, 1000)
+    t.lt(runs[1000].started_ms - slot_ms, 12000)
+    t.match(found["(more)"].cause, "745 more problems")
+    local failed, jobs = 0, 0
+    for series, value in pairs(t.ok(c:node(1):metrics())) do
+      if series:find 'cron_runs_total.*outcome="failed"' then failed, jobs = failed + value, jobs + 1 end
+    end
+    t.eq({ failed, jobs }, { 1000, 2000 })
+  end, OPTIONS)
+end)
