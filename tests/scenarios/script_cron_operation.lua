@@ -82,15 +82,15 @@ t.describe("placement", function()
   end, OPTIONS)
 
   t.it("spreads runs over the eligible nodes of a large cluster, by load and then in turn", function()
-    local nodes = { "n3", "n9", "n12", "n16" }
+    local nodes = { "n3", "n14", "n25", "n32" }
     local c <close> = start({ jobs = { job("long", { nodes = { "n3" } }),
-      job("a", { spread = true, nodes = nodes }) } }, { long = {}, a = { run_ms = 100 } }, 16)
-    drain(c, 12)
+      job("a", { spread = true, nodes = nodes }) } }, { long = {}, a = { run_ms = 100 } }, 32)
+    drain(c, 25)
     request(c, "long")
     for _ = 1, 4 do request(c, "a") end
     local used = nodes_of(c, "a")
-    t.eq({ used[1] + used[2], used[3], used[4] }, { 9 + 16, used[1], used[2] })
-    t.eq(drain_reasons(c, 12), {})
+    t.eq({ used[1] + used[2], used[3], used[4] }, { 14 + 32, used[1], used[2] })
+    t.eq(drain_reasons(c, 25), {})
   end, OPTIONS)
 
   t.it("reports a job without an eligible node, and starts its run when there is one", function()
@@ -166,6 +166,20 @@ t.describe("maintenance", function()
     request(c, "a")
     t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
     t.ne(c:programs("a")[2].node, leader)
+  end, OPTIONS)
+
+  t.it("a rolling restart with drain interrupts no run", function()
+    local c <close> = start({ finish_ms = 0, jobs = { job("a", { spread = true }) } },
+      { a = { run_ms = 8000 } })
+    for id = 1, 3 do
+      request(c, "a")
+      local node = c:programs("a")[id].node
+      t.ok(c:drain(node))
+      c:stop(node)
+      c:start(node)
+      t.ok(c:undrain(node))
+    end
+    t.eq(cron.state(c, "a").counts, { ok = 3 })
   end, OPTIONS)
 
   t.it("a shutdown lets a run finish for finish_ms, and then honors the job's stop settings", function()

@@ -79,6 +79,7 @@ t.describe("bundled:cron", function()
     c:set_wall(nil, cron.time "2024-01-01 12:00" + 50000)
     c:start()
     c:wait_leader()
+    c:run_for(1000) -- A job has no slots until a leader has stored it.
 
     -- Returns a time after which no program can still start because of an earlier decision.
     local function command(key, record)
