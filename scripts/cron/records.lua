@@ -49,7 +49,7 @@ end
 -- not record that time.
 function Records:earliest_ms(now_ms)
   local state = self.state
-  if not clock.is_stamp(state.deployed) then return math.mininteger end
+  if not state.deployed then return math.mininteger end
   return clock.earliest_ms(state.deployed, now_ms, self.options.window_ms, state.processed[1] ~= nil)
 end
 
@@ -111,6 +111,7 @@ function Records:commit(changed, extra)
   state.running = running and { slot = running.value.slot, node = running.value.node }
   state.queued = #self:find "queued"
   state.next_ms = self:next_slot()
+  if state.deployed then state.deployed.is_ahead = state.considered_ms < state.deployed.wall_ms or nil end
   state.write = math.random(0) -- Identifies this write if its reply is lost.
   local ops = { { op = "set", key = self.key, value = state, if_version = self.version } }
   for _, record in ipairs(changed) do self.history:put(record) end
@@ -214,6 +215,13 @@ function Records:load_runs()
   end
 end
 
+-- The script moves considered_ms before the deployment only together with is_ahead. Otherwise an operator has
+-- edited the key in order to catch up on earlier slots.
+local function has_valid_deployment(state)
+  if not clock.is_stamp(state.deployed) or math.type(state.considered_ms) ~= "integer" then return false end
+  return state.deployed.is_ahead or state.considered_ms >= state.deployed.wall_ms
+end
+
 local function store_options(state, options, previous_options)
   local is_new = state.schedule ~= options.schedule or state.tz ~= options.tz or state.removed
   if is_new or math.type(state.considered_ms) ~= "integer" then
@@ -234,6 +242,7 @@ function records.load(job)
   if state == nil and version then error(version, 0) end
   if type(state) ~= "table" then state = {} end
   if type(state.counts) ~= "table" then state.counts = {} end
+  if not has_valid_deployment(state) then state.deployed = nil end
   local must_write = job.options or version and (not state.removed or state.running or state.queued ~= 0)
   if job.options then store_options(state, job.options, job.previous_options) end
   state.removed, state.processed = not job.options or nil, spans.read(state.processed)

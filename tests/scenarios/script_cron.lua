@@ -530,8 +530,10 @@ t.describe("cron and clocks", function()
       cron.set_clocks(c, "2024-01-03 11:55")
       c:run_for(10 * MINUTE)
     end,
-    ["is set back by years and corrected"] = function(c)
+    ["is set back by years and corrected"] = function(c, follower)
       cron.set_clocks(c, "1970-01-01 13:00")
+      c:run_for(MINUTE)
+      t.ok(c:transfer(follower))
       c:run_for(MINUTE)
       cron.set_clocks(c, "2024-01-03 12:10")
     end,
