@@ -1,6 +1,5 @@
 -- Unit tests of the modules of cron and backup that decide policy or read editable records.
 local fakes = require "lib.fakes"
-local mk = require "moonkeeper"
 local modules = require "lib.modules"
 local t = require "moonkeeper.test"
 
