@@ -15,6 +15,8 @@ endforeach()
 
 # The attack lasts a minute.
 set_property(TEST real/attack APPEND PROPERTY LABELS long)
+# The restarts of three hosts take half a minute.
+set_property(TEST real/maintenance APPEND PROPERTY LABELS long)
 # This test builds an older commit.
 set_property(TEST real/upgrade APPEND PROPERTY LABELS long)
 # A short soak exercises every workload. Run soak.py directly for the full ten minutes.
