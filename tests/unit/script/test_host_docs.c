@@ -31,6 +31,12 @@ static void reply_ok(struct fixture *f, struct script_request *request)
     if (memmem(params.data, params.size, "changed_from", strlen("changed_from")) != NULL) {
         return; /* A blocking query keeps waiting, because nothing changes. */
     }
+    if (strcmp(request->method, "propose") == 0 &&
+        memmem(params.data, params.size, "lock/singleton/", strlen("lock/singleton/")) != NULL) {
+        /* Another node holds the singleton. */
+        script_host_reply(f->host, request->id, ERR_CONFLICT, NULL, (struct slice){0});
+        return;
+    }
     struct buffer result = {0};
     if (strcmp(request->method, "query") == 0 || strcmp(request->method, "range") == 0) {
         write_map(&result, 3);
@@ -41,8 +47,7 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_text(&result, "items");
         write_array(&result, 0);
     } else {
-        write_map(&result, 4);
-        write_u64_field(&result, "index", 4);
+        write_map(&result, 3);
         write_u64_field(&result, "acknowledged", 0);
         write_text(&result, "id");
         write_u64(&result, 4);
