@@ -80,8 +80,9 @@ local function survey(prefix)
     local name, record = item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {}
     records[name] = record
     if watched[name] and (record.pid or record.is_queued) and record.token and record.node then
-      replies[record.node] = replies[record.node] or probe.ask(record.node) or {}
-      local tokens = replies[record.node].tokens
+      local node = record.node
+      replies[node] = replies[node] or probe.ask(node) or probe.read_status(node) or {}
+      local tokens = replies[node].tokens
       if not tokens then
         states[name] = "unknown"
       elseif tokens[name] == record.token then

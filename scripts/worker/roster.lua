@@ -1,7 +1,7 @@
 -- The workers that this node defines and the processes that it runs. The node's status shows them as the
 -- app's field `workers`, because a replicated record cannot tell whether its process still exists:
 --
---   { prefix, list = { { name, placement, pid, is_stopping }, ... } }
+--   { prefix, list = { { name, placement, pid, token, is_stopping }, ... } }
 --
 -- A removed worker is listed without `placement` until its process has exited.
 local core = require "moonkeeper.core"
@@ -67,7 +67,8 @@ local function list_workers()
   for _, entry in ipairs(list) do
     local attempt = attempts[entry.name]
     if attempt and attempt.process then
-      entry.pid, entry.is_stopping = attempt.process.pid, attempt.stopped_ms ~= nil
+      entry.pid, entry.token = attempt.process.pid, attempt.token
+      entry.is_stopping = attempt.stopped_ms ~= nil
     end
   end
   table.sort(list, function(a, b) return a.name < b.name end)

@@ -109,7 +109,8 @@ for _, sticky in ipairs { false, true } do
         run = c:programs("a")[#c:programs "a"]
         return roster(c, run.node)[1].is_stopping
       end, 5000, "the stop")
-      t.eq(roster(c, run.node)[1], { name = "a", pid = run.pid, is_stopping = true })
+      t.eq(roster(c, run.node)[1],
+        { name = "a", pid = run.pid, token = record(c, "a").token, is_stopping = true })
       t.match(select(2, c:drain(run.node, 1000)).message, "worker a is stopping")
       t.ok(reloads:join())
       t.eq(c:programs("a")[1].code, 0)
@@ -191,6 +192,34 @@ t.it("a long stop_ms does not delay the failover of a sticky worker", function()
   c:isolate(node)
   t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 20000)
   c:check_no_overlap { program = "a" }
+end)
+
+t.it("a worker that is stopping for a restart of its app is not reported as a problem", function()
+  local c <close> = start({ worker("a", { sticky = true, stop_ms = 600000 }) }, { a = { stop_ms = 10000 } })
+  local node = singleton.wait_for(c, "a").node
+  local reload = mk.task.spawn(c.reload, c, node, { force = true })
+  c:run_for(9000)
+  t.eq(problems(c, node % 3 + 1), "")
+  t.ok(reload:join())
+end)
+
+t.it("a worker waits for a process slot, which is reported but is not a failure", function()
+  local c <close> = start({ worker "a" }, { a = {}, hog = {} })
+  local node = singleton.wait_for(c, "a").node
+  wait_order(c, "a", order(c, "a", "stopped"))
+  t.ok(c:node(node):eval [[
+    repeat
+      local process = mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
+      hog = process or hog
+    until not process
+    return true
+  ]])
+  order(c, "a", nil)
+  c:run_for(7500)
+  t.match(problems(c, node), "worker a is waiting for a process slot on n" .. node)
+  c:node(node):eval "hog:kill()"
+  c:run_for(1500)
+  t.eq({ #c:programs "a", record(c, "a").exits_total, problems(c, node) }, { 2, 0, "" })
 end)
 
 t.it("100 sticky workers are spread over the nodes, and survive a drain", function()
