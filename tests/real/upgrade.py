@@ -101,6 +101,56 @@ class Writer(threading.Thread):
         assert not self.is_alive(), f"a write is stuck: {self.client.last_error}"
 
 
+class Jobs:
+    """Keeps the task queue busy and starts cron runs. Each program appends a line to a file."""
+
+    def __init__(self, hosts, cli):
+        self.hosts, self.cli, self.client = hosts, cli, RetryingClient(hosts.nodes)
+        self.task_starts, self.cron_starts = (pathlib.Path(hosts.directory, name) for name in ("tasks", "runs"))
+        self.tasks, self.runs = [], 0
+        self.deploy("tasks", "slots = 2, history = 10000, kinds = { work = { argv = { 'sh', '-c', "
+                             f"'echo $TASK_ID $TASK_ATTEMPT >> {self.task_starts}; sleep $TASK_ARGS' }} }} }}")
+        self.deploy("cron", "jobs = { { name = 'job', schedule = '@yearly', argv = { 'sh', '-c', "
+                            f"'echo run >> {self.cron_starts}' }} }} }}")
+
+    def deploy(self, script, config):
+        path = pathlib.Path(self.hosts.directory, script + ".lua")
+        path.write_text(f"return {{ {config} }}")
+        self.cli("apps", "deploy", script, "bundled:" + script, "--config", str(path), "--trial", "0")
+
+    def submit(self, count, seconds):
+        for _ in range(count):
+            task = {"prefix": "tasks/task/", "value": {"state": "queued", "kind": "work", "args": seconds}}
+            self.tasks.append(self.client.call("propose", "kv", "create", task, {"id": f"t{len(self.tasks)}"})["key"])
+
+    def records(self):
+        return json.loads(self.cli("tasks", "list", "-o", "json"))
+
+    def wait_for_tasks(self):
+        wait_until(lambda: all("ended_ms" in task for task in self.records()), TIMEOUT, "the tasks to finish")
+
+    def history(self):
+        return [run["state"] for run in json.loads(self.cli("cron", "history", "job", "-o", "json"))]
+
+    def run_under(self, leader):
+        """Changes the leader while tasks are queued and running, and waits for those and for a cron run."""
+        self.submit(20, 0.01)
+        self.cli("transfer", leader.name)
+        self.cli("cron", "run", "job")
+        self.runs += 1
+        wait_until(lambda: self.history() == ["ok"] * self.runs, TIMEOUT, "the cron run")
+        self.wait_for_tasks()
+
+    def verify(self, test):
+        """Checks that every task and run has succeeded. Returns the number of interrupted attempts."""
+        test.assertEqual([(task["state"], task.get("failures")) for task in self.records()], [("done", None)] * len(self.tasks))
+        starts = self.task_starts.read_text().splitlines()
+        test.assertEqual(len(starts), len(set(starts)), "an attempt started twice")
+        test.assertEqual({"tasks/task/" + line.split()[0] for line in starts}, set(self.tasks))
+        test.assertEqual(len(self.cron_starts.read_text().splitlines()), self.runs)
+        return len(starts) - len(self.tasks)
+
+
 class Upgrade(unittest.TestCase):
     """Each test starts with a cluster that was created and filled by the released binary."""
 
@@ -176,6 +226,21 @@ class Upgrade(unittest.TestCase):
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
         self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)
         self.assertLess(writer.longest, 4, "a write waited for an election timeout")
+
+    def test_jobs_are_neither_lost_nor_repeated_with_a_leader_of_either_release(self):
+        jobs, nodes = Jobs(self.hosts, self.cli), self.hosts.nodes
+        self.addCleanup(jobs.client.close)
+        jobs.run_under(nodes[1])
+        for host in nodes:
+            jobs.submit(12, 0.3)
+            self.assertEqual(host.stop(), 0)
+            host.start(binary=BINARY)
+            self.hosts.wait_settled(TIMEOUT)
+            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
+            for leader in nodes[0], nodes[-1]:
+                jobs.run_under(leader)
+        # Only the shutdown of a node of the released version may interrupt tasks, at most one per slot.
+        self.assertLessEqual(jobs.verify(self), 2 * len(nodes))
 
     def test_backup_from_release_can_be_restored(self):
         backup = os.path.join(self.hosts.directory, "cluster.backup")
