@@ -4,6 +4,7 @@ local names = require "moonkeeper.names"
 local reconciler = require "moonkeeper.reconciler"
 
 local ERRORS_MAX = 10 -- errors reported per validation
+local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
 
 local config = {}
 
@@ -115,8 +116,11 @@ local function collect_errors(path, value, rule, errors)
   if not ok then errors[#errors + 1] = tostring(problem) end
 end
 
+local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list share one schema.
+
 function checks.fields(prefix, values, schema, errors)
-  local known, suggested = sorted_keys(schema), {}
+  keys_of_schema[schema] = keys_of_schema[schema] or sorted_keys(schema)
+  local known, suggested = keys_of_schema[schema], {}
   for _, key in ipairs(sorted_keys(values)) do
     if not schema[key] then
       local hint = names.nearest(key, known)
@@ -147,7 +151,10 @@ function checks.list(path, list)
 end
 
 function checks.items(path, list, rule, errors)
-  for i, value in ipairs(list) do collect_errors(("%s[%d]"):format(path, i), value, rule, errors) end
+  for i, value in ipairs(list) do
+    collect_errors(("%s[%d]"):format(path, i), value, rule, errors)
+    if i % ITEMS_PER_YIELD == 0 then core.reset_budget() end
+  end
 end
 
 -- Checks that the elements, or their values for the given key, are distinct.

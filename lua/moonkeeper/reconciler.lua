@@ -4,6 +4,8 @@ local task = require "moonkeeper.task"
 
 local stopping_count = 0 -- calls of stop_obsolete() that are waiting for instances
 
+local ENTRIES_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
+
 local Reconciler = {}
 Reconciler.__index = Reconciler
 
@@ -39,7 +41,8 @@ function Reconciler:apply(entries)
     wanted[name] = core.msgpack.encode(entry)
   end
   self:stop_obsolete(wanted)
-  for _, entry in ipairs(entries) do
+  for i, entry in ipairs(entries) do
+    if i % ENTRIES_PER_YIELD == 0 then core.reset_budget() end
     local name = entry[self.key]
     local running, encoded = self.running[name], wanted[name]
     -- The actions receive copies of the entries, so that modifications made by an action are not mistaken for

@@ -384,7 +384,7 @@ t.describe("scale", function()
   end, OPTIONS)
 
   t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for", function()
-    local c <close> = t.cluster { n = 1 }
+    local c <close> = t.cluster { n = 1, limits = { script_budget_ms = 100 } }
     c:program("a", { run_ms = 2000, code = 1 })
     c:start()
     c:wait_leader()
