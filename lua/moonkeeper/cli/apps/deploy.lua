@@ -9,6 +9,7 @@ local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
 
 local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
+local PROBLEMS_SHOWN = 10
 local NODE_STATES = { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
 
 -- ---- preparation ---------------------------------------------------------------------------------
@@ -134,7 +135,8 @@ local function warn_about_problems(name, version, history)
     if other.state == "accepted" and other.version < version then action = "rollback" end
   end
   cli.note(("warning: %s reports problems, which do not cause an automatic rollback:"):format(name))
-  for _, cause in ipairs(causes) do cli.note("  " .. cause) end
+  for i = 1, math.min(#causes, PROBLEMS_SHOWN) do cli.note("  " .. causes[i]) end
+  if #causes > PROBLEMS_SHOWN then cli.note(("  and %d more"):format(#causes - PROBLEMS_SHOWN)) end
   cli.note(("  try: moonkeeper status for details, or moonkeeper apps %s %s if version %d caused them")
     :format(action, name, version))
 end
