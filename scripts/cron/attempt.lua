@@ -57,12 +57,16 @@ end
 function Attempt:spawn()
   local name, number = self.options.name, tostring(self.number)
   self.may_have_started = true -- A cancellation can interrupt the call after the process has started.
+  self.started_ms = mk.time.now_ms()
   local process, err = mk.job.spawn(self.options, {
     values = { job = name, slot = self.slot, attempt = number },
     env = { CRON_JOB = name, CRON_SLOT = self.slot, CRON_ATTEMPT = number,
       MOONKEEPER_FENCE = tostring(self.token) },
     stop_ms = self.stop_ms, tail_bytes = OUTPUT_BYTES,
-    should_wait = function() return not self.ending end,
+    should_wait = function()
+      self.started_ms = mk.time.now_ms() -- The duration excludes the wait.
+      return not self.ending
+    end,
   })
   if process then return process end
   if err.code ~= "busy" then error(err, 0) end
@@ -72,9 +76,7 @@ end
 -- Runs the program until the attempt has an ending, or its lease is lost.
 function Attempt:execute()
   self.process = self:spawn()
-  if not self.process then return end
-  self.started_ms = mk.time.now_ms()
-  if self.ending then return end
+  if not self.process or self.ending then return end
   self.wake:clear()
   mk.task.spawn(function()
     local status = self.process:wait()
