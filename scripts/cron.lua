@@ -96,6 +96,13 @@ mk.config.reconcile("jobs", {
   stop = function(name) configure(name, nil) end,
 })
 
+-- Serves the RPC method job_commands, which the dashboard uses.
+mk.cluster.handle(settings.prefix .. ".commands", function(names)
+  local commands = mk.array {}
+  for i, name in ipairs(names) do commands[i] = configured[name] ~= nil and configured[name].argv end
+  return commands
+end)
+
 mk.job.watch_nodes(notify)
 for _, event in ipairs { "node_online", "node_offline", "member_added", "member_removed" } do
   mk.on(event, function() notify() end, { name = "cron" })

@@ -30,6 +30,14 @@ mk.task.spawn(function()
   for _ in mk.kv.watch "fail" do mk.emit "shop.fail" end
 end)
 """
+MANY_JOBS = """local jobs = {}
+for i = 1, %d do
+  jobs[i] = { name = i < 1000 and "j0" .. i // 100 .. i // 10 %% 10 .. i %% 10 or "j" .. i,
+    schedule = "@yearly", nodes = { "n1" }, spread = true,
+    argv = { "sh", "-c", "sleep 600", { from_file = "%s" } }, env = { PASSWORD = "hunter2" } }
+end
+return { prefix = "many", jobs = jobs }
+"""
 HOSTILE_NAMES = ['<img src=x onerror="document.title=1">', "<script>alert(1)<!--", "'; touch x; '$(id)",
                  "a&b=c#d?%00+", "__proto__", "line\nbreak\x1b", "\u202egpj.exe", "x" * 900,
                  "\t'; touch x #", "\\'; touch x #", "\udcff\udcfe"]  # The last name is not UTF-8.
@@ -153,7 +161,7 @@ class Dashboard(unittest.TestCase):
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
-        for panel, pattern in (("Cron jobs", r"report waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
+        for panel, pattern in (("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
                                ("Workers", "indexer running n1"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):
@@ -192,6 +200,44 @@ class Dashboard(unittest.TestCase):
         self.expect("Singletons", "vip shop running n1")
         self.visit("app", name="shop")
         self.expect("Log", "Not permitted: .*admin")
+
+    def test_many_cron_jobs(self):
+        self.start(1)
+        secret, config = (os.path.join(self.cluster.directory, name) for name in ("secret", "jobs.lua"))
+
+        def deploy(count):
+            with open(config, "w") as f:
+                f.write(MANY_JOBS % (count, secret))
+            self.cli("apps", "deploy", "many", "bundled:cron", "--config", config, "--trial", "0")
+        with open(secret, "w") as f:
+            f.write("hunter2")
+        deploy(1102)
+        self.visit("work", cron="many")
+        self.expect("Cron jobs", r"1102 in total.* 1 to 25 of 1102")
+        self.cli("cron", "run", "j1102", "--prefix", "many")
+        self.cli("cron", "pause", "j1100", "--prefix", "many")
+        self.expect("Cron jobs", r"1 running 1 paused")
+        deploy(1100)
+        self.expect("Removed cron jobs", "j1102 running n1 .* j1101 removed")
+        self.expect("Cron jobs", r"1100 in total.* j0001 sh -c 'sleep 600' '<file /.* spread; nodes n1")
+        self.assert_fits_a_phone()
+        self.activate("main a", "Next")
+        self.expect("Cron jobs", r"Failed j0026 .* 26 to 50 of 1100")
+        self.activate("main a", "1 paused")
+        self.expect("Cron jobs", r"Failed j1100 sh .* paused by operator – – @yearly (?!.*j\d{4} )")
+        self.visit("work", cron="many", search="J109")
+        self.expect("Cron jobs", r"10 in total")
+        self.visit("job", cron="many", name="j1100")
+        self.expect("Command", "sh -c 'sleep 600' '<file /")
+        self.expect("Runs", "moonkeeper cron resume --prefix many j1100")
+        self.assertNotIn("hunter2", self.browser.text())
+        self.cli("cron", "cancel", "j1102", "--prefix", "many")
+        self.visit("job", cron="many", name="j1102")
+        self.expect("Runs", "canceled by operator")
+
+        self.log_in(users(self.node, "add", "reader", "--observe", "--read", "many/"))
+        self.visit("work", cron="many")
+        self.expect("Cron jobs", r"j0001 waiting .* commands are not available: .*admin")
 
     def test_hostile_keys_and_records(self):
         self.start(1)

@@ -196,7 +196,7 @@ class Tokens(unittest.TestCase):
             return {permission for permission, token in tokens.items()
                     if self.get("/dashboard/api?" + query, header=f"Bearer {token}").status != 403}
 
-        reads = "status", "events", "hooks", "app_logs"
+        reads = "status", "events", "hooks", "app_logs", "job_commands"
         for method, permission in needed.items():  # Not even an administrator can call the other methods.
             with self.subTest(method=method):
                 expected = set(PERMISSIONS) if permission == "observe" else {"admin"}

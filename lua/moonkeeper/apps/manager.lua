@@ -3,6 +3,7 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
 if host.state().event_history then require "moonkeeper.history.recorder" end
+require "moonkeeper.apps.job_commands"
 loop.spawn("local apps", require "moonkeeper.apps.local_apps")
 loop.spawn("deployed apps", require "moonkeeper.apps.deployments")
 loop.spawn("leadership", require "moonkeeper.apps.leadership")

@@ -10,6 +10,8 @@ local CONVERTERS = { string = tostring, number = tonumber, boolean = function(s)
 
 local references = {}
 
+local sources = {} -- the source of each string that this node has resolved
+
 local function raise(path, format, ...) error(("%s: " .. format):format(path, ...), 0) end
 
 local function check_reference(reference, path)
@@ -68,11 +70,18 @@ function references.resolve(config, read_file)
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
+    if type(value) == "string" then sources[value] = source end
     paths[#paths + 1] = "<" .. path .. ">"
     return value
   end)
   table.sort(paths)
   return config, paths[1] and table.concat(paths, ", ")
+end
+
+--- Returns a placeholder such as "<file /etc/token>" if a setting came from a reference, or else the setting.
+function references.conceal(value)
+  if sources[value] then return "<" .. sources[value] .. ">" end
+  return value
 end
 
 return references

@@ -62,25 +62,23 @@ export const query = (machine, name, args) => call("query", machine, name, args,
 /** Returns { items, next } for the first keys with a prefix. */
 export const list = (prefix, options) => query("kv", "list", { prefix, limit: PAGE_KEYS, ...options });
 
-/** Returns { items, total } for the last `count` keys with a prefix, last key first. */
-export async function listLast(prefix, count) {
-  // Keys can only be read forward. Counting skips them in large steps, without transferring them.
-  let total = 0, start, page = {};
+/** Returns all records with a prefix. */
+export async function listAll(prefix, options) {
+  const items = [];
+  let page = {};
   for (let pages = 0; pages === 0 || page.next; pages++) {
     if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
-    const after = page.next;
-    page = await query("kv", "list", { prefix, count_only: true, after });
-    total += page.count;
-    if (page.count >= count) start = after;
+    page = await list(prefix, { ...options, after: page.next });
+    items.push(...page.items);
   }
-  const keys = [];
-  page = { next: start };
-  do {
-    page = await list(prefix, { keys_only: true, after: page.next });
-    keys.push(...page.items.map((item) => item.key));
-  } while (page.next);
-  page = await list(prefix, { after: keys.at(-count - 1) ?? start, limit: count });
-  return { items: page.items.reverse(), total };
+  return items;
+}
+
+/** Returns { items, total } for the last `count` keys with a prefix, last key first. */
+export async function listLast(prefix, count) {
+  const all = await listAll(prefix, { keys_only: true });
+  const page = await list(prefix, { after: all.at(-count - 1)?.key, limit: count });
+  return { items: page.items.reverse(), total: all.length };
 }
 
 let history = { events: [] };

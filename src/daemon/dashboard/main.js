@@ -4,12 +4,13 @@
 // of api.survey(). While no node is reachable, it has isStale set and contains no statuses.
 import { ApiError, logIn, survey } from "./api.js";
 import { app, apps } from "./apps.js";
+import { job } from "./cron.js";
 import { h, patch } from "./dom.js";
 import { events } from "./events.js";
 import { key, keys } from "./keys.js";
 import { overview } from "./overview.js";
 import { badge, formatTime, hrefOf, muted, note } from "./widgets.js";
-import { job, work } from "./work.js";
+import { work } from "./work.js";
 
 const REFRESH_MS = 2000;
 const DELAYED_MS = 3500; // After this time, the header shows the age of the data instead of "live".

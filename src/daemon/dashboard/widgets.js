@@ -7,7 +7,7 @@ export const NONE = "–";
 const TONES = new Map(Object.entries({
   good: "ok done running leader current on healthy",
   warn: "warning queued assigned skipped missed backoff starting trial candidate pre_candidate " +
-    "interrupted restarting unconfirmed draining stopping",
+    "paused canceled interrupted restarting unconfirmed draining stopping",
   bad: "error critical failed timeout killed unreachable missing given_up tripped vacant unhealthy",
 }).flatMap(([tone, words]) => words.split(" ").map((word) => [word, tone])));
 

@@ -1,30 +1,15 @@
-// Cron jobs, workers, tasks, singletons, locks and subscriptions. scripts/README.md describes the
-// records. Users can write them, so any field can be missing or have another type.
-import { attempt, list, listLast, query } from "./api.js";
-import { h, svg, toText } from "./dom.js";
+// The Work tab: cron jobs, workers, tasks, singletons, locks and subscriptions.
+import { attempt, list, listLast } from "./api.js";
+import { jobPanels, loadJobs } from "./cron.js";
+import { h, toText } from "./dom.js";
+import { commandLine, confirmState, describeResult, fieldsOf, prefixFlag, prefixOf } from "./records.js";
 import {
-  badge, command, details, form, formatBytes, formatDuration, formatTime, heading, keyed, link, mono,
-  muted, note, nowrap, operands, panel, quote, table, tiles, time, toneOf, unlessFailed,
+  badge, command, form, formatBytes, formatDuration, heading, keyed, link, mono, muted, note, operands,
+  panel, table, time, unlessFailed,
 } from "./widgets.js";
 
 const TASKS_SHOWN = 25;
-const RUNS_SHOWN = 60;
 const SCRIPTS = ["cron", "worker", "tasks"];
-
-const prefixOf = (params, script) => params[script] || script;
-const prefixFlag = (params, script) => (params[script] ? ["--prefix", params[script]] : []);
-const fieldsOf = (item) => Object(item.value);
-const commandLine = (argv) => (Array.isArray(argv) ? argv.map(toText).map(quote).join(" ") : null);
-const countFailures = (job) =>
-  ["failed", "timeout", "killed", "interrupted"].map((state) => job.counts?.[state])
-    .filter(Number.isFinite).reduce((a, b) => a + b, 0);
-
-// Shows how a process ended, and its output on request.
-function describeResult({ reason, err, error, signal, code, output }) {
-  const text = reason ?? err ?? error ??
-    (signal ? `signal ${toText(signal)}` : Number.isFinite(code) ? `exit code ${code}` : null);
-  return output ? details(text ?? "output", output) : text;
-}
 
 // Shows one page of records.
 function recordTable(result, columns, toRows, empty) {
@@ -32,34 +17,6 @@ function recordTable(result, columns, toRows, empty) {
     table(columns, toRows(page.items), empty),
     page.next && note(`Only the first ${page.items.length} records are shown.`),
   ]);
-}
-
-// A node that has failed or has no leader cannot record that its work has stopped.
-function confirmState(state, node, { leader, statuses }) {
-  const isConfirmed = leader && statuses.some((status) => status.id === node && status.ready);
-  return state === "running" && !isConfirmed ? "unconfirmed" : state;
-}
-
-function stateOfJob(job, cluster) {
-  const state = job.removed ? "removed" : job.running ? "running" : job.queued ? "queued" : "waiting";
-  return confirmState(state, job.running?.node, cluster);
-}
-
-// ---- the list of all work ------------------------------------------------------------------------
-
-function jobPanel(result, cluster, params) {
-  const start = `${prefixOf(params, "cron")}/jobs/`.length;
-  const toRow = (item) => {
-    const [name, job] = [item.key.slice(start), fieldsOf(item)];
-    return [
-      link(name, "job", { name, cron: params.cron }), [badge(stateOfJob(job, cluster)), " ", job.running?.node],
-      job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
-      time(job.next_ms), nowrap(mono(job.schedule), " · ", muted(job.tz)),
-      time(job.succeeded_ms), formatDuration(job.duration_ms), job.counts?.ok ?? 0, countFailures(job),
-    ];
-  };
-  const columns = "Job|State|Last run|Next run|Schedule|Last success|>Duration|>Succeeded|>Failed";
-  return panel("Cron jobs", recordTable(result, columns, (items) => items.map(toRow), "There are no cron jobs."));
 }
 
 // Returns what the nodes report about each worker that they define or run; see scripts/worker/roster.lua.
@@ -157,15 +114,15 @@ function subscriptionPanel({ leader, contacted }) {
 
 export const work = {
   tab: "Work",
-  load: (params) => Promise.all([
-    list(`${prefixOf(params, "cron")}/jobs/`),
+  load: (params, cluster) => Promise.all([
+    loadJobs(params, cluster),
     list(`${prefixOf(params, "worker")}/workers/`),
     listLast(`${prefixOf(params, "tasks")}/task/`, TASKS_SHOWN),
     list("lock/"),
   ].map(attempt)),
   render: ([jobs, workers, tasks, locks], cluster, params) => [
     heading("Work"),
-    jobPanel(jobs, cluster, params),
+    jobPanels(jobs, cluster, params),
     workerPanel(workers, cluster, params),
     taskPanel(tasks, cluster, params),
     singletonPanel(cluster),
@@ -173,58 +130,5 @@ export const work = {
     subscriptionPanel(cluster),
     h("details", {}, h("summary", {}, "Custom key prefixes"),
       form("work", "Apply", ...SCRIPTS.map((script) => [script, script, params[script]]))),
-  ],
-};
-
-// ---- one cron job --------------------------------------------------------------------------------
-
-// Draws one bar per run, oldest first.
-function durationChart(runs) {
-  const durationOf = (run) => (Number.isFinite(run.duration_ms) ? run.duration_ms : 0);
-  const longestMs = Math.max(1, ...runs.map(durationOf));
-  const step = 100 / RUNS_SHOWN;
-  const bars = [...runs].reverse().map((run, i) => {
-    const height = Math.max(5, (100 * durationOf(run)) / longestMs);
-    const box = { x: `${i * step}%`, y: `${100 - height}%`, width: `${0.75 * step}%`, height: `${height}%` };
-    return svg("rect", { ...box, rx: 2, class: toneOf(run.state) },
-      svg("title", {}, formatTime(run.slot_ms), ": ", run.state, ", ", formatDuration(run.duration_ms)));
-  });
-  return h("div", { class: "bars" }, muted(`Duration, up to ${formatDuration(longestMs)}`),
-    svg("svg", { role: "img", "aria-label": "Duration of the runs in the table below" }, bars));
-}
-
-function runList({ items }) {
-  const runs = items.map(fieldsOf);
-  return [
-    runs.length > 0 && durationChart(runs),
-    table("Slot|State|Node|Started|Result and output|>Attempt|>Duration", runs.map((run, i) => keyed(items[i].key, [
-      time(run.slot_ms), badge(run.state), run.node, time(run.started_ms), describeResult(run), run.attempt,
-      formatDuration(run.duration_ms),
-    ])), "The job has not run yet."),
-  ];
-}
-
-function jobSummary(item, cluster) {
-  if (!item.version) return note("There is no such job.");
-  const job = fieldsOf(item);
-  return tiles(
-    ["State", stateOfJob(job, cluster), job.running?.node],
-    ["Next run", formatTime(job.next_ms), [job.schedule, " · ", job.tz]],
-    ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
-    ["Succeeded", job.counts?.ok ?? 0, `${countFailures(job)} failed`]);
-}
-
-export const job = {
-  tab: "Work",
-  load: (params) => Promise.all([
-    query("kv", "get", { key: `${prefixOf(params, "cron")}/jobs/${params.name}` }),
-    listLast(`${prefixOf(params, "cron")}/runs/${params.name}/`, RUNS_SHOWN),
-  ].map(attempt)),
-  render: ([item, runs], cluster, params) => [
-    heading(link("Work", "work", { cron: params.cron }), params.name),
-    unlessFailed(item, () => jobSummary(item, cluster)),
-    panel("Runs", unlessFailed(runs, runList), {
-      aside: command("Run now", "cron", "run", ...prefixFlag(params, "cron"), ...operands(params.name ?? "")),
-    }),
   ],
 };

@@ -1,0 +1,218 @@
+// Cron jobs: their panels in the Work tab, and the view of one job.
+import { attempt, call, failed, listAll, listLast, query } from "./api.js";
+import { h, svg, toText } from "./dom.js";
+import { commandLine, confirmState, describeResult, fieldsOf, prefixFlag, prefixOf } from "./records.js";
+import {
+  badge, block, command, form, formatDuration, formatTime, heading, keyed, link, mono, muted, note, nowrap,
+  operands, panel, table, tiles, time, toneOf, unlessFailed,
+} from "./widgets.js";
+
+const JOBS_SHOWN = 25; // per page
+const RUNS_SHOWN = 60;
+
+// The selections that the list offers, by the value of the parameter `show`.
+const SELECTIONS = new Map(Object.entries({
+  failing: (job) => job.failure,
+  running: (job) => job.running,
+  queued: (job) => job.queued,
+  paused: (job) => job.paused_by,
+}));
+
+const countFailures = (job) =>
+  ["failed", "timeout", "killed", "interrupted"].map((state) => job.counts?.[state])
+    .filter(Number.isFinite).reduce((a, b) => a + b, 0);
+
+// A run continues when its job is paused or removed.
+function stateOfJob(job, cluster) {
+  if (job.running) return confirmState("running", job.running.node, cluster);
+  if (job.removed) return "removed";
+  if (job.queued) return "queued";
+  return job.paused_by ? "paused" : "waiting";
+}
+
+const nextSlotOf = (job) => (job.paused_by ? undefined : job.next_ms);
+const describePause = (job) => job.paused_by && `paused by ${toText(job.paused_by)}`;
+
+function describePlacement({ nodes, labels, spread }) {
+  const join = (names) => names.map(toText).join(", ");
+  const parts = [
+    spread && "spread",
+    Array.isArray(nodes) && `nodes ${join(nodes)}`,
+    Array.isArray(labels) && `labels ${join(labels)}`,
+  ];
+  return parts.filter(Boolean).join("; ") || "leader";
+}
+
+/** Resolves to the argv of each job, or to an error. Commands are not stored, so a node must supply them. */
+function loadCommands(names, params, { leader, contacted }) {
+  if (names.length === 0) return [];
+  return attempt(call("job_commands", (leader ?? contacted).id, prefixOf(params, "cron"), names));
+}
+
+// ---- the list of jobs ----------------------------------------------------------------------------
+
+// Returns the page with this number, or the nearest one that exists.
+function pageOf(entries, number) {
+  const last = Math.max(1, Math.ceil(entries.length / JOBS_SHOWN));
+  const current = Math.min(last, Math.max(1, Number.parseInt(number) || 1));
+  const start = (current - 1) * JOBS_SHOWN;
+  return { current, last, start, total: entries.length, entries: entries.slice(start, start + JOBS_SHOWN) };
+}
+
+/** Resolves to the data for jobPanels(). */
+export async function loadJobs(params, cluster) {
+  const prefix = `${prefixOf(params, "cron")}/jobs/`;
+  const search = (params.search ?? "").toLowerCase();
+  const all = (await listAll(prefix)).map((item) => ({ name: item.key.slice(prefix.length), job: fieldsOf(item) }));
+  const found = all.filter(({ name }) => name.toLowerCase().includes(search));
+  const configured = found.filter(({ job }) => !job.removed);
+  const isSelected = SELECTIONS.get(params.show) ?? (() => true);
+  const page = pageOf(configured.filter(({ job }) => isSelected(job)), params.page);
+  const removed = found.filter(({ job }) => job.removed)
+    .sort((a, b) => Boolean(b.job.running) - Boolean(a.job.running));
+  return {
+    total: all.length, configured, page, removed: pageOf(removed, params.removed_page),
+    commands: await loadCommands(page.entries.map(({ name }) => name), params, cluster),
+  };
+}
+
+function pager(page, parameter, params) {
+  if (page.last === 1) return null;
+  const linkTo = (text, number) => link(text, "work", { ...params, [parameter]: number });
+  return h("nav", { class: "choices" },
+    muted(`${page.start + 1} to ${page.start + page.entries.length} of ${page.total}`),
+    page.current > 1 && linkTo("Previous", page.current - 1),
+    page.current < page.last && linkTo("Next", page.current + 1));
+}
+
+function filters(configured, params) {
+  const choice = (label, show, count) => {
+    const text = `${count} ${label}`;
+    if ((params.show || undefined) === show) return h("strong", {}, text);
+    return count > 0 && link(text, "work", { ...params, show, page: undefined });
+  };
+  const search = form("work", "Search", ["search", "Name", params.search]);
+  for (const name of ["cron", "worker", "tasks", "show"]) {
+    search.append(h("input", { type: "hidden", name, value: params[name] }));
+  }
+  return h("div", { class: "choices" },
+    choice("in total", undefined, configured.length),
+    [...SELECTIONS].map(([show, test]) => choice(show, show, configured.filter(({ job }) => test(job)).length)),
+    search);
+}
+
+// Returns the cells that the tables of configured and removed jobs begin with.
+function commonCells({ name, job }, cluster, params, line) {
+  const state = stateOfJob(job, cluster);
+  return [
+    [
+      nowrap(link(name, "job", { name, cron: params.cron })),
+      line && h("code", { class: "shortened muted", title: line }, line),
+    ],
+    nowrap(badge(state), " ", job.running?.node, " ",
+      job.paused_by && muted(state === "paused" ? `by ${toText(job.paused_by)}` : describePause(job))),
+    job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
+  ];
+}
+
+function configuredPanel({ total, configured, page, commands }, cluster, params) {
+  const rows = page.entries.map((entry, i) => {
+    const { name, job } = entry;
+    return keyed(name, [
+      ...commonCells(entry, cluster, params, commandLine(commands?.[i])), time(nextSlotOf(job)),
+      nowrap(mono(job.schedule), " · ", muted(job.tz)), nowrap(describePlacement(job)),
+      job.counts?.ok ?? 0, countFailures(job),
+    ]);
+  });
+  const columns = "Job and command|State|Last run|Next run|Schedule|Placement|>Succeeded|>Failed";
+  return panel("Cron jobs", [
+    table(columns, rows, total > 0 ? "No job matches." : "There are no cron jobs."),
+    failed(commands) && note("The commands are not available: ", commands.message),
+  ], { aside: total > 0 && filters(configured, params), commands: [pager(page, "page", params)] });
+}
+
+function removedPanel({ removed }, cluster, params) {
+  if (removed.total === 0) return null;
+  const rows = removed.entries.map((entry) => keyed(entry.name,
+    [...commonCells(entry, cluster, params), entry.job.counts?.ok ?? 0, countFailures(entry.job)]));
+  return panel("Removed cron jobs", table("Job|State|Last run|>Succeeded|>Failed", rows),
+    { commands: [pager(removed, "removed_page", params)] });
+}
+
+export function jobPanels(jobs, cluster, params) {
+  if (failed(jobs)) return panel("Cron jobs", unlessFailed(jobs));
+  return [configuredPanel(jobs, cluster, params), removedPanel(jobs, cluster, params)];
+}
+
+// ---- one cron job --------------------------------------------------------------------------------
+
+// Draws one bar per run, oldest first.
+function durationChart(runs) {
+  const durationOf = (run) => (Number.isFinite(run.duration_ms) ? run.duration_ms : 0);
+  const longestMs = Math.max(1, ...runs.map(durationOf));
+  const step = 100 / RUNS_SHOWN;
+  const bars = [...runs].reverse().map((run, i) => {
+    const height = Math.max(5, (100 * durationOf(run)) / longestMs);
+    const box = { x: `${i * step}%`, y: `${100 - height}%`, width: `${0.75 * step}%`, height: `${height}%` };
+    return svg("rect", { ...box, rx: 2, class: toneOf(run.state) },
+      svg("title", {}, formatTime(run.slot_ms), ": ", run.state, ", ", formatDuration(run.duration_ms)));
+  });
+  return h("div", { class: "bars" }, muted(`Duration, up to ${formatDuration(longestMs)}`),
+    svg("svg", { role: "img", "aria-label": "Duration of the runs in the table below" }, bars));
+}
+
+function runList({ items }) {
+  const runs = items.map(fieldsOf);
+  return [
+    runs.length > 0 && durationChart(runs),
+    table("Slot|State|Node|Started|Result and output|>Attempt|>Duration", runs.map((run, i) => keyed(items[i].key, [
+      time(run.slot_ms), badge(run.state), run.node, time(run.started_ms), describeResult(run), run.attempt,
+      formatDuration(run.duration_ms),
+    ])), "The job has not run yet."),
+  ];
+}
+
+function jobSummary(item, cluster) {
+  if (!item.version) return note("There is no such job.");
+  const job = fieldsOf(item);
+  const details = [job.running?.node, job.running && job.removed && "removed", describePause(job)];
+  return tiles(
+    ["State", stateOfJob(job, cluster), details.filter(Boolean).map(toText).join(" · ")],
+    ["Next run", formatTime(nextSlotOf(job)), [job.schedule, " · ", job.tz]],
+    ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
+    ["Succeeded", job.counts?.ok ?? 0,
+      [`${countFailures(job)} failed`, job.succeeded_ms && ` · last success ${formatTime(job.succeeded_ms)}`]]);
+}
+
+function commandPanel(job, commands) {
+  const render = ([argv]) => (argv ? block(commandLine(argv)) : note("The job is not configured."));
+  return panel("Command", unlessFailed(commands, render),
+    { aside: muted(`Placement: ${describePlacement(job)}`) });
+}
+
+function runPanel(job, runs, params) {
+  const suggest = (label, action) =>
+    command(label, "cron", action, ...prefixFlag(params, "cron"), ...operands(params.name ?? ""));
+  return panel("Runs", unlessFailed(runs, runList), {
+    aside: !job.removed && suggest("Run now", "run"),
+    commands: [
+      (job.running || job.queued) && suggest("Cancel the run", "cancel"),
+      !job.removed && (job.paused_by ? suggest("Resume", "resume") : suggest("Pause", "pause")),
+    ],
+  });
+}
+
+export const job = {
+  tab: "Work",
+  load: (params, cluster) => Promise.all([
+    attempt(query("kv", "get", { key: `${prefixOf(params, "cron")}/jobs/${params.name}` })),
+    attempt(listLast(`${prefixOf(params, "cron")}/runs/${params.name}/`, RUNS_SHOWN)),
+    loadCommands([params.name ?? ""], params, cluster),
+  ]),
+  render: ([item, runs, commands], cluster, params) => [
+    heading(link("Work", "work", { cron: params.cron }), params.name),
+    unlessFailed(item, () => jobSummary(item, cluster)),
+    item.version && !fieldsOf(item).removed ? commandPanel(fieldsOf(item), commands) : null,
+    runPanel(fieldsOf(item), runs, params),
+  ],
+};

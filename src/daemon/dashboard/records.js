@@ -1,0 +1,22 @@
+// Helpers for the records of the bundled scripts, which scripts/README.md describes. Users can write
+// them, so any field can be missing or have another type.
+import { toText } from "./dom.js";
+import { details, quote } from "./widgets.js";
+
+export const prefixOf = (params, script) => params[script] || script;
+export const prefixFlag = (params, script) => (params[script] ? ["--prefix", params[script]] : []);
+export const fieldsOf = (item) => Object(item.value);
+export const commandLine = (argv) => (Array.isArray(argv) ? argv.map(toText).map(quote).join(" ") : null);
+
+// Shows how a process ended, and its output on request.
+export function describeResult({ reason, err, error, signal, code, output }) {
+  const text = reason ?? err ?? error ??
+    (signal ? `signal ${toText(signal)}` : Number.isFinite(code) ? `exit code ${code}` : null);
+  return output ? details(text ?? "output", output) : text;
+}
+
+// A node that has failed or has no leader cannot record that its work has stopped.
+export function confirmState(state, node, { leader, statuses }) {
+  const isConfirmed = leader && statuses.some((status) => status.id === node && status.ready);
+  return state === "running" && !isConfirmed ? "unconfirmed" : state;
+}
