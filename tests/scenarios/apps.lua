@@ -1,4 +1,5 @@
 -- Deployment through the log, and the app manager's handling of failed and missing apps.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 local DIRECTORY = "tests/scenarios/scripts/deployed"
@@ -274,3 +275,21 @@ t.describe("a leader without an app", function()
     t.eq(leader:term(), term)
   end)
 end)
+
+t.it("an app is on trial only from the switch of its node until the end of the rollout", function()
+  local c <close> = t.cluster()
+  c:start()
+  local leader = c:wait_leader()
+  local function deploy_version(number, trial_ms)
+    return c:deploy("app", "tests/scenarios/scripts/trial.lua",
+      { config = { number = number }, trial_ms = trial_ms })
+  end
+  local function find_trial() return leader:eval "mk.cluster.call(mk.info().id, 'trial')" end
+  t.ok(deploy_version(1, 0))
+  local rollout = mk.task.spawn(deploy_version, 2, 2000)
+  c:run_for(500)
+  t.eq(find_trial(), 0, "the leader switches last")
+  c:run_for(2500)
+  t.eq(find_trial(), 2)
+  t.eq({ rollout:join(), (find_trial()) }, { 2, 0 })
+end, { modes = { "sim" } })

@@ -18,7 +18,7 @@ local function items(prefix, values)
 end
 
 -- Returns a session in which n3 is unreachable. An order for a worker replaces its record with the one in
--- `outcomes`, if there is one, and n1 then reports that record's process.
+-- `outcomes`, if there is one, and n1 then reports that record's process, except for the worker "held".
 local function new_session(outcomes)
   local records = {
     web = { state = "running", node = "n1", pid = 7, argv = { "web", "-p", 80 }, exits_total = 2 },
@@ -42,7 +42,7 @@ local function new_session(outcomes)
       local name = args.key:match "[^/]*$"
       records[name], orders["worker/" .. name] = outcomes[name] or records[name], args.value
       for _, entry in ipairs(list) do
-        if entry.name == name then entry.pid = (records[name] or {}).pid end
+        if entry.name == name and name ~= "held" then entry.pid = (records[name] or {}).pid end
       end
       return { version = 5 }
     end,
@@ -76,7 +76,7 @@ t.it("an order waits for the worker's node and reports the outcome", function()
   local cli = new_session { web = { state = "stopped", order = 5 },
     idle = { state = "running", node = "n1", pid = 3, order = 6 },
     bad = { state = "waiting", order = 5, reason = "cannot run bad" },
-    held = { state = "running", order = 5 } }
+    held = { state = "running", node = "n1", pid = 4, order = 5 } }
   cli:run("workers start web", "workers stop web", "workers restart idle", "workers start idle",
     "workers restart bad", "workers start held", "workers stop new", "workers stop",
     "workers stop web --all")

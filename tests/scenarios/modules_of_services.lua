@@ -285,6 +285,20 @@ false true true false
 true
 ]=])
 
+check("worker.orders", "ignores a notification of an order that it has already fetched", [=[
+> node.job = { control_key = mk.job.control_key, watch_controls = function(_, fn) notify = fn end }
+>> m.start "p"
+>> order = m.fetch "w"
+>> function is_replaced()
+>>   notify("p/w", node.keys["mk.control/worker/p/w"])
+>>   return not select(2, mk.task.with_timeout(10, m.wait_change, "w", order))
+>> end
+>> return is_replaced()
+false
+> node.keys["mk.control/worker/p/w"] = { state = "stopped" } return is_replaced(), m.is_stopped "w"
+true true
+]=])
+
 check("worker.monitor", "explains why a worker is not running", [=[
 > node.job = { is_eligible = function() return not node.keys.excluded end }
 > m.start "p"

@@ -120,11 +120,11 @@ for _, sticky in ipairs { false, true } do
 
     t.it("fails a trial if it cannot start or keeps exiting, but not if it exits once", function()
       local c <close> = start(nil, { a = {}, exits = { run_ms = 10, code = 3 } })
-      local function deploy_command(program)
-        return deploy(c, { worker("a", { sticky = sticky, argv = { program } }) })
+      local function deploy_command(program, restart_ms)
+        return deploy(c, { worker("a", { sticky = sticky, argv = { program }, restart_ms = restart_ms }) })
       end
       t.eq(deploy_command "a", 1)
-      t.match(select(2, deploy_command "typo").message, "worker a: not_found: cannot run typo")
+      t.match(select(2, deploy_command("typo", 60000)).message, "worker a: not_found: cannot run typo")
       t.match(select(2, deploy_command "exits").message, "worker a: exited with code 3")
       singleton.wait_for(c, "a")
       c:program("once", function() return { run_ms = #c:programs "once" > 1 and math.huge or 0 } end)
@@ -137,9 +137,9 @@ t.it("a worker that was already failing does not fail an unrelated deployment", 
   local c <close> = start(nil, { a = {}, b = {} })
   local a = worker("a", { restart_ms = 100, restart_max_ms = 100, well_after_ms = 500 })
   t.ok(deploy(c, { a }, 0))
-  c:program("a", { run_ms = 10, code = 1 })
+  -- The first exit occurs during the rollout, but before the leader has switched.
+  c:program("a", { run_ms = 300, code = 1 })
   order(c, "a", nil)
-  c:run_for(500)
   t.eq(deploy(c, { a, worker "b" }), 2)
 end)
 
@@ -147,6 +147,16 @@ t.it("a worker that has failed one trial also fails the next", function()
   local c <close> = start(nil, {})
   t.err("rejected", deploy(c, { worker "typo" }))
   t.err("rejected", deploy(c, { worker("typo", { stop_ms = 1 }) }))
+end)
+
+t.it("a failing worker does not take the leadership from `moonkeeper lead`", function()
+  local c <close> = start({ worker("a", { restart_ms = 100, give_up_after = 2 }) }, { a = { run_ms = 200 } })
+  t.ok(c:leader():eval [[
+    return mk.timer.every(50, function() require("moonkeeper.core").request("lead", 1) end) and true
+  ]])
+  c:run_for(3000)
+  t.ge(#c:programs "a", 4)
+  t.eq(#c:events { name = "leader_ready" }, 1)
 end)
 
 t.it("an order ends the suspension of a worker", function()
