@@ -85,7 +85,8 @@ end
 local function fail_oversized(value)
   return tables.with(value, {
     state = "failed", ended_ms = mk.time.wall_ms(),
-    error = "task record exceeds the command size limit; its arguments and output were dropped",
+    error = "task record exceeds the command size limit or is nested too deeply; "
+      .. "its arguments and output were dropped",
     args = mk.null, argv = mk.null, result = mk.null, output = mk.null,
   })
 end
@@ -100,17 +101,25 @@ local function fit_for_reserve(value)
     error = "cannot store the result and output: the state quota is exhausted" })
 end
 
+-- Like mk.kv.set, but returns an error if the value cannot be encoded.
+local function try_set(key, value, options)
+  local ok, done, err = pcall(mk.kv.set, key, value, options)
+  if ok then return done, err end
+  mk.task.checkpoint() -- Raises an error if this task was canceled.
+  return nil, { code = "rejected", message = tostring(done) }
+end
+
 -- Sets a key, and reduces write.value if that is necessary to store it.
 local function set_reduced(key, write, options)
-  local done, err = mk.kv.set(key, write.value, options)
-  if err and err.code == "too_large" then
+  local done, err = try_set(key, write.value, options)
+  if err and (err.code == "too_large" or err.code == "rejected") then
     mk.log.warn("tasks: task record too large", { id = write.task.id })
     write.value = fail_oversized(write.value)
-    done, err = mk.kv.set(key, write.value, options)
+    done, err = try_set(key, write.value, options)
   end
   if err and err.code == "quota_exceeded" then
     write.value, options.reserve = fit_for_reserve(write.value), true
-    done, err = mk.kv.set(key, write.value, options)
+    done, err = try_set(key, write.value, options)
   end
   return done, err
 end

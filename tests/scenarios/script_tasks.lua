@@ -92,6 +92,21 @@ t.describe("tasks", function()
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").output, "hello\n")
   end, { seeds = 3, modes = { "sim" } })
 
+  t.it("fail if their result is too large or too deeply nested to be stored", function(mode)
+    local c <close> = tasks.cluster(mode)
+    tasks.start(c)
+    local large = tasks.submit(c, { kind = "result", args = { bytes = 65536 } })
+    t.match(tasks.wait(c, large, "failed").error, "result exceeds 65536 bytes")
+    for depth = 20, 25 do
+      local id = tasks.submit(c, { kind = "result", args = { depth = depth } })
+      if depth == 20 then
+        tasks.wait(c, id, "done")
+      else
+        t.match(tasks.wait(c, id, "failed").error, "nested too deeply")
+      end
+    end
+  end, { modes = { "sim" } })
+
   t.it("honor their retries and timeout_ms settings", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)

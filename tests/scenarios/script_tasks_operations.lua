@@ -87,6 +87,20 @@ t.describe("a draining node", function()
     t.eq(tasks.wait(c, pinned, "done").attempt, 1)
   end, OPTIONS)
 
+  t.it("returns a task that was waiting for its lock", function()
+    local c <close> = start()
+    t.ok(c:node(1):eval [[
+      return mk.task.spawn(mk.lock.with, "tasks/0000000100000001", function() mk.task.sleep(1000) end) and true
+    ]])
+    c:run_for(100)
+    local id = tasks.submit_many(c, 1, 1, { kind = "greet", exclusive = true })[1]
+    t.eq(tasks.wait(c, id, "assigned").node, "n2")
+    c:run_for(100)
+    t.ok(c:drain(2))
+    local value = tasks.wait(c, id, "done")
+    t.eq({ value.node, value.attempt }, { "n3", 1 })
+  end)
+
   t.it("returns a task that was assigned just before the drain", function()
     local c <close> = start()
     t.ok(tasks.start_drain(c, 2))
@@ -193,6 +207,25 @@ t.describe("a long queue", function()
     t.lt(heap_bytes(c, 2) - before[1], 3000 * 150)
     t.lt(heap_bytes(c, 3) - before[2], 3000 * 10)
     t.match(find_problem(c, "stranded"), "^[^%d]*1500 tasks")
+  end)
+
+  t.it("is read again after a burst of changes that the watch cannot hold", function()
+    local c <close> = start()
+    local deleted = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
+    wait_running(c, "hangs", 1)
+    tasks.submit_many(c, 1, 10, { kind = "greet", labels = { "missing" } })
+    t.ok(c:node(1):eval([[
+      local value, batches = { state = "queued", kind = "greet", labels = { "missing" } }, {}
+      for batch = 1, 60 do
+        batches[batch] = { batch == 1 and { op = "delete", key = "tasks/task/" .. ... } or nil }
+        for i = 1, 100 do
+          table.insert(batches[batch], { op = "set", key = "tasks/task/z" .. 100 * batch + i, value = value })
+        end
+      end
+      return mk.task.map(batches, 60, function(ops) return assert(mk.kv.txn(ops)) end) and true
+    ]], deleted))
+    wait_running(c, "hangs", 0)
+    t.match(find_problem(c, "stranded"), " 6010 tasks")
   end)
 
   t.it("of empty tasks needs fewer log entries than tasks", function()

@@ -9,6 +9,7 @@ function tasks.cluster(mode, config, o)
   config.kinds = {
     sum = { handler = "tasks_handlers.sum" },
     repeated = { handler = "tasks_handlers.repeated" },
+    result = { handler = "tasks_handlers.build" },
     greet = { argv = { "greets" } },
     stubborn = { handler = "tasks_handlers.stubborn", timeout_ms = 500, retries = 1 },
     hasty = { handler = "tasks_handlers.hasty", retries = 1 },

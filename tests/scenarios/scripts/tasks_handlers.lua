@@ -13,6 +13,13 @@ end
 -- Returns the first 60,000 bytes of the argument.
 function handlers.repeated(text) return text:sub(1, 60000) end
 
+-- Returns a string of args.bytes bytes inside args.depth tables.
+function handlers.build(args)
+  local result = ("x"):rep(args.bytes or 0)
+  for _ = 1, args.depth or 0 do result = { result } end
+  return result
+end
+
 function handlers.stubborn() return mk.exec.run { "stubborn" } end
 
 -- Fails while its child process is still running.
