@@ -115,7 +115,9 @@ Monitor.__index = Monitor
 -- Updates the metrics of a job and the problems that follow from its key.
 function Monitor:examine(name, members)
   local options, state = self.configured[name], as_table(self.states[name])
-  if options or state.running then metrics.export(name, state) else metrics.remove(name) end
+  -- Series outlive a restart of the app, and must be opened before they can be removed.
+  metrics.export(name, state)
+  if not options and not state.running then metrics.remove(name) end
   local is_expected = options and not controls.paused_by(name) -- whether the job is expected to work
   self.problems[name] = is_expected and describe_failure(name, state.failure) or nil
   self.problems[name .. "/overrun"] = is_expected and describe_overrun(name, state) or nil

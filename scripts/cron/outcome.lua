@@ -174,7 +174,7 @@ function outcome.apply_result(store, lease_id, result)
     apply_timely_result(store, running, result)
     return running
   end
-  for _, stored in ipairs(store:read_runs()) do
+  for stored in store:stored_runs() do
     -- The results of release 0.2 have no slot.
     if stored.value.slot == result.slot or not result.slot and tostring(stored.value.lease) == lease_id then
       local record = store:find_open(stored.value.slot) or stored

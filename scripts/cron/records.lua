@@ -5,6 +5,7 @@ local outcome = require "cron.outcome"
 local spans = require "cron.spans"
 
 local DELETE_MAX = 50 -- records deleted per command
+local PAGE_RECORDS = 100 -- records read per query
 local JUMP_WARN_MS = 60000 -- Larger backward clock jumps are logged.
 
 -- The command is not stored, because its arguments can contain secrets.
@@ -69,17 +70,26 @@ local function is_record(value)
     and math.type(value.not_before_ms or 0) == "integer"
 end
 
--- Reads all run records, oldest first. Only the unfinished ones are kept in memory.
-function Records:read_runs()
-  local runs = {}
-  for _, item in ipairs(assert(mk.kv.list(self.runs_prefix))) do
-    if is_record(item.value) then
-      runs[#runs + 1] = { id = item.key:sub(#self.runs_prefix + 1), key = item.key, value = item.value }
-    else
+-- Returns an iterator over the stored run records, oldest first. They may not all fit in memory at once.
+function Records:stored_runs()
+  local items, position, has_more = {}, 0, true
+  local function next_item()
+    if position == #items and has_more then
+      local after = items[position] and items[position].key
+      local listed, err, page = mk.kv.list(self.runs_prefix, { limit = PAGE_RECORDS, after = after })
+      items, position, has_more = listed or error(err, 0), 0, page.more
+    end
+    position = position + 1
+    return items[position]
+  end
+  return function()
+    for item in next_item do
+      if is_record(item.value) then
+        return { id = item.key:sub(#self.runs_prefix + 1), key = item.key, value = item.value }
+      end
       mk.log.warn("cron: ignoring invalid run record", { key = item.key })
     end
   end
-  return runs
 end
 
 -- ---- writing -------------------------------------------------------------------------------------
@@ -181,10 +191,12 @@ function Records:rewind(now_ms)
       { job = self.name, clock = format_time(now_ms), before = format_time(state.considered_ms) })
   end
   -- Slots that were marked as missed while the clock was ahead may now be in the future.
-  for _, record in ipairs(self:read_runs()) do
+  for record in self:stored_runs() do
     local slot_ms = record.value.slot_ms
     local is_future = slot_ms > now_ms and not spans.has(state.processed, slot_ms)
-    if record.value.state == "missed" and is_future then table.insert(obsolete, 1, record) end
+    if record.value.state == "missed" and is_future then
+      table.insert(obsolete, 1, { id = record.id, slot_ms = slot_ms })
+    end
   end
   for first = 1, #obsolete, DELETE_MAX do
     local ids = {}
@@ -192,7 +204,7 @@ function Records:rewind(now_ms)
       ids[#ids + 1] = obsolete[i].id
       self.history:remove(obsolete[i].id)
       -- The next leader's clock may be ahead again, so a slot without a record must not count as considered.
-      state.considered_ms = math.min(state.considered_ms, obsolete[i].value.slot_ms - 1)
+      state.considered_ms = math.min(state.considered_ms, obsolete[i].slot_ms - 1)
     end
     self:commit({}, { delete = ids })
   end
@@ -203,9 +215,8 @@ end
 -- ---- loading -------------------------------------------------------------------------------------
 
 function Records:load_runs()
-  local runs = self:read_runs()
   self.history:clear()
-  for _, record in ipairs(runs) do
+  for record in self:stored_runs() do
     self.history:put(record)
     if not record.value.ended_ms then
       local pause_ms = (record.value.not_before_ms or 0) - mk.time.cluster_time_ms()

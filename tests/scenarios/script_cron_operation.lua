@@ -332,6 +332,14 @@ t.it("a failure is no longer a problem when the job is paused, changed or remove
   t.eq({ has_problem { job "b" }, has_problem { job "a" } }, { false, false }, "a removal")
 end, OPTIONS)
 
+t.it("a job that is removed by a restart of the app loses its metrics", function()
+  local c <close> = start({ jobs = { job "a" } }, { a = {} }, 1)
+  request(c, "a")
+  t.eq(c:node(1):metrics()['moonkeeper_script_cron_running{app="cron",name="a"}'], 1)
+  reconfigure(c, { jobs = {}, stop_ms = 1 })
+  t.eq(c:node(1):metrics(), {})
+end, OPTIONS)
+
 t.describe("scale", function()
   local function jobs_named(count, options)
     local jobs = {}
@@ -381,6 +389,19 @@ t.describe("scale", function()
     t.eq({ count(c, "c"), count(c, "a") + count(c, "b"), cron.state(c, "b").counts.ok }, { 1, 13, 12 })
     t.ge(math.min(count(c, "a"), count(c, "b")), 4)
     t.lt(count(c, "a"), 12)
+  end, OPTIONS)
+
+  t.it("a history of several pages is trimmed, and its queued runs start", function()
+    local c <close> = start({ jobs = {} }, { a = { run_ms = 10 } }, 1)
+    t.ok(c:node(1):eval [[return mk.task.map({ 1, 2, 3 }, 3, function(page)
+      for i = 100 * page, 100 * page + 99 do
+        assert(mk.kv.set("cron/runs/a/" .. i, { slot = tostring(i), slot_ms = i, attempt = 0,
+          state = i == 399 and "queued" or "skipped", ended_ms = i < 399 and i or nil }))
+      end
+    end)]])
+    reconfigure(c, { jobs = { job("a", { history = 120 }) } })
+    local runs = cron.runs(c, "a")
+    t.eq({ #runs, runs[1].slot, runs[120].state }, { 120, "280", "ok" })
   end, OPTIONS)
 
   t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for", function()

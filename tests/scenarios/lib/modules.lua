@@ -37,7 +37,7 @@ function modules.new_node()
     for key, value in pairs(node.keys) do
       if key:sub(1, #prefix) == prefix then items[#items + 1] = { key = key, value = value } end
     end
-    return items
+    return items, nil, { more = false }
   end
   node.saved, node.leader_id, node.answers, node.status = "process", "n2", false, false
   return node
