@@ -209,8 +209,8 @@ end
 local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
 
 local function describe_job(flags, name)
-  if prefix_of(flags) == "cron" then return "the cron job " .. name end
-  return ("the cron job %s (prefix %s)"):format(name, flags.prefix)
+  if prefix_of(flags) == "cron" then return "cron job " .. name end
+  return ("cron job %s (prefix %s)"):format(name, flags.prefix)
 end
 
 -- Writes a control record, and waits until is_applied(value of the key) shows that the leader has acted.
@@ -239,8 +239,10 @@ local function pause(args, flags)
   if job.state.running then
     message = ("%s; to stop the run in progress, use: moonkeeper cron cancel %s"):format(message, job.name)
   end
+  local subject, undo = describe_job(flags, job.name), "cron resume " .. job.name
+  if flags.prefix then undo = undo .. " --prefix " .. flags.prefix end
   command_leader("cron", control_name(flags, job.name),
-    { state = "paused", action = "paused " .. describe_job(flags, job.name) },
+    { state = "paused", action = "paused the " .. subject, subject = subject, undo = undo },
     ("%s/jobs/%s"):format(prefix_of(flags), job.name), function(state) return state.paused_by end, message)
 end
 
@@ -253,7 +255,7 @@ local function resume(args, flags)
     if cli.output == "table" then return print(name .. " is not paused") end
     return cli.print(record or {})
   end
-  command_leader("cron", control_name(flags, name), { action = "resumed " .. describe_job(flags, name) },
+  command_leader("cron", control_name(flags, name), { action = "resumed the " .. describe_job(flags, name) },
     ("%s/jobs/%s"):format(prefix_of(flags), name),
     function(state) return not state.paused_by or state.removed end, name .. " is resumed")
 end
@@ -283,7 +285,7 @@ local function cancel(args, flags)
     message = ("stopping the run %s on %s"):format(slot, text(item.value.node))
   end
   command_leader("cron-cancel", control_name(flags, job.name),
-    { slot = slot, action = ("canceled the run %s of %s"):format(slot, describe_job(flags, job.name)) },
+    { slot = slot, action = ("canceled the run %s of the %s"):format(slot, describe_job(flags, job.name)) },
     item.key, function(value) return value.canceled_by or value.ended_ms end, message)
 end
 

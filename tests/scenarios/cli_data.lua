@@ -463,7 +463,7 @@ a is not paused
 $ cron pause a
 > whoami
 > propose kv set {key=mk.control/cron/cron/a reserve=true value={action=paused the cron job a
-    at_ms=1700000000000 state=paused user=ann}} {id=ID timeout_ms=5000}
+    at_ms=1700000000000 state=paused subject=cron job a undo=cron resume a user=ann}} {id=ID timeout_ms=5000}
 a is paused; to stop the run in progress, use: moonkeeper cron cancel a
 $ cron resume a --output=json
 > whoami
@@ -485,7 +485,8 @@ deleted is resumed
 $ cron pause a --prefix=own
 > whoami
 > propose kv set {key=mk.control/cron/own/a reserve=true value={action=paused the cron job a (prefix own)
-    at_ms=1700000000000 state=paused user=ann}} {id=ID timeout_ms=5000}
+    at_ms=1700000000000 state=paused subject=cron job a (prefix own) undo=cron resume a --prefix own
+    user=ann}} {id=ID timeout_ms=5000}
 error (timeout): the command is recorded, but the leader has not acted on it yet; it may not be running the
     cron script, or may need an upgrade
   try: moonkeeper status
