@@ -129,6 +129,8 @@ t.describe("placement", function()
     end
     request(c, "a")
     t.match(problems(c, leader, 7000)["a/scheduler"].cause, "n%d cannot start it: the job is not in the")
+    t.ok(reload(c, first, { jobs = { job("a", { labels = { "other" } }) } }))
+    c:run_for(2000)
     t.ok(reload(c, second, { jobs = { job "a" } }))
     t.eq({ problems(c, leader, 3000), cron.runs(c, "a")[1].attempt }, { {}, 1 })
     request(c, "a")
@@ -225,6 +227,18 @@ t.describe("maintenance", function()
       t.eq(cron.runs(c, "a")[1].refunded, 2)
     end, OPTIONS)
   end
+
+  t.it("the last node to shut down saves the result of the run that stops most slowly", function()
+    local jobs = { job("a", { stop_ms = 6000 }), job("quick", { stop_ms = 0 }) }
+    local c <close> = start({ finish_ms = 0, jobs = jobs }, { a = { stop_ms = 5500 }, quick = {} })
+    request(c, "a")
+    request(c, "quick")
+    stop_all(c, 0)
+    c:start()
+    c:run_for(5000)
+    local run = cron.runs(c, "a")[1]
+    t.eq({ run.state, run.code }, { "interrupted", 0 })
+  end, OPTIONS)
 
   t.it("a node that returns late from a shutdown of all nodes corrects the record", function()
     local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 100, code = 1 } })
@@ -389,6 +403,14 @@ t.describe("scale", function()
     t.eq({ count(c, "c"), count(c, "a") + count(c, "b"), cron.state(c, "b").counts.ok }, { 1, 13, 12 })
     t.ge(math.min(count(c, "a"), count(c, "b")), 4)
     t.lt(count(c, "a"), 12)
+  end, OPTIONS)
+
+  t.it("a change that does not concern a job causes no write", function()
+    local c <close> = start({ jobs = { job "a" } }, {}, 1)
+    local write = cron.state(c, "a").write
+    label(c, 1, "db")
+    reconfigure(c, { jobs = { job "a", job "b" } })
+    t.eq(cron.state(c, "a").write, write)
   end, OPTIONS)
 
   t.it("a history of several pages is trimmed, and its queued runs start", function()
