@@ -301,7 +301,8 @@ t.describe("drain", function()
   t.it("keeps the leadership on the only node that has some leader-only work", function()
     local c <close> = start()
     t.ok(c:transfer(1))
-    c:node(1):eval "mk.while_leader('work', function() mk.task.event():wait() end) return true"
+    t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/configured_source.lua" },
+      config = { source = "mk.while_leader('work', function() mk.task.event():wait() end)" } }))
     c:run_for(500)
     t.match(obstacles(c, 1, 3000), "^n1 is still the leader; no other voter runs ")
   end, SEEDS)

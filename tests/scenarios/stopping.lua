@@ -113,3 +113,44 @@ for _, is_stopping in ipairs { false, true } do
     singleton.wait_for(c, "work", node)
   end)
 end
+
+t.it("two nodes in a long shutdown do not pass the leadership between them", function()
+  local c <close> = t.cluster { n = 5 }
+  c:start()
+  c:wait_leader()
+  t.ok(c:transfer(1))
+  for near = 1, 2 do
+    for far = 3, 5 do c:delay(near, far, 30) end
+    c:node(near):eval "mk.on('shutdown', function() mk.task.sleep(5e4) end, { timeout_ms = 6e4 }) and true"
+    -- Under load, the two nodes are always each other's most up-to-date voter.
+    c:node(near):eval "mk.timer.every(10, function() mk.task.spawn(mk.kv.set, 'a', 1) end) and true"
+  end
+  c:run_for(300)
+  for near = 2, 1, -1 do c:node(near):eval "mk.shutdown()" end
+  c:run_for(12000)
+  t.gt(c:wait_leader().id, 2)
+end)
+
+t.it("a shutdown stops other work gracefully even if the transfer fails", function()
+  local c <close>, node = start("singleton", 20000)
+  t.ok(c:transfer(node))
+  c:drop(nil, nil, 1, { type = "timeout_now" })
+  c:stop(node)
+  t.eq(wait_exit(c, 30000).code, 0)
+end)
+
+t.it("a transfer to a node that is down does not stop any work", function()
+  local c <close>, node = start "leader"
+  c:crash(node % 3 + 1)
+  c:run_for(500)
+  t.err("not_found", c:transfer(node % 3 + 1))
+  c:run_for(STOP_MS + 1000)
+  t.eq(c:programs("work")[1].ended_ms, nil)
+end, OPTIONS)
+
+t.it("a transfer to a node with an additional local app honors the grace period", function()
+  local c <close>, node = start("leader", 4000)
+  t.ok(c:reload(node % 3 + 1, { scripts = { { script = SCRIPT, config = config "leader" },
+    { script = "tests/scenarios/scripts/configured_source.lua", config = { source = "" } } } }))
+  t.eq(wait_exit(c, 40000).code, 0)
+end)

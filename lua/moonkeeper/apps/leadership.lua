@@ -85,11 +85,13 @@ end
 -- Transfers leadership to the voter that runs the most apps, provided that it runs all apps that have
 -- leader-only work on this node.
 local function transfer_for_drain()
-  local deployed, hooks = fetch_settled_deployments(), core.request "hooks"
-  if not deployed or not hooks then return end
+  local deployed, hooks, own = fetch_settled_deployments(), core.request "hooks", core.request "status"
+  if not deployed or not hooks or not own then return end
+  local ours = running_apps(own, deployed)
   local successor = find_best_voter(deployed, function(theirs)
     for _, hook in ipairs(hooks) do
-      if hook.event == "while_leader" and hook.state == "on" and not theirs[hook.app] then return 0 end
+      local is_leader_work = hook.event == "while_leader" and hook.state == "on"
+      if is_leader_work and ours[hook.app] and not theirs[hook.app] then return 0 end
     end
     return 1 + count_additional({}, theirs)
   end)
@@ -98,13 +100,23 @@ local function transfer_for_drain()
   transfer(successor, false)
 end
 
+-- Returns true if an app has failed on this node. A local app that is merely absent is probably being added
+-- host by host, which is no reason to cut the grace periods of other work short.
+local function has_failed_app(deployed)
+  for name in pairs(deployed) do
+    if not host.app(name) then return true end
+  end
+  return host.state().failed_apps > 0
+end
+
 local function transfer_if_needed()
   if not find_successor() then return end
   core.sleep(CONFIRM_MS)
   local successor = find_successor()
-  if not successor or not fetch_settled_deployments() or not core.is_leader() then return end
+  local deployed = successor and fetch_settled_deployments()
+  if not deployed or not core.is_leader() then return end
   core.log("warn", "transferring leadership to a node that runs more applications", { to = successor })
-  transfer(successor, true) -- Urgent, because an app's work is not running.
+  transfer(successor, has_failed_app(deployed))
 end
 
 -- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to

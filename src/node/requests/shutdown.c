@@ -16,6 +16,8 @@
 enum { POLL_US = 5000 };
 /* Nodes that stop at the same time would otherwise pass the leadership around without a pause. */
 enum { RETRANSFER_US = 5000000 };
+/* Time for the script host to extend a deadline that the transfer has used up. */
+enum { HOOKS_MIN_US = 1000000 };
 
 /* ---- transfer ------------------------------------------------------------------------------- */
 
@@ -27,6 +29,25 @@ static bool has_leader_work(const struct node *n)
 uint64_t transfer_grace_us(const struct node *n)
 {
     return n->scripts != NULL ? script_host_grace_us(n->scripts) : 0;
+}
+
+static bool is_connected_voter(struct node *n, const struct membership_member *m)
+{
+    const struct peer_link *o = peers_find(n, m->id);
+    return m->voter && o != NULL && o->up;
+}
+
+/* Returns true if the target is a connected voter or, if it is 0, if any other voter is. */
+static bool has_successor(struct node *n, raft_id target)
+{
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        if ((target == 0 || members->at[i].id == target) &&
+            is_connected_voter(n, &members->at[i])) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static void complete_transfer(struct node *n, enum err err, const char *message)
@@ -111,6 +132,12 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
     }
     if (target == n->id) {
         confirm_leadership(n, timeout_us, reply, ctx);
+        return;
+    }
+    if (has_leader_work(n) && !has_successor(n, target)) { /* Do not stop the work in vain. */
+        const char *message = "cannot transfer leadership: the target must be a connected voter";
+        node_reply_later(n, reply, ctx,
+                         &(struct node_reply){.err = ERR_NOT_FOUND, .message = message});
         return;
     }
     *t = (struct transfer){
@@ -206,23 +233,10 @@ void transfer_aborted(struct node *n)
 
 /* ---- Graceful shutdown ----------------------------------------------------------------------- */
 
-/* Returns true if another voter is connected. */
-static bool has_successor(struct node *n)
-{
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        const struct peer_link *o = peers_find(n, members->at[i].id);
-        if (members->at[i].voter && o != NULL && o->up) {
-            return true;
-        }
-    }
-    return false;
-}
-
 /* Returns true if the cluster has other members but no voter is connected. */
 static bool is_isolated(struct node *n)
 {
-    return members_current(n)->count > 1 && !has_successor(n);
+    return members_current(n)->count > 1 && !has_successor(n, 0);
 }
 
 bool shutdown_rejects_requests(struct node *n)
@@ -254,9 +268,27 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
     node_request_round(n);
 }
 
-static bool poll_transfer(struct node *n)
+/* Returns the first connected voter that follows a member in the circular order of the membership,
+ * or 0. */
+static raft_id find_next_voter(struct node *n, raft_id after)
 {
-    if (!has_successor(n)) {
+    const struct membership *members = members_current(n);
+    uint32_t first = 0;
+    for (uint32_t i = 0; i < members->count; i++) {
+        first = members->at[i].id == after ? i + 1 : first;
+    }
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[(first + i) % members->count];
+        if (is_connected_voter(n, m)) {
+            return m->id;
+        }
+    }
+    return 0;
+}
+
+static bool poll_transfer(struct node *n, raft_id target)
+{
+    if (!has_successor(n, 0)) {
         return true;
     }
     if (!node_is_leader(n)) {
@@ -270,7 +302,7 @@ static bool poll_transfer(struct node *n)
     if (!n->transfer.active) {
         uint64_t now = node_now(n);
         uint64_t left_us = n->shutdown.deadline_us > now ? n->shutdown.deadline_us - now : 0;
-        transfer_begin(n, 0, left_us, NULL, NULL); /* Retried after POLL_US on failure. */
+        transfer_begin(n, target, left_us, NULL, NULL); /* Retried after POLL_US on failure. */
     }
     return false;
 }
@@ -278,7 +310,7 @@ static bool poll_transfer(struct node *n)
 /* Transfers leadership again if this node was reelected. Returns true while that is pending. */
 static bool transfer_if_reelected(struct node *n)
 {
-    return (node_is_leader(n) || n->transfer.active) && !poll_transfer(n);
+    return (node_is_leader(n) || n->transfer.active) && !poll_transfer(n, 0);
 }
 
 static void advance_transfer(struct node *n)
@@ -287,7 +319,12 @@ static void advance_transfer(struct node *n)
     if (!has_leader_work(n)) { /* The unused part of the grace period is not needed. */
         set_deadline(n, min_u64(s->deadline_us, node_now(n) + s->timeout_us));
     }
-    if (poll_transfer(n)) {
+    /* Work that does not depend on the leadership must be stopped even if the transfer fails. */
+    bool has_failed = n->scripts != NULL && node_now(n) >= s->deadline_us;
+    if (has_failed) {
+        set_deadline(n, node_now(n) + HOOKS_MIN_US);
+    }
+    if (has_failed || poll_transfer(n, 0)) {
         s->stage = SHUTDOWN_HOOKS;
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
         if (n->scripts != NULL) {
@@ -301,6 +338,7 @@ static void advance_hooks(struct node *n)
     struct node_shutdown_state *s = &n->shutdown;
     if (n->scripts == NULL || script_host_shutdown_finished(n->scripts)) {
         s->stage = SHUTDOWN_DRAIN;
+        set_deadline(n, min_u64(s->deadline_us, node_now(n) + s->timeout_us));
         store_cancel(n->store); /* Abort any snapshot in progress. */
         node_drained(n);        /* Do not wait for callers that are not reading. */
         return;
@@ -310,9 +348,11 @@ static void advance_hooks(struct node *n)
         proposals_fail_all(n);
         reads_fail_all(n);
     } else if (node_is_leader(n) && node_now(n) >= s->next_transfer_us) {
-        /* This stage can take minutes, and a stopping leader runs no leader-only work. */
+        /* This stage can take minutes, and a stopping leader runs no leader-only work. The most up-to-date voter
+         * may also be stopping and would hand the leadership back, so the voters take turns. */
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
-        poll_transfer(n);
+        s->last_target = find_next_voter(n, s->last_target != 0 ? s->last_target : n->id);
+        poll_transfer(n, s->last_target);
     }
 }
 

@@ -535,7 +535,7 @@ static int core_set_expiry(lua_State *L)
 {
     struct task *task = check_task(L, 1);
     lua_Integer at_ms = luaL_checkinteger(L, 2);
-    uint64_t grace_us = (uint64_t)luaL_optinteger(L, 3, 0) * 1000;
+    uint64_t grace_us = min_u64((uint64_t)luaL_optinteger(L, 3, 0), UINT32_MAX) * 1000;
     if (task->state != TASK_ENDED) {
         task->expires_us = at_ms > 0 ? (uint64_t)at_ms * 1000 : 1;
         extend_grace(task, grace_us);
