@@ -9,6 +9,7 @@ local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
 local desired = {} -- Result of the "list" query.
 local deployments_seen = 0
 local instances = {} -- Apps with a running control loop, indexed by name.
+local participants = {} -- Indexed like instances.
 local has_started = false
 
 -- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
@@ -31,13 +32,13 @@ end
 local function spawn_app_loop(name)
   local instance = require("moonkeeper.apps.instance").new(name)
   local participant = require("moonkeeper.apps.participant").new(instance)
-  instances[name] = instance
+  instances[name], participants[name] = instance, participant
   loop.spawn("application " .. name, function()
     local app = desired[name]
     if app and app.rollout then return participant:step(app) end
     local delay_ms = instance:converge(app and app.current)
     if app or instance:app() then return delay_ms end
-    instances[name] = nil
+    instances[name], participants[name] = nil, nil
     host.notify() -- The app may have been deployed again in the meantime.
     return loop.STOP
   end)
@@ -59,11 +60,14 @@ return function()
     desired, deployments_seen = apps, deployments
     host.notify()
   end
-  local is_starting = false
+  local is_starting, has_rollout = false, false
   for name, app in pairs(desired) do
     local instance = instances[name] or spawn_app_loop(name)
     is_starting = is_starting or app.current and not instance:has_started()
+    has_rollout = has_rollout or app.rollout ~= nil
+    if app.rollout and instance.is_loading then participants[name]:keep_turn(app.rollout) end
   end
   if is_starting then return loop.RETRY_MS end
   if deployments > 0 then host.mark_caught_up() end
+  if has_rollout then return loop.RETRY_MS end
 end

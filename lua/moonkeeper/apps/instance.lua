@@ -10,6 +10,7 @@ local references = require "moonkeeper.apps.references"
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
 --   has_tried  true after the first attempt to load an accepted version
+--   is_loading true while the host replaces the app, which includes the old version's grace periods
 --   restarts   the node's forced-reload count at the last successful load
 local Instance = {}
 Instance.__index = Instance
@@ -35,6 +36,12 @@ local function build_spec(version, encoded)
   }
 end
 
+function Instance:replace(spec)
+  self.is_loading = true
+  local _ <close> = setmetatable({}, { __close = function() self.is_loading = false end })
+  return host.load(self.name, spec)
+end
+
 -- Makes one attempt to load a version. Returns the results of host.load().
 function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
@@ -47,13 +54,13 @@ function Instance:try_load(version, options)
   local ok, spec = pcall(build_spec, version, encoded)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
-  local loaded, failure, role = host.load(self.name, spec)
+  local loaded, failure, role = self:replace(spec)
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
   return loaded, failure, role
 end
 
 function Instance:unload()
-  if self:app() and host.load(self.name, nil) then self.loaded_id = nil end
+  if self:app() and self:replace(nil) then self.loaded_id = nil end
 end
 
 --- Loads a version, for a trial, a rollback, or because this node has missed its rollout. The outgoing

@@ -73,7 +73,7 @@ end
 function Participant:switch(app)
   local trial = self.trial
   local heartbeats = core.spawn_work(function()
-    while true do core.sleep(self:report(app.rollout, "loading")) end
+    while self.trial == trial do core.sleep(self:report(app.rollout, "loading")) end
   end)
   local _ <close> = setmetatable({}, { __close = function() heartbeats:cancel() end })
   local loaded, failure = self.instance:load_candidate(app.candidate)
@@ -100,8 +100,28 @@ function Participant:report_progress(rollout)
   local loaded_ms = self.trial.loaded_ms
   local soak_ms = loaded_ms and loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
     or loop.RETRY_MS
+  -- The trial must not begin while a transfer keeps the new version's leader-only work from running.
+  if self.trial.reported_state == "loading" and host.state().is_transferring then
+    soak_ms = math.max(soak_ms, loop.RETRY_MS)
+  end
   if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
   return self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
+end
+
+function Participant:enter_trial(rollout)
+  if self.trial.id ~= rollout.id then
+    self.trial = { id = rollout.id, reported_state = "loading", reported_ms = core.now_ms() }
+  end
+  return self.trial
+end
+
+--- Claims and keeps this node's turn while step() is blocked by an earlier load, such as a rollback that
+--- waits for a long grace period. If the node were skipped, the version could pass its trial without having
+--- run on the leader.
+function Participant:keep_turn(rollout)
+  local node = find_self(rollout)
+  if not node.incarnation then return self:request_turn(rollout, node) end
+  if node.incarnation == INCARNATION then self:report(rollout, self:enter_trial(rollout).reported_state) end
 end
 
 --- Performs one step of a rollout.
@@ -114,10 +134,7 @@ function Participant:step(app)
     self.instance:converge(app.current)
     return loop.RETRY_MS
   end
-  if self.trial.id ~= rollout.id then
-    self.trial = { id = rollout.id, reported_state = "loading", reported_ms = core.now_ms() }
-  end
-  local trial = self.trial
+  local trial = self:enter_trial(rollout)
   if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then self:switch(app) end
   trial.failure = trial.failure or self:find_failure(node)
   if trial.failure then return self:reject(app) end

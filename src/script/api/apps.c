@@ -50,8 +50,9 @@ static bool is_busy(const struct script_host *host)
     return host->reload != NULL || host->shutting_down || host->manager->suspended;
 }
 
-/* state() -> the counters and settings of struct manager, failed_apps, and is_busy, which is true
- * while load() cannot be used */
+/* state() -> the counters and settings of struct manager, failed_apps; is_busy, which is true
+ * while load() cannot be used; and is_transferring, which is true while a transfer of this node's
+ * leadership keeps leader-only work from running */
 static int host_state(lua_State *L)
 {
     const struct script_host *host = get_host(L);
@@ -61,7 +62,7 @@ static int host_state(lua_State *L)
     TAILQ_FOREACH (app, &host->apps, link) {
         failed_apps += app->state == APP_FAILED;
     }
-    lua_createtable(L, 0, 8);
+    lua_createtable(L, 0, 9);
     set_u64(L, "revision", m->revision);
     set_u64(L, "deployments", m->deployments);
     set_u64(L, "reloads", m->reloads);
@@ -70,6 +71,8 @@ static int host_state(lua_State *L)
     set_bool(L, "deployed_apps", m->deployed_apps);
     set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_busy", is_busy(host));
+    uint64_t ended_token = host->leadership.ended_token;
+    set_bool(L, "is_transferring", ended_token != 0 && ended_token == host->view.token);
     return 1;
 }
 
