@@ -42,7 +42,7 @@ local function publish()
   for i, self in ipairs(list_singletons()) do
     local node, token = keys.get(self.name, "holder")
     list[i] = { name = self.name, state = candidate.state(self), holder = node, token = token,
-      moved_by = self.moved_by }
+      moved_by = self.moved_by, is_idle = self.is_idle }
   end
   core.publish_status("singletons", list)
 end
@@ -111,6 +111,12 @@ function Singleton:held() return self.current and self.current:valid() and self.
 -- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
 -- failed.
 function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
+
+-- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
+function Singleton:set_idle(is_idle)
+  self.is_idle = is_idle and true or nil
+  on_state()
+end
 
 -- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node have
 -- finished.

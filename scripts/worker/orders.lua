@@ -9,6 +9,7 @@ local orders = {}
 local prefix
 local stopped = {} -- names of the workers that this node has seen an operator stop
 local changes = {} -- events by worker name
+local observers = {} -- functions by worker name
 
 local function is_stop(record) return type(record) == "table" and record.state == "stopped" end
 
@@ -19,11 +20,18 @@ function orders.start(key_prefix)
     local name = full_name:sub(#prefix + 1)
     stopped[name] = is_stop(record) or nil
     if changes[name] then changes[name]:set() end
+    if observers[name] then observers[name](stopped[name] ~= nil) end
   end)
 end
 
 -- Answers from this node's view, which can be out of date.
 function orders.is_stopped(name) return stopped[name] ~= nil end
+
+-- Calls fn(is_stopped) now and after each order for the worker. Replaces the previous function, if any.
+function orders.observe(name, fn)
+  observers[name] = fn
+  if fn then fn(stopped[name] ~= nil) end
+end
 
 -- Returns the current order. The read is linearizable, so that a new owner never starts a stopped worker.
 function orders.fetch(name)

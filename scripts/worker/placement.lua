@@ -13,6 +13,7 @@
 --   process       most recent process of the worker, which the supervising function sets
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
+local orders = require "worker.orders"
 
 local WRITE_MS = 2000
 local REFUND_MS = 1000 -- time allowed for updating the record after the process has stopped
@@ -88,8 +89,8 @@ local function hold(held, worker, supervise)
     write = function(op) return mk.kv.txn({ op }, opts) end,
     is_lost = function() return held.lease:is_lost() end,
     can_move = function() return true end,
-    move = function()
-      held:resign(RESIGN_MS)
+    move = function(node)
+      held:resign(RESIGN_MS, node)
       mk.task.sleep(MOVE_MS)
       return nil, "the singleton was not released in time"
     end,
@@ -110,7 +111,11 @@ local function start_sticky(prefix, worker, supervise)
     ttl_ms = mk.lease.ttl_for(worker.lease_ms, math.min(grace_ms, worker.lease_ms)),
     grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
   })
-  return function(is_removed) singleton:stop { will_restart = not is_removed } end
+  orders.observe(worker.name, function(is_stopped) singleton:set_idle(is_stopped) end)
+  return function(is_removed)
+    orders.observe(worker.name, nil)
+    singleton:stop { will_restart = not is_removed }
+  end
 end
 
 -- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function stop(is_removed).

@@ -251,3 +251,52 @@ t.it("100 sticky workers are spread over the nodes, and survive a drain", functi
   local counts = count_running()
   t.eq({ counts[1], counts[2] + counts[3], problems(c, 2) }, { 0, 100, "" })
 end)
+
+t.it("a failing sticky worker reaches the only node on which it works, however loaded that is", function()
+  local workers = {}
+  for i = 1, 3 do workers[i] = worker("other" .. i, { argv = { "other" }, nodes = { "n3" } }) end
+  local c <close> = start(nil, { other = {}, a = {} })
+  for node = 1, 2 do c:program("a", { node = node, run_ms = 1, code = 1 }) end
+  t.ok(deploy(c, workers, 0))
+  workers[4] = worker("a", { sticky = true, fails_trial = false, restart_ms = 4000, give_up_after = 2 })
+  t.ok(deploy(c, workers, 0))
+  c:run_for(30000)
+  t.eq(singleton.wait_for(c, "a").node, 3)
+  t.le(#c:programs "a", 5)
+end)
+
+t.it("a stopped worker does not keep its only node from being drained and restarted", function()
+  local c <close> = start({ worker("a", { nodes = { "n1" } }) }, { a = {} })
+  singleton.wait_for(c, "a")
+  c:run_for(100)
+  wait_order(c, "a", order(c, "a", "stopped"))
+  t.ok(c:drain(1, 5000))
+  c:stop(1)
+  c:start(1)
+  c:run_for(6000)
+  t.eq(problems(c, 1):find "worker", nil)
+end)
+
+t.describe("a broken worker fails its trial while the leader waits for a slow one", function()
+  local function workers(version, program)
+    return { worker("a", { stop_ms = 100000, env = { VERSION = version } }),
+      worker("b", { argv = { program } }) }
+  end
+
+  t.it("in a rollback", function()
+    local c <close> = start(nil, { a = { stop_ms = 40000 }, b = {} })
+    t.ok(deploy(c, workers("1", "b"), 0))
+    c:run_for(1000)
+    t.err("rejected", deploy(c, workers("2", "typo")))
+    t.err("rejected", deploy(c, workers("3", "another typo")))
+  end, { timeout_ms = 400000 })
+
+  t.it("in a transfer", function()
+    local c <close> = start(nil, { a = { stop_ms = 40000 }, b = {} })
+    t.ok(deploy(c, workers("1", "b"), 0))
+    c:run_for(1000)
+    local transfer = mk.task.spawn(c.transfer, c)
+    t.err("rejected", deploy(c, workers("1", "typo")))
+    transfer:join()
+  end, LONG)
+end)

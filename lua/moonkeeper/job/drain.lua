@@ -94,9 +94,10 @@ local function check_leadership(reasons, cluster, node)
     missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or "")
 end
 
--- A singleton that this node could not hold anyway does not depend on the node.
+-- A singleton that is idle, or that this node could not hold anyway, does not depend on the node.
 local function check_singleton(reasons, singleton, successor, now_ms)
   local name, state = singleton.name, singleton.state
+  if singleton.is_idle then return end
   if state == "running" then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
   elseif state == "stopping" then

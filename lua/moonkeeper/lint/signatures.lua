@@ -118,6 +118,7 @@ return {
   ["mk.Held:resign"] = {},
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
+  ["mk.Singleton:set_idle"] = {},
   ["mk.Singleton:stop"] = { options = { [1] = { will_restart = true } } },
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,

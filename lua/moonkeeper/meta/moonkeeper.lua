@@ -779,7 +779,8 @@ function Held:remaining_ms() end
 -- Releases the singleton gracefully, without reporting an error. The call returns at once, and the
 -- singleton's function is then canceled.
 ---@param pause_ms integer? time before this node competes again; defaults to 1000
-function Held:resign(pause_ms) end
+---@param node string? successor, for which the other nodes wait up to 5 s
+function Held:resign(pause_ms, node) end
 
 ---@class mk.Singleton
 local Singleton = {}
@@ -789,6 +790,11 @@ function Singleton:held() end
 -- Returns true if this node passes the health check. Otherwise, returns false and the reason for the failure.
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
+-- Declares whether the singleton currently has nothing to do, for example because an operator has stopped
+-- its work. `moonkeeper drain` does not wait for an idle singleton, and a vacancy is not a problem. Call it
+-- on every node.
+---@param is_idle boolean
+function Singleton:set_idle(is_idle) end
 -- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
 -- The singleton name can then be reused. With `will_restart`, the other nodes leave the singleton to this
 -- node for up to 5 s, so that it does not move if the script creates it again with new settings.

@@ -153,12 +153,13 @@ function Held:valid() return self.lease:valid() end
 function Held:remaining_ms() return self.lease:remaining_ms() end
 
 -- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
-function Held:resign(pause_ms)
+function Held:resign(pause_ms, node)
   pause_ms = pause_ms or RESIGN_MS
   if math.type(pause_ms) ~= "integer" or pause_ms < 0 then
     error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
   end
-  self.pause_ms = pause_ms
+  if node ~= nil and type(node) ~= "string" then error("resign(pause_ms, node): node must be an ID", 2) end
+  self.pause_ms, self.successor = pause_ms, node and { node = node } or self.successor
   holder.stop(self.lease, core.error("canceled", "the holder resigned"))
 end
 

@@ -61,7 +61,7 @@ function report.monitor_holder(self, find_obstacle)
       self.vacated:wait()
       held_ms = core.now_ms()
     end
-    held_ms = math.max(held_ms, self.active_ms)
+    held_ms = self.is_idle and core.now_ms() or math.max(held_ms, self.active_ms)
     local problem = core.now_ms() - held_ms >= limit_ms and find_missing_holder(self, find_obstacle)
     if problem then core.health.report(key, problem) else core.health.clear(key) end
     task.sleep(NO_HOLDER_MS // 6)
