@@ -61,16 +61,14 @@ local job_fields = mk.job.fields {
   history = { type = "integer", min = 1, max = 10000, default = 100 },
 }
 
-local settings = mk.config.declare {
+local settings = mk.config.declare(mk.job.fields({
   prefix = { type = "string", min = 1, default = "cron" },
   stop_ms = { type = "integer", min = 0, default = 5000 },
-  finish_ms = { type = "integer", min = 0, default = 30000 },
   -- A node can run 256 processes. The default leaves some to other apps.
   concurrency = { type = "integer", min = 1, max = 256, default = 224 },
-  history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
   jobs = { type = "table", required = true, unique = "name",
     items = { type = "table", fields = job_fields } },
-}
+}, { "finish_ms", "history_bytes" }))
 
 local configured = {} -- maps each job name to its options
 local current -- scheduler created when this node last became leader

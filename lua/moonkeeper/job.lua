@@ -33,12 +33,19 @@ for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
   for name, rule in pairs(fields) do shared_fields[name] = rule end
 end
 
+-- Settings of a whole app, which must be selected by name.
+local APP_FIELDS = {
+  finish_ms = { type = "integer", min = 0, default = 30000 },
+  history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
+}
+
 -- Returns a schema with the selected shared settings and the script's own, which take precedence.
 function job.fields(own, selected)
   local fields = {}
   if selected then
     for _, name in ipairs(selected) do
-      fields[name] = shared_fields[name] or error(("'%s' is not a shared job setting"):format(name), 2)
+      fields[name] = shared_fields[name] or APP_FIELDS[name]
+        or error(("'%s' is not a shared job setting"):format(name), 2)
     end
   else
     for name, rule in pairs(shared_fields) do fields[name] = rule end

@@ -919,7 +919,7 @@ mk.job = {}
 -- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
 -- precedence.
 ---@param own table<string, mk.ConfigRule>
----@param selected string[]? names of the shared settings to include; defaults to all
+---@param selected string[]? names of the shared settings to include, which may also be `finish_ms` and `history_bytes` for a whole application; defaults to all settings of a job
 ---@return table<string, mk.ConfigRule>
 function mk.job.fields(own, selected) end
 
