@@ -27,7 +27,7 @@ NPM_PACKAGES = ["bullmq@6.9.0", "ioredis@6.2.0"]
 BULLMQ_SCRIPT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "lib", "bullmq.js")
 NODES, SLOTS = 3, 16
 EMPTY_TASKS, PROGRAM_TASKS = 10000, 2000
-SHORT_QUEUE, LONG_QUEUE, CPU_TASKS = 1000, 100000, 5000
+SHORT_QUEUE, LONG_QUEUE, CPU_TASKS = 1000, 100000, 3000
 CRON_JOBS, CRON_DUE = 2000, 1000
 POLL_SECONDS, TIMEOUT = 0.01, 120
 
@@ -166,11 +166,12 @@ def measure_throughput(options):
 
 def measure_backlog(options):
     def cpu_us(queue, length):
-        """Returns the CPU time per task for CPU_TASKS tasks, refilling the queue whenever it is empty."""
-        count, samples = min(length, CPU_TASKS), []
-        for _ in range(CPU_TASKS // count):
+        """Returns the CPU time per task. Both queues run the same number of tasks between refills, so
+        that the cost of starting and stopping is the same."""
+        samples = []
+        for _ in range(CPU_TASKS // SHORT_QUEUE):
             queue.fill("empty", length)
-            samples.append(queue.run(count)[1] * 1e6)
+            samples.append(queue.run(SHORT_QUEUE)[1] * 1e6)
         return statistics.mean(samples)
     with TaskQueue(options.binary) as long, TaskQueue(options.binary) as short:
         pairs = alternate(options.pairs, lambda: cpu_us(long, LONG_QUEUE), lambda: cpu_us(short, SHORT_QUEUE))
