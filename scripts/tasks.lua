@@ -33,7 +33,7 @@ local Runner = require "tasks.runner"
 local Store = require "tasks.store"
 local View = require "tasks.view"
 
-local settings = mk.config.declare {
+local settings = mk.config.declare(mk.job.fields({
   prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
     -- Anyone who can write these keys can run programs. Nodes use the "tasks" prefix to determine which keys
     -- to protect.
@@ -59,15 +59,14 @@ local settings = mk.config.declare {
   rebalance_ms = { type = "integer", min = 100, default = 30000 },
   lock_ms = { type = "integer", min = 500, default = 10000 },
   stop_ms = { type = "integer", min = 0, default = 5000 },
-  finish_ms = { type = "integer", min = 0, default = 30000 },
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
-}
+}, { "finish_ms", "history_bytes" }))
 kinds.load(settings)
 
 local view = View.new(settings)
 local store = Store.new(settings)
 local offer = Offer.new(settings, view)
-local runner = Runner.new(settings, view, store, offer.configured.slots)
+local runner = Runner.new(settings, view, store, offer.own)
 
 controller.start(settings, view, store)
 monitor.start(settings, view, runner, offer)
@@ -76,7 +75,7 @@ local nodes_known = mk.task.event()
 mk.job.watch_nodes(function()
   nodes_known:set()
   offer:check()
-  view.changed:set()
+  view:notify_nodes_changed()
 end)
 
 mk.task.spawn(function()

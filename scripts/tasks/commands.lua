@@ -48,25 +48,24 @@ local function collect(value, field, set)
   if type(value) == "table" and type(value[field]) == "table" then tables.set_of(value[field], set) end
 end
 
-local function check_offers(task, flags)
+-- Fails unless some node can run the task, and chooses the field for its label.
+local function resolve_placement(task, flags)
   local offers = cli.list(prefix_of(flags) .. "/node/")
   if not offers[1] then
     cli.fail("not_found", "no node is running the tasks script",
       'add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua')
   end
-  local nodes, offered_kinds, labels = {}, {}, {}
+  local offered_kinds, labels = {}, {}
   for _, offer in ipairs(offers) do
-    nodes[offer.key:match "[^/]*$"] = true
     collect(offer.value, "kinds", offered_kinds)
     collect(offer.value, "labels", labels)
   end
   if task.kind then check_known(offered_kinds, "unknown kind", task.kind) end
-  for _, node in ipairs(task.nodes or {}) do
-    check_known(nodes, "the tasks script is not running on", node)
-  end
+  for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
   if task.label and not labels[task.label] then
     for _, value in pairs(control.list "node") do collect(value, "labels", labels) end
     check_known(labels, "no node has the label", task.label)
+    task.label, task.labels = nil, { task.label } -- The task must wait if an operator removes the label.
   end
 end
 
@@ -80,7 +79,8 @@ local function submit(args, flags, is_command)
   }
   if flags.nodes then
     task.nodes = {}
-    for node in flags.nodes:gmatch "[^,]*" do task.nodes[#task.nodes + 1] = node end
+    for node in flags.nodes:gmatch "[^,]+" do task.nodes[#task.nodes + 1] = node end
+    if not task.nodes[1] then cli.invalid_flag(flags, "nodes", "a comma-separated list of node IDs") end
   end
   if flags.retries then
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
@@ -96,7 +96,7 @@ local function submit(args, flags, is_command)
     if err then cli.usage_error("--args: " .. err) end
     task.args = value
   end
-  check_offers(task, flags)
+  resolve_placement(task, flags)
   local created = cli.propose("kv", "create", { prefix = prefix_of(flags) .. "/task/", value = task })
   if cli.output == "json" then cli.print(created) else print(short_id(created.key)) end
 end

@@ -3,10 +3,12 @@
 local mk = require "moonkeeper"
 local Placement = require "tasks.placement"
 local plan = require "tasks.plan"
+local Queue = require "tasks.queue"
 local Store = require "tasks.store"
 local tables = require "tasks.tables"
 
 local RETRY_MS, PROBE_MS, TRIM_MS = 500, 1000, 250
+local EXAMINE_MAX = 500 -- classes per step
 local PAUSE_MS = 50 -- delay after a step in which no write succeeded
 
 local Controller = {}
@@ -40,13 +42,22 @@ function Controller:recover(placement, writes)
   return soonest_ms
 end
 
+-- Returns true if the tasks of a class can leave the queue once a slot is free. A class that was valid stays
+-- valid, so its tasks wait while an operator moves their label to another node.
+local function should_open(placement, class)
+  if not class.requirements then return true end
+  if not class.is_valid then
+    class.error = placement:check(class.requirements)
+    class.is_valid = not class.error
+  end
+  return class.error ~= nil or placement:candidates(class.requirements)[1] ~= nil
+end
+
 -- Takes the oldest entries that can leave the queue. An entry has the `node` whose slot it occupies, unless
--- its task is rejected or has an `error`.
+-- its task will be rejected.
 local function take_entries(queue, placement)
   return queue:take(Store.BATCH_MAX, mk.time.cluster_time_ms(), function(class)
-    if not class.requirements then return {} end
-    local err = placement:check(class.requirements)
-    if err then return { error = err } end
+    if not class.is_valid then return { error = class.error } end
     local node = placement:choose(class.requirements)
     if not node then return nil end
     node.load = node.load + 1
@@ -54,28 +65,34 @@ local function take_entries(queue, placement)
   end)
 end
 
--- Returns the changes for an entry whose record has been read, or nil if the entry is obsolete.
-local function decide(queue, entry)
+-- Returns the changes for an entry whose task is queued, or nil if the entry was made for an earlier version.
+local function decide(entry)
   local task = entry.task
-  if not task or task.phase ~= "queued" then return nil end
-  if not queue.is_in_class(task, entry.class) then return queue:put_back(task) end
+  if not Queue.is_in_class(task, entry.class) then return nil end
   if not entry.node then return plan.reject(task, entry.error) end
-  local not_before_ms = task.value.not_before_ms
-  if not_before_ms and not_before_ms > mk.time.cluster_time_ms() then
-    return queue:put_back(task, not_before_ms)
-  end
+  if (task.value.not_before_ms or 0) > mk.time.cluster_time_ms() then return nil end
   return plan.assign(task.value, entry.node)
 end
 
--- Adds the writes that assign or reject queued tasks. Returns true if it took any entries from the queue.
+-- Adds the writes that assign or reject queued tasks. Returns true if there may be more to do at once.
 function Controller:assign(placement, writes)
-  local queue = self.view.queue
+  local view, queue = self.view, self.view.queue
+  if view.have_nodes_changed then queue:reexamine() end
+  view.have_nodes_changed = false
+  local has_more = queue:examine(EXAMINE_MAX, function(class) return should_open(placement, class) end)
   local entries = take_entries(queue, placement)
-  if not entries[1] then return false end
+  if not entries[1] then return has_more end
   self.store:read_all(entries)
   for _, entry in ipairs(entries) do
-    local changes = decide(queue, entry)
-    if changes then writes[#writes + 1] = Store.change(entry.task, changes) end
+    local task = entry.task
+    if task and task.phase == "queued" then
+      local changes = decide(entry)
+      if changes then
+        writes[#writes + 1] = Store.change(task, changes)
+      else -- The entry for the current version may have been dropped as a duplicate of this one.
+        queue:put_back(task, not plan.is_rejected(task) and task.value.not_before_ms)
+      end
+    end
   end
   return true
 end
@@ -90,12 +107,12 @@ function Controller:rebalance(placement, writes)
   return self.next_rebalance_ms - mk.time.now_ms()
 end
 
-function Controller:commit(writes)
-  local index
-  self.view:wait_for(function()
-    index = self.store:write_all(writes, self.lead.token)
-    return index
-  end)
+function Controller:commit(writes, listings)
+  local index = self.store:write_all(writes, self.lead.token)
+  while index and self.view:is_behind(index, listings) do
+    self.view.changed:clear()
+    self.view.changed:wait()
+  end
   self.lead:check()
   for _, write in ipairs(writes) do
     -- The delay keeps a task that cannot be written from occupying a slot in every step.
@@ -109,9 +126,8 @@ end
 -- Performs one batch of work. Returns the time to wait for a change of the view before the next step.
 function Controller:step()
   local view = self.view
-  if view.is_synced and view.queue:is_index_bloated() then view:build_index() end
   if not view.is_synced then return math.huge end
-  local placement, writes = Placement.new(self.settings, view), {}
+  local placement, writes, listings = Placement.new(self.settings, view), {}, view.listings
   local wait_ms = self:recover(placement, writes)
   if self:assign(placement, writes) then
     wait_ms = 0
@@ -120,7 +136,7 @@ function Controller:step()
     wait_ms = math.min(wait_ms, release_ms, self:rebalance(placement, writes))
   end
   if not writes[1] then return wait_ms end
-  self:commit(writes)
+  self:commit(writes, listings)
   return 0
 end
 
@@ -145,13 +161,20 @@ end
 
 -- Deletes the tasks that finished first. A deletion that fails is repeated in the next call.
 function Controller:trim_history()
-  local excess = self.view.finished_count - self.settings.history
-  if excess <= 0 or not self.view.is_synced then return end
-  local summaries, writes = {}, {}
-  for _, summary in pairs(self.view.finished) do summaries[#summaries + 1] = summary end
-  table.sort(summaries, self.view.finished_before)
-  for i = 1, excess do writes[i] = { task = summaries[i] } end
-  self.store:write_all(writes, self.lead.token)
+  local view, settings, previous = self.view, self.settings, self.last_trim
+  if previous and view:is_behind(previous.index, previous.listings) then return end
+  local excess = view.finished_count - settings.history
+  local excess_bytes = view.finished_bytes - settings.history_bytes
+  if excess <= 0 and excess_bytes <= 0 then return end
+  local summaries, writes, listings = {}, {}, view.listings
+  for _, summary in pairs(view.finished) do summaries[#summaries + 1] = summary end
+  table.sort(summaries, view.finished_before)
+  while #writes < excess or excess_bytes > 0 do
+    local summary = summaries[#writes + 1]
+    writes[#writes + 1], excess_bytes = { task = summary }, excess_bytes - summary.bytes
+  end
+  local index = self.store:write_all(writes, self.lead.token)
+  self.last_trim = index and { index = index, listings = listings }
 end
 
 -- ---- probes --------------------------------------------------------------------------------------
@@ -198,7 +221,10 @@ function Controller:run()
   view:build_index()
   self:probe_nodes()
   lead:every(PROBE_MS, function() self:probe_nodes() end)
-  lead:every(TRIM_MS, function() self:trim_history() end)
+  lead:every(TRIM_MS, function()
+    if view.is_synced and view.queue:is_index_bloated() then view:build_index() end
+    if view.is_synced then self:trim_history() end
+  end)
   self:schedule()
 end
 

@@ -65,7 +65,8 @@ end
 -- counts only the tasks whose requirements it accepts.
 local function count_stranded(settings, view, filter)
   local placement, count = Placement.new(settings, view), 0
-  for _, class in pairs(view.queue.classes) do
+  for i, class in ipairs(view.queue:list_classes()) do
+    if i % 1000 == 0 then mk.task.checkpoint() end
     local requirements = class.requirements
     local is_stranded = requirements and not placement:candidates(requirements)[1]
     if is_stranded and (not filter or filter(requirements)) then count = count + class.count end
@@ -93,7 +94,7 @@ end
 
 local function list_drain_reasons(settings, view, runner, offer)
   if not view.is_synced then return { "the tasks are being read" } end
-  local reasons, own = {}, record.offer(offer.configured)
+  local reasons, own = {}, offer.own
   local stranded = count_stranded(settings, view, function(requirements)
     return own.slots > 0 and Placement.fits(requirements, mk.info().id, own)
   end)

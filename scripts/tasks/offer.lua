@@ -42,6 +42,7 @@ function Offer.new(settings, view)
     configured = { slots = slots, lookahead = slots * LOOKAHEAD_PER_SLOT,
       labels = mk.array(node.labels or {}), kinds = mk.array(tables.sorted_keys(settings.kinds)) },
   }, Offer)
+  self.own = record.offer(self.configured) -- what this node can run when it is available
   mk.task.spawn(publish_loop, self)
   return self
 end

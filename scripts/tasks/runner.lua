@@ -3,7 +3,9 @@
 local mk = require "moonkeeper"
 local attempt = require "tasks.attempt"
 local kinds = require "tasks.kinds"
+local Placement = require "tasks.placement"
 local plan = require "tasks.plan"
+local record = require "tasks.record"
 local tables = require "tasks.tables"
 
 local RETRY_MS = 500
@@ -16,6 +18,7 @@ local me = mk.info().id
 ---@field attempt integer
 ---@field process string? The node process that started or will start the attempt.
 ---@field job table? The coroutine that starts and executes the attempt.
+---@field has_slot boolean?
 ---@field is_canceled boolean?
 ---@field is_executing boolean? True while the handler or program may be running.
 ---@field outcome Outcome?
@@ -23,10 +26,12 @@ local me = mk.info().id
 local Runner = {}
 Runner.__index = Runner
 
-function Runner.new(settings, view, store, slots)
-  local free_slots = mk.task.channel(slots)
-  for _ = 1, slots do free_slots:send(true) end
-  return setmetatable({ settings = settings, view = view, store = store, free_slots = free_slots,
+-- `offer` describes what this node can run; see record.offer.
+function Runner.new(settings, view, store, offer)
+  local free_slots = mk.task.channel(offer.slots)
+  for _ = 1, offer.slots do free_slots:send(true) end
+  return setmetatable({ settings = settings, view = view, store = store, offer = offer,
+    free_slots = free_slots,
     runs = {}, -- by task ID
     progressed = mk.task.event(), -- set when a run stops executing or ends
     directory = settings.prefix:gsub("[^%w_-]", "_") .. "/",
@@ -83,15 +88,19 @@ function Runner:update(run, decide)
       return
     end
     if err.code ~= "conflict" then mk.task.sleep(RETRY_MS) end
-    task, err = self.store:read(id) -- This also reveals a write that succeeded despite its error.
+    task, err = self.store:read(id)
     if err then mk.task.sleep(RETRY_MS) else run.task = task end
+    -- A write can succeed despite its error.
+    if task and record.is_finished(task.value) and task.value.ended_ms == changes.ended_ms then
+      self.store:report(id, task.value)
+    end
   end
 end
 
 -- The controller may have assigned the task before it learned of a change on this node.
 function Runner:can_start(value)
   if value.cancel or self.is_closed or mk.job.is_draining() then return false end
-  return not value.kind or self.settings.kinds[value.kind] ~= nil
+  return Placement.fits(kinds.requirements(self.settings, value), me, self.offer)
 end
 
 -- Commits the start of the attempt and then executes it.
@@ -107,14 +116,15 @@ function Runner:execute(run)
     return
   end
   run.is_executing = true
-  run.outcome = attempt.run(self.settings, task)
+  run.outcome = attempt.run(self.settings, task, function() return self:can_start(task.value) end)
 end
 
 function Runner:execute_exclusively(run)
   local options = { ttl_ms = self.settings.lock_ms, stop_on_shutdown = false } -- finish() stops the attempt.
   local name = self.settings.prefix .. "/" .. run.task.id
   local _, err = mk.lock.with(name, options, function() self:execute(run) end)
-  if err and not run.outcome then
+  -- If all nodes shut down, the lock expires during finish_ms. That is not a failure of the task.
+  if err and not run.outcome and not self.is_closed then
     run.outcome = { error = tostring(err), lost = true }
   end
 end
@@ -141,13 +151,26 @@ local function cancel(run, reason)
   if run.job then run.job:cancel(reason) end
 end
 
+local function free_slot(self, run)
+  if not run.has_slot then return end
+  run.has_slot = false
+  self.free_slots:send(true)
+end
+
 function Runner:complete(id, run)
   local value = run.task.value
   if value.state == "assigned" and self:can_start(value) and self.free_slots:recv(SLOT_WAIT_MS) then
+    run.has_slot = true
     self:supervise(run)
-    self.free_slots:send(true) -- The next start is then committed together with this result.
+    free_slot(self, run) -- The next start is then committed together with this result.
   end
-  self:update(run, function(latest) return plan.conclude(self.settings, latest, run.outcome) end)
+  local function conclude(latest) return plan.conclude(self.settings, latest, run.outcome) end
+  while true do
+    local ok, err = pcall(self.update, self, run, conclude)
+    if ok then break end
+    mk.task.sleep(RETRY_MS) -- Raises an error if the runner was canceled.
+    mk.log.warn("tasks: retrying after error", { id = id, err = tostring(err) })
+  end
   self.runs[id] = nil
   self.progressed:set()
   -- The task may have been assigned to this node again. If the view is behind, a later change will tell.
@@ -161,8 +184,13 @@ end
 function Runner:check(id)
   local task, run = self.view.active[id], self.runs[id]
   if run then
-    if not is_here(task, run.attempt) or task.value.cancel then
-      cancel(run, "task canceled or moved to another node")
+    if not is_here(task, run.attempt) then
+      cancel(run, "task deleted or moved to another node")
+      -- The controller already counts the slot as free, so a task that waited for it would only be returned
+      -- and assigned here again. A channel can yield, which this function must not do.
+      if run.has_slot then mk.task.spawn(free_slot, self, run) end
+    elseif task.value.cancel then
+      cancel(run, "task canceled")
     end
   elseif is_here(task) then
     run = { task = task, attempt = task.value.attempt, process = self.process }

@@ -68,15 +68,17 @@ local function report_failure(id, kind, value)
     code = value.code, signal = value.signal })
 end
 
--- Completes a successful write, and reports the task if it has finished.
-local function succeed(self, write, version)
-  write.version = version
-  local value = write.value
-  if not value or not record.is_finished(value) then return end
+-- Reports a task that this node has recorded as finished.
+function Store:report(id, value)
   local kind = kinds.name_of(self.settings, value)
   mk.metrics.counter("tasks_runs_total", { kind = kind, outcome = value.state },
     { help = "Number of tasks that this node recorded as finished, by outcome." }):add()
-  if value.state == "failed" then report_failure(write.task.id, kind, value) end
+  if value.state == "failed" then report_failure(id, kind, value) end
+end
+
+local function succeed(self, write, version)
+  write.version = version
+  if write.value and record.is_finished(write.value) then self:report(write.task.id, write.value) end
 end
 
 -- ---- writing -------------------------------------------------------------------------------------
@@ -106,7 +108,8 @@ local function try_set(key, value, options)
   local ok, done, err = pcall(mk.kv.set, key, value, options)
   if ok then return done, err end
   mk.task.checkpoint() -- Raises an error if this task was canceled.
-  return nil, { code = "rejected", message = tostring(done) }
+  local is_transient = done == "not enough memory"
+  return nil, { code = is_transient and "busy" or "rejected", message = tostring(done) }
 end
 
 -- Sets a key, and reduces write.value if that is necessary to store it.

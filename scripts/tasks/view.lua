@@ -19,6 +19,7 @@ local SHORT_MS = 100 -- maximum duration of a short task, and maximum gap in a s
 ---@field offline_since table<string, integer> When a node was reported offline or last answered a probe.
 ---@field stale table<string, true> The online nodes that the controller treats as offline.
 ---@field changed table Event that is set after each change. The controller clears it.
+---@field have_nodes_changed boolean? The controller clears this too.
 local View = {}
 View.__index = View
 
@@ -26,7 +27,7 @@ local function reset(self)
   self.is_synced, self.listings = false, self.listings + 1
   self.queue = Queue.new(self.settings, self.has_index)
   self.active, self.load, self.offers = {}, {}, {}
-  self.finished, self.finished_count = {}, 0
+  self.finished, self.finished_count, self.finished_bytes = {}, 0, 0
   self.changed:set()
 end
 
@@ -36,7 +37,8 @@ function View.new(settings)
     streaks = {}, -- by node: { count, until_ms }
     offline_since = {}, stale = {}, changed = mk.task.event(),
     index = 0, -- last log entry whose changes are all in the view
-    listings = 0, has_index = false,
+    listings = 0, -- number of times that the view was reset
+    has_index = false,
   }, View)
   reset(self)
   mk.on("node_offline", function(ev) self:set_offline(ev.id, mk.time.now_ms()) end, { replay = true })
@@ -44,10 +46,16 @@ function View.new(settings)
   return self
 end
 
+-- Must be called after any change that can affect which nodes are eligible for a task.
+function View:notify_nodes_changed()
+  self.have_nodes_changed = true
+  self.changed:set()
+end
+
 -- Marks a node as offline since the given time, or as online if the time is nil.
 function View:set_offline(node, since_ms, is_stale)
   self.offline_since[node], self.stale[node] = since_ms, is_stale
-  self.changed:set()
+  self:notify_nodes_changed()
 end
 
 -- ---- tasks ---------------------------------------------------------------------------------------
@@ -93,7 +101,10 @@ local function add_task(self, task)
     self.active[task.id] = task
     add_load(self, task.value.node, 1)
   elseif task.phase == "finished" then
-    self.finished[task.id], self.finished_count = summarize(self.settings, task), self.finished_count + 1
+    local summary = summarize(self.settings, task)
+    summary.bytes = self.has_index and #mk.msgpack.encode(task.value) or 0 -- Only the leader trims.
+    self.finished[task.id], self.finished_count = summary, self.finished_count + 1
+    self.finished_bytes = self.finished_bytes + summary.bytes
   else
     self.queue:add(task)
   end
@@ -105,6 +116,7 @@ local function remove_task(self, id, previous)
     add_load(self, self.active[id].value.node, -1)
     self.active[id] = nil
   elseif self.finished[id] then
+    self.finished_bytes = self.finished_bytes - self.finished[id].bytes
     self.finished[id], self.finished_count = nil, self.finished_count - 1
   elseif previous then
     self.queue:remove(record.task(id, previous.value, previous.version))
@@ -123,6 +135,7 @@ local function apply_change(self, ev, listeners)
     listeners.on_task(id)
   elseif prefix == self.node_prefix then
     self.offers[id] = record.offer(ev.value)
+    self:notify_nodes_changed()
     listeners.on_offer(id)
   end
   if ev.last then
@@ -173,15 +186,8 @@ function View:drop_index()
   self.queue:drop_index()
 end
 
--- Calls write(), which returns the log index of a change to the script's keys or nil, and waits until the
--- view contains that change. If the view has to list the keys again, is_synced replaces this guarantee.
-function View:wait_for(write)
-  local listings = self.listings
-  local index = write()
-  while index and self.index < index and self.listings == listings do
-    self.changed:clear()
-    self.changed:wait()
-  end
-end
+-- Returns true if the view has yet to see the change to the script's keys at a log index. `listings` is the
+-- value of that field when the view was last known to be synced. After a reset, only is_synced can tell.
+function View:is_behind(index, listings) return self.index < index and self.listings == listings end
 
 return View

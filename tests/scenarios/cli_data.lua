@@ -566,6 +566,7 @@ t.describe("tasks", function()
     local cli = fake_cli.new { ["kv create"] = { key = "tasks/task/000000000000002a" }, range = serve_keys {
       ["tasks/node/n1"] = { kinds = { "resize", "mail" }, labels = {} }, ["tasks/node/n2"] = 7,
       ["tasks2/node/n1"] = { kinds = {}, labels = { "gpu" } } },
+      status = { cluster_version = 2, members = { { id = "n1" }, { id = "n2" } } },
       ["kv list"] = { items = { { key = "mk.control/node/n1/labels", value = { labels = { "ssd" } } } } } }
     cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable",
       "tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a", "tasks submit echo a",
@@ -574,7 +575,7 @@ t.describe("tasks", function()
       "tasks submit mail --retries=x", "tasks submit mail --retries=1000000000",
         "tasks submit mail --run-timeout=x",
       "tasks submit mail --args={", "tasks submit mail --label=ssd --nodes=n1,n2",
-      "tasks submit mail --nodes=n1,")
+      "tasks submit mail --nodes=n1,n3")
     cli:expect [[
 $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable
 > propose kv create {prefix=tasks/task/ value={args={1} attempt=0 exclusive=true kind=mail movable=true
@@ -613,11 +614,11 @@ $ tasks submit mail --args={
 usage: --args: invalid JSON
 exit 2
 $ tasks submit mail --label=ssd --nodes=n1,n2
-> propose kv create {prefix=tasks/task/ value={attempt=0 kind=mail label=ssd nodes={n1 n2} state=queued}}
+> propose kv create {prefix=tasks/task/ value={attempt=0 kind=mail labels={ssd} nodes={n1 n2} state=queued}}
     {id=ID timeout_ms=5000}
 2a
-$ tasks submit mail --nodes=n1,
-error (not_found): the tasks script is not running on ""; available: n1, n2
+$ tasks submit mail --nodes=n1,n3
+error (not_found): cannot restrict the task to n3: it is not a member; the members are n1, n2
 exit 1
 ]]
   end)

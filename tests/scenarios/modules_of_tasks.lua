@@ -68,6 +68,7 @@ check("tasks.queue", "yields the oldest ready tasks of the classes that can star
 >> end
 >> function take(limit, now_ms, blocked)
 >>   local ids, calls = {}, 0
+>>   queue:examine(9, function(class) return class.requirements.kind ~= "closed" end)
 >>   local entries = queue:take(limit, now_ms, function(class)
 >>     calls = calls + 1
 >>     if class.requirements.kind ~= blocked then return {} end
@@ -78,6 +79,7 @@ check("tasks.queue", "yields the oldest ready tasks of the classes that can star
 > for i = 1, 20000 do queue:add(task("0" .. i, "blocked")) end
 >> for _, id in ipairs { "5", "2", "2", "7" } do queue:add(task(id, "a")) end
 >> queue:add(task("3", "b"))
+>> queue:add(task("0", "closed"))
 >> queue:add(task("1", "b", 50))
 > take(3, 49, "blocked")
 {2 3 5} 4
@@ -117,6 +119,11 @@ check("tasks.store", "writes records one by one if their batch fails, and shrink
 6 {output=x} 6
 > write(("x"):rep(1024))
 6 {error=cannot store the result and output: the state quota is exhausted} 6
+> function node.kv.set(_, value) return value.output and error(problem, 0) or { index = 7 } end
+> problem = "not enough memory" return write "x"
+nil {code=busy message=not enough memory} nil
+> store.report = function() end problem = "nested too deeply" return select(2, write "x").state
+failed
 ]=])
 
 check("tasks.runner", "changes a task only while its attempt is assigned to this node", [=[
@@ -133,11 +140,11 @@ check("tasks.runner", "changes a task only while its attempt is assigned to this
 >> function task(version, owner, attempt)
 >>   return { phase = "active", version = version, value = { node = owner or "n1", attempt = attempt or 1 } }
 >> end
->> runner = m.new({ prefix = "t" }, {}, store, 1)
+>> runner = m.new({ prefix = "t" }, {}, store, { slots = 1 })
 >> function update(codes, ...)
 >>   local run, start_ms = { task = task(1), attempt = 1 }, mk.time.now_ms()
 >>   errors, reads, written = codes, { ... }, {}
->>   runner:update(run, function() return { state = "done" } end)
+>>   runner:update(run, function() return { state = "done", ended_ms = 7 } end)
 >>   return written, run.task and run.task.value.state, mk.time.now_ms() - start_ms
 >> end
 > update {}
@@ -150,6 +157,11 @@ check("tasks.runner", "changes a task only while its attempt is assigned to this
 {1} nil 0
 > update({ "conflict", "timeout", "conflict" }, task(2), { code = "timeout" }, task(3))
 {1 2 2 3} done 1000
+> function store.report(_, _, value) reported = value end
+> update({ "timeout" }, { value = { state = "done", ended_ms = 6 } }), reported
+{1} nil
+> update({ "timeout" }, { value = { state = "done", ended_ms = 7 } }), reported
+{1} {ended_ms=7 state=done}
 > runner.process, runner.stopped_process = "this", "of 0.2"
 >> runner.saved = { a = { attempt = 2, process = "saved", outcome = { code = 3 } } }
 >> function inherit(process, attempt)

@@ -49,6 +49,34 @@ t.describe("placement", function()
     t.eq(find_problem(c, "stranded"), nil)
   end, OPTIONS)
 
+  t.it("lets tasks wait while their label moves to another node", function()
+    local c <close> = start { slots = 1 }
+    t.ok(c:set_labels(2, { "gpu" }))
+    local ids = tasks.submit_many(c, 1, 2, { argv = { "works" }, label = "gpu" })
+    wait_running(c, "works", 1)
+    t.ok(c:set_labels(2, {}))
+    c:run_for(1000)
+    t.ok(c:set_labels(3, { "gpu" }))
+    t.eq(tasks.wait(c, ids[2], "done").node, "n3")
+  end)
+
+  t.it("is checked again by the node", function()
+    local c <close> = start()
+    t.ok(c:propose("kv", "set", { key = "tasks/task/a",
+      value = { state = "assigned", node = "n2", attempt = 1, kind = "greet", nodes = { "n3" } } }))
+    t.eq(tasks.wait(c, "a", "done").node, "n3")
+  end)
+
+  t.it("follows changes to a queued task", function()
+    local c <close> = start { slots = 1, nodes = { n3 = { slots = 0 } } }
+    local ids = tasks.submit_many(c, 1, 4, { argv = { "works" } })
+    wait_running(c, "works", 1)
+    tasks.submit_many(c, 2, 1, { argv = { "works" }, nodes = { "n3" } })
+    tasks.submit_many(c, 3, 1, { argv = { "works" }, not_before_ms = math.maxinteger })
+    tasks.wait(c, ids[4], "done")
+    t.eq({ tasks.get(c, ids[2]).assigned_ms, tasks.get(c, ids[3]).assigned_ms }, {})
+  end)
+
   t.it("uses the leader if no other node offers slots", function()
     local c <close> = start { nodes = { n2 = { slots = 0 }, n3 = { slots = 0 } } }
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").node, "n1")
@@ -90,7 +118,8 @@ t.describe("a draining node", function()
   t.it("returns a task that was waiting for its lock", function()
     local c <close> = start()
     t.ok(c:node(1):eval [[
-      return mk.task.spawn(mk.lock.with, "tasks/0000000100000001", function() mk.task.sleep(1000) end) and true
+      return mk.task.spawn(mk.lock.with, "tasks/0000000100000001",
+        function() mk.task.sleep(1000) end) and true
     ]])
     c:run_for(100)
     local id = tasks.submit_many(c, 1, 1, { kind = "greet", exclusive = true })[1]
@@ -99,6 +128,23 @@ t.describe("a draining node", function()
     t.ok(c:drain(2))
     local value = tasks.wait(c, id, "done")
     t.eq({ value.node, value.attempt }, { "n3", 1 })
+  end)
+
+  t.it("returns a task that was waiting for a process slot", function()
+    local c <close> = start()
+    c:program("filler", {})
+    t.ok(c:node(2):eval [[
+      return mk.task.spawn(function()
+        repeat until not mk.exec.spawn({ "filler" }, { stdout = "drop", stderr = "drop" })
+        mk.task.event():wait()
+      end) and true
+    ]])
+    c:run_for(2000)
+    local id = tasks.submit(c, { kind = "greet" })
+    t.eq(tasks.wait(c, id, "running").node, "n2")
+    t.ok(c:drain(2))
+    local value = tasks.wait(c, id, "done")
+    t.eq({ value.node, value.failures }, { "n3", nil })
   end)
 
   t.it("returns a task that was assigned just before the drain", function()
@@ -127,7 +173,10 @@ t.describe("a graceful shutdown", function()
   end, OPTIONS)
 
   t.it("of all nodes neither counts as a crash nor loses a result", function()
-    local c <close> = start { finish_ms = 8000 }
+    local c <close> = start { finish_ms = 15000 }
+    c:program("locked", {})
+    local exclusive = tasks.submit(c, { argv = { "locked" }, exclusive = true, nodes = { "n2" } })
+    wait_running(c, "locked", 1)
     local finishes = tasks.submit(c, { argv = { "slow" }, nodes = { "n2" } })
     local interrupted = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
     wait_running(c, "hangs", 1)
@@ -142,6 +191,8 @@ t.describe("a graceful shutdown", function()
     wait_running(c, "hangs", 1)
     t.eq({ tasks.get(c, interrupted).attempt, tasks.get(c, interrupted).failures }, { 2, nil })
     t.eq(#c:programs "slow", 1)
+    c:run_for(10000) -- The old lock must expire.
+    t.eq({ tasks.get(c, exclusive).state, tasks.get(c, exclusive).failures }, { "running", nil })
   end, OPTIONS)
 end)
 
@@ -175,12 +226,24 @@ t.it("a task that is reassigned to its node while the previous attempt stops run
   t.le(c:programs()[1].ended_ms, c:programs()[2].started_ms)
 end)
 
-t.it("deleting the key of a running task stops it", function()
-  local c <close> = start()
-  local id = tasks.submit(c, { argv = { "hangs" } })
-  wait_running(c, "hangs", 1)
+t.it("deleting the key of a running task stops it, and frees its slot at once", function()
+  local c <close> = start { slots = 1 }
+  local id = tasks.submit(c, { kind = "patient" })
+  wait_running(c, "stubborn", 1)
   t.ok(c:propose("kv", "delete", { key = "tasks/task/" .. id }))
+  tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done", 500)
+  c:run_for(20000)
+  t.eq(tasks.running(c, "stubborn"), {})
+end)
+
+t.it("an exclusive attempt that loses its lock counts as failed", function()
+  local c <close> = start { lock_ms = 1000, move_after_ms = 60000 }
+  local id = tasks.submit(c, { argv = { "hangs" }, exclusive = true })
+  local node = wait_running(c, "hangs", 1).node
+  c:isolate(node)
   wait_running(c, "hangs", 0)
+  c:heal()
+  t.eq(tasks.wait(c, id, "failed", 20000).lost, true)
 end)
 
 t.it("the problem of a failed task clears when its kind is removed", function()
@@ -192,21 +255,31 @@ t.it("the problem of a failed task clears when its kind is removed", function()
 end)
 
 t.describe("a long queue", function()
-  local function heap_bytes(c, id)
-    return t.ok(c:node(id):eval 'collectgarbage() return collectgarbage "count"') * 1024
-  end
-
   t.it("of blocked tasks delays no others, even after a leader change, and is not kept in memory", function()
-    local c <close> = start()
-    local before = { heap_bytes(c, 2), heap_bytes(c, 3) }
-    local args = ("x"):rep(500)
-    tasks.submit_many(c, 1, 1500, { kind = "sum", args = args, labels = { "missing" } })
-    tasks.submit_many(c, 2000, 1500, { kind = "sum", args = args, not_before_ms = math.maxinteger })
+    local c <close> = start({}, { limits = { script_memory_bytes = 8 << 20 } })
+    local args = ("x"):rep(4000) -- 10 MB in total
+    tasks.submit_many(c, 1, 1250, { kind = "sum", args = args, labels = { "missing" } })
+    tasks.submit_many(c, 2000, 1250, { kind = "sum", args = args, not_before_ms = math.maxinteger })
     t.ok(c:transfer(2))
     tasks.wait(c, tasks.submit_many(c, 4000, 1, { kind = "sum", args = { 1 } })[1], "done", 300)
-    t.lt(heap_bytes(c, 2) - before[1], 3000 * 150)
-    t.lt(heap_bytes(c, 3) - before[2], 3000 * 10)
-    t.match(find_problem(c, "stranded"), "^[^%d]*1500 tasks")
+    t.match(find_problem(c, "stranded"), "^[^%d]*1250 tasks")
+  end)
+
+  t.it("with more placements than one step examines is processed without waiting", function()
+    local c <close> = start()
+    for batch = 1, 6 do
+      local ops = {}
+      for i = 1, 100 do
+        local name = ("%d.%d"):format(batch, i)
+        local value = { state = "queued", kind = "sum", args = {}, labels = { name } }
+        ops[i] = { op = "set", key = "tasks/task/" .. name, value = value }
+      end
+      t.ok(c:propose("kv", "txn", { ops = ops }))
+    end
+    for _, name in ipairs { "1.1", "6.1" } do
+      t.ok(c:set_labels(2, { name }))
+      tasks.wait(c, name, "done", 100)
+    end
   end)
 
   t.it("is read again after a burst of changes that the watch cannot hold", function()
