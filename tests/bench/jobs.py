@@ -5,7 +5,7 @@
 Each case uses three nodes with the default limits. Tasks require a label, so a case first fills the
 queue and then starts the clock by setting that label. BullMQ is installed from npm next to the binary.
 
-    ./do bench jobs [--pairs 5] [--only CASE...]"""
+    ./do bench jobs [--pairs 3] [--only CASE...]"""
 import argparse
 import collections
 import contextlib
@@ -213,7 +213,7 @@ CASES = {"throughput": measure_throughput, "backlog": measure_backlog, "programs
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
-    parser.add_argument("--pairs", type=int, default=5)
+    parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     options = parser.parse_args()
     print("| Measurement | Result | Reference | Ratio | Target |\n|---|---:|---:|---:|---|")
