@@ -26,6 +26,7 @@
 --   cron.executor    the attempts on this node, drain and shutdown
 --   cron.attempt     execution of one attempt under a lease
 --   cron.results     delivery of results to the leader
+--   cron.successors  jobs that no other node can take over
 --   cron.controls    the operator's pause and cancel commands
 --   cron.monitor     health problems
 --   cron.metrics     metrics

@@ -8,11 +8,21 @@
 --
 -- The active key therefore outlives the process, and no leader starts an attempt while it exists. A node that
 -- gives up before step 3 says so in its result, because the claim may still be committed.
+--
+-- An attempt goes through these phases:
+--
+--   leasing    the offer has not been accepted yet, so there is nothing to report
+--   offered    the leader knows the lease, and no process has been started
+--   starting   a process may exist; returns to "offered" if the node has no process slot
+--   running    `process` is set
+--   ended      `result` is set
+--   reported   the result has been delivered or saved
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local results = require "cron.results"
 
 local CLAIM_MS = 10000 -- time to wait for the claim
+local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the leader
 local RETRY_MS = 250
 local OUTPUT_BYTES = 1024
 local RENEWALS_PER_LEASE = 8
@@ -20,19 +30,22 @@ local RENEWALS_PER_LEASE = 8
 local Attempt = {}
 Attempt.__index = Attempt
 
-local attempt = {}
+-- `starved_ms` is the time at which an attempt on this node last gave up waiting for a process slot.
+local attempt = { starved_ms = -math.huge }
 
--- `offer` is { job, key, slot, attempt }, where `key` is that of the run's record.
+-- `offer` is { job, slot, attempt }.
 function attempt.new(settings, options, offer)
   return setmetatable({
-    prefix = settings.prefix, options = options, key = offer.key, slot = offer.slot, number = offer.attempt,
-    stop_ms = options.stop_ms or settings.stop_ms,
-    replied = mk.task.event(), -- set when the offer has been answered with `lease_id` or `refusal`
+    prefix = settings.prefix, options = options, slot = offer.slot, number = offer.attempt,
+    stop_ms = options.stop_ms or settings.stop_ms, phase = "leasing",
+    replied = mk.task.event(), -- set when the offer has been accepted or `refusal` has been set
     wake = mk.task.event(), -- set when the attempt is claimed or must stop, or its process has exited
     -- `token` is the log index of the claim. `ending` is the first reason to end the attempt, and has the
     -- fields `state`, `reason`, `err` and `is_planned` of the result.
   }, Attempt)
 end
+
+function Attempt:key_of(kind, id) return ("%s/%s/%s/%s"):format(self.prefix, kind, self.options.name, id) end
 
 -- Ends the attempt, unless it has already ended for another reason.
 function Attempt:stop(ending)
@@ -53,11 +66,11 @@ function Attempt:follow(changes)
   end
 end
 
--- Returns the process, or nil if the attempt was stopped while it was waiting for a process slot.
+-- Starts the process, unless the attempt is stopped first or gets no process slot.
 function Attempt:spawn()
   local name, number = self.options.name, tostring(self.number)
-  self.may_have_started = true -- A cancellation can interrupt the call after the process has started.
-  self.started_ms = mk.time.now_ms()
+  self.phase, self.started_ms = "starting", mk.time.now_ms()
+  local give_up_ms = self.started_ms + SLOT_MS
   local process, err = mk.job.spawn(self.options, {
     values = { job = name, slot = self.slot, attempt = number },
     env = { CRON_JOB = name, CRON_SLOT = self.slot, CRON_ATTEMPT = number,
@@ -65,18 +78,23 @@ function Attempt:spawn()
     stop_ms = self.stop_ms, tail_bytes = OUTPUT_BYTES,
     should_wait = function()
       self.started_ms = mk.time.now_ms() -- The duration excludes the wait.
-      return not self.ending
+      return not self.ending and self.started_ms < give_up_ms
     end,
   })
-  if process then return process end
+  if process then
+    self.phase, self.process = "running", process
+    return
+  end
   if err.code ~= "busy" then error(err, 0) end
-  self.may_have_started = false
+  if not self.ending then attempt.starved_ms = mk.time.now_ms() end
+  self.phase = "offered"
+  self:stop { state = "interrupted", reason = "the node had no process slot", is_planned = true }
 end
 
 -- Runs the program until the attempt has an ending, or its lease is lost.
 function Attempt:execute()
-  self.process = self:spawn()
-  if not self.process or self.ending then return end
+  self:spawn()
+  if self.ending then return end
   self.wake:clear()
   mk.task.spawn(function()
     local status = self.process:wait()
@@ -90,8 +108,16 @@ function Attempt:execute()
   end
 end
 
+-- Tells the attempt that its node is shutting down. If the attempt loses its lease from now on, the likely
+-- cause is that the other nodes have been shut down too, so `ending` applies.
+function Attempt:expect_shutdown(ending)
+  if not self.process then return self:stop(ending) end
+  if not self.lease:is_lost() then self.shutdown = ending end
+end
+
 function Attempt:describe_interruption()
-  if self.lease:is_lost() then
+  if self.shutdown then return self.shutdown end
+  if self.lease and self.lease:is_lost() then
     return { state = "interrupted", reason = mk.info().id .. " could not renew the lease of the run" }
   end
   local reason = "the cron application was stopped or restarted"
@@ -101,7 +127,7 @@ end
 -- Stops the process if necessary and returns the result of the attempt.
 function Attempt:collect_result()
   self:stop(self:describe_interruption())
-  local result = { slot = self.slot, is_unstarted = not self.may_have_started or nil }
+  local result = { slot = self.slot, is_unstarted = self.phase == "offered" or nil }
   for name, value in pairs(self.ending) do result[name] = value end
   if self.process then
     local status = self.process:stop() or {}
@@ -113,11 +139,11 @@ end
 
 -- Tries to deliver the result. Returns false if a retry is needed.
 function Attempt:try_report()
-  if self.is_reported or not self.lease_id then return true end
-  self.result = self.result or self:collect_result()
-  local key = ("%s/results/%s/%d"):format(self.prefix, self.options.name, self.lease_id)
-  self.is_reported = results.try_deliver(key, self.result)
-  return self.is_reported
+  if self.phase == "leasing" or self.phase == "reported" then return true end
+  if self.phase ~= "ended" then self.result, self.phase = self:collect_result(), "ended" end
+  if not results.try_deliver(self:key_of("results", self.lease.id), self.result) then return false end
+  self.phase = "reported"
+  return true
 end
 
 function Attempt:report()
@@ -131,8 +157,8 @@ function Attempt:work()
     if not self.lease:is_lost() then self:try_report() end
   end)
   -- The watch is opened before the reply, so that it cannot miss the claim.
-  mk.task.spawn(self.follow, self, (mk.kv.watch(self.key)))
-  self.lease_id = self.lease.id
+  mk.task.spawn(self.follow, self, (mk.kv.watch(self:key_of("runs", self.slot))))
+  self.phase = "offered"
   self.replied:set()
   if not self.wake:wait(CLAIM_MS) then
     self:stop { state = "interrupted", reason = "the leader did not confirm the start", is_planned = true }

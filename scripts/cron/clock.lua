@@ -16,30 +16,33 @@ Reader.__index = Reader
 
 local function offset_ms() return mk.time.wall_ms() - mk.time.now_ms() end
 
--- Returns a reader of the wall clock. It calls on_step() when it notices that the clock has been stepped.
+-- Returns a reader of the wall clock. It calls on_step() when it notices that the clock has been stepped or
+-- can be trusted again.
 function clock.reader(on_step) return setmetatable({ offset_ms = offset_ms(), on_step = on_step }, Reader) end
 
 function Reader:detect_step()
+  if self.suspect_until_ms and mk.time.now_ms() >= self.suspect_until_ms then
+    self.suspect_until_ms = nil
+    self.on_step()
+  end
   local step_ms = offset_ms() - self.offset_ms
   if math.abs(step_ms) < STEP_MS then return end
   self.offset_ms = self.offset_ms + step_ms
   if step_ms > DAY_MS then
     mk.log.warn("cron: clock jumped forward by more than a day; pausing for one minute",
       { days = step_ms // DAY_MS })
-    self.trusted_ms = mk.time.now_ms() + SETTLE_MS
+    self.suspect_until_ms = mk.time.now_ms() + SETTLE_MS
   elseif step_ms < -STEP_WARN_MS then
     mk.log.warn("cron: clock moved backward", { seconds = -step_ms // 1000 })
-    if step_ms < -DAY_MS then self.trusted_ms = nil end
+    if step_ms < -DAY_MS then self.suspect_until_ms = nil end
   end
   self.on_step()
 end
 
--- Returns the time, or nil and the delay until the clock can be trusted.
-function Reader:read()
+-- Returns false for a while after a large forward step, which is often a mistake that is soon corrected.
+function Reader:is_trusted()
   self:detect_step()
-  local wait_ms = self.trusted_ms and self.trusted_ms - mk.time.now_ms()
-  if wait_ms and wait_ms > 0 then return nil, wait_ms end
-  return mk.time.wall_ms()
+  return not self.suspect_until_ms
 end
 
 -- ---- the time of a deployment --------------------------------------------------------------------
@@ -54,6 +57,9 @@ function clock.start()
   end)
 end
 
+-- Returns the time since this app first reached the cluster.
+function clock.connected_ms() return origin and mk.time.now_ms() - origin.steady_ms or 0 end
+
 -- Returns the current moment, for use with clock.earliest_ms().
 function clock.stamp()
   return { wall_ms = mk.time.wall_ms(), cluster_ms = mk.time.cluster_time_ms(), term = mk.raft.status().term }
@@ -64,23 +70,18 @@ function clock.is_stamp(value)
     and math.type(value.cluster_ms) == "integer" and math.type(value.term) == "integer"
 end
 
--- Returns bounds on the time that has passed since a stamp. Cluster time stands still between leaders, so
--- the upper bound is known only if this app has been running since the term of the stamp.
-local function age_of(stamp)
-  local min_ms = math.max(0, mk.time.cluster_time_ms() - stamp.cluster_ms)
-  if not origin or origin.term > stamp.term then return min_ms, math.huge end
-  return min_ms, mk.time.now_ms() - origin.steady_ms - (stamp.cluster_ms - origin.cluster_ms)
+-- Returns an upper bound on the time that has passed since a stamp. Cluster time stands still between
+-- leaders, so there is a bound only if this app has been running since the term of the stamp.
+local function max_age_ms(stamp)
+  if not origin or origin.term > stamp.term then return math.huge end
+  return clock.connected_ms() - (stamp.cluster_ms - origin.cluster_ms)
 end
 
--- Returns the time after which a job that was deployed at `stamp` may have slots. That is the stamp's own
--- reading, unless the age of the stamp shows that this reading and now_ms cannot both be right.
+-- Returns the time after which a job that was deployed at `stamp` may have slots. A clock that was behind at
+-- the deployment must not make older slots look as if they had been missed. A job that has already run by
+-- that clock catches up after a moderate correction, so that it has no gap in its slots.
 function clock.earliest_ms(stamp, now_ms, window_ms, has_run)
-  local min_age_ms, max_age_ms = age_of(stamp)
-  -- A clock that was far ahead at the deployment must not suspend the job until it catches up.
-  if stamp.wall_ms > now_ms - min_age_ms + DAY_MS then return now_ms - min_age_ms end
-  -- A clock that was behind must not make older slots look as if they had been missed. A job that has already
-  -- run by that clock catches up after a moderate correction, so that it has no gap in its slots.
-  local deployed_ms = now_ms - max_age_ms - window_ms
+  local deployed_ms = now_ms - max_age_ms(stamp) - window_ms
   if stamp.wall_ms < deployed_ms - (has_run and DAY_MS or 0) then return deployed_ms end
   return stamp.wall_ms
 end

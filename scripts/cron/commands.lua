@@ -208,24 +208,30 @@ end
 
 local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
 
+local function job_key(flags, name) return ("%s/jobs/%s"):format(prefix_of(flags), name) end
+
 local function describe_job(flags, name)
   if prefix_of(flags) == "cron" then return "cron job " .. name end
   return ("cron job %s (prefix %s)"):format(name, flags.prefix)
 end
 
 -- Writes a control record, and waits until is_applied(value of the key) shows that the leader has acted.
-local function command_leader(kind, name, record, key, is_applied, message)
+-- Returns that value.
+local function command_leader(kind, name, record, key, is_applied)
   control.set(kind, name, record)
   local until_ms = cli.now_ms() + APPLY_MS
   while true do
     local value = cli.query("kv", "get", { key = key }).value
-    if type(value) ~= "table" or is_applied(value) then break end
+    if type(value) ~= "table" or is_applied(value) then return value end
     if cli.now_ms() >= until_ms then
       cli.fail("timeout", "the command is recorded, but the leader has not acted on it yet; it may not be "
         .. "running the cron script, or may need an upgrade", "moonkeeper status")
     end
     cli.sleep(POLL_MS)
   end
+end
+
+local function confirm(message, record)
   if cli.output == "table" then return print(message) end
   cli.print(record)
 end
@@ -241,9 +247,10 @@ local function pause(args, flags)
   end
   local subject, undo = describe_job(flags, job.name), "cron resume " .. job.name
   if flags.prefix then undo = undo .. " --prefix " .. flags.prefix end
-  command_leader("cron", control_name(flags, job.name),
-    { state = "paused", action = "paused the " .. subject, subject = subject, undo = undo },
-    ("%s/jobs/%s"):format(prefix_of(flags), job.name), function(state) return state.paused_by end, message)
+  local record = { state = "paused", action = "paused the " .. subject, subject = subject, undo = undo }
+  command_leader("cron", control_name(flags, job.name), record, job_key(flags, job.name),
+    function(state) return state.paused_by end)
+  confirm(message, record)
 end
 
 -- A pause can outlive its job, and must still be possible to lift.
@@ -252,12 +259,12 @@ local function resume(args, flags)
   local record = control.get("cron", control_name(flags, name))
   if not record or not record.state then
     fetch_job(flags, name)
-    if cli.output == "table" then return print(name .. " is not paused") end
-    return cli.print(record or {})
+    return confirm(name .. " is not paused", record or {})
   end
-  command_leader("cron", control_name(flags, name), { action = "resumed the " .. describe_job(flags, name) },
-    ("%s/jobs/%s"):format(prefix_of(flags), name),
-    function(state) return not state.paused_by or state.removed end, name .. " is resumed")
+  record = { action = "resumed the " .. describe_job(flags, name) }
+  command_leader("cron", control_name(flags, name), record, job_key(flags, name),
+    function(state) return not state.paused_by or state.removed end)
+  confirm(name .. " is resumed", record)
 end
 
 -- Returns the record of the running run or else of the oldest queued one.
@@ -284,9 +291,15 @@ local function cancel(args, flags)
   if item.value.state == "running" then
     message = ("stopping the run %s on %s"):format(slot, text(item.value.node))
   end
-  command_leader("cron-cancel", control_name(flags, job.name),
-    { slot = slot, action = ("canceled the run %s of the %s"):format(slot, describe_job(flags, job.name)) },
-    item.key, function(value) return value.canceled_by or value.ended_ms end, message)
+  local action = ("canceled the run %s of the %s"):format(slot, describe_job(flags, job.name))
+  local record = { slot = slot, action = action }
+  local result = command_leader("cron-cancel", control_name(flags, job.name), record, item.key,
+    function(value) return value.canceled_by or value.ended_ms end)
+  if type(result) == "table" and not result.canceled_by then
+    cli.fail("conflict",
+      ("cannot cancel the run %s: it has just ended as %s"):format(slot, text(result.state)))
+  end
+  confirm(message, record)
 end
 
 -- ---- simulate ------------------------------------------------------------------------------------

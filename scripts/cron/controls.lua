@@ -35,10 +35,11 @@ function controls.paused_by(job)
   if entry and entry.record.state == "paused" then return tostring(entry.record.user) end
 end
 
--- Returns a comparison that fails if the job has been paused or resumed without this node knowing it yet.
-function controls.comparison(job)
+-- Returns the version of a job's last pause or resume command and its user, or 0.
+function controls.last_pause_command(job)
   local entry = views.cron[job]
-  return { key = mk.job.control_key("cron", prefix .. job), version = entry and entry.version or 0 }
+  if not entry then return 0 end
+  return entry.version, tostring(entry.record.user)
 end
 
 -- Returns the slot of the run that was last canceled and the user who did so, or nil.

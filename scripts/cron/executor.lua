@@ -2,12 +2,13 @@
 -- attempts finish when the node is drained or shut down.
 local mk = require "moonkeeper"
 local attempt = require "cron.attempt"
-local controls = require "cron.controls"
-local placement = require "cron.placement"
+local records = require "cron.records"
 local results = require "cron.results"
+local successors = require "cron.successors"
 
 local REPORT_MS = 3000 -- time to deliver the results of the runs that a shutdown has stopped
 local SAVE_MS = 2000 -- time to save the results that could not be delivered
+local STARVED_MS = 2000 -- time for which a node without a process slot refuses offers
 
 local executor = {}
 
@@ -32,11 +33,9 @@ end
 local function shut_down()
   is_shutting_down = true
   local ending = { state = "interrupted", reason = mk.info().id .. " was shut down", is_planned = true }
-  for unfinished in pairs(attempts) do
-    if not unfinished.process then unfinished:stop(ending) end
-  end
+  for unfinished in pairs(attempts) do unfinished:expect_shutdown(ending) end
   wait_until_idle(settings.finish_ms)
-  for unfinished in pairs(attempts) do unfinished:stop(ending) end
+  for unfinished in pairs(attempts) do unfinished:stop(unfinished:describe_interruption()) end
   wait_until_idle((stop_max_ms or 0) + REPORT_MS)
   results.save()
 end
@@ -64,12 +63,16 @@ local function find_refusal(options)
   if is_shutting_down then return "the node is shutting down" end
   if not options then return "the job is not in the node's configuration" end
   if not mk.job.is_eligible(options) then return "the node is not eligible" end
+  if mk.time.now_ms() - attempt.starved_ms < STARVED_MS then return "the node has no process slot" end
   if count_unfinished() >= settings.concurrency then return "the node has no free slot" end
 end
 
 -- The node runs its own definition of the job, whose references to files and variables it has resolved.
 -- Returns { lease } or { refusal }.
 local function answer(offer)
+  if not records.is_slot(offer.slot) or math.type(offer.attempt) ~= "integer" then
+    return { refusal = "the offer is invalid" }
+  end
   local options = configured[offer.job]
   local refusal = find_refusal(options)
   if refusal then return { refusal = refusal } end
@@ -78,13 +81,13 @@ local function answer(offer)
   attempts[new], accepted[#accepted + 1] = true, new
   has_accepted:set()
   new.replied:wait()
-  if new.lease_id then return { lease = new.lease_id } end
+  if new.phase ~= "leasing" then return { lease = new.lease.id } end
   return { refusal = new.refusal or "the lease of the run has ended" }
 end
 
 -- Asks a node to prepare the next attempt of a run. Returns the ID of its lease, or nil and a reason.
 function executor.offer(node, job, record)
-  local offer = { job = job, key = record.key, slot = record.value.slot, attempt = record.value.attempt + 1 }
+  local offer = { job = job, slot = record.value.slot, attempt = record.value.attempt + 1 }
   local reply, err
   if node == mk.info().id then
     reply = answer(offer)
@@ -119,25 +122,22 @@ end
 -- ---- drain ---------------------------------------------------------------------------------------
 
 local function list_drain_reasons()
-  local running, stranded, members = {}, {}, mk.cluster.members()
+  local stranded, reasons = successors.find_stranded(), {} -- This call can yield, so it comes first.
   for unfinished in pairs(attempts) do
-    running[#running + 1] = ("cron job %s is running"):format(unfinished.options.name)
+    reasons[#reasons + 1] = ("cron job %s is running"):format(unfinished.options.name)
   end
-  for name, options in pairs(configured) do
-    local depends_on_node = mk.job.allows(options) and not placement.has_node(options, members)
-    if depends_on_node and not controls.paused_by(name) then
-      stranded[#stranded + 1] = ("cron job %s has no other eligible node"):format(name)
-    end
+  table.sort(reasons)
+  for _, name in ipairs(stranded) do
+    reasons[#reasons + 1] = ("cron job %s has no other eligible node"):format(name)
   end
-  table.sort(running)
-  table.sort(stranded)
-  return table.move(stranded, 1, #stranded, #running + 1, running)
+  return reasons
 end
 
 -- `jobs` maps the names of the jobs to their current options.
 function executor.start(app_settings, jobs)
   settings, configured = app_settings, jobs
   results.start(settings.prefix)
+  successors.start(settings.prefix, configured)
   mk.task.spawn(run_accepted)
   mk.cluster.handle(settings.prefix .. ".offer", answer)
   mk.job.on_drain(list_drain_reasons)

@@ -13,12 +13,14 @@ History.__index = History
 
 local history = {}
 
--- `users` is the number of jobs that have records.
-function history.budget(limit_bytes) return { limit_bytes = limit_bytes, used_bytes = 0, users = 0 } end
+-- `users` is the number of jobs that have records, and `queued` is their total number of queued runs.
+function history.budget(limit_bytes)
+  return { limit_bytes = limit_bytes, used_bytes = 0, users = 0, queued = 0 }
+end
 
 -- `ids` is ordered from oldest to newest, and `sizes` is indexed by ID.
 function history.new(budget)
-  return setmetatable({ budget = budget, ids = {}, sizes = {}, bytes = 0 }, History)
+  return setmetatable({ budget = budget, ids = {}, sizes = {}, bytes = 0, queued = 0 }, History)
 end
 
 local function resize(self, id, bytes)
@@ -50,9 +52,16 @@ function History:clear()
   while self.ids[1] do resize(self, table.remove(self.ids), nil) end
 end
 
--- Returns how many runs the job may queue. Their records cannot be deleted, so they must fit in its share.
+function History:set_queued(count)
+  self.budget.queued, self.queued = self.budget.queued + count - self.queued, count
+end
+
+-- Returns how many runs the job may queue. Their records cannot be deleted, so they too must fit the budget.
+-- One half of it goes to whichever jobs need it, and the other half is reserved in equal shares.
 function History:queued_max(count_max)
-  return math.min(count_max, math.max(1, share_bytes(self.budget) // QUEUED_BYTES))
+  local budget = self.budget
+  local common = budget.limit_bytes // 2 // QUEUED_BYTES - (budget.queued - self.queued)
+  return math.min(count_max, math.max(1, common, share_bytes(budget) // 2 // QUEUED_BYTES))
 end
 
 function History:is_over_budget()

@@ -1,5 +1,6 @@
 -- The leader's scheduling loop for one job. Runs are recorded before they are started.
 local mk = require "moonkeeper"
+local clock = require "cron.clock"
 local controls = require "cron.controls"
 local executor = require "cron.executor"
 local history = require "cron.history"
@@ -11,6 +12,8 @@ local spans = require "cron.spans"
 
 local RETRY_MS = 1000
 local NO_NODE_MS = 10000 -- polling interval of a run that has no eligible node
+local SAVED_RESULTS_MS = 3000
+local AHEAD_MS = 60000 -- A deployment that lies further in the future is reported.
 local BATCH = 50 -- records written per command
 
 local Job = {}
@@ -26,8 +29,9 @@ function job.new(scheduler, name)
     unread = {}, -- kinds of keys that may have changed: "requests", "results" and "active"
     is_leased = false, -- whether the active key exists
     refused_by = {}, -- nodes that have refused the next attempt since all candidates were last tried
-    -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step, and `refusal`
-    -- explains why the last node refused the next attempt.
+    -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step. `refusal`
+    -- explains why the last node refused the next attempt, and `stranded_ms` is the time since which no node
+    -- has been available for it.
   }, Job)
 end
 
@@ -51,6 +55,21 @@ end
 
 -- ---- ending runs ---------------------------------------------------------------------------------
 
+-- When the whole cluster starts, the nodes need a moment to deliver the results that they saved at shutdown.
+function Job:lose_attempt(record)
+  local wait_ms = SAVED_RESULTS_MS - clock.connected_ms()
+  if wait_ms > 0 then
+    self.is_leased = true
+    mk.task.spawn(function()
+      mk.task.sleep(wait_ms)
+      self:notify "results"
+    end)
+    return
+  end
+  outcome.lose_attempt(self.records, record)
+  self.records:commit { record }
+end
+
 -- Records the results of attempts that have ended. An attempt stores its result before it releases its lease,
 -- so the active key must be read first.
 function Job:collect_results()
@@ -64,10 +83,7 @@ function Job:collect_results()
     store:commit({ record }, { op = { op = "delete", key = item.key } })
   end
   for _, record in ipairs(store:find "running") do
-    if not holder or record.value.lease ~= holder then
-      outcome.lose_attempt(store, record)
-      store:commit { record }
-    end
+    if not holder or record.value.lease ~= holder then self:lose_attempt(record) end
   end
 end
 
@@ -103,6 +119,8 @@ end
 
 local function is_scheduled(value) return not value.slot:find("+", 1, true) end
 
+local function obeys_pause(value) return not value.ignores_pause end
+
 -- Returns the `now` argument of the functions of cron.plan.
 function Job:situation(now_ms)
   local store = self.records
@@ -116,6 +134,7 @@ end
 function Job:add_run(slot_ms, state, request)
   local store = self.records
   local record = store:add(slot_ms, request)
+  if request and store.state.paused_by then record.value.ignores_pause = true end
   if state == "queued" then return record end
   if store.state.paused_by and not request then
     outcome.skip_paused(store, record)
@@ -128,12 +147,14 @@ end
 -- Records a decision for each slot that has become due.
 function Job:decide(now_ms)
   local store, now = self.records, self:situation(now_ms)
-  local slots, omitted = plan.due(self.schedule, store.state.considered_ms, now_ms, now.queued_max)
+  local due = plan.due(self.schedule, store.state.considered_ms, now_ms, now.queued_max)
+  local slots, omitted = due.slots, due.omitted
   if #slots == 0 then return end
-  local decided, must_kill = plan.decide(self.options, slots, now)
+  local decided, must_kill = plan.decide(self.options, due, now)
   if must_kill then store:request_kill() end
   if omitted > 0 then
-    mk.log.warn("cron: missed slots exceed the history limit", { job = self.name, slots = omitted })
+    mk.log.warn("cron: missed slots exceed the history limit",
+      { job = self.name, slots = omitted, limit = now.queued_max })
     store:count(now.is_paused and "skipped" or "missed", omitted)
   end
   for first = 1, math.max(#decided, 1), BATCH do
@@ -148,16 +169,19 @@ function Job:decide(now_ms)
   end
 end
 
-function Job:set_paused_by(user)
-  if self.records.state.paused_by == user then return end
-  self.records.state.paused_by = user
-  self.records:commit {}
+-- Begins a pause. A resume command that is new to the job ends a pause that no leader may have seen, so it
+-- too begins a pause, which lasts for one decision.
+function Job:begin_pause(version, user, now_ms)
+  local state = self.records.state
+  if version <= (math.tointeger(state.pause_version) or 0) then return end
+  state.paused_by = controls.paused_by(self.name) or state.paused_by or user
+  -- This is the remedy for a deployment by a clock that was ahead.
+  if state.deployed and state.deployed.wall_ms > now_ms + AHEAD_MS then state.deployed = clock.stamp() end
 end
 
--- Processes the slots that have become due. A slot that may have fallen within a pause does not run, so a
--- pause begins before the decision and ends after it.
-function Job:advance(now_ms)
-  local store, paused_by = self.records, controls.paused_by(self.name)
+-- Moves the scheduling position after a step of the clock, but never to a time before the deployment.
+function Job:follow_clock(now_ms)
+  local store = self.records
   local earliest_ms = store:earliest_ms(now_ms)
   local position_ms = math.max(now_ms, earliest_ms)
   if position_ms < store.state.considered_ms then store:rewind(position_ms) end
@@ -165,12 +189,22 @@ function Job:advance(now_ms)
     store.state.considered_ms = earliest_ms
     store:commit {}
   end
-  if paused_by then self:set_paused_by(paused_by) end
+end
+
+-- Processes the slots that have become due. A slot that may have fallen within a pause does not run, so a
+-- pause begins before the decision and ends after it.
+function Job:advance(now_ms)
+  local store, paused_by = self.records, controls.paused_by(self.name)
+  local state, version, user = store.state, controls.last_pause_command(self.name)
+  self:begin_pause(version, user, now_ms)
+  self:follow_clock(now_ms)
   self:decide(now_ms)
-  if store.state.paused_by then
-    self:drop_queued("skipped", outcome.describe_pause(store), is_scheduled)
+  if state.paused_by then
+    self:drop_queued("skipped", outcome.describe_pause(store), obeys_pause)
   end
-  self:set_paused_by(paused_by)
+  if state.paused_by == paused_by and (state.pause_version or 0) == version then return end
+  state.paused_by, state.pause_version = paused_by, version
+  store:commit {}
 end
 
 -- Handles manual requests from `moonkeeper cron run`.
@@ -203,17 +237,19 @@ function Job:next_run()
   return nil, wait_ms
 end
 
--- Returns the delay until the nodes are tried again. A job that forbids late runs does not wait for a node
--- beyond its window.
+-- Returns the delay until the nodes are tried again. A job that forbids late runs waits for a node only as
+-- long as its window.
 function Job:wait_for_node()
   local options = self.options
   self.scheduler.placement:occupy(self, nil)
-  self.refused_by = {}
+  self.refused_by, self.stranded_ms = {}, self.stranded_ms or mk.time.now_ms()
   if options.missed ~= "skip" then return self.refusal and RETRY_MS or NO_NODE_MS end
-  self:drop_queued("missed", nil, function(value)
-    local is_late = mk.time.wall_ms() - value.slot_ms > options.window_ms
-    return is_late and is_scheduled(value) and value.attempt == 0
-  end)
+  if mk.time.now_ms() - self.stranded_ms > options.window_ms then
+    self:drop_queued("missed", nil, function(value)
+      local is_late = mk.time.wall_ms() - value.slot_ms > options.window_ms
+      return is_late and is_scheduled(value) and value.attempt == 0
+    end)
+  end
   return RETRY_MS
 end
 
@@ -226,20 +262,23 @@ function Job:start(record)
   if not eligible[1] then self.refusal = nil end -- cron.monitor reports that problem.
   if not candidates[1] then return self:wait_for_node() end
   local node = self.scheduler.placement:reserve(self, candidates)
-  if not node then return math.huge end
+  if not node then
+    self.stranded_ms = nil
+    return math.huge
+  end
   local lease_id, refusal = executor.offer(node, self.name, record)
   if not lease_id then
     self.refused_by[node], self.refusal = true, ("%s cannot start it: %s"):format(node, refusal)
     return 0
   end
-  self.refused_by, self.refusal, self.is_leased = {}, nil, true
-  self.records:claim(record, node, lease_id, self.pause_comparison)
+  self.refused_by, self.refusal, self.stranded_ms, self.is_leased = {}, nil, nil, true
+  self.records:claim(record, node, lease_id)
   return math.huge
 end
 
 -- ---- the loop ------------------------------------------------------------------------------------
 
--- Brings the records up to date. Returns a delay if the job cannot be scheduled now.
+-- Brings the records up to date.
 function Job:update()
   if self.err or not self.records or self.options ~= self.scheduler.configured[self.name] then self:load() end
   if self.unread.results or self.unread.active then self:collect_results() end
@@ -248,40 +287,54 @@ function Job:update()
   if not self.options then
     if self.unread.requests then self:handle_requests() end
     self:drop_queued("skipped", "the job was removed", function() return true end)
-    return math.huge
+  elseif self.scheduler.clock:is_trusted() then
+    local now_ms = mk.time.wall_ms()
+    self:advance(now_ms)
+    if self.unread.requests then self:handle_requests(now_ms) end
   end
-  local now_ms, wait_ms = self.scheduler.clock:read()
-  if not now_ms then return wait_ms end
-  self.pause_comparison = controls.comparison(self.name) -- the state of the pause on which advance() acts
-  self:advance(now_ms)
-  if self.unread.requests then self:handle_requests(now_ms) end
 end
 
 -- Thousands of jobs can wake at once. Without a limit, they would exhaust the node's pending requests.
 function Job:update_in_turn()
   local updates = self.scheduler.updates
   updates:send(true)
-  local ok, result = pcall(self.update, self)
+  local ok, err = pcall(self.update, self)
   updates:recv()
-  if not ok then error(result, 0) end
-  return result
+  if not ok then error(err, 0) end
+end
+
+-- Gives up a slot that the job has received but has no use for.
+function Job:stop_waiting()
+  local running = self.records:running()
+  self.scheduler.placement:occupy(self, running and running.value.node)
+  self.refusal, self.stranded_ms = nil, nil
 end
 
 -- Performs all pending work and returns the delay until the next step, which may be infinite.
 function Job:step()
-  local record, wait_ms = nil, self:update_in_turn()
-  local is_scheduling = not wait_ms
-  if is_scheduling then record, wait_ms = self:next_run() end
-  if record then
-    wait_ms = self:start(record)
-  else
-    local running = self.records:running()
-    self.scheduler.placement:occupy(self, running and running.value.node)
-    self.refusal = nil
+  self:update_in_turn()
+  if not self.options or not self.scheduler.clock:is_trusted() then
+    self:stop_waiting()
+    return math.huge
   end
-  local next_ms = is_scheduling and self.records:next_slot()
-  if not next_ms then return wait_ms end
+  local record, wait_ms = self:next_run()
+  if record then wait_ms = self:start(record) else self:stop_waiting() end
+  if self:is_before_deployment() then wait_ms = math.min(wait_ms, AHEAD_MS) end
+  local next_ms = self.records:next_slot() or math.huge
   return math.max(0, math.min(wait_ms, next_ms - mk.time.wall_ms()))
+end
+
+function Job:is_before_deployment()
+  local deployed = self.options and self.records.state.deployed
+  return deployed and deployed.wall_ms > mk.time.wall_ms() + AHEAD_MS
+end
+
+-- Returns the reason why the job cannot make progress, or nil.
+function Job:describe_obstacle()
+  if self.err or not self:is_before_deployment() then return self.err or self.refusal end
+  local deployed = os.date("!%Y-%m-%d %H:%M UTC", self.records.state.deployed.wall_ms // 1000)
+  return ("the clock shows a time before the job's deployment at %s; correct the clock or, if it was wrong "
+    .. "then, pause and resume the job"):format(deployed)
 end
 
 -- Runs the job until the leadership ends.
@@ -295,7 +348,7 @@ function Job:run_loop()
       mk.log.warn("cron: retrying after error", { job = self.name, err = self.err })
       wait_ms = RETRY_MS
     end
-    self.scheduler.failing[self.name] = self.err or self.refusal
+    self.scheduler.failing[self.name] = self:describe_obstacle()
     self.wake:wait(wait_ms < math.huge and wait_ms or nil)
   end
 end

@@ -29,6 +29,7 @@ function metrics.export(name, state)
   local counts = type(state.counts) == "table" and state.counts or {}
   for _, outcome in ipairs(OUTCOMES) do
     local count = as_count(counts[outcome])
+    if outcome == "interrupted" then count = count + as_count(state.retracted) end
     -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
     if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
   end

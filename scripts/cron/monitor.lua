@@ -2,12 +2,14 @@
 -- they remain available after a leader change and when the leader is not running this script. A job is
 -- examined again only when something about it has changed.
 local mk = require "moonkeeper"
+local attempt = require "cron.attempt"
 local controls = require "cron.controls"
 local follow = require "moonkeeper.kv.follow"
 local metrics = require "cron.metrics"
 local placement = require "cron.placement"
 
 local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
+local STARVED_MS = 10000 -- time for which a lack of process slots is reported
 local JOBS_PER_CHECKPOINT = 100
 
 local function as_table(value) return type(value) == "table" and value or {} end
@@ -84,6 +86,15 @@ local function describe_unscheduled(name, leader, reason)
   }
 end
 
+local function describe_starvation()
+  if mk.time.now_ms() - attempt.starved_ms > STARVED_MS then return nil end
+  return {
+    severity = "warning", after_ms = 0, -- The monitor checks every second whether the problem has ended.
+    cause = "runs cannot start on this node because it has reached its limit of 256 processes",
+    remedy = "Reduce the number of processes of other applications, or this application's concurrency",
+  }
+end
+
 -- ---- probing the leader --------------------------------------------------------------------------
 
 -- Returns { failing }, which maps the name of each job that cannot make progress to the reason. Release 0.2
@@ -147,6 +158,7 @@ function Monitor:check()
   self:examine_changed()
   local problems = {}
   for key, problem in pairs(self.problems) do problems[key] = problem end
+  problems["(processes)"] = describe_starvation()
   for _, names in ipairs(failing and { self.is_unknown, failing } or { self.configured }) do
     for name in pairs(names) do
       if self.configured[name] and not controls.paused_by(name) then

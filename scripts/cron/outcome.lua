@@ -13,16 +13,25 @@ local outcome = {}
 
 -- ---- the job's last failure ----------------------------------------------------------------------
 
--- Identifies the settings that can make a run fail.
-local function fingerprint(o)
-  return mk.job.fingerprint { o.argv, o.env or 0, o.cwd or 0, o.timeout_ms or 0, o.nodes or 0, o.labels or 0 }
+-- Returns the settings that can make a run fail.
+local function command_of(o)
+  return { o.argv, o.env or 0, o.cwd or 0, o.timeout_ms or 0, o.nodes or 0, o.labels or 0 }
 end
 
--- Returns true if a job has been changed since its failure.
+-- Returns a hash of those settings that is safe to store. Arguments and variables can be secret, so only
+-- their total length is included.
+local function outline(o)
+  local command = command_of(o)
+  command[1], command[2] = o.argv[1], #mk.msgpack.encode { o.argv, o.env or 0 }
+  return mk.job.fingerprint(command)
+end
+
+-- Returns true if a job has been changed since its failure. After a restart of the app, only the outline of
+-- the previous options is known.
 function outcome.is_obsolete(failure, options, previous_options)
   if type(failure) ~= "table" then return false end
-  local before = previous_options and fingerprint(previous_options) or failure.command
-  return before ~= nil and before ~= fingerprint(options)
+  if not previous_options then return failure.command ~= nil and failure.command ~= outline(options) end
+  return mk.msgpack.encode(command_of(previous_options)) ~= mk.msgpack.encode(command_of(options))
 end
 
 local function describe_exit(value)
@@ -40,8 +49,8 @@ local function summarize_attempt(store, value, state, is_retrying)
   elseif state ~= "canceled" then
     job.failure = { state = state, node = value.node, lease = value.lease, reason = describe_exit(value),
       is_retrying = is_retrying }
-    -- A hash could reveal a referenced secret, whose value may also differ between nodes.
-    if not job.removed and not core.has_secrets() then job.failure.command = fingerprint(store.options) end
+    -- The value of a reference may differ between nodes, which would look like a change.
+    if not job.removed and not core.has_secrets() then job.failure.command = outline(store.options) end
   end
 end
 
@@ -145,25 +154,55 @@ local function apply_timely_result(store, record, result)
   end_attempt(store, record, tostring(result.state))
 end
 
+-- Takes back what lose_attempt() has recorded in the job key about the last attempt of a run.
+local function retract_loss(store, value)
+  local job = store.state
+  if type(job.failure) == "table" and job.failure.lease == value.lease then job.failure = nil end
+  if not value.ended_ms then return end
+  store:count("interrupted", -1)
+  job.retracted = (math.tointeger(job.retracted) or 0) + 1 -- The exported counter must not decrease.
+  if type(job.last) == "table" and job.last.slot_ms == value.slot_ms then job.last = nil end
+end
+
+-- A run that a later one has superseded gets its true state, but no further attempt.
+local function correct_superseded(store, value, result)
+  local job, state = store.state, tostring(result.state)
+  if result.is_unstarted then state = "missed" end
+  if state ~= value.state then
+    retract_loss(store, value)
+    value.state = state
+    store:count(state, 1)
+  elseif type(job.failure) == "table" and job.failure.lease == value.lease then
+    job.failure.reason = describe_exit(value)
+  end
+end
+
 -- Corrects the record of an attempt that was considered lost, for example because its node was the last one
 -- to shut down. The run may have been retried or finished in the meantime.
 local function apply_late_result(store, record, lease_id, result)
-  local value, failure = record.value, store.state.failure
-  if tostring(value.lease) == lease_id then
+  local value = record.value
+  local is_last_attempt, was_lost = tostring(value.lease) == lease_id, tostring(value.lost_lease) == lease_id
+  if was_lost then value.lost_lease = nil end -- A result can be delivered twice.
+  if not is_last_attempt then
+    if was_lost and (result.is_planned or result.is_unstarted) then refund(store, value) end
+    return
+  end
+  if not was_lost or value.state ~= "interrupted" and value.state ~= "queued" then
+    local reason = value.reason
     copy_result(value, result)
-    if value.canceled_by then value.reason = "canceled by " .. tostring(value.canceled_by) end
-    local is_last_failure = type(failure) == "table" and failure.lease == value.lease
-    if is_last_failure then failure.reason = describe_exit(value) end
+    if value.state ~= "interrupted" then value.reason = reason end -- It explains why the run has ended.
+    return
   end
-  if not result.is_planned or tostring(value.lost_lease) ~= lease_id then return end
-  value.lost_lease = nil -- A result can be delivered twice.
-  refund(store, value)
-  local is_superseded = store.history:newest() ~= record.id
-  if value.state == "interrupted" and not is_superseded and has_attempts_left(store, value) then
-    value.ended_ms = nil
-    store.open[#store.open + 1] = record
-    requeue(store, record, "interrupted")
+  value.reason = nil
+  if value.ended_ms and store.history:newest() ~= record.id then
+    copy_result(value, result)
+    return correct_superseded(store, value, result)
   end
+  retract_loss(store, value)
+  if value.ended_ms then store.open[#store.open + 1] = record end
+  if value.attempt == 1 then value.retry_after = nil end
+  value.ended_ms, record.due_ms = nil, nil
+  apply_timely_result(store, record, result)
 end
 
 -- Applies the result that the attempt with this lease has stored. Returns the changed record, or nil.

@@ -5,10 +5,10 @@ local CATCH_UP_MAX_MS = 366 * 24 * 3600 * 1000 -- maximum catch-up period
 
 local plan = {}
 
--- Returns the latest `limit` slots in (after_ms, now_ms], oldest first, and the number of earlier ones. The
--- element at index 0 is the time that precedes the first slot.
+-- Finds the slots in (after_ms, now_ms]. Returns { slots, omitted, after_ms }: the latest `limit` slots,
+-- oldest first, the number of earlier ones, and the time after which those in `slots` are the only ones.
 function plan.due(schedule, after_ms, now_ms, limit)
-  local slots, count = { [0] = after_ms }, 0
+  local slots, count = {}, 0
   local at = schedule:next(math.max(after_ms, now_ms - CATCH_UP_MAX_MS))
   while at and at <= now_ms do
     count = count + 1
@@ -17,7 +17,8 @@ function plan.due(schedule, after_ms, now_ms, limit)
     at = schedule:next(at)
   end
   local omitted = math.max(0, count - limit)
-  return table.move(slots, omitted, count, 0, {}), omitted
+  return { slots = table.move(slots, omitted + 1, count, 1, {}), omitted = omitted,
+    after_ms = slots[omitted] or after_ms }
 end
 
 -- Returns "queued" or "skipped" for an on-time slot, and whether to kill the current run. `now` is
@@ -38,7 +39,8 @@ end
 -- `is_known = function(slot_ms)`. Returns:
 --   1. A list of { slot_ms, after_ms, state }, oldest first. There is no slot between after_ms and slot_ms.
 --   2. Whether to kill the current run.
-function plan.decide(options, slots, now)
+function plan.decide(options, due, now)
+  local slots = due.slots
   local decided, must_kill, state = {}, false, nil
   for i, slot_ms in ipairs(slots) do
     if not now.is_known(slot_ms) then
@@ -51,7 +53,7 @@ function plan.decide(options, slots, now)
         state, kill = plan.on_time(options, now)
         must_kill = must_kill or kill
       end
-      decided[#decided + 1] = { slot_ms = slot_ms, after_ms = slots[i - 1], state = state }
+      decided[#decided + 1] = { slot_ms = slot_ms, after_ms = slots[i - 1] or due.after_ms, state = state }
     end
   end
   return decided, must_kill

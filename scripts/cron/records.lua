@@ -62,10 +62,12 @@ function Records:next_slot()
   return ok and next_ms or nil -- considered_ms can be out of range if it was edited by hand.
 end
 
--- Records can be edited by hand. The slot is substituted into commands, so it must be safe in a shell.
-local function is_record(value)
-  return type(value) == "table" and type(value.slot) == "string" and type(value.state) == "string"
-    and value.slot:find "^%w[%w:+_.-]*$"
+-- The slot is substituted into commands, so it must be safe in a shell.
+function records.is_slot(slot) return type(slot) == "string" and slot:find "^%w[%w:+_.-]*$" ~= nil end
+
+-- Records can be edited by hand.
+local function is_record(id, value)
+  return type(value) == "table" and value.slot == id and records.is_slot(id) and type(value.state) == "string"
     and math.type(value.slot_ms) == "integer" and math.type(value.attempt) == "integer"
     and math.type(value.not_before_ms or 0) == "integer"
 end
@@ -84,9 +86,8 @@ function Records:stored_runs()
   end
   return function()
     for item in next_item do
-      if is_record(item.value) then
-        return { id = item.key:sub(#self.runs_prefix + 1), key = item.key, value = item.value }
-      end
+      local id = item.key:sub(#self.runs_prefix + 1)
+      if is_record(id, item.value) then return { id = id, key = item.key, value = item.value } end
       mk.log.warn("cron: ignoring invalid run record", { key = item.key })
     end
   end
@@ -120,8 +121,8 @@ function Records:commit(changed, extra)
   local state, running = self.state, self:running()
   state.running = running and { slot = running.value.slot, node = running.value.node }
   state.queued = #self:find "queued"
+  self.history:set_queued(state.queued)
   state.next_ms = self:next_slot()
-  if state.deployed then state.deployed.is_ahead = state.considered_ms < state.deployed.wall_ms or nil end
   state.write = math.random(0) -- Identifies this write if its reply is lost.
   local ops = { { op = "set", key = self.key, value = state, if_version = self.version } }
   for _, record in ipairs(changed) do self.history:put(record) end
@@ -167,12 +168,14 @@ function Records:close(record)
 end
 
 -- Commits the start of the next attempt of a queued run and attaches the active key to the attempt's lease.
-function Records:claim(record, node, lease_id, comparison)
+-- The claim fails if the job has been paused since the leader last looked.
+function Records:claim(record, node, lease_id)
   local value = record.value
   record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
-    refunded = value.refunded, lost_lease = value.lost_lease, state = "running",
-    attempt = value.attempt + 1, node = node, lease = lease_id, started_ms = mk.time.wall_ms() }
-  self:commit({ record }, { compare = { comparison },
+    refunded = value.refunded, lost_lease = value.lost_lease, ignores_pause = value.ignores_pause,
+    state = "running", attempt = value.attempt + 1, node = node, lease = lease_id,
+    started_ms = mk.time.wall_ms() }
+  self:commit({ record }, { compare = { { key = self.pause_key, version = self.state.pause_version or 0 } },
     op = { op = "set", key = self.active_key, value = lease_id, lease = lease_id, if_version = 0 } })
 end
 
@@ -226,11 +229,11 @@ function Records:load_runs()
   end
 end
 
--- The script moves considered_ms before the deployment only together with is_ahead. Otherwise an operator has
--- edited the key in order to catch up on earlier slots.
+-- The script never moves considered_ms before the deployment, but an operator can do so in order to catch up
+-- on earlier slots.
 local function has_valid_deployment(state)
   if not clock.is_stamp(state.deployed) or math.type(state.considered_ms) ~= "integer" then return false end
-  return state.deployed.is_ahead or state.considered_ms >= state.deployed.wall_ms
+  return state.considered_ms >= state.deployed.wall_ms
 end
 
 local function store_options(state, options, previous_options)
@@ -261,6 +264,7 @@ function records.load(job)
     lead = job.lead, name = job.name, options = job.options or REMOVED_OPTIONS, schedule = job.schedule,
     key = key_of "jobs", active_key = key_of "active", runs_prefix = key_of "runs" .. "/",
     requests_prefix = key_of "requests" .. "/", results_prefix = key_of "results" .. "/",
+    pause_key = mk.job.control_key("cron", job.prefix .. "/" .. job.name),
     state = state, version = version or 0, -- of the job key
     history = job.history,
     -- The queued and running records, oldest first. A record is { id, key, value, due_ms }, where due_ms is

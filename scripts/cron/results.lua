@@ -44,12 +44,6 @@ end
 -- Saves the results that have not been delivered. Must be called at the end of a graceful shutdown.
 function results.save()
   if not next(unsent) then return end
-  for _, result in pairs(unsent) do
-    -- The other nodes may have stopped so much earlier that the run has already lost its lease.
-    if result.state == "interrupted" and not result.is_planned then
-      result.is_planned, result.reason = true, mk.info().id .. " lost the quorum and was shut down"
-    end
-  end
   local saved, err = mk.fs.write(path, mk.msgpack.encode(unsent), { mode = "0600" })
   if not saved then mk.log.warn("cron: cannot save the results of the last runs", { err = err }) end
 end
@@ -68,7 +62,12 @@ end
 
 function results.start(prefix)
   topic, path = prefix .. ".result", ("%s.results"):format(mk.info().app)
-  mk.cluster.handle(topic, function(request) return (store(request.key, request.result)) end)
+  local results_prefix = prefix .. "/results/"
+  mk.cluster.handle(topic, function(request)
+    if request.key:sub(1, #results_prefix) == results_prefix then
+      return (store(request.key, request.result))
+    end
+  end)
   mk.task.spawn(deliver_saved)
 end
 

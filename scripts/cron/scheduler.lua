@@ -31,10 +31,9 @@ function Scheduler:watch(kind, listed)
   local prefix = ("%s/%s/"):format(self.settings.prefix, kind)
   for ev in mk.kv.watch(prefix, { initial = true }) do
     if ev.type == "synced" then
-      listed:set()
-    elseif ev.type == "gap" then
-      self:notify(nil, kind)
-    elseif ev.type == "set" or kind == "active" then
+      if listed then listed:set() else self:notify(nil, kind) end -- A gap can hide any deletion.
+      listed = nil
+    elseif ev.type == "set" or ev.type == "delete" and kind == "active" then
       self:notify(ev.key:match("[^/]*", #prefix + 1), kind)
     end
   end

@@ -442,11 +442,13 @@ print: {key=k}
     local keys = { ["cron/jobs/a"] = job { running = {} }, ["cron/jobs/ab"] = job { removed = true },
       ["own/jobs/a"] = job {}, ["mk.control/cron/cron/deleted"] = { state = "paused" },
       ["cron/runs/a/1"] = { slot = "1", state = "queued" },
-      ["cron/runs/a/2"] = { slot = "2", state = "running", node = "n2" } }
+      ["cron/runs/a/2"] = { slot = "2", state = "running", node = "n2" },
+      ["cron/runs/a/3"] = { slot = "3", state = "queued" } }
     local effects = { ["mk.control/cron/cron/a"] = function(record)
       keys["cron/jobs/a"].paused_by = record.state and record.user
     end, ["mk.control/cron-cancel/cron/a"] = function(record)
       keys["cron/runs/a/" .. record.slot] = { canceled_by = record.user }
+      if record.slot == "3" then keys["cron/runs/a/3"] = { state = "ok", ended_ms = 1 } end
     end }
     local cli = fake_cli.new { range = serve_keys(keys), whoami = "ann",
       ["kv get"] = function(_, _, args) return { value = keys[args.key] } end,
@@ -456,7 +458,8 @@ print: {key=k}
         return { version = 1 }
       end }
     cli:run("cron resume a", "cron pause a", "cron resume a --output=json", "cron pause ab", "cron resume b",
-      "cron resume deleted", "cron pause a --prefix=own", "cron cancel a", "cron cancel a", "cron cancel a")
+      "cron resume deleted", "cron pause a --prefix=own", "cron cancel a", "cron cancel a", "cron cancel a",
+      "cron cancel a")
     cli:expect [[
 $ cron resume a
 a is not paused
@@ -501,6 +504,12 @@ $ cron cancel a
 > propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 1 of the cron
     job a at_ms=1700000003000 slot=1 user=ann}} {id=ID timeout_ms=5000}
 canceled the queued run 1
+$ cron cancel a
+> whoami
+> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 3 of the cron
+    job a at_ms=1700000003000 slot=3 user=ann}} {id=ID timeout_ms=5000}
+error (conflict): cannot cancel the run 3: it has just ended as ok
+exit 1
 $ cron cancel a
 error (not_found): cannot cancel a run of a: none is running or queued
   try: moonkeeper cron history a

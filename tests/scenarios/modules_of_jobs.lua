@@ -22,8 +22,8 @@ false true false
 
 check("cron.plan", "applies the overlap and catch-up policies", [=[
 > function decide(overlap, missed, slots, is_running, queued, is_paused)
->>   slots[0] = 0
->>   local decided, must_kill = m.decide({ overlap = overlap, missed = missed, window_ms = 10 }, slots,
+>>   local decided, must_kill = m.decide({ overlap = overlap, missed = missed, window_ms = 10 },
+>>     { slots = slots, after_ms = 0 },
 >>     { ms = 100, is_running = is_running, queued = queued or 0, queued_max = 3, is_paused = is_paused,
 >>       is_known = function(ms) return ms == 50 end })
 >>   for i, slot in ipairs(decided) do
@@ -50,11 +50,11 @@ check("cron.plan", "applies the overlap and catch-up policies", [=[
 > decide("kill", "skip", { 95 }, false, 1)
 {0-95:queued} false
 > m.due(mk.cron.parse "@yearly", 0, 1700000000000, 5)
-{1672531200000 0=0} 0
+{after_ms=0 omitted=0 slots={1672531200000}}
 > m.due({ next = function(_, ms) return ms + 10 end }, 5, 75, 2)
-{65 75 0=55} 5
+{after_ms=55 omitted=5 slots={65 75}}
 > m.due({ next = function() end }, 0, 1, 5)
-{0=0} 0
+{after_ms=0 omitted=0 slots={}}
 ]=])
 
 check("cron.history", "limits the number and size of records", [=[
@@ -63,19 +63,25 @@ check("cron.history", "limits the number and size of records", [=[
 >> function put(h, id, bytes) h:put { id = id, key = "", value = ("x"):rep(bytes - 130) } end
 >> for id = 1, 9 do put(a, id, 300) end
 >> return budget, a:queued_max(100), a:queued_max(3)
-{limit_bytes=2000 used_bytes=2700 users=1} 7 3
+{limit_bytes=2000 queued=0 used_bytes=2700 users=1} 3 3
 > put(b, 1, 200) put(b, 1, 300) put(b, 2, 300) return b:trim(9, {}, 9), a:queued_max(100)
 {} 3
-> a:trim(9, { { id = 2 } }, 2)
+> budget.limit_bytes = 20480 return b:queued_max(100)
+40
+> a:set_queued(30) a:set_queued(15) return a:queued_max(100), b:queued_max(100)
+40 25
+> a:set_queued(40) return b:queued_max(100)
+20
+> budget.limit_bytes = 2000 return a:trim(9, { { id = 2 } }, 2)
 {1 3}
 > a:trim(9, { { id = 2 } }, 9), budget
-{4 5 6} {limit_bytes=2000 used_bytes=1800 users=2}
+{4 5 6} {limit_bytes=2000 queued=40 used_bytes=1800 users=2}
 > b:trim(1, {}, 9), b:has(1), b:newest()
 {1} false 2
 > budget.limit_bytes = 1 return a:trim(9, { { id = 2 } }, 9), a.ids, a:queued_max(100)
 {7 8} {2 9} 1
 > a:clear() b:remove(2) return budget
-{limit_bytes=1 used_bytes=0 users=0}
+{limit_bytes=1 queued=40 used_bytes=0 users=0}
 ]=])
 
 check("cron.monitor", "derives problems from job records and from leaders of either release", [=[
@@ -185,20 +191,33 @@ nil
 >>   end
 >>   store:commit { run }
 >> end
->> function report(lease, slot)
->>   run = outcome.apply_result(store, tostring(lease),
->>     { slot = "1970-01-01T00:00:" .. slot, is_planned = true })
+>> function report(lease, second, result)
+>>   result.slot = ("1970-01-01T00:00:%02dZ"):format(second)
+>>   run = outcome.apply_result(store, tostring(lease), result)
 >>   store:commit { run }
->>   return run.value.state, run.value.refunded, #store.open
+>>   return run.value.state, run.value.attempt, run.value.refunded, #store.open, store.state.counts
 >> end
->> open(1) lose(4000) lose(5000) return report(4002, "04Z")
-interrupted 1 0
-> report(5009, "05Z")
-interrupted nil 0
-> report(5002, "05Z")
-queued 1 1
-> report(5002, "05Z")
-queued 1 1
+>> planned = { state = "interrupted", is_planned = true }
+>> node.keys = {} open(1) lose(4000) lose(5000) return report(4002, 4, planned)
+interrupted 2 nil 0 {interrupted=2}
+> report(5009, 5, planned)
+interrupted 2 nil 0 {interrupted=2}
+> report(5002, 5, planned)
+queued 2 1 1 {interrupted=1}
+> report(5002, 5, planned)
+queued 2 1 1 {interrupted=1}
+> node.keys = {} open(1) lose(4000) lose(5000) return report(4002, 4, { state = "ok" })
+ok 2 nil 0 {interrupted=1 ok=1}
+> report(5002, 5, { state = "interrupted", is_unstarted = true })
+queued 1 nil 1 {interrupted=0 ok=1}
+> store.state.failure, store.state.last
+nil nil
+> node.keys = {} open(1) lose(4000) lose(5000)
+>> return report(4002, 4, { state = "interrupted", is_unstarted = true })
+missed 2 nil 0 {interrupted=1 missed=1}
+> run = store:add(6000) store:claim(run, "n1", 1) outcome.lose_attempt(store, run) store:claim(run, "n1", 2)
+>> return report(1, 6, planned)
+running 2 1 1 {interrupted=1 missed=1}
 > node.keys = { ["p/jobs/j"] = { schedule = "s", considered_ms = 5, counts = 7 } }
 >> open()
 >> return store.state.considered_ms, store.state.counts
@@ -211,7 +230,7 @@ queued 1 1
 >>   assert(store.state.considered_ms == NOW)
 >> end
 > for field, value in pairs { slot = 7, state = 7, slot_ms = "1", attempt = "1", not_before_ms = "1" } do
->>   local record = { slot = "s", state = "queued", slot_ms = 1, attempt = 0 }
+>>   local record = { slot = "a", state = "queued", slot_ms = 1, attempt = 0 }
 >>   record[field] = value
 >>   node.keys = { ["p/runs/j/a"] = record, ["p/runs/j/b"] = 7 }
 >>   open()

@@ -513,8 +513,10 @@ t.describe("cron and clocks", function()
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
-    for id = 1, 2 do c:set_wall(id, cron.time("2024-01-01 12:00") + id * 5 * 365 * DAY) end
     c:start()
+    c:run_for(5 * MINUTE)
+    local first = c:wait_leader(10 * MINUTE).id
+    for i = 1, 2 do c:set_wall((first + i - 1) % 3 + 1, cron.time("2024-01-01 12:00") + i * 5 * 365 * DAY) end
     for _ = 1, 6 do
       local before = #c:programs "job"
       c:run_for(20 * MINUTE)
@@ -530,6 +532,7 @@ t.describe("cron and clocks", function()
       cron.set_clocks(c, "2024-01-03 11:55")
       c:run_for(10 * MINUTE)
     end,
+    ["is set back by days"] = function(c) cron.set_clocks(c, "2024-01-01 11:55") end,
     ["is set back by years and corrected"] = function(c, follower)
       cron.set_clocks(c, "1970-01-01 13:00")
       c:run_for(MINUTE)

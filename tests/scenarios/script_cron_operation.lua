@@ -120,6 +120,16 @@ t.describe("placement", function()
     t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 missed" }, { "12:00 ok" } })
   end, OPTIONS)
 
+  t.it("does not count the wait for an earlier run toward the window", function()
+    local c <close> = start({ jobs = { job("a", { schedule = "* * * * *", missed = "skip", overlap = "queue",
+      window_ms = 5000 }) } }, { a = { run_ms = 80000 } }, 1)
+    c:run_for(88000)
+    drain(c, 1)
+    c:run_for(3000)
+    control(c, "node/n1/drain", {})
+    t.eq(cron.states(c, "a"), { "12:00 ok", "12:01 running" })
+  end, OPTIONS)
+
   t.it("passes over nodes that refuse a run, and reports it if all do", function()
     local c <close>, leader, first, second = start({ jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 } })
@@ -137,8 +147,8 @@ t.describe("placement", function()
     t.eq(nodes_of(c, "a"), { second, second })
   end, OPTIONS)
 
-  t.it("undoes the claim of an attempt that its node has not started", function()
-    local c <close>, leader, follower = start({ jobs = { job("a", { labels = { "db" } }) } },
+  t.it("undoes the claim of an attempt that its node cannot start, and tries another node", function()
+    local c <close>, _, follower, other = start({ jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 }, hog = {} })
     label(c, follower, "db")
     t.ok(c:node(follower):eval [[mk.timer.after(0, function()
@@ -148,10 +158,20 @@ t.describe("placement", function()
     c:run_for(1000)
     request(c, "a")
     t.eq({ cron.runs(c, "a")[1].state, #c:programs "a" }, { "running", 0 })
-    c:stop(follower)
-    label(c, leader, "db")
+    t.match(problems(c, follower, 4000)["(processes)"].cause, "limit of 256 processes")
+    t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].attempt }, { "queued", 0 })
+    label(c, other, "db")
+    t.eq(problems(c, follower, 15000), {})
     local run = cron.runs(c, "a")[1]
-    t.eq({ run.state, run.attempt, nodes_of(c, "a") }, { "ok", 1, { leader } })
+    t.eq({ run.state, run.attempt, nodes_of(c, "a") }, { "ok", 1, { other } })
+  end, OPTIONS)
+
+  t.it("rejects an offer or a result for a key that is not the script's", function()
+    local c <close> = start({ jobs = { job "a" } }, {}, 1)
+    local function call(...) return c:node(1):eval("mk.cluster.call('n1', ...)", ...) end
+    t.eq(call("cron.offer", { job = "a", slot = "; rm", attempt = 1 }), { refusal = "the offer is invalid" })
+    call("cron.result", { key = "other", result = 1 })
+    t.eq(c:query("kv", "get", { key = "other" }).value, nil)
   end, OPTIONS)
 end)
 
@@ -168,6 +188,20 @@ t.describe("maintenance", function()
     request(c, "a")
     t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
     t.ne(c:programs("a")[2].node, leader)
+  end, OPTIONS)
+
+  t.it("a drain does not count on a node that does not run the script", function()
+    local c <close>, _, first, second = start({ jobs = { job("a", { labels = { "db" } }) } }, {})
+    label(c, first, "db")
+    label(c, second, "db")
+    t.ok(c:reload(second, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
+    drain(c, first)
+    t.eq(drain_reasons(c, first), { "cron job a has no other eligible node" })
+    t.ok(reload(c, second, { jobs = { job("a", { labels = { "db" } }) } }))
+    c:run_for(1500)
+    t.eq(drain_reasons(c, first), {})
+    drain(c, second)
+    t.eq(drain_reasons(c, first), { "cron job a has no other eligible node" })
   end, OPTIONS)
 
   t.it("a rolling restart with drain interrupts no run", function()
@@ -214,19 +248,57 @@ t.describe("maintenance", function()
     return last
   end
 
-  for _, delay_ms in ipairs { 0, 20000 } do
-    t.it(("a shutdown of all nodes within %d ms does not use up a retry"):format(delay_ms), function()
-      local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = {} })
+  t.it("a shutdown of all nodes does not use up a retry, and is never recorded as a crash", function()
+    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = {} })
+    request(c, "a")
+    for attempt = 2, 3 do
+      stop_all(c, 3000)
+      c:start()
+      c:run_until(function()
+        t.eq(c:leader() and cron.runs(c, "a")[1].lost_lease, nil)
+        return #c:programs "a" == attempt
+      end, MINUTE, "the next attempt")
+      t.match(cron.state(c, "a").failure.reason, "was shut down$")
+    end
+    t.eq(cron.runs(c, "a")[1].refunded, 2)
+  end, OPTIONS)
+
+  for retries = 0, 1 do
+    t.it(("with %d retries, a success during a shutdown of all nodes is ok"):format(retries), function()
+      local c <close> = start({ jobs = { job("a", { retries = retries, retry_ms = MINUTE }) } },
+        { a = { run_ms = 4000 } })
       request(c, "a")
-      for attempt = 2, 3 do
-        stop_all(c, delay_ms)
-        c:start()
-        c:run_until(function() return #c:programs "a" == attempt end, MINUTE, "the next attempt")
-        t.match(cron.state(c, "a").failure.reason, "was shut down$")
+      local last = stop_all(c, 0)
+      for id = 1, 3 do
+        if id ~= last then c:start(id) end
       end
-      t.eq(cron.runs(c, "a")[1].refunded, 2)
+      c:run_for(30000)
+      t.ok(cron.state(c, "a").failure)
+      c:start(last)
+      t.eq(problems(c, last, MINUTE), {})
+      local run, state = cron.runs(c, "a")[1], cron.state(c, "a")
+      t.eq({ run.state, run.reason, run.retry_after, #c:programs "a" }, { "ok", nil, nil, 1 })
+      t.eq({ state.counts.ok, state.counts.interrupted or 0, state.last.state }, { 1, 0, "ok" })
+      local series = 'moonkeeper_script_cron_runs_total{app="cron",name="a",outcome="interrupted"}'
+      t.eq(c:node(last):metrics()[series] or 0, 1 - retries, "a counter never decreases")
     end, OPTIONS)
   end
+
+  t.it("a shutdown does not refund an attempt that a partition has already ended", function()
+    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 100, code = 1 } })
+    request(c, "a")
+    c:program("a", {})
+    c:run_for(2000)
+    local node = c:programs("a")[2].node
+    c:isolate(node)
+    c:run_for(30000)
+    c:stop(node)
+    c:connect(node)
+    c:start(node)
+    c:run_for(10000)
+    t.match(cron.runs(c, "a")[1].reason, "could not renew the lease")
+    t.eq({ cron.state(c, "a").counts, #c:programs "a" }, { { interrupted = 1 }, 2 })
+  end, OPTIONS)
 
   t.it("the last node to shut down saves the result of the run that stops most slowly", function()
     local jobs = { job("a", { stop_ms = 6000 }), job("quick", { stop_ms = 0 }) }
@@ -259,6 +331,7 @@ t.describe("maintenance", function()
     end
     local run = cron.runs(c, "a")[1]
     t.eq({ run.state, run.attempt, run.refunded, #c:programs "a" }, { "failed", 3, 1, 3 })
+    t.eq(cron.state(c, "a").counts, { failed = 1, interrupted = 0 })
   end, OPTIONS)
 end)
 
@@ -280,6 +353,20 @@ t.describe("operator commands", function()
     t.eq(cron.states(c, "a"),
       { "12:00 ok", "12:01 skipped", "12:02 skipped", "12:03 skipped", "12:04 running" })
     t.eq({ cron.runs(c, "a")[3].reason, problems(c, 1) }, { "the job was paused by ann", {} })
+  end, OPTIONS)
+
+  t.it("a pause that no leader has seen skips its slots and the runs that were queued before it", function()
+    local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue", retries = 1,
+      retry_ms = MINUTE }) }
+    local c <close> = start({ jobs = jobs }, { a = { run_ms = 100, code = 1 } }, 1)
+    request(c, "a")
+    t.ok(c:reload(1, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
+    control(c, "cron/cron/a", { state = "paused" })
+    c:run_for(90000)
+    control(c, "cron/cron/a", {})
+    reconfigure(c, { jobs = jobs })
+    t.eq(cron.states(c, "a"), { "11:59 skipped", "12:00 skipped", "12:01 skipped" })
+    t.eq({ cron.state(c, "a").paused_by, #c:programs "a" }, { nil, 1 })
   end, OPTIONS)
 
   t.it("a paused job runs on request, and a pause for another prefix does not apply", function()
@@ -326,6 +413,16 @@ t.describe("operator commands", function()
   end, OPTIONS)
 end)
 
+t.it("a job deployed by a clock that was ahead is reported until it is paused and resumed", function()
+  local c <close> = start({ jobs = { job("a", { schedule = "@hourly" }) } }, { a = { run_ms = 100 } }, 1)
+  c:set_wall(nil, cron.time "2020-01-01 11:59")
+  t.match(problems(c, 1, 2 * MINUTE)["a/scheduler"].cause, "deployment at 2024%-01%-01 11:59")
+  control(c, "cron/cron/a", { state = "paused" })
+  control(c, "cron/cron/a", {})
+  t.eq({ problems(c, 1), c:programs "a" }, { {}, {} })
+  t.eq(cron.state(c, "a").next_ms, cron.time "2020-01-01 13:00")
+end, OPTIONS)
+
 t.it("a failure is no longer a problem when the job is paused, changed or removed", function()
   local c <close> = start({ jobs = { job "a" } }, { a = { run_ms = 100, code = 1 } }, 1)
   local function has_problem(jobs, stop_ms)
@@ -342,6 +439,12 @@ t.it("a failure is no longer a problem when the job is paused, changed or remove
   t.eq(has_problem({ job("a", { cwd = "/srv" }) }, 4000), false, "a change")
   request(c, "a")
   t.eq(has_problem { job "a" }, false, "a change with a restart")
+  reconfigure(c, { jobs = { job("a", { env = { SECRET = "1" } }) } })
+  request(c, "a")
+  local stored = cron.state(c, "a").failure.command
+  t.eq(has_problem { job("a", { env = { SECRET = "2" } }) }, false, "a change of a variable")
+  request(c, "a")
+  t.eq(cron.state(c, "a").failure.command, stored, "the record does not depend on a secret")
   request(c, "a")
   t.eq({ has_problem { job "b" }, has_problem { job "a" } }, { false, false }, "a removal")
 end, OPTIONS)

@@ -225,7 +225,7 @@ metric cron_runs_total{name="j",outcome="ok"} 1
 > c:set_wall(nil, 1700000040000 + 5 * 3600000) wait(11) show(get "cron/jobs/j".counts)
 {missed=3 ok=2}
 8s run: j 2023-11-15T03:00:00Z
-warn: cron: missed slots exceed the history limit {job=j slots=2}
+warn: cron: missed slots exceed the history limit {job=j limit=2 slots=2}
 warn: cron: missed {attempt=0 job=j slot=2023-11-15T02:00:00Z}
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T03:00:00Z}
 history: run_skipped warning job j missed its run of 2023-11-15T02:00:00Z: no node could start it in time
