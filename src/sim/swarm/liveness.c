@@ -57,8 +57,10 @@ static const char apps_config[] =
     "    { name = 'leader', argv = { '" LEADER_WORKER "' } },\n"
     "    { name = 'sticky', argv = { '" STICKY_WORKER "' }, sticky = true } } } },\n"
     "  { name = 'cron', script = 'bundled:cron', config = { jobs = {\n"
-    "    { name = 'long', schedule = '* * * * *', argv = { '" LONG_JOB "' } },\n"
-    "    { name = 'short', schedule = '* * * * *', argv = { '" SHORT_JOB "' } } } } } } }\n";
+    "    { name = 'long', schedule = '* * * * *', spread = true,\n"
+    "      argv = { '" LONG_JOB "' } },\n"
+    "    { name = 'short', schedule = '* * * * *', spread = true,\n"
+    "      argv = { '" SHORT_JOB "' } } } } } } }\n";
 
 static const char singleton_source[] = "local mk = require 'moonkeeper'\n"
                                        "mk.singleton('liveness', function()\n"

@@ -77,28 +77,40 @@ t.describe("bundled:cron", function()
     c:program("paused", { run_ms = { 100, 10000 } })
     c:program("hung", { stop_ms = 300 })
     c:set_wall(nil, cron.time "2024-01-01 12:00" + 50000)
+    local slot_ms = c:now_ms() + 10000
     c:start()
     c:wait_leader()
     c:run_for(1000) -- A job has no slots until a leader has stored it.
 
-    -- Returns a time after which no program can still start because of an earlier decision.
+    -- Returns the version of the record. A run's fencing token is the version of its claim.
     local function command(key, record)
-      while not c:propose("kv", "set", { key = "mk.control/" .. key, value = record }) do c:run_for(100) end
-      return c:now_ms() + 20000
+      while true do
+        local done = c:propose("kv", "set", { key = "mk.control/" .. key, value = record })
+        if done then return done.version end
+        c:run_for(100)
+      end
     end
-    local paused_ms, drained_ms
+    local function is_drained(version)
+      local status = c:node(1):status()
+      local report = status and status.apps[1] and status.apps[1].drain
+      if not report or report.version ~= version then return false end
+      return not table.concat(report.reasons):find "is running"
+    end
+    local paused_version, drained_ms
     local operator = mk.task.spawn(function()
+      -- The commands are committed while the leader starts the runs of 12:01.
+      c:run_for(slot_ms - c:now_ms() + math.random(0, 30))
+      paused_version = command("cron/cron/paused", { state = "paused" })
+      local version = command("node/n1/drain", { state = "draining" })
+      while not is_drained(version) do c:run_for(200) end
+      drained_ms = c:now_ms()
       c:run_for(10000)
-      paused_ms = command("cron/cron/paused", { state = "paused" })
-      drained_ms = command("node/n1/drain", { state = "draining" })
-      c:run_for(15000)
       command("cron-cancel/cron/hung", { slot = "2024-01-01T12:01:00Z", user = "ann" })
     end)
     c:explore { for_ms = 80000, runs = 160 }
     operator:join()
     c:run_for(30000)
-    local resumed_ms = c:now_ms()
-    command("cron/cron/paused", {})
+    local resumed_version = command("cron/cron/paused", {})
     local runs = {}
     c:run_until(function()
       c:run_for(1000)
@@ -116,7 +128,8 @@ t.describe("bundled:cron", function()
     for _, run in ipairs(c:programs()) do
       t.ok(run.node ~= 1 or run.name ~= "hung" and run.started_ms < drained_ms, "a start on n1")
       t.ok(run.node ~= 3 or run.name ~= "spread", "a start on n3")
-      t.ok(run.name ~= "paused" or run.started_ms < paused_ms or run.started_ms > resumed_ms, "while paused")
+      local claim = tonumber(run.env.MOONKEEPER_FENCE)
+      t.ok(run.name ~= "paused" or claim < paused_version or claim > resumed_version, "a claim while paused")
     end
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3 * cron.HOUR })
 end)
