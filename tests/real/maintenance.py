@@ -87,8 +87,9 @@ class Maintenance(unittest.TestCase):
                 host.stop(SECONDS)
                 host.start()
                 poll(lambda host=host: host.moonkeeper("undrain", host.name).returncode == 0, "the restart")
-            poll(lambda: "(unhealthy)" not in self.moonkeeper("singletons", "list"), "the last health checks")
-            self.assertIn("running on n3", self.moonkeeper("singletons", "move", f"vip/{ADDRESS}", "n3"))
+            # The move is refused until n3 has started its apps and passed the health checks.
+            move = "singletons", "move", f"vip/{ADDRESS}", "n3"
+            poll(lambda: "running on n3" in self.hosts.nodes[0].moonkeeper(*move).stdout, "the move")
             wait_until(lambda: arp.responders(ADDRESS) == {"n3"}, SECONDS, "n3 to answer")
         gaps = arp.periods(ADDRESS, lambda responders: not responders, since)
         print(f"the address was unassigned for at most {1000 * max(gaps, default=0):.0f} ms")
