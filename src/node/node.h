@@ -293,7 +293,7 @@ struct node_counters {
 };
 /* Borrowed. */
 const struct node_counters *node_counters(const struct node *n);
-/* Returns the number of pending proposals and reads. */
+/* Returns the number of pending proposals and reads, other than the watches of apps. */
 uint64_t node_pending(const struct node *n);
 
 raft_id node_id(const struct node *n);

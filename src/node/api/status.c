@@ -249,7 +249,7 @@ const struct node_counters *node_counters(const struct node *n)
 
 uint64_t node_pending(const struct node *n)
 {
-    return n->proposals.count + n->reads.count;
+    return n->proposals.count + n->reads.count - n->reads.standing_count;
 }
 
 void node_status(struct node *n, struct buffer *out)

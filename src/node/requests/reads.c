@@ -57,6 +57,7 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
         kv_ranges_close(n, x->range.cursor, x->user);
     }
     n->reads.count--;
+    n->reads.standing_count -= x->watched_only;
     TAILQ_REMOVE(&n->reads.all, x, review_link);
     share_release(&x->bytes_claim);
     share_release(&x->future_claim);
@@ -198,6 +199,7 @@ void reads_add(struct node *n, const struct read_request *q)
     wheel_set(&r->deadlines, &x->deadline, now_us + q->timeout_us / (starting ? 2 : 1));
     r->query_bytes += x->query.size;
     r->count++;
+    r->standing_count += x->watched_only;
     node_request_round(n);
 }
 

@@ -63,6 +63,7 @@ struct reads {
     struct read_queue unchanged; /* Blocking queries and long polls waiting for a write. */
     struct wheel deadlines;
     uint32_t count;
+    uint32_t standing_count; /* Those that an app keeps open for as long as it has a watch. */
     uint64_t query_bytes;
     uint64_t next_token;
     uint64_t request_token;        /* Token of the outstanding request to the leader, or 0. */
