@@ -506,6 +506,19 @@ class CommandLine(unittest.TestCase):
         self.assertEqual(done.returncode, code, done.stderr)
         return done
 
+    def test_operator_commands_require_programs(self):
+        with Cluster(BINARY, n=1, extra="tokens = true,") as cluster:
+            cluster.wait_settled()
+            local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}
+            operator, writer = (
+                {"MOONKEEPER_TOKEN": self.run_as(local, 0, "users", "add", name, "--observe", flag).stdout.strip()}
+                for name, flag in (("operator", "--programs"), ("writer", "--write=mk.")))
+            wait_until(lambda: cluster.nodes[0].status()["cluster_version"] > 1, 60, "the cluster version")
+            self.assertIn('the permission "programs"', self.run_as(writer, 1, "labels", "add", "n1", "ssd").stderr)
+            self.run_as(operator, 0, "labels", "add", "n1", "ssd")
+            self.assertIn("too few voters", self.run_as(operator, 1, "drain", "n1", "--deadline", "0").stderr)
+            self.assertRegex(self.run_as(operator, 0, "status").stdout, "node n1 +draining +operator")
+
     def test_token_suffices_for_remote_access(self):
         with Cluster(BINARY, n=2, extra="tokens = true,") as cluster:
             cluster.wait_settled()

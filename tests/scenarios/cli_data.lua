@@ -465,13 +465,13 @@ $ cron resume a
 a is not paused
 $ cron pause a
 > whoami
-> propose kv set {key=mk.control/cron/cron/a reserve=true value={action=paused the cron job a
-    at_ms=1700000000000 state=paused subject=cron job a undo=cron resume a user=ann}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/cron/cron/a value={action=paused the cron job a at_ms=1700000000000
+    state=paused subject=cron job a undo=cron resume a user=ann}} {id=ID timeout_ms=5000}
 a is paused; to stop the run in progress, use: moonkeeper cron cancel a
 $ cron resume a --output=json
 > whoami
-> propose kv set {key=mk.control/cron/cron/a reserve=true value={action=resumed the cron job a
-    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/cron/cron/a value={action=resumed the cron job a at_ms=1700000000000
+    user=ann}} {id=ID timeout_ms=5000}
 print: {action=resumed the cron job a at_ms=1700000000000 user=ann}
 $ cron pause ab
 error (not_found): cannot pause ab: the job has been removed
@@ -482,12 +482,12 @@ error (not_found): unknown job "b"; did you mean "a"?
 exit 1
 $ cron resume deleted
 > whoami
-> propose kv set {key=mk.control/cron/cron/deleted reserve=true value={action=resumed the cron job deleted
+> propose kv set {key=mk.control/cron/cron/deleted value={action=resumed the cron job deleted
     at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
 deleted is resumed
 $ cron pause a --prefix=own
 > whoami
-> propose kv set {key=mk.control/cron/own/a reserve=true value={action=paused the cron job a (prefix own)
+> propose kv set {key=mk.control/cron/own/a value={action=paused the cron job a (prefix own)
     at_ms=1700000000000 state=paused subject=cron job a (prefix own) undo=cron resume a --prefix own
     user=ann}} {id=ID timeout_ms=5000}
 error (timeout): the command is recorded, but the leader has not acted on it yet; it may not be running the
@@ -496,18 +496,18 @@ error (timeout): the command is recorded, but the leader has not acted on it yet
 exit 1
 $ cron cancel a
 > whoami
-> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 2 of the cron
-    job a at_ms=1700000003000 slot=2 user=ann}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/cron-cancel/cron/a value={action=canceled the run 2 of the cron job a
+    at_ms=1700000003000 slot=2 user=ann}} {id=ID timeout_ms=5000}
 stopping the run 2 on n2
 $ cron cancel a
 > whoami
-> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 1 of the cron
-    job a at_ms=1700000003000 slot=1 user=ann}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/cron-cancel/cron/a value={action=canceled the run 1 of the cron job a
+    at_ms=1700000003000 slot=1 user=ann}} {id=ID timeout_ms=5000}
 canceled the queued run 1
 $ cron cancel a
 > whoami
-> propose kv set {key=mk.control/cron-cancel/cron/a reserve=true value={action=canceled the run 3 of the cron
-    job a at_ms=1700000003000 slot=3 user=ann}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/cron-cancel/cron/a value={action=canceled the run 3 of the cron job a
+    at_ms=1700000003000 slot=3 user=ann}} {id=ID timeout_ms=5000}
 error (conflict): cannot cancel the run 3: it has just ended as ok
 exit 1
 $ cron cancel a

@@ -9,6 +9,7 @@ local failure, sequence = fake_cli.failure, fake_cli.sequence
 local function status(id, fields)
   local reply = fake_cli.status(id, fields)
   reply.disk, reply.cluster_version = reply.disk or {}, reply.cluster_version or 2
+  reply.durable_index = math.maxinteger
   for _, member in ipairs(reply.members) do member.voter = true end
   return reply
 end
@@ -60,8 +61,8 @@ t.it("drain reports its progress, and status shows who started it", function()
   cli:expect [[
 $ drain n2
 > whoami
-> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=started to drain n2
-    at_ms=1700000000000 state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000000000
+    state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 ! draining n2 for 1 s; waiting because:
   app a has not noticed the drain yet
 ! draining n2 for 2 s; waiting because:
@@ -70,8 +71,8 @@ $ drain n2
 n2 is drained and can be stopped. Afterward, run: moonkeeper undrain n2
 $ drain n2 --output=json
 > whoami
-> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=started to drain n2
-    at_ms=1700000002800 state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000003000
+    state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 print: {drained=true node=n2}
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
@@ -80,13 +81,13 @@ n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
 n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
 
 SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT
-node n2|draining<warn>|ops|2023-11-14T22:13:22Z|moonkeeper undrain n2
+node n2|draining<warn>|ops|2023-11-14T22:13:23Z|moonkeeper undrain n2
 
 cluster c: 3 of 3 nodes reachable, quorum is 2
 $ undrain n2
 > whoami
-> propose kv set {key=mk.control/node/n2/drain reserve=true value={action=undrained n2 at_ms=1700000003100
-    user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n2/drain value={action=undrained n2 at_ms=1700000003500 user=ops}}
+    {id=ID timeout_ms=5000}
 n2 takes work again
 $ undrain n2
 n2 was not draining
@@ -117,8 +118,8 @@ usage: invalid --deadline "soon": must be a duration such as 90s or 2h
 exit 2
 $ drain n1 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
-    at_ms=1700000000000 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
+    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   the cluster would lose its quorum of 2: n2 is not ready, n3 is unreachable
   n1 is still the leader; no other voter runs a
@@ -128,8 +129,8 @@ error (rejected): n1 cannot be stopped safely after 0:
 exit 1
 $ drain n3 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n3/drain reserve=true value={action=started to drain n3
-    at_ms=1700000000300 state=draining subject=node n3 undo=undrain n3 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n3/drain value={action=started to drain n3 at_ms=1700000000000
+    state=draining subject=node n3 undo=undrain n3 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): n3 cannot be stopped safely after 0:
   the cluster would lose its quorum of 2: n1 is draining, n2 is not ready
   n3 is unreachable, so its work is unknown
@@ -137,16 +138,16 @@ error (rejected): n3 cannot be stopped safely after 0:
 exit 1
 $ drain n1 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
-    at_ms=1700000000600 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
+    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   cannot read the state of the cluster: not_leader
   try: the node is still draining; repeat the command, or run moonkeeper undrain n1
 exit 1
 $ drain n1
 > whoami
-> propose kv set {key=mk.control/node/n1/drain reserve=true value={action=started to drain n1
-    at_ms=1700000000900 state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
+    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (conflict): cannot drain n1: it was undrained in the meantime
 exit 1
 $ drain n2
@@ -166,23 +167,23 @@ t.it("labels are validated, and a concurrent change is not overwritten", functio
   cli:expect [[
 $ labels add n1 ssd zone=east
 > whoami
-> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels ssd,
-    zone=east to n1 at_ms=1700000000000 labels={ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n1/labels value={action=added the labels ssd, zone=east to
+    n1 at_ms=1700000000000 labels={ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
 NODE|LABELS
 n1|ssd zone=east
 $ labels add n1 gpu
 > whoami
-> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels gpu
-    to n1 at_ms=1700000000000 labels={gpu} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n1/labels value={action=added the labels gpu to n1
+    at_ms=1700000000000 labels={gpu} user=ops}} {id=ID timeout_ms=5000}
 > whoami
-> propose kv set {if_version=11 key=mk.control/node/n1/labels reserve=true value={action=added the labels gpu
-    to n1 at_ms=1700000000000 labels={gpu ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=11 key=mk.control/node/n1/labels value={action=added the labels gpu to n1
+    at_ms=1700000000000 labels={gpu ssd zone=east} user=ops}} {id=ID timeout_ms=5000}
 NODE|LABELS
 n1|gpu ssd zone=east
 $ labels remove n1 ssd
 > whoami
-> propose kv set {if_version=12 key=mk.control/node/n1/labels reserve=true value={action=removed the labels
-    ssd from n1 at_ms=1700000000000 labels={gpu zone=east} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=12 key=mk.control/node/n1/labels value={action=removed the labels ssd from n1
+    at_ms=1700000000000 labels={gpu zone=east} user=ops}} {id=ID timeout_ms=5000}
 NODE|LABELS
 n1|gpu zone=east
 $ labels list
@@ -246,15 +247,15 @@ $ singletons move web n1
 web is running on n1
 $ singletons move web
 > whoami
-> propose kv set {key=mk.control/singleton/web reserve=true value={action=requested a move of the singleton
-    web to another node at_ms=1700000000000 token=5 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/singleton/web value={action=requested a move of the singleton web to another
+    node at_ms=1700000000000 token=5 user=ops}} {id=ID timeout_ms=5000}
 error (rejected): cannot move web: no other node has taken it; see the log of n1
   try: moonkeeper singletons list
 exit 1
 $ singletons move web n2
 > whoami
-> propose kv set {key=mk.control/singleton/web reserve=true value={action=requested a move of the singleton
-    web to n2 at_ms=1700000010000 node=n2 token=5 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/singleton/web value={action=requested a move of the singleton web to n2
+    at_ms=1700000010000 node=n2 token=5 user=ops}} {id=ID timeout_ms=5000}
 ! waiting for web to stop on n1
 web is running on n2
 ]]
@@ -287,5 +288,30 @@ and 2 similar problems; to list them, run moonkeeper status -o json
 n1, n2: job other timed out after 5
   error (app_report): fix it
 exit 1
+]]
+end)
+
+t.it("only an administrator's command uses the reserved part of the quota", function()
+  local cli = new_cli()
+  local set = cli.replies["kv set"]
+  cli.replies["kv set"] = sequence(failure "quota_exceeded", failure "denied", failure "quota_exceeded", set)
+  cli:run("labels add n1 a", "labels add n1 a")
+  cli:expect [[
+$ labels add n1 a
+> whoami
+> propose kv set {if_version=0 key=mk.control/node/n1/labels value={action=added the labels a to n1
+    at_ms=1700000000000 labels={a} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels a to
+    n1 at_ms=1700000000000 labels={a} user=ops}} {id=ID timeout_ms=5000}
+error (quota_exceeded): quota_exceeded
+exit 1
+$ labels add n1 a
+> whoami
+> propose kv set {if_version=0 key=mk.control/node/n1/labels value={action=added the labels a to n1
+    at_ms=1700000000000 labels={a} user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n1/labels reserve=true value={action=added the labels a to
+    n1 at_ms=1700000000000 labels={a} user=ops}} {id=ID timeout_ms=5000}
+NODE|LABELS
+n1|a
 ]]
 end)

@@ -87,9 +87,8 @@ $ workers start web
 web is running on n1
 $ workers stop web
 > whoami
-> propose kv set {key=mk.control/worker/worker/web reserve=true value={action=stopped the worker web
-    at_ms=1700000000000 state=stopped subject=worker web undo=workers start web user=bob}} {id=ID
-    timeout_ms=5000}
+> propose kv set {key=mk.control/worker/worker/web value={action=stopped the worker web at_ms=1700000000000
+    state=stopped subject=worker web undo=workers start web user=bob}} {id=ID timeout_ms=5000}
 web is stopped
 $ workers restart idle
 error (rejected): cannot restart idle: ann has stopped it
@@ -97,27 +96,26 @@ error (rejected): cannot restart idle: ann has stopped it
 exit 1
 $ workers start idle
 > whoami
-> propose kv set {key=mk.control/worker/worker/idle reserve=true value={action=started the worker idle
-    at_ms=1700000000000 user=bob}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/worker/worker/idle value={action=started the worker idle at_ms=1700000000000
+    user=bob}} {id=ID timeout_ms=5000}
 idle is running on n1
 $ workers restart bad
 > whoami
-> propose kv set {key=mk.control/worker/worker/bad reserve=true value={action=restarted the worker bad
-    at_ms=1700000000000 user=bob}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/worker/worker/bad value={action=restarted the worker bad at_ms=1700000000000
+    user=bob}} {id=ID timeout_ms=5000}
 error (rejected): cannot restart bad: cannot run bad
 exit 1
 $ workers start held
 > whoami
-> propose kv set {key=mk.control/worker/worker/held reserve=true value={action=started the worker held
-    at_ms=1700000000000 user=bob}} {id=ID timeout_ms=5000}
+> propose kv set {key=mk.control/worker/worker/held value={action=started the worker held at_ms=1700000000000
+    user=bob}} {id=ID timeout_ms=5000}
 error (timeout): the order to start held is in effect, but no node has carried it out yet
   try: moonkeeper status
 exit 1
 $ workers stop new
 > whoami
-> propose kv set {key=mk.control/worker/worker/new reserve=true value={action=stopped the worker new
-    at_ms=1700000005000 state=stopped subject=worker new undo=workers start new user=bob}} {id=ID
-    timeout_ms=5000}
+> propose kv set {key=mk.control/worker/worker/new value={action=stopped the worker new at_ms=1700000005000
+    state=stopped subject=worker new undo=workers start new user=bob}} {id=ID timeout_ms=5000}
 new is stopped
 $ workers stop
 usage: workers stop needs either the name of a worker or --all

@@ -275,6 +275,25 @@ t.describe("event history", function()
       #find(c:node(3), { kind = "singleton_acquired" }))
   end, { modes = { "sim" } })
 
+  t.it("records a crashed holder's release without a successor, and a loss during a planned stop", function()
+    local c <close> = t.cluster { event_history = true, scripts = { "tests/scenarios/scripts/placed.lua" },
+      config = { options = { nodes = { "n1" }, grace_ms = 60000 } } }
+    c:program("work", { stop_ms = 50000 })
+    c:start()
+    c:run_for(3000)
+    c:crash(1)
+    wait_for(c, c:node(2), { message = "n1 no longer holds the singleton s1: its lease has ended" })
+    c:start(1)
+    c:run_for(1000)
+    c:node(1):eval "mk.shutdown()"
+    c:run_for(1000)
+    c:pause(1)
+    c:run_for(15000)
+    c:resume(1)
+    wait_for(c, c:node(2),
+      { message = "n1 lost the singleton s1: its lease was revoked or could not be renewed in time" })
+  end, { modes = { "sim" } })
+
   t.it("records an operator's command once", function()
     local c <close>, leader, other = start()
     t.ok(c:drain(other.id))

@@ -277,11 +277,35 @@ t.describe("drain", function()
     t.ok(c:drain(2))
   end, SEEDS)
 
-  t.it("does not count a voter whose disk has just stalled", function()
+  for id, role in pairs { [2] = "follower", [3] = "leader" } do
+    t.it(("does not count a %s whose disk has just stalled"):format(role), function()
+      local c <close> = start()
+      t.ok(c:transfer(3))
+      c:disk(id, "stall", { ms = 5000 })
+      t.match(obstacles(c, 1, 1000), ("lose its quorum of 2: n%d is not ready$"):format(id))
+    end, SEEDS)
+  end
+
+  t.it("does not rely on a leader that has begun to shut down", function()
+    local c <close> = start { scripts = { SCRIPT }, config = { options = { nodes = { "n1", "n3" } } } }
+    c:program("slow", { stop_ms = 10000 })
+    c:run_for(1000)
+    request_move(c, "n1")
+    t.ok(c:transfer(3))
+    c:node(3):eval "mk.while_leader('slow', function() mk.exec.run({ 'slow' }, { stop_ms = 2e4 }) end, \z
+      { grace_ms = 20000 }) and true"
+    c:run_for(500)
+    c:node(3):eval "mk.shutdown()"
+    t.match(obstacles(c, 1, 3000), "n3 is not ready; singleton s1 is waiting for another healthy")
+  end, SEEDS)
+
+  t.it("waits for a trial that a restart would fail", function()
     local c <close> = start()
     t.ok(c:transfer(3))
-    c:disk(2, "stall", { ms = 5000 })
-    t.match(obstacles(c, 1, 1000), "lose its quorum of 2: n2 is not ready$")
+    t.ok(c:deploy("placed", SCRIPT, { config = { count = 0 }, trial_ms = 5000, wait = false }))
+    c:run_for(3000)
+    t.match(obstacles(c, 1, 1000), "^app placed is being rolled out")
+    t.ok(c:drain(1))
   end, SEEDS)
 
   t.it("does not rely on a successor that has just failed a check, or on which the function fails", function()

@@ -136,6 +136,7 @@ function Participant:step(app)
   end
   local trial = self:enter_trial(rollout)
   if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then self:switch(app) end
+  if self.trial ~= trial then return 0 end -- keep_turn() has entered a later rollout.
   trial.failure = trial.failure or self:find_failure(node)
   if trial.failure then return self:reject(app) end
   return self:report_progress(rollout)

@@ -22,9 +22,14 @@ end
 ---@param if_version integer? If the key has another version, the function returns nil.
 function control.set(kind, name, record, if_version)
   record.user, record.at_ms = identify_user(), cli.now_ms()
-  -- An operator must be able to stop work even if that work has exhausted the quota.
-  local result, err = cli.request_machine("propose", "kv", "set",
-    { key = key_of(kind, name), value = record, if_version = if_version, reserve = true })
+  local args = { key = key_of(kind, name), value = record, if_version = if_version }
+  local result, err = cli.request_machine("propose", "kv", "set", args)
+  if err and err.code == "quota_exceeded" then
+    -- An administrator must be able to stop work even if that work has exhausted the quota.
+    args.reserve = true
+    local reserved, reserve_err = cli.request_machine("propose", "kv", "set", args)
+    if reserved or reserve_err.code ~= "denied" then result, err = reserved, reserve_err end
+  end
   if err and err.code == "conflict" then return nil end
   return cli.check(result, err).version
 end

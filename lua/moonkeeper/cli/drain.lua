@@ -16,7 +16,8 @@ local function find_obstacles(id, check)
   local records
   if cluster then records, err = control.try_list "node" end
   if not records then return { "cannot read the state of the cluster: " .. err.message } end
-  cluster.draining = {}
+  local apps = cli.request_machine("query", "mk.apps", "list")
+  cluster.draining, cluster.apps = {}, apps and cli.decode(apps)
   for name, record in pairs(records) do
     if record.state then cluster.draining[name:match "^(.*)/drain$" or ""] = true end
   end
@@ -39,7 +40,6 @@ end
 local function wait(id, version, deadline_ms)
   local check, started_ms = drain.new_check(version), cli.now_ms()
   local shown, shown_ms = nil, started_ms
-  cli.sleep(drain.SETTLE_MS)
   while true do
     local reasons = find_obstacles(id, check)
     local now_ms = cli.now_ms()

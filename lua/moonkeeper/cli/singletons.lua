@@ -66,13 +66,17 @@ local function list() singletons.print_list(singletons.collect(survey.collect().
 
 -- ---- moving --------------------------------------------------------------------------------------
 
+-- Returns the entry of a singleton, or nil and a suggestion. Suggestions compare the last parts of the names,
+-- because the names of different workers have much in common.
 local function find(cluster, name)
-  local known = {}
+  local known, full_names = {}, {}
   for i, entry in ipairs(singletons.collect(cluster.statuses)) do
     if entry.name == name then return entry end
-    known[i] = entry.name
+    known[i] = entry.name:match "[^/]*$"
+    full_names[known[i]] = entry.name
   end
-  return nil, cli.nearest(name, known)
+  local last_part = name:match "[^/]*$"
+  return nil, full_names[last_part] or full_names[cli.nearest(last_part, known)]
 end
 
 local function refuse(name, format, ...)

@@ -1,13 +1,12 @@
 -- Decides from the status replies of all members whether a draining node can be stopped. The module performs
 -- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
-local drain = {
-  -- Delay before the first check. An older status may lack an app that started just before the drain.
-  SETTLE_MS = 300,
-}
+local drain = {}
 
 -- A singleton has moved only if its new holder keeps it for this long. The time covers a function that fails
 -- at its start.
 local STABLE_MS = 2000
+-- What the apps report in a status can be this much older than the rest, such as the node's role.
+local CONFIRM_MS = 400
 local IS_STARTING = { app_starting = true, catching_up = true }
 
 --- Returns the control record that starts or ends the drain of a node. Its name is ID/drain.
@@ -27,26 +26,23 @@ end
 
 -- Returns true if a voter would accept and store entries while the drained node is down. A node needs several
 -- seconds to notice that its disk has stalled, so it must also have stored the entry at `index`.
-local function supports_quorum(status, leader, index)
-  if not status or not leader or status.leader == "" or status.disk.full then return false end
+local function supports_quorum(status, index)
+  if not status or status.leader == "" or status.disk.full or status.is_stopping then return false end
   for _, problem in ipairs(status.problems) do
     if problem.severity == "critical" or problem.code == "catching_up" then return false end
   end
-  for _, peer in ipairs(leader.peers) do
-    if peer.id == status.id and peer.match and peer.match < index then return false end
-  end
-  return true
+  return (status.durable_index or 0) >= index
 end
 
 -- A node that is also draining may be stopped at any moment, so it does not count.
 local function check_quorum(reasons, cluster, node, index)
-  local voters, available, missing, leader = 0, 0, {}, find_leader(cluster)
+  local voters, available, missing = 0, 0, {}
   for _, member in ipairs(cluster.nodes) do
     if member.voter then voters = voters + 1 end
     if member.voter and member ~= node then
       if cluster.draining[member.id] then
         add(missing, "%s is draining", member.id)
-      elseif not supports_quorum(member.status, leader, index) then
+      elseif not supports_quorum(member.status, index) then
         add(missing, "%s is %s", member.id, member.status and "not ready" or "unreachable")
       else
         available = available + 1
@@ -131,7 +127,8 @@ function drain.new_check(version)
 end
 
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
----@param cluster { nodes: { id: string, voter: boolean, status: table? }[], draining: table<string, true> }
+---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
+--- draining nodes, and `apps` is the result of the query "list" of mk.apps, if it is available.
 ---@param node table The element of cluster.nodes that is being drained.
 ---@return string[]
 function Check:find_obstacles(cluster, node, now_ms)
@@ -151,7 +148,18 @@ function Check:find_obstacles(cluster, node, now_ms)
     for _, singleton in ipairs(app.singletons) do
       check_singleton(reasons, singleton, self.singletons[singleton.name], now_ms)
     end
+    if cluster.apps and cluster.apps[app.app] and cluster.apps[app.app].rollout then
+      add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
+    end
     if app.state ~= "failed" then check_app(reasons, app, self.version) end
+  end
+  if #reasons > 0 then
+    self.clear_ms = nil
+    return reasons
+  end
+  self.clear_ms = self.clear_ms or now_ms
+  if now_ms - self.clear_ms < CONFIRM_MS then
+    add(reasons, "the apps have yet to confirm that they are idle")
   end
   return reasons
 end

@@ -6,7 +6,7 @@
 --   excluded    `nodes` or `labels` does not permit this node
 --   unhealthy   the health check fails, or has not passed `rise` times yet
 --   backoff     waits after an error or after resigning
---   draining    takes no new work
+--   draining    takes no new work, because the node is draining or shutting down
 --   failing     fills a vacancy, but has failed too often to take the singleton from a holder
 --   standby     ready
 --
@@ -44,6 +44,7 @@ local function find_obstacle(self)
   if not nodes.allows(self) then return "excluded", "the nodes or labels setting excludes the node" end
   if not self.healthy then return "unhealthy", self.check_failure end
   if self.backoff_reason then return "backoff", self.backoff_reason end
+  if core.is_node_stopping() then return "draining", "the node is shutting down" end
   -- Resuming a singleton after a restart of the app does not count as new work.
   if nodes.is_draining() and not reservation.is_own(self.name) then
     return "draining", "the node is draining"
@@ -94,7 +95,7 @@ end
 -- Keeps `last_holder` up to date. It describes the latest holder that this node knows of:
 --
 --   node, token   identity of the holder
---   ended_ms      wall-clock time at which its key was seen to be gone
+--   has_ended     true once its key has been seen to be gone
 --   is_pending    true from this node's own claim until the view contains it
 --   is_recorded   true if it was this singleton object, which records its own release
 local function track_holder(self)
@@ -103,7 +104,8 @@ local function track_holder(self)
   if token and (not last or token > last.token) then
     self.last_holder = { node = tostring(node), token = token }
   elseif last and not token and not last.is_pending then
-    last.ended_ms = last.ended_ms or core.wall_ms()
+    if not last.has_ended and not last.is_recorded then report.vacancy(self, last) end
+    last.has_ended = true
   elseif last and token == last.token then
     last.is_pending = false
   end
@@ -122,7 +124,7 @@ function candidate.update(self)
   -- The node was healthy when its app restarted, so one check is enough to continue.
   if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
   local held, last = self.current, self.last_holder
-  if held and (last.token ~= held.token or last.ended_ms) then
+  if held and (last.token ~= held.token or last.has_ended) then
     held.lease:finish() -- An administrator has deleted the holder key or revoked the lease.
   elseif held then
     local reason = find_reason_to_release(self)
@@ -206,7 +208,10 @@ local function before_release(self, held)
   local lease = held.lease
   if held.failure ~= nil or not lease.stop_error then return end
   held.is_recorded = true
-  if lease:is_lost() then return report.loss(self, held.token, lease) end
+  -- The lease can also expire during a planned stop.
+  if lease:is_lost() or core.now_ms() >= lease:expiry_ms() then
+    return report.loss(self, held.token, lease)
+  end
   report.release(self, held.token, lease.stop_error.message)
   if held.successor then
     reservation.make(self.name, held.successor.node, held.successor.moved_by)
@@ -249,12 +254,12 @@ local function run_function(self, held, where)
   held.failure = held.failure or run_error
 end
 
-local function hold(self, lease, token, previous)
+local function hold(self, lease, token)
   local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
   local where, started_ms = "singleton " .. self.name, core.now_ms()
   lease:set_holder(held)
   lease.is_standby, lease.before_release = false, function() before_release(self, held) end
-  report.acquisition(self, token, previous)
+  report.acquisition(self, token)
   -- The view may not contain the claim yet. Until it does, a missing holder key is not a deletion.
   if not self.last_holder or self.last_holder.token < token then
     self.last_holder = { node = me, token = token, is_pending = true }
@@ -322,12 +327,12 @@ local function campaign(self)
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   if preempts(self) and not wait_as_preferred(self, lease) then return end
   if not is_open(self) then return end
-  local reserved, previous = reservation.get(self.name), self.last_holder
+  local reserved = reservation.get(self.name)
   local claim = kv.set(keys.path(self.name, "holder"), me, { lease = lease, if_version = 0, reserve = true })
   if not claim then return end
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by
-  if not find_reason_to_release(self) then hold(self, lease, claim.index, previous) end
+  if not find_reason_to_release(self) then hold(self, lease, claim.index) end
 end
 
 -- Returns true if the singleton is reserved for this node, but this node is not going to take it.
@@ -335,7 +340,7 @@ local function must_decline(self)
   if (reservation.get(self.name) or {}).node ~= me or not nodes.is_synced() then return false end
   -- During a rollout, a node that its old version excludes may be permitted by the new one.
   if not nodes.allows(self) then return reservation.is_own(self.name) end
-  return self.has_passed == false and not self.healthy
+  return find_obstacle(self) == "draining" or self.has_passed == false and not self.healthy
 end
 
 -- Gives up this node's reservation. If a new version has excluded this node, the reservation is passed to a

@@ -76,15 +76,18 @@ local function record_event(self, kind, token, event)
   submit_event(event)
 end
 
---- Records that this node has become the holder. A holder that crashes cannot record its release, so its
---- successor does. The holder's own record, if there is one, replaces that record.
----@param previous { node: string, token: integer, ended_ms: integer?, is_recorded: boolean? }?
-function report.acquisition(self, token, previous)
+--- Records that this node has become the holder.
+function report.acquisition(self, token)
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
   record_event(self, "singleton_acquired", token,
     { message = ("%s acquired the singleton %s"):format(me, self.name) })
-  if not previous or previous.is_recorded then return end
-  local event = { is_inferred = true, time_ms = (previous.ended_ms or core.wall_ms()) - 1,
+end
+
+--- Records that the key of another holder is gone. A holder that crashes cannot record its release, so the
+--- other candidates do. The holder's own record, if there is one, replaces theirs.
+---@param previous { node: string, token: integer }
+function report.vacancy(self, previous)
+  local event = { is_inferred = true, time_ms = core.wall_ms() - 1, -- before this node's own acquisition
     message = ("%s no longer holds the singleton %s: its lease has ended"):format(previous.node, self.name) }
   core.spawn_shared(function()
     task.sleep(INFER_MS)

@@ -28,7 +28,7 @@ local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
   if not status then return { "there is no leader" } end
-  local cluster, drained = { nodes = {}, draining = {} }, nil
+  local cluster, drained = { nodes = {}, draining = {}, apps = c:query("mk.apps", "list") }, nil
   for i, member in ipairs(status.members) do
     local record = c:query("kv", "get", { key = controls.key("node", member.id .. "/drain") })
     if not record then return { "the drain records cannot be read" } end
@@ -46,7 +46,6 @@ function maintenance.drain(c, id, timeout_ms)
   local written, err = set(c, name .. "/drain", drain.record(name, true))
   if not written then return nil, err end
   local check = drain.new_check(written.version)
-  core.sleep(drain.SETTLE_MS)
   while true do
     local reasons = find_obstacles(c, name, check)
     if #reasons == 0 then return true end

@@ -259,7 +259,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 36);
+    write_map(out, 38);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -276,6 +276,8 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "commit_index", s->commit_index);
     write_u64_field(out, "last_applied", n->apply.last_applied);
     write_u64_field(out, "last_index", s->last.index);
+    write_u64_field(out, "durable_index", s->durable_index);
+    write_bool_field(out, "is_stopping", n->shutdown.stage != SHUTDOWN_NONE);
     write_u64_field(out, "quorum", quorum_size(members_current(n)));
     write_u64_field(out, "lease_remaining_ms", lease_us / 1000);
     write_u64_field(out, "leader_silence_max_us", leader_contact_longest_us(n));

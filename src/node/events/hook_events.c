@@ -513,6 +513,7 @@ void hook_events_publish_view(struct node *n)
     view->last_applied = n->apply.last_applied;
     view->last_index = status->last.index;
     view->is_catching_up = !node_has_caught_up(n);
+    view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
     view->leader_ready = hook_events_can_run_leader_work(n);
     view->token = view->leader_ready ? n->hook_events.ready_index : 0;
     view->lease_until_us = status->lease_until_us;

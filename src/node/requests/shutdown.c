@@ -18,6 +18,7 @@ enum { POLL_US = 5000 };
 enum { RETRANSFER_US = 5000000 };
 /* Time for the script host to extend a deadline that the transfer has used up. */
 enum { HOOKS_MIN_US = 1000000 };
+enum { LONG_GRACE_US = 10000000 };
 
 /* ---- transfer ------------------------------------------------------------------------------- */
 
@@ -134,7 +135,8 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         confirm_leadership(n, timeout_us, reply, ctx);
         return;
     }
-    if (has_leader_work(n) && !has_successor(n, target)) { /* Do not stop the work in vain. */
+    /* A target that is about to connect is worth a short interruption of the work, but not a long one. */
+    if (has_leader_work(n) && transfer_grace_us(n) > LONG_GRACE_US && !has_successor(n, target)) {
         const char *message = "cannot transfer leadership: the target must be a connected voter";
         node_reply_later(n, reply, ctx,
                          &(struct node_reply){.err = ERR_NOT_FOUND, .message = message});
@@ -262,6 +264,7 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
         return;
     }
     log_info(n->ports.log, "stopping");
+    n->view_stale = true;
     n->shutdown = (struct node_shutdown_state){
         .stage = SHUTDOWN_TRANSFER, .timeout_us = timeout_us, .done = done, .ctx = ctx};
     set_deadline(n, node_now(n) + timeout_us + (has_leader_work(n) ? transfer_grace_us(n) : 0));
@@ -348,8 +351,9 @@ static void advance_hooks(struct node *n)
         proposals_fail_all(n);
         reads_fail_all(n);
     } else if (node_is_leader(n) && node_now(n) >= s->next_transfer_us) {
-        /* This stage can take minutes, and a stopping leader runs no leader-only work. The most up-to-date voter
-         * may also be stopping and would hand the leadership back, so the voters take turns. */
+        /* This stage can take minutes, and a stopping leader runs no leader-only work. The most
+         * up-to-date voter may also be stopping and would hand the leadership back, so the voters
+         * take turns. */
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
         s->last_target = find_next_voter(n, s->last_target != 0 ? s->last_target : n->id);
         poll_transfer(n, s->last_target);

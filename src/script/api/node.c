@@ -185,6 +185,15 @@ static int core_is_leader(lua_State *L)
     return 1;
 }
 
+/* is_node_stopping() -> true from the start of a graceful shutdown */
+static int core_is_node_stopping(lua_State *L)
+{
+    struct script_view view;
+    inbox_view(&thread_app(L)->host->inbox, &view);
+    lua_pushboolean(L, view.is_stopping);
+    return 1;
+}
+
 /* info() -> {id, addr, version, cluster, uptime_ms, app, generation, simulated} */
 static int core_info(lua_State *L)
 {
@@ -548,6 +557,7 @@ void api_node_add(lua_State *L)
         {"status", core_status},
         {"position", core_position},
         {"is_leader", core_is_leader},
+        {"is_node_stopping", core_is_node_stopping},
         {"info", core_info},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
