@@ -7,6 +7,7 @@
 --   worker.placement   ownership of a worker, through the leadership or a singleton
 --   worker.attempts    replicated attempt counters, which survive a node crash
 --   worker.failover    choice of another node for a failing worker
+--   worker.handover    what a drain waits for after a worker has left this node
 --   worker.probation   serialized startup, to identify a worker that crashes nodes
 --   worker.orders      an operator's orders to stop, start or restart a worker
 --   worker.roster      the workers and processes of this node, as shown in its status
@@ -17,6 +18,7 @@ local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local attempts = require "worker.attempts"
 local failover = require "worker.failover"
+local handover = require "worker.handover"
 local monitor = require "worker.monitor"
 local orders = require "worker.orders"
 local placement = require "worker.placement"
@@ -24,7 +26,7 @@ local probation = require "worker.probation"
 local probe = require "worker.probe"
 local roster = require "worker.roster"
 
-local POLL_MS = 1000 -- interval for checking whether a suspended worker was reset
+local POLL_MS = 1000 -- interval for checking whether a suspension or a drain has ended
 local OUTPUT_BYTES = 1024
 local TRIAL_EXITS = 2 -- consecutive exits that fail the trial of a deployment
 
@@ -86,7 +88,10 @@ local function run_attempt(worker, state)
     mk.task.with_timeout(math.max(0, left_ms), state.refund, state)
   end)
   -- This is closed before the deferred functions stop the process and update the record.
-  local _ <close> = setmetatable({}, { __close = function() roster.set_stopping(attempt) end })
+  local _ <close> = setmetatable({}, { __close = function()
+    roster.set_stopping(attempt)
+    if not exit and not state.reason then handover.begin(worker.name) end
+  end })
   exit = run(worker, state, attempt)
   state:clear_losses() -- The attempt did not crash the node.
   return exit
@@ -159,7 +164,9 @@ local function keep_running(worker, state)
   end
 end
 
-local function obey(worker, state, order)
+local function obey(worker, state, order, was_stopped)
+  -- A stopped worker may have been left on a drained node.
+  while was_stopped and not order.is_stopped and mk.job.is_draining() do mk.task.sleep(POLL_MS) end
   if order.version ~= state.order then state:accept_order(order.version) end
   if order.is_stopped then return state:write "stopped" end
   keep_running(worker, state)
@@ -170,18 +177,19 @@ local function supervise(owner, worker)
   if settings.prefix ~= "worker" then assert(mk.kv.protect(settings.prefix .. "/")) end
   probation.finish(worker.name) -- Clean up after any attempt that was killed when the lease expired.
   local state = attempts.new(owner, settings.prefix, worker)
-  local order = orders.fetch(worker.name)
+  local order, was_stopped = orders.fetch(worker.name), false
   while true do
-    local task = mk.task.spawn(obey, worker, state, order)
+    local task = mk.task.spawn(obey, worker, state, order, was_stopped)
     orders.wait_change(worker.name, order)
     task:cancel "an operator has given a new order"
     core.wait_task(task)
     roster.wait_stopped(worker.name)
+    was_stopped = order.is_stopped or was_stopped and state.order ~= order.version
     order = orders.fetch(worker.name)
   end
 end
 
-mk.job.watch_nodes(function() end) -- for failover and monitor
+handover.start(settings.prefix) -- This also starts the view of the nodes.
 orders.start(settings.prefix)
 roster.start(settings.prefix)
 probe.listen(settings.prefix)
@@ -202,5 +210,6 @@ mk.config.reconcile("workers", {
     end
     instance.stop(is_removed)
     roster.wait_stopped(instance.name)
+    handover.forget(instance.name)
   end,
 })

@@ -180,6 +180,8 @@ local function print_outcomes(verb, workers, name)
   for _, worker in ipairs(outcomes) do
     if worker.state == "restarting" then
       exit_code = cli.print_error("rejected", ("cannot %s %s: %s"):format(verb, worker.name, worker.reason))
+    elseif verb == "stop" and worker.state == "running" and not worker.removed then
+      exit_code = cli.print_error("conflict", ("cannot stop %s: it was started again"):format(worker.name))
     elseif cli.output ~= "json" then
       cli.printf("%s is %s%s", worker.name, worker.state, worker.node and " on " .. worker.node or "")
     end
@@ -222,7 +224,8 @@ end
 
 return {
   synopsis = "workers list|stop|start|restart ...",
-  about = "Manage the programs that the bundled worker script supervises.",
+  about = "Manage the programs that the bundled worker script supervises. To move a sticky worker, run "
+    .. "moonkeeper singletons move worker/NAME. Other workers follow the leader; see moonkeeper transfer.",
   {
     name = "list", arguments = "[NAME]", max = 1, run = list, flags = { PREFIX },
     summary = "list workers with their state, node and command",

@@ -271,6 +271,10 @@ t.it("a stopped worker does not keep its only node from being drained and restar
   c:run_for(100)
   wait_order(c, "a", order(c, "a", "stopped"))
   t.ok(c:drain(1, 5000))
+  order(c, "a", nil)
+  c:run_for(3000)
+  t.eq(#c:programs "a", 1, "it does not start on the drained node")
+  order(c, "a", "stopped")
   c:stop(1)
   c:start(1)
   c:run_for(6000)
@@ -300,3 +304,17 @@ t.describe("a broken worker fails its trial while the leader waits for a slow on
     transfer:join()
   end, LONG)
 end)
+
+for _, sticky in ipairs { false, true } do
+  t.it(("a drain waits for a worker that fails on its next node (sticky: %s)"):format(sticky), function()
+    local c <close> = start({ worker("a", { sticky = sticky, well_after_ms = 1000 }) }, { a = {} })
+    local node = singleton.wait_for(c, "a").node
+    for _, other in ipairs { node % 3 + 1, (node + 1) % 3 + 1 } do
+      c:program("a", { node = other, run_ms = 500, code = 1 })
+    end
+    local _, err = c:drain(node, 6000)
+    t.match(t.ok(err).message, "worker a has failed on n%d: exited with code 1")
+    for other = 1, 3 do c:program("a", { node = other }) end
+    t.ok(c:drain(node, 20000))
+  end)
+end
