@@ -493,7 +493,8 @@ static void write_text_or_nil(struct buffer *out, const char *text)
 static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
-    write_map(out, 15u + (app->drain.size > 0) + (app->workers.size > 0));
+    const bool is_stopping = app->phase == APP_STOPPING;
+    write_map(out, 15u + is_stopping + (app->drain.size > 0) + (app->workers.size > 0));
     write_text_field(out, "app", app->name);
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
@@ -522,6 +523,10 @@ static void write_app(struct buffer *out, const struct app *app)
         write_raw(out, slice_bytes(app->singletons));
     } else {
         write_array(out, 0);
+    }
+    if (is_stopping) {
+        write_text(out, "is_stopping");
+        write_bool(out, true);
     }
     if (app->drain.size > 0) {
         write_text(out, "drain");

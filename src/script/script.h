@@ -545,11 +545,11 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
  * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
 /* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation,
- * reload_error, tasks, tasks_killed, errors, anonymous_errors, memory_bytes, singletons, drain?,
- * workers?},
- * at most 250 ms old. state is "starting", "running" (the main chunk has blocked or returned) or "failed"
- * (see error). reload_error describes the last failed reload. memory_bytes is 0 in simulation. The
- * caller owns the result. [any thread] */
+ * reload_error, tasks, tasks_killed, errors, anonymous_errors, memory_bytes, singletons,
+ * is_stopping?, drain?, workers?}, at most 250 ms old. state is "starting", "running" (the main
+ * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
+ * reload. is_stopping is true while a replaced or removed app waits for its tasks and processes to
+ * end. memory_bytes is 0 in simulation. The caller owns the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
 
 /* Adds the problems of all apps, at most 250 ms old, to out. [any thread] */

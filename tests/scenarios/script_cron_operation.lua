@@ -1,5 +1,6 @@
 -- Placement, operator commands, maintenance and scale of the bundled cron script, with the default timeouts.
 local t = require "moonkeeper.test"
+local mk = require "moonkeeper"
 local cron = require "lib.cron"
 
 t.requires "sim"
@@ -202,6 +203,20 @@ t.describe("maintenance", function()
     t.eq(drain_reasons(c, first), {})
     drain(c, second)
     t.eq(drain_reasons(c, first), { "cron job a has no other eligible node" })
+  end, OPTIONS)
+
+  t.it("a drain waits for a run that a restart of the app is still stopping", function()
+    local jobs = { job("a", { labels = { "db" }, stop_ms = 9000 }) }
+    local c <close>, _, first, second = start({ jobs = jobs }, { a = { stop_ms = 8000 } })
+    label(c, first, "db")
+    request(c, "a")
+    label(c, second, "db")
+    local restart = mk.task.spawn(reload, c, first, { jobs = jobs, concurrency = 9 })
+    c:run_for(500)
+    t.match(tostring(select(2, c:drain(first, 2000))), "app cron is stopping for a restart or removal$")
+    t.ok(c:drain(first))
+    t.ok(c:programs("a")[1].ended_ms)
+    restart:join()
   end, OPTIONS)
 
   t.it("a rolling restart with drain interrupts no run", function()

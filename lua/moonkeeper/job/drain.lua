@@ -109,6 +109,8 @@ end
 
 local function check_app(reasons, app, version)
   local report = app.drain
+  -- The tasks that produce the report have been canceled, but the app's processes may still be running.
+  if app.is_stopping then return add(reasons, "app %s is stopping for a restart or removal", app.app) end
   if not report then return end
   if report.version < version then return add(reasons, "app %s has not noticed the drain yet", app.app) end
   for _, reason in ipairs(report.reasons) do reasons[#reasons + 1] = reason end
