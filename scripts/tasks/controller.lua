@@ -181,13 +181,26 @@ end
 
 local function probe_topic(settings) return settings.prefix .. ".probe" end
 
+-- Treats an online node that does not run this script as lost. Its offer is closed so that all nodes know,
+-- and the script restores the offer when it starts.
+function Controller:dismiss(node)
+  local view, key = self.view, self.view.node_prefix .. node
+  if not view.offline_since[node] then view:set_offline(node, mk.time.now_ms(), true) end
+  if not view.offers[node] or view.offers[node].slots == 0 then return end
+  local offer, version = mk.kv.get(key)
+  if type(offer) ~= "table" then return end
+  offer.slots = 0
+  mk.kv.set(key, offer, { if_version = version, fence = self.lead.token, reserve = true })
+end
+
 -- The following nodes are not assigned new tasks, but keep their running tasks as long as they respond to
 -- probes:
 --
 --   * A node that was briefly unreachable several times, and is reported as offline for up to 30 s.
 --   * A stale node, such as one with a full disk, which is online but cannot see its assignments.
 function Controller:probe(node)
-  local view, reply = self.view, mk.cluster.call(node, probe_topic(self.settings), nil, PROBE_MS)
+  local view, reply, err = self.view, mk.cluster.call(node, probe_topic(self.settings), nil, PROBE_MS)
+  if err and err.code == "not_found" then return self:dismiss(node) end
   if not reply then return end
   if view.stale[node] and not reply.is_stale then
     view:set_offline(node, nil)

@@ -67,6 +67,18 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, "a", "done").node, "n3")
   end)
 
+  t.it("passes over a node that no longer runs the script, and a drain does not count on it", function()
+    local c <close> = start { slots = 1 }
+    t.ok(c:reload(3, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
+    local ids = tasks.submit_many(c, 1, 2, { argv = { "works" }, nodes = { "n2", "n3" } })
+    t.eq(tasks.wait(c, ids[2], "done").node, "n2")
+    t.ok(tasks.start_drain(c, 2))
+    local id = tasks.submit(c, { argv = { "works" }, nodes = { "n2", "n3" } })
+    t.eq(drain_reasons(c, 2), { "no other node is eligible for 1 task in the queue" })
+    t.ok(c:reload(3, { scripts = { "bundled:tasks" }, config = {} }))
+    t.eq(tasks.wait(c, id, "done").node, "n3")
+  end)
+
   t.it("follows changes to a queued task", function()
     local c <close> = start { slots = 1, nodes = { n3 = { slots = 0 } } }
     local ids = tasks.submit_many(c, 1, 4, { argv = { "works" } })
