@@ -65,13 +65,22 @@ local function take_entries(queue, placement)
   end)
 end
 
+-- Returns the entry's node or, if that node has refused the task before, preferably another one.
+local function avoid_refusal(placement, entry)
+  local refused = tables.set_of(entry.task.value.refused_by or {})
+  local other = refused[entry.node] and placement:choose(entry.class.requirements, refused)
+  if not other then return entry.node end
+  other.load = other.load + 1
+  return other.id
+end
+
 -- Returns the changes for an entry whose task is queued, or nil if the entry was made for an earlier version.
-local function decide(entry)
+local function decide(placement, entry)
   local task = entry.task
   if not Queue.is_in_class(task, entry.class) then return nil end
   if not entry.node then return plan.reject(task, entry.error) end
   if (task.value.not_before_ms or 0) > mk.time.cluster_time_ms() then return nil end
-  return plan.assign(task.value, entry.node)
+  return plan.assign(task.value, avoid_refusal(placement, entry))
 end
 
 -- Adds the writes that assign or reject queued tasks. Returns true if there may be more to do at once.
@@ -86,7 +95,7 @@ function Controller:assign(placement, writes)
   for _, entry in ipairs(entries) do
     local task = entry.task
     if task and task.phase == "queued" then
-      local changes = decide(entry)
+      local changes = decide(placement, entry)
       if changes then
         writes[#writes + 1] = Store.change(task, changes)
       else -- The entry for the current version may have been dropped as a duplicate of this one.

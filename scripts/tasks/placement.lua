@@ -52,11 +52,13 @@ function Placement:candidates(requirements)
 end
 
 -- Returns the least utilized candidate with spare capacity, or nil. The caller increments its `load`.
-function Placement:choose(requirements)
+-- `excluded` is an optional set of node IDs.
+function Placement:choose(requirements, excluded)
   local best, best_utilization = nil, math.huge
   for _, node in ipairs(self:candidates(requirements)) do
     local utilization = node.load / node.offer.slots
-    if node.load < node.capacity and utilization < best_utilization then
+    local is_excluded = excluded and excluded[node.id]
+    if not is_excluded and node.load < node.capacity and utilization < best_utilization then
       best, best_utilization = node, utilization
     end
   end

@@ -2,7 +2,9 @@
 -- field. None of them writes a key.
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
+local tables = require "tasks.tables"
 
+local REFUSAL_MS = 1000 -- delay before a task that a node has refused is assigned again
 local BACKOFF_GROWTH_MAX = 1024 -- ratio of the longest retry delay to retry_ms
 local OUTCOME_FIELDS = { "code", "signal", "result", "output", "error", "lost" }
 
@@ -70,6 +72,16 @@ function plan.conclude(settings, value, outcome)
   if outcome and value.state == "running" then return after_attempt(settings, value, outcome) end
   if value.state == "running" then return { state = "queued", node = mk.null } end
   return { state = "queued", node = mk.null, attempt = value.attempt - 1 } -- Its number was never used.
+end
+
+-- Returns an assigned task to the queue because its node's settings do not permit it. The leader's settings
+-- do, so without the delay and the list it would assign the task to the same node again at once.
+function plan.refuse(settings, value)
+  local changes = plan.conclude(settings, value)
+  if changes.state ~= "queued" then return changes end
+  changes.not_before_ms = mk.time.cluster_time_ms() + REFUSAL_MS
+  changes.refused_by = tables.sorted_keys(tables.set_of(value.refused_by or {}, { [value.node] = true }))
+  return changes
 end
 
 -- Takes an active task away from a node that is lost.

@@ -13,7 +13,7 @@ local FIELD_TYPES = {
   attempt = "integer", failures = "integer", moves = "integer", retries = "integer", timeout_ms = "integer",
   not_before_ms = "integer", ended_ms = "integer",
   exclusive = "boolean", movable = "boolean", cancel = "boolean",
-  argv = NAMES, nodes = NAMES, labels = NAMES,
+  argv = NAMES, nodes = NAMES, labels = NAMES, refused_by = NAMES,
 }
 
 local function is_string_list(value)

@@ -97,17 +97,21 @@ function Runner:update(run, decide)
   end
 end
 
+function Runner:fits(value)
+  return Placement.fits(kinds.requirements(self.settings, value), me, self.offer)
+end
+
 -- The controller may have assigned the task before it learned of a change on this node.
 function Runner:can_start(value)
   if value.cancel or self.is_closed or mk.job.is_draining() then return false end
-  return Placement.fits(kinds.requirements(self.settings, value), me, self.offer)
+  return self:fits(value)
 end
 
 -- Commits the start of the attempt and then executes it.
 function Runner:execute(run)
   self:update(run, function(value)
     if value.state ~= "assigned" or not self:can_start(value) then return nil end
-    return { state = "running", process = self.process, started_ms = mk.time.wall_ms() }
+    return { state = "running", process = self.process, started_ms = mk.time.wall_ms(), refused_by = mk.null }
   end)
   local task = run.task
   if not is_here(task, run.attempt) or task.value.state ~= "running" or task.value.cancel then return end
@@ -164,7 +168,10 @@ function Runner:complete(id, run)
     self:supervise(run)
     free_slot(self, run) -- The next start is then committed together with this result.
   end
-  local function conclude(latest) return plan.conclude(self.settings, latest, run.outcome) end
+  local function conclude(latest)
+    if latest.state == "assigned" and not self:fits(latest) then return plan.refuse(self.settings, latest) end
+    return plan.conclude(self.settings, latest, run.outcome)
+  end
   while true do
     local ok, err = pcall(self.update, self, run, conclude)
     if ok then break end

@@ -67,6 +67,23 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, "a", "done").node, "n3")
   end)
 
+  t.it("avoids the nodes whose own settings refuse a task, and retries them slowly", function()
+    local function app(nodes)
+      return { scripts = { "bundled:tasks" }, config = { kinds = { k = { argv = { "p" }, nodes = nodes } } } }
+    end
+    local c <close> = start(nil, { n = 4 })
+    c:program("p", { run_ms = 10 })
+    for id = 1, 4 do t.ok(c:reload(id, app(id > 1 and { "n4" } or nil))) end
+    c:run_for(1000)
+    local value = tasks.wait(c, tasks.submit(c, { kind = "k" }), "done")
+    t.eq({ value.node, value.attempt, value.refused_by }, { "n4", 1, nil })
+    t.ok(c:reload(4, app { "n1" }))
+    local index = c:node(1):status().commit_index
+    tasks.submit(c, { kind = "k" })
+    c:run_for(5000)
+    t.lt(c:node(1):status().commit_index - index, 20)
+  end)
+
   t.it("passes over a node that no longer runs the script, and a drain does not count on it", function()
     local c <close> = start { slots = 1 }
     t.ok(c:reload(3, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
