@@ -28,7 +28,7 @@ function job.new(scheduler, name)
     wake = mk.task.event(), -- set when work arrives before the next slot
     unread = {}, -- kinds of keys that may have changed: "requests", "results" and "active"
     is_leased = false, -- whether the active key exists
-    refused_by = {}, -- nodes that have refused the next attempt since all candidates were last tried
+    refused_by = {}, -- nodes that have refused the attempt `offered` since all candidates were last tried
     -- load() adds `options`, `schedule` and `records`. `err` is the error of the last step. `refusal`
     -- explains why the last node refused the next attempt, and `stranded_ms` is the time since which no node
     -- has been available for it.
@@ -70,6 +70,10 @@ function Job:lose_attempt(record)
   self.records:commit { record }
 end
 
+function Job:note_refusal(node, reason)
+  self.refused_by[node], self.refusal = true, ("%s cannot start it: %s"):format(node, reason)
+end
+
 -- Records the results of attempts that have ended. An attempt stores its result before it releases its lease,
 -- so the active key must be read first.
 function Job:collect_results()
@@ -79,7 +83,11 @@ function Job:collect_results()
   if holder == nil and err then error(err, 0) end
   self.is_leased = holder ~= nil
   for _, item in ipairs(assert(mk.kv.list(store.results_prefix))) do
+    local running = store:running()
+    local node = running and running.value.node
     local record = outcome.apply_result(store, item.key:sub(#store.results_prefix + 1), item.value)
+    -- A node that undoes its claim has refused the attempt after all.
+    if node and not running.value.node then self:note_refusal(node, item.value.reason) end
     store:commit({ record }, { op = { op = "delete", key = item.key } })
   end
   for _, record in ipairs(store:find "running") do
@@ -255,6 +263,8 @@ end
 
 -- Starts the next attempt of a run if a node accepts it. Returns the delay until the next step.
 function Job:start(record)
+  local attempt = ("%s/%d"):format(record.id, record.value.attempt)
+  if attempt ~= self.offered then self.offered, self.refused_by = attempt, {} end
   local eligible, candidates = placement.candidates(self.options), {}
   for _, id in ipairs(eligible) do
     if not self.refused_by[id] then candidates[#candidates + 1] = id end
@@ -268,10 +278,10 @@ function Job:start(record)
   end
   local lease_id, refusal = executor.offer(node, self.name, record)
   if not lease_id then
-    self.refused_by[node], self.refusal = true, ("%s cannot start it: %s"):format(node, refusal)
+    self:note_refusal(node, refusal)
     return 0
   end
-  self.refused_by, self.refusal, self.stranded_ms, self.is_leased = {}, nil, nil, true
+  self.refusal, self.stranded_ms, self.is_leased = nil, nil, true
   self.records:claim(record, node, lease_id)
   return math.huge
 end

@@ -164,7 +164,14 @@ local function retract_loss(store, value)
   if type(job.last) == "table" and job.last.slot_ms == value.slot_ms then job.last = nil end
 end
 
--- A run that a later one has superseded gets its true state, but no further attempt.
+-- Returns true if a scheduled run has never started, and its job forbids starting it this late.
+local function has_missed_window(options, value, result)
+  local has_never_started = result.is_unstarted and value.attempt == 1
+  if not has_never_started or options.missed ~= "skip" or value.slot:find("+", 1, true) then return false end
+  return mk.time.wall_ms() - value.slot_ms > options.window_ms
+end
+
+-- A run that is too late or that a later one has superseded gets its true state, but no further attempt.
 local function correct_superseded(store, value, result)
   local job, state = store.state, tostring(result.state)
   if result.is_unstarted then state = "missed" end
@@ -194,7 +201,8 @@ local function apply_late_result(store, record, lease_id, result)
     return
   end
   value.reason = nil
-  if value.ended_ms and store.history:newest() ~= record.id then
+  local is_over = store.history:newest() ~= record.id or has_missed_window(store.options, value, result)
+  if value.ended_ms and is_over then
     copy_result(value, result)
     return correct_superseded(store, value, result)
   end

@@ -51,6 +51,14 @@ local function label(c, id, ...) control(c, ("node/n%d/labels"):format(id), { la
 local function drain(c, id) control(c, ("node/n%d/drain"):format(id), { state = "draining" }) end
 local function drain_reasons(c, id) return c:node(id):status().apps[1].drain.reasons end
 
+local function use_up_processes(c, id)
+  t.ok(c:node(id):eval [[mk.timer.after(0, function()
+    for _ = 1, 256 do mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" }) end
+    mk.task.event():wait()
+  end) return true]])
+  c:run_for(1000)
+end
+
 local function nodes_of(c, program)
   local nodes = {}
   for i, run in ipairs(c:programs(program)) do nodes[i] = run.node end
@@ -152,11 +160,7 @@ t.describe("placement", function()
     local c <close>, _, follower, other = start({ jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 }, hog = {} })
     label(c, follower, "db")
-    t.ok(c:node(follower):eval [[mk.timer.after(0, function()
-      for _ = 1, 256 do mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" }) end
-      mk.task.event():wait()
-    end) return true]])
-    c:run_for(1000)
+    use_up_processes(c, follower)
     request(c, "a")
     t.eq({ cron.runs(c, "a")[1].state, #c:programs "a" }, { "running", 0 })
     t.match(problems(c, follower, 4000)["(processes)"].cause, "limit of 256 processes")
@@ -165,6 +169,32 @@ t.describe("placement", function()
     t.eq(problems(c, follower, 15000), {})
     local run = cron.runs(c, "a")[1]
     t.eq({ run.state, run.attempt, nodes_of(c, "a") }, { "ok", 1, { other } })
+  end, OPTIONS)
+
+  t.it("reaches a busier node if several nodes have no process slot", function()
+    local c <close> = start({ jobs = { job("a", { spread = true }), job("long", { nodes = { "n3" } }) } },
+      { a = { run_ms = 100 }, hog = {}, long = {} })
+    for id = 1, 2 do use_up_processes(c, id) end
+    request(c, "long")
+    request(c, "a")
+    c:run_for(8000)
+    t.eq(nodes_of(c, "a"), { 3 })
+  end, OPTIONS)
+
+  t.it("a late report that a run never started does not start it after its window", function()
+    local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", missed = "skip",
+      window_ms = 5000, labels = { "db" } }) } }, { a = { run_ms = 100 }, hog = {} })
+    label(c, follower, "db")
+    use_up_processes(c, follower)
+    c:run_until(function() return cron.state(c, "a").running end, 20000, "the claim")
+    c:run_for(300)
+    c:isolate(follower)
+    c:stop(follower)
+    c:connect(follower)
+    c:run_for(30000)
+    c:start(follower)
+    c:run_for(5000)
+    t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 missed" }, {} })
   end, OPTIONS)
 
   t.it("rejects an offer or a result for a key that is not the script's", function()
