@@ -106,7 +106,10 @@ mk.job.watch_nodes(notify)
 for _, event in ipairs { "node_online", "node_offline", "member_added", "member_removed" } do
   mk.on(event, function() notify() end, { name = "cron" })
 end
-controls.start(settings.prefix, notify)
+controls.start(settings.prefix, function(name)
+  executor.apply_cancellation(name)
+  notify(name)
+end)
 clock.start()
 executor.start(settings, configured)
 

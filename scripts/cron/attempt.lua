@@ -41,7 +41,7 @@ function attempt.new(settings, options, offer)
     replied = mk.task.event(), -- set when the offer has been accepted or `refusal` has been set
     wake = mk.task.event(), -- set when the attempt is claimed or must stop, or its process has exited
     -- `token` is the log index of the claim. `ending` is the first reason to end the attempt, and has the
-    -- fields `state`, `reason`, `err` and `is_planned` of the result.
+    -- fields `state`, `reason`, `err`, `canceled_by` and `is_planned` of the result.
   }, Attempt)
 end
 

@@ -14,6 +14,8 @@ local STYLES = {
 
 local function prefix_of(flags) return flags.prefix or "cron" end
 
+local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
+
 local function styled(state) return { state, STYLES[state] or "bad" } end
 
 local function text(value) return type(value) == "string" and value ~= "" and value or "-" end
@@ -107,6 +109,7 @@ local function describe_state(state)
   if name == "running" and type(state.running.node) == "string" then
     cell[1] = "running on " .. state.running.node
   end
+  if name == "running" and state.is_canceled then cell = { cell[1]:gsub("^running", "stopping"), "warn" } end
   if name == "paused" then
     cell[1] = "paused by " .. text(state.paused_by)
   elseif name ~= "removed" and (state.removed == true or state.paused_by) then
@@ -133,6 +136,17 @@ local function row_of(job)
   }
 end
 
+-- Adds the operators' commands to the states, because the leader may not have applied them yet.
+local function apply_controls(jobs, flags)
+  local records = control.try_list(nil, flags.read) or {}
+  for _, job in ipairs(jobs) do
+    local state, name = job.state, control_name(flags, job.name)
+    local pause, cancel = records["cron/" .. name], records["cron-cancel/" .. name]
+    if pause then state.paused_by = pause.state and text(pause.user) end
+    state.is_canceled = cancel and type(state.running) == "table" and state.running.slot == cancel.slot
+  end
+end
+
 local function list_jobs(_, flags)
   local jobs, items = fetch_jobs(flags)
   if cli.output == "json" then return cli.print(values_of(items)) end
@@ -140,6 +154,7 @@ local function list_jobs(_, flags)
     cli.fail("not_found", "no jobs found", "moonkeeper apps deploy cron bundled:cron --config FILE, "
       .. "or run moonkeeper dev -c conf/cron.lua")
   end
+  if cli.output == "table" then apply_controls(jobs, flags) end
   local rows = {}
   for i, job in ipairs(jobs) do
     if cli.output == "simple" then print(job.name) else rows[i] = row_of(job) end
@@ -164,6 +179,14 @@ local function describe_exit(run)
   return type(run.signal) == "string" and "signal " .. run.signal or text(run.err)
 end
 
+-- A result can be recorded long after the program has exited. A lost attempt has no duration_ms.
+local function describe_duration(run)
+  local started_ms, ended_ms = math.tointeger(run.started_ms), math.tointeger(run.ended_ms)
+  local duration_ms = math.tointeger(run.duration_ms) or started_ms and ended_ms and ended_ms - started_ms
+  if not duration_ms or duration_ms < 0 then return { "-", "dim" } end
+  return ("%.1f s"):format(duration_ms / 1000)
+end
+
 -- Prints the output of the last finished attempt if that attempt did not succeed.
 local function print_failure_output(items)
   local last = {}
@@ -182,14 +205,12 @@ local function history(args, flags)
   local rows = {}
   for i, item in ipairs(items) do
     local run = item.value
-    local started, ended = math.tointeger(run.started_ms), math.tointeger(run.ended_ms)
+    local started = math.tointeger(run.started_ms)
     rows[i] = {
       job.schedule:text(run.slot_ms), styled(text(run.state)), math.tointeger(run.attempt) or 0,
       text(run.node),
       started and job.schedule:text(started) or { "-", "dim" },
-      started and ended and ended >= started and ("%.1f s"):format((ended - started) / 1000)
-        or { "-", "dim" },
-      describe_exit(run),
+      describe_duration(run), describe_exit(run),
     }
   end
   cli.table("SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT", rows)
@@ -205,8 +226,6 @@ local function run(args, flags)
 end
 
 -- ---- pause, resume, cancel -----------------------------------------------------------------------
-
-local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
 
 local function job_key(flags, name) return ("%s/jobs/%s"):format(prefix_of(flags), name) end
 
@@ -224,8 +243,8 @@ local function command_leader(kind, name, record, key, is_applied)
     local value = cli.query("kv", "get", { key = key }).value
     if type(value) ~= "table" or is_applied(value) then return value end
     if cli.now_ms() >= until_ms then
-      cli.fail("timeout", "the command is recorded, but the leader has not acted on it yet; it may not be "
-        .. "running the cron script, or may need an upgrade", "moonkeeper status")
+      cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet; the leader may be "
+        .. "handing over, or may not run this release of the cron script", "moonkeeper status")
     end
     cli.sleep(POLL_MS)
   end

@@ -2,6 +2,7 @@
 -- attempts finish when the node is drained or shut down.
 local mk = require "moonkeeper"
 local attempt = require "cron.attempt"
+local controls = require "cron.controls"
 local records = require "cron.records"
 local results = require "cron.results"
 local successors = require "cron.successors"
@@ -115,6 +116,16 @@ local function run_accepted()
       local new = table.remove(accepted, 1)
       if not is_shutting_down then extend_shutdown(new.stop_ms) end
       mk.task.spawn(run, new)
+    end
+  end
+end
+
+-- Obeys `moonkeeper cron cancel` without the leader, whose scheduler does not run while it hands over.
+function executor.apply_cancellation(job)
+  local slot, user = controls.cancellation(job)
+  for unfinished in pairs(attempts) do
+    if unfinished.options.name == job and unfinished.slot == slot then
+      unfinished:stop { state = "canceled", canceled_by = user }
     end
   end
 end

@@ -3,7 +3,7 @@
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
-local RESULT_FIELDS = { "code", "signal", "err", "reason", "output", "duration_ms" }
+local RESULT_FIELDS = { "code", "signal", "err", "reason", "output", "duration_ms", "canceled_by" }
 local MAY_RETRY = { failed = true, timeout = true, interrupted = true }
 local DROP_REASONS = {
   skipped = "an earlier run had not finished", missed = "no node could start it in time",

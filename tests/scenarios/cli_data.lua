@@ -380,6 +380,25 @@ print: {{considered_ms=1700000000000 schedule=@hourly}}
 ]]
   end)
 
+  t.it("lists the commands that the leader has not applied yet", function()
+    local cli = fake_cli.new { range = serve_keys {
+      ["cron/jobs/a"] = job { running = { slot = "2", node = "n2" } },
+      ["cron/jobs/b"] = job { running = { slot = "2", node = "n2" }, paused_by = "ann" },
+    }, ["kv list"] = { items = {
+      { key = "mk.control/cron/cron/a", value = { state = "paused", user = "ann" } },
+      { key = "mk.control/cron/cron/b", value = { user = "ann" } },
+      { key = "mk.control/cron-cancel/cron/a", value = { slot = "2" } },
+      { key = "mk.control/cron-cancel/cron/b", value = { slot = "1" } },
+    } } }
+    cli:run "cron list"
+    cli:expect [[
+$ cron list
+JOB|SCHEDULE|ZONE|STATE|NEXT|LAST
+a|@hourly|UTC|stopping on n2 (paused)<warn>|-<dim>|-<dim>
+b|@hourly|UTC|running on n2<good>|11-14 23:00|-<dim>
+]]
+  end)
+
   t.it("shows the history of a job and requests a run", function()
     local keys = { ["cron/jobs/report"] = job {} }
     local function add_run(run)
@@ -396,6 +415,7 @@ print: {{considered_ms=1700000000000 schedule=@hourly}}
     cli:run("cron history report", "cron history report --output=json")
     add_run { state = "timeout", node = "n1", reason = "too slow", started_ms = NOW_MS,
       ended_ms = NOW_MS - 1 }
+    add_run { state = "ok", node = "n1", started_ms = NOW_MS, ended_ms = NOW_MS + 9000, duration_ms = 200 }
     add_run { state = "failed", node = "n1", err = "not found" }
     add_run { state = "failed", node = "n2", signal = "KILL", output = "one\ntwo\tthree" }
     add_run { state = "missed" }
@@ -413,6 +433,7 @@ $ cron history report
 SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT
 11-14 22:13|ok<good>|1|n1|11-14 22:13|1.5 s|code 0
 11-14 22:13|timeout<bad>|0|n1|11-14 22:13|-<dim>|too slow
+11-14 22:13|ok<good>|0|n1|11-14 22:13|0.2 s|-
 11-14 22:13|failed<bad>|0|n1|-<dim>|-<dim>|not found
 11-14 22:13|failed<bad>|0|n2|-<dim>|-<dim>|signal KILL
 11-14 22:13|missed<warn>|0|-|-<dim>|-<dim>|-
@@ -490,8 +511,8 @@ $ cron pause a --prefix=own
 > propose kv set {key=mk.control/cron/own/a value={action=paused the cron job a (prefix own)
     at_ms=1700000000000 state=paused subject=cron job a (prefix own) undo=cron resume a --prefix own
     user=ann}} {id=ID timeout_ms=5000}
-error (timeout): the command is recorded, but the leader has not acted on it yet; it may not be running the
-    cron script, or may need an upgrade
+error (timeout): the command is recorded, but no leader has confirmed it yet; the leader may be handing over,
+    or may not run this release of the cron script
   try: moonkeeper status
 exit 1
 $ cron cancel a

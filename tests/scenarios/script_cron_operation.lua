@@ -448,6 +448,21 @@ t.describe("operator commands", function()
     t.eq({ cron.runs(c, "a")[2].state, cron.runs(c, "a")[2].kill, #c:programs "a" }, { "running", nil, 2 })
   end, OPTIONS)
 
+  t.it("cancel stops a run while the leader has no scheduler", function()
+    local config = { jobs = { job("a", { labels = { "db" }, retries = 1 }) } }
+    local c <close>, leader, follower = start(config, { a = {} })
+    label(c, follower, "db")
+    request(c, "a")
+    t.ok(c:reload(leader, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
+    control(c, "cron-cancel/cron/a", { slot = "other" })
+    t.eq(c:programs("a")[1].ended_ms, nil)
+    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    t.ok(c:programs("a")[1].ended_ms)
+    reconfigure(c, config)
+    local run = cron.runs(c, "a")[1]
+    t.eq({ run.state, run.canceled_by, run.reason }, { "canceled", "ann", "canceled by ann" })
+  end, OPTIONS)
+
   t.it("cancel ends a run that is waiting for a retry, and clears its problem", function()
     local c <close> = start({ jobs = { job("a", { retries = 1, retry_ms = 5000 }) } },
       { a = { run_ms = 100, code = 1 } }, 1)
