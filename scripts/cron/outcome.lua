@@ -184,6 +184,19 @@ local function correct_superseded(store, value, result)
   end
 end
 
+-- Records the success of a run whose retry has been dropped. The retry remains counted as skipped or
+-- canceled, because the exported counters must not decrease.
+local function correct_dropped(store, value, result)
+  local job = store.state
+  value.state, value.reason, value.retry_after = "ok", nil, nil
+  copy_result(value, result)
+  store:count("ok", 1)
+  if type(job.failure) == "table" and job.failure.lease == value.lease then job.failure = nil end
+  if type(job.last) == "table" and job.last.slot_ms == value.slot_ms then
+    job.last.state, job.last.reason = "ok", nil
+  end
+end
+
 -- Corrects the record of an attempt that was considered lost, for example because its node was the last one
 -- to shut down. The run may have been retried or finished in the meantime.
 local function apply_late_result(store, record, lease_id, result)
@@ -195,6 +208,7 @@ local function apply_late_result(store, record, lease_id, result)
     return
   end
   if not was_lost or value.state ~= "interrupted" and value.state ~= "queued" then
+    if was_lost and result.state == "ok" then return correct_dropped(store, value, result) end
     local reason = value.reason
     copy_result(value, result)
     if value.state ~= "interrupted" then value.reason = reason end -- It explains why the run has ended.

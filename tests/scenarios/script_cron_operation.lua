@@ -329,6 +329,22 @@ t.describe("maintenance", function()
     end, OPTIONS)
   end
 
+  t.it("a late success corrects a run whose retry a pause has dropped", function()
+    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 4000 } })
+    request(c, "a")
+    control(c, "cron/cron/a", { state = "paused" })
+    local last = stop_all(c, 0)
+    for id = 1, 3 do
+      if id ~= last then c:start(id) end
+    end
+    c:run_for(30000)
+    t.eq(cron.runs(c, "a")[1].state, "skipped")
+    c:start(last)
+    c:run_for(5000)
+    local run, state = cron.runs(c, "a")[1], cron.state(c, "a")
+    t.eq({ run.state, state.last.state, #c:programs "a", run.reason, state.failure }, { "ok", "ok", 1 })
+  end, OPTIONS)
+
   t.it("a shutdown does not refund an attempt that a partition has already ended", function()
     local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 100, code = 1 } })
     request(c, "a")
