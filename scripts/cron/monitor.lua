@@ -82,7 +82,8 @@ local function describe_unscheduled(name, leader, reason)
     after_ms = UNSCHEDULED_MS,
     cause = ("job %s is not being scheduled by the leader %s%s")
       :format(name, leader, reason and ": " .. reason or ""),
-    remedy = "Check that all nodes run this application with the same jobs, and see the leader's log",
+    remedy = "If the leader is handing over, wait for its work to stop. Otherwise, check that all nodes run "
+      .. "this application with the same jobs, and see the leader's log",
   }
 end
 

@@ -86,7 +86,8 @@ local function check_queue(settings, view, problems)
   if has_work and leader and not controller.runs_on(settings, leader, PROBE_MS) then
     problems.controller = { after_ms = STALLED_MS,
       cause = ("the leader %s is not assigning tasks"):format(leader),
-      remedy = "Check that the leader runs this application, and see its log" }
+      remedy = "If the leader is handing over, wait for its work to stop. Otherwise, check that it runs "
+        .. "this application, and see its log" }
   end
 end
 
