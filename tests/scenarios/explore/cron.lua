@@ -5,7 +5,6 @@ local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 
 -- Checks that the run records cover consecutive slots and match the processes that were started.
--- Returns the number of records.
 local function check_runs(c, name, runs, retries, policy)
   local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
   for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
@@ -23,7 +22,6 @@ local function check_runs(c, name, runs, retries, policy)
     if run.state ~= "interrupted" and not run.retry_after then t.eq(started, claimed, run.slot) end
     t.ok(policy[run.state], ("%s: %s is %s"):format(name, run.slot, run.state))
   end
-  return #runs
 end
 
 t.describe("bundled:cron", function()
@@ -52,13 +50,13 @@ t.describe("bundled:cron", function()
         runs[job.name] = cron.runs(c, job.name)
         for _, run in ipairs(runs[job.name]) do active = active + (run.ended_ms and 0 or 1) end
       end
-      return active == 0
-    end, 30 * cron.MINUTE, "all runs finish")
+      -- A job has no slots until a leader has stored it, which the faults can delay until near the end.
+      return active == 0 and #runs.kill >= 2
+    end, 30 * cron.MINUTE, "two slots pass and all runs finish")
     check_runs(c, "once", runs.once, 0, { ok = true, interrupted = true, missed = true, skipped = true })
     check_runs(c, "all", runs.all, 2, { ok = true, failed = true, interrupted = true })
     local killed = { ok = true, killed = true, interrupted = true, missed = true }
-    local slots = check_runs(c, "kill", runs.kill, 0, killed)
-    t.ge(slots, 2)
+    check_runs(c, "kill", runs.kill, 0, killed)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 3 * cron.HOUR })
 
   t.it("obeys placement, drain, pause and cancel", function(mode)
