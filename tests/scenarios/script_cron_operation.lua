@@ -197,6 +197,25 @@ t.describe("placement", function()
     t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 missed" }, {} })
   end, OPTIONS)
 
+  t.it("a node refuses offers beyond its concurrency", function()
+    local config = { concurrency = 1, jobs = { job("a", { labels = { "db" } }), job "b" } }
+    local c <close>, leader, follower = start(config, { a = { run_ms = 3000 } })
+    local source = "mk.cluster.call(..., 'cron.offer', { job = 'b', slot = '1', attempt = 1 })"
+    label(c, follower, "db")
+    request(c, "a")
+    t.eq(t.ok(c:node(leader):eval(source, "n" .. follower)), { refusal = "the node has no free slot" })
+  end, OPTIONS)
+
+  t.it("an accepted offer that is never claimed starts nothing and ends", function()
+    local c <close>, _, follower = start({ jobs = { job "a" } }, { a = {} })
+    local source = "mk.cluster.call(mk.info().id, 'cron.offer', { job = 'a', slot = '1', attempt = 1 })"
+    t.ok(t.ok(c:node(follower):eval(source)).lease)
+    drain(c, follower)
+    t.eq(drain_reasons(c, follower), { "cron job a is running" })
+    c:run_for(11000)
+    t.eq({ drain_reasons(c, follower), c:programs "a" }, { {}, {} })
+  end, OPTIONS)
+
   t.it("rejects an offer or a result for a key that is not the script's", function()
     local c <close> = start({ jobs = { job "a" } }, {}, 1)
     local function call(...) return c:node(1):eval("mk.cluster.call('n1', ...)", ...) end
