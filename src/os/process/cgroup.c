@@ -1,0 +1,172 @@
+#include "os/process/cgroup.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <linux/magic.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <sys/vfs.h>
+#include <unistd.h>
+
+enum { DEPTH_MAX = 16 };
+
+static int open_directory(int parent_fd, const char *name)
+{
+    return openat(parent_fd, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+}
+
+bool cgroup_is_witness(int fd)
+{
+    struct statfs info;
+    return fstatfs(fd, &info) == 0 && info.f_type == CGROUP2_SUPER_MAGIC;
+}
+
+/* Reads the path of this process's cgroup, which starts with a slash. */
+static bool read_own_path(char out[PATH_MAX])
+{
+    FILE *file = fopen("/proc/self/cgroup", "re");
+    if (file == NULL) {
+        return false;
+    }
+    char line[PATH_MAX];
+    bool is_found = false;
+    while (!is_found && fgets(line, sizeof line, file) != NULL) {
+        is_found = strncmp(line, "0::/", 4) == 0;
+    }
+    fclose(file);
+    if (is_found) {
+        snprintf(out, PATH_MAX, "%.*s", (int)strcspn(line + 3, "\n"), line + 3);
+    }
+    return is_found;
+}
+
+int cgroup_open_unit(void)
+{
+    static const char *const mounts[] = {"/sys/fs/cgroup", "/sys/fs/cgroup/unified"};
+    char own[PATH_MAX], path[2 * PATH_MAX];
+    if (!read_own_path(own)) {
+        return -1;
+    }
+    char *last = strrchr(own, '/');
+    if (strcmp(last, "/.control") == 0) { /* systemd runs ExecStopPost= in this child. */
+        *last = 0;
+    }
+    for (size_t i = 0; i < sizeof mounts / sizeof mounts[0]; i++) {
+        snprintf(path, sizeof path, "%s%s", mounts[i], own);
+        int fd = open_directory(AT_FDCWD, path);
+        if (fd >= 0 && cgroup_is_witness(fd)) {
+            return fd;
+        }
+        if (fd >= 0) {
+            close(fd);
+        }
+    }
+    return -1;
+}
+
+int cgroup_create(int parent_fd, const char *name)
+{
+    if (mkdirat(parent_fd, name, 0755) != 0) {
+        return -1;
+    }
+    int fd = open_directory(parent_fd, name);
+    if (fd >= 0 && faccessat(fd, "cgroup.kill", W_OK, 0) == 0) {
+        return fd;
+    }
+    int number = fd >= 0 ? ENOTSUP : errno;
+    if (fd >= 0) {
+        close(fd);
+    }
+    unlinkat(parent_fd, name, AT_REMOVEDIR);
+    errno = number;
+    return -1;
+}
+
+static bool write_digit(int directory_fd, const char *name, char digit)
+{
+    int fd = openat(directory_fd, name, O_WRONLY | O_CLOEXEC);
+    if (fd < 0) {
+        return false;
+    }
+    bool is_written = write(fd, &digit, 1) == 1;
+    close(fd);
+    return is_written;
+}
+
+bool cgroup_join(int fd)
+{
+    return write_digit(fd, "cgroup.procs", '0');
+}
+
+void cgroup_kill(int fd)
+{
+    if (fd >= 0) {
+        write_digit(fd, "cgroup.kill", '1');
+    }
+}
+
+int cgroup_open_witness(int fd)
+{
+    return openat(fd, "cgroup.events", O_RDONLY | O_CLOEXEC);
+}
+
+bool cgroup_is_removed(int witness_fd)
+{
+    char byte;
+    return pread(witness_fd, &byte, 1, 0) < 0 && errno == ENODEV;
+}
+
+static bool is_empty(int fd)
+{
+    char text[128] = "";
+    int events_fd = cgroup_open_witness(fd);
+    if (events_fd < 0) {
+        return false;
+    }
+    bool is_read = read(events_fd, text, sizeof text - 1) > 0;
+    close(events_fd);
+    return is_read && strstr(text, "populated 0") != NULL;
+}
+
+/* A program may have created cgroups of its own. */
+static void remove_tree(int parent_fd, const char *name, int depth)
+{
+    if (unlinkat(parent_fd, name, AT_REMOVEDIR) == 0 || depth == DEPTH_MAX) {
+        return;
+    }
+    int fd = open_directory(parent_fd, name);
+    DIR *directory = fd >= 0 ? fdopendir(fd) : NULL;
+    if (directory == NULL) {
+        if (fd >= 0) {
+            close(fd);
+        }
+        return;
+    }
+    for (const struct dirent *entry; (entry = readdir(directory)) != NULL;) {
+        if (entry->d_type == DT_DIR && strcmp(entry->d_name, ".") != 0 &&
+            strcmp(entry->d_name, "..") != 0) {
+            remove_tree(fd, entry->d_name, depth + 1);
+        }
+    }
+    closedir(directory);
+    unlinkat(parent_fd, name, AT_REMOVEDIR);
+}
+
+bool cgroup_destroy(int parent_fd, const char *name)
+{
+    int fd = open_directory(parent_fd, name);
+    if (fd < 0) {
+        return errno == ENOENT;
+    }
+    bool was_empty = is_empty(fd);
+    if (was_empty) {
+        remove_tree(parent_fd, name, 0);
+    } else {
+        cgroup_kill(fd);
+    }
+    close(fd);
+    return was_empty;
+}

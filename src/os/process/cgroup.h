@@ -1,0 +1,26 @@
+/* Control groups (version 2), which let an unprivileged process kill descendants that have changed
+ * their user ID. A cgroup is represented by a descriptor of its directory. */
+#ifndef MK_OS_PROCESS_CGROUP_H
+#define MK_OS_PROCESS_CGROUP_H
+
+#include <stdbool.h>
+
+/* Opens the cgroup of the systemd unit that this process belongs to. Returns -1 on failure. */
+int cgroup_open_unit(void);
+/* Creates and opens a child. Returns -1 with errno set, which is ENOTSUP before Linux 5.14. */
+int cgroup_create(int parent_fd, const char *name);
+/* Moves the calling process into the cgroup. Async-signal-safe. */
+bool cgroup_join(int fd);
+/* Sends SIGKILL to all processes in the cgroup and its descendants. Ignores an fd of -1. */
+void cgroup_kill(int fd);
+/* Kills the processes of a child and tries to remove it. Returns true if none of them remain. */
+bool cgroup_destroy(int parent_fd, const char *name);
+
+/* Returns a read-only descriptor with which any process can observe the removal of the cgroup, or
+ * -1. Only an empty cgroup can be removed, and no process can join it afterward. */
+int cgroup_open_witness(int fd);
+/* Returns true if a descriptor from another process belongs to the cgroup file system. */
+bool cgroup_is_witness(int fd);
+bool cgroup_is_removed(int witness_fd);
+
+#endif
