@@ -1,9 +1,9 @@
 #include "guardian/cleanups.h"
 
 #include <stdlib.h>
-#include <sys/wait.h>
 
 #include "base/alloc.h"
+#include "os/process/proc.h"
 
 void cleanups_close(struct cleanups *all)
 {
@@ -11,17 +11,11 @@ void cleanups_close(struct cleanups *all)
     *all = (struct cleanups){0};
 }
 
-static bool is_child(pid_t pid)
-{
-    siginfo_t info;
-    return pid > 0 && waitid(P_PID, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT) == 0;
-}
-
 void cleanups_adopt(struct cleanups *all, struct guardian_page *page)
 {
     for (size_t i = 0; i < GUARDIAN_CLEANUPS_MAX; i++) {
         struct guardian_cleanup *c = &page->cleanups[i];
-        if (c->state == GUARDIAN_CLEANUP_PENDING && !is_child(c->pid)) {
+        if (c->state == GUARDIAN_CLEANUP_PENDING && !process_is_child(c->pid)) {
             /* The node reaped the supervisor but did not record the result. */
             c->state = GUARDIAN_CLEANUP_FAILED;
         }

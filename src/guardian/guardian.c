@@ -22,6 +22,7 @@
 #include "guardian/memory_holder.h"
 #include "guardian/notify.h"
 #include "guardian/page.h"
+#include "guardian/proxies.h"
 #include "net/peer/exit_notices.h"
 #include "os/alarm.h"
 #include "os/process/proc.h"
@@ -58,7 +59,7 @@ struct guardian {
 
     struct exit_notices *notices;
     struct cleanups cleanups;
-    bool has_orphans; /* A descendant of the last exited node could not be killed. */
+    bool has_orphans; /* A descendant of the last exited node may have survived it. */
     uint32_t peers_seen;
     bool ready_notified; /* READY=1 was sent for this node process. */
     bool ever_ready;
@@ -190,6 +191,10 @@ static void kill_unless_cleanup(void *ctx, pid_t pid)
     if (cleanups_has_supervisor(&g->cleanups, pid)) {
         return;
     }
+    if (proxies_has(g->page, pid)) {
+        kill(pid, SIGCONT);
+        return;
+    }
     process_kill_descendants(pid);
     /* Cleanup starts when the monitors have exited, so they must reap their process trees first. */
     bool must_reap = g->cleanups.count > 0 && supervisor_is_running_as(pid);
@@ -219,6 +224,7 @@ static bool kill_orphans(struct guardian *g)
         int status = 0;
         pid_t reaped = waitpid(-1, &status, WNOHANG);
         cleanups_on_exit(&g->cleanups, reaped, status);
+        proxies_on_exit(g->page, reaped, status);
         if (reaped < 0 && errno == ECHILD) {
             g->page->memory_holder = 0;
             return true;
@@ -240,6 +246,29 @@ static bool kill_orphans(struct guardian *g)
     }
 }
 
+struct orphan_search {
+    struct guardian *guardian;
+    pid_t found;
+};
+
+static void note_orphan(void *ctx, pid_t pid)
+{
+    struct orphan_search *search = ctx;
+    if (pid != search->guardian->node && !can_outlive_node(search->guardian, pid)) {
+        search->found = pid;
+    }
+}
+
+/* Lets the current node report the survivors of its predecessors for as long as they run. */
+static void publish_orphan(struct guardian *g)
+{
+    struct orphan_search search = {.guardian = g};
+    if (g->has_orphans) {
+        process_each_child(getpid(), note_orphan, &search);
+    }
+    g->page->orphan = search.found;
+}
+
 static void reveal(struct guardian *g, const struct exit_proof *proof)
 {
     exit_notices_send(g->notices, proof, now_us(), EXIT_PROOF_RETRY_US);
@@ -249,6 +278,7 @@ static void reveal(struct guardian *g, const struct exit_proof *proof)
 static void send_exit_proof(struct guardian *g)
 {
     g->has_orphans = !kill_orphans(g);
+    g->has_orphans |= !proxies_settle(g->page);
     if (g->has_orphans) {
         log_error(g->options->log, "not sending exit proof: a child process has not exited; peers "
                                    "will wait for the election timeout");
@@ -361,6 +391,7 @@ static void reap(struct guardian *g)
             on_memory_holder_exit(g);
         } else if (!alive) {
             cleanups_on_exit(&g->cleanups, pid, status);
+            proxies_on_exit(g->page, pid, status);
         }
     }
 }
@@ -472,6 +503,7 @@ static void run_once(struct guardian *g)
     extend_stop_timeout(g, now);
     exit_notices_step(g->notices, fds + FDS_FIXED, notices_count, now);
     send_cleanup_proofs(g);
+    publish_orphan(g);
     if (can_start(g) && now >= g->start_due_us) {
         start_node(g);
     }

@@ -66,7 +66,7 @@ static inline void guardian_record_crash(struct guardian_crashes *d, uint64_t wo
     }
 }
 
-enum { GUARDIAN_CLEANUPS_MAX = 256, GUARDIAN_SECRETS_MAX = 64 };
+enum { GUARDIAN_CLEANUPS_MAX = 256, GUARDIAN_PROXIES_MAX = 256, GUARDIAN_SECRETS_MAX = 64 };
 
 enum guardian_cleanup_state {
     GUARDIAN_CLEANUP_UNUSED = 0,
@@ -88,6 +88,7 @@ struct guardian_page {
     uint8_t revealed[GUARDIAN_SECRETS_MAX][16];
     _Atomic uint32_t revealed_count;
     _Atomic uint64_t cleanup_failed_us; /* Last failure of an exited node's cleanup, or 0. */
+    _Atomic int32_t orphan; /* A process of an exited node that is still running, or 0. */
 
     /* Written by the guardian before each start of the node. */
     uint8_t incarnation[16]; /* Random secret; handshakes carry its SHA-256. */
@@ -109,6 +110,11 @@ struct guardian_page {
     uint32_t peers_count;
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
     struct guardian_cleanup cleanups[GUARDIAN_CLEANUPS_MAX];
+    /* Proxies of the programs that runners may be running (os/process/runner.h): a PID, 0 for an
+     * unused slot, or -1 if the PID is unknown. A proxy exits with status 0 when its program is
+     * gone. The guardian clears the slots of an exited node. */
+    _Atomic int32_t proxies[GUARDIAN_PROXIES_MAX];
+    _Atomic int32_t unkillable; /* A process of this node that has survived SIGKILL, or 0. */
     uint64_t node_id;
     int32_t memory_holder; /* PID of the memory holder (guardian/memory_holder.h), or 0. */
     _Atomic uint32_t next; /* enum guardian_next */

@@ -56,10 +56,22 @@ static inline uint64_t process_cleanup_retry_us(uint32_t failures)
     return UINT64_C(25000) << (failures < 5 ? failures : 5);
 }
 
+enum { PROCESS_USER_MAX = 32 }; /* Maximum length of an account name. */
+
+/* Whether programs can run under an account on this host. */
+enum process_user_state {
+    PROCESS_USER_ALLOWED,
+    PROCESS_USER_NOT_ALLOWED, /* The administrator has not enabled the account's runner. */
+    PROCESS_USER_UNSUPPORTED, /* The host does not run systemd. */
+};
+
 struct process_spec {
-    const char *const *argv;    /* NULL-terminated; argv[0] is looked up in PATH. */
-    const char *const *env;     /* Additional "NAME=value" variables, NULL-terminated. */
-    const char *cwd;            /* NULL inherits the node's working directory. */
+    const char *const *argv; /* NULL-terminated; argv[0] is looked up in PATH. */
+    const char *const *env;  /* Additional "NAME=value" variables, NULL-terminated. */
+    const char *cwd;         /* NULL inherits the node's working directory. */
+    /* Account to run as, or NULL. The name must be usable in a file name. The program inherits the
+     * environment and working directory of that account's runner instead of the node's. */
+    const char *user;
     bool input;                 /* Connect stdin to a pipe; otherwise stdin is empty. */
     bool read[PROCESS_STREAMS]; /* Capture the stream instead of discarding it. */
     uint64_t token;             /* Fencing token of the associated leadership, or 0. */
@@ -115,6 +127,8 @@ struct process_port {
     void (*hold)(void *ctx, uint64_t process, uint64_t until_us);
     /* Extends the lease deadline of all processes started with this token. */
     void (*lease)(void *ctx, uint64_t token, uint64_t until_us);
+    /* Returns at once. */
+    enum process_user_state (*check_user)(void *ctx, const char *user);
 };
 
 #endif

@@ -119,6 +119,13 @@ void script_leases_check_health(struct node *n, struct problems *out)
         problems_add(out, PROBLEM_CLEANUP_FAILED, "",
                      "a cleanup command failed after the previous node process exited");
     }
+    int32_t pid = n->ports.page->unkillable;
+    pid = pid != 0 ? pid : n->ports.page->orphan;
+    if (pid != 0) {
+        problems_add(out, PROBLEM_PROCESS_UNKILLABLE, "",
+                     "process %d cannot be killed, and its job may also be running on another node",
+                     (int)pid);
+    }
 }
 
 /* ---- requests from scripts ------------------------------------------------------------------ */

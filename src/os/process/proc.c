@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "base/bytes.h"
@@ -61,6 +62,12 @@ uint64_t process_main_thread_cpu_us(pid_t pid)
 }
 
 /* ---- children ------------------------------------------------------------------------------- */
+
+bool process_is_child(pid_t pid)
+{
+    siginfo_t info;
+    return pid > 0 && waitid(P_PID, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT) == 0;
+}
 
 struct children {
     pid_t parent;

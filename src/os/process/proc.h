@@ -18,6 +18,9 @@ void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
  * them. */
 bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx);
 
+/* Returns true if pid is a child that has not been reaped. */
+bool process_is_child(pid_t pid);
+
 /* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for
  * zombies. */
 uint64_t process_main_thread_cpu_us(pid_t pid);

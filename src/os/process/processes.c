@@ -4,6 +4,7 @@
 #include <fcntl.h>
 #include <poll.h>
 #include <signal.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
@@ -64,6 +65,7 @@ static void command_free(struct command *c)
     free_strings(c->spec.argv);
     free_strings(c->spec.env);
     free((void *)(uintptr_t)c->spec.cwd);
+    free((void *)(uintptr_t)c->spec.user);
     buffer_close(&c->data);
     free(c);
 }
@@ -85,6 +87,7 @@ static void port_start(void *ctx, uint64_t call, uint64_t process, const struct 
     copy.argv = copy_strings(spec->argv);
     copy.env = copy_strings(spec->env);
     copy.cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL;
+    copy.user = spec->user != NULL ? alloc_string(spec->user) : NULL;
     command(ctx, (struct command){
                      .kind = COMMAND_START, .call = call, .process = process, .spec = copy});
 }
@@ -197,6 +200,27 @@ void processes_reply(struct processes *all, uint64_t call, enum err err, const c
     all->options.reply(all->options.ctx, call, err, message, result_take);
 }
 
+/* ---- accounts ------------------------------------------------------------------------------- */
+
+void processes_runner_path(const struct processes *all, const char *user, char out[PATH_MAX])
+{
+    const char *dir = all->options.runner_dir;
+    snprintf(out, PATH_MAX, "%s/%s.socket", dir != NULL ? dir : "/run/moonkeeper-runner", user);
+}
+
+static enum process_user_state port_check_user(void *ctx, const char *user)
+{
+    const struct processes *all = ctx;
+    char path[PATH_MAX];
+    processes_runner_path(all, user, path);
+    if (access(path, W_OK) == 0) {
+        return PROCESS_USER_ALLOWED;
+    }
+    /* sd_booted(3) performs the same check. */
+    bool has_systemd = all->options.runner_dir != NULL || access("/run/systemd/system", F_OK) == 0;
+    return has_systemd ? PROCESS_USER_NOT_ALLOWED : PROCESS_USER_UNSUPPORTED;
+}
+
 /* ---- leases --------------------------------------------------------------------------------- */
 
 /* The caller holds the lock. */
@@ -301,7 +325,8 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .signal = port_signal,
                                       .hold = port_hold,
                                       .release = port_release,
-                                      .lease = port_lease};
+                                      .lease = port_lease,
+                                      .check_user = port_check_user};
     all->loop = loop_new();
     all->lock_fd = all->scopes_fd = -1;
     LIST_INIT(&all->subprocesses);

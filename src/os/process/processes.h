@@ -17,6 +17,8 @@ struct processes_options {
     const struct log *log; /* borrowed */
     /* Records cleanup commands; if NULL, cleanup commands are disabled. */
     struct guardian_page *page;
+    /* Directory of the runners' sockets; borrowed. NULL selects the one that systemd uses. */
+    const char *runner_dir;
     /* Completes a port call on the process thread. Takes ownership of the result. */
     void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
                   struct slice result_take);

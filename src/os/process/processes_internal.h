@@ -3,6 +3,7 @@
 #ifndef MK_OS_PROCESS_PROCESSES_INTERNAL_H
 #define MK_OS_PROCESS_PROCESSES_INTERNAL_H
 
+#include <limits.h>
 #include <pthread.h>
 #include <sys/queue.h>
 
@@ -35,8 +36,8 @@ struct subprocess {
     uint64_t id;
     struct supervisor *supervisor;
     struct event *supervisor_readable;
-    uint64_t start_call; /* 0 once completed */
-    char *program, *cwd; /* for messages */
+    uint64_t start_call;        /* 0 once completed */
+    char *program, *cwd, *user; /* for messages */
     struct stream streams[PROCESS_STREAMS];
     int input; /* -1: closed */
     struct event *writable;
@@ -54,7 +55,10 @@ struct subprocess {
     uint64_t release_call; /* pending release call, or 0 */
     int status;
     struct guardian_cleanup
-        *cleanup; /* slot in the guardian's page; NULL for an ordinary process */
+        *cleanup;                  /* slot in the guardian's page; NULL for an ordinary process */
+    _Atomic int32_t *proxy;        /* slot in the guardian's page, or NULL */
+    struct event *survivors_timer; /* see wait_for_survivors() */
+    pid_t unkillable;              /* descendant that has survived SIGKILL, or 0 */
     LIST_ENTRY(subprocess) link;
 };
 LIST_HEAD(subprocess_list, subprocess);
@@ -104,6 +108,8 @@ bool subprocess_has_exited(struct subprocess *r);
 
 void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
                      struct slice result_take);
+/* Formats the path of the socket of an account's runner. */
+void processes_runner_path(const struct processes *all, const char *user, char out[PATH_MAX]);
 /* Returns the current deadline of the leader lease that the spec refers to. */
 uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
 /* Registers a process, applying any lease extension made during startup. */

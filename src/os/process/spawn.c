@@ -68,8 +68,8 @@ static bool open_pipes(const struct process_spec *spec, struct ends *ends)
 
 /* ---- the program ---------------------------------------------------------------------------- */
 
-enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
-               int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg)
+enum err spawn(struct supervisors *all, const struct process_spec *spec, const char *runner,
+               int lock_fd, int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg)
 {
     int scopes_fd = spec->scopes.count > 0 ? scopes_join(scopes_file_fd, spec) : -1;
     if (spec->scopes.count > 0 && !move_above_stdio(&scopes_fd)) {
@@ -95,11 +95,12 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, int loc
         .stop_signal = spec->stop_signal,
         .detached = true,
         .signals_main_only = spec->signals_main_only,
-        .lock_fd =
-            spec->cleanup.timeout_us == 0 ? lock_fd : -1, /* Cleanup must not delay a restart. */
+        /* Cleanup commands and proxies outlive the node, and must not prevent its restart. */
+        .lock_fd = spec->cleanup.timeout_us == 0 && runner == NULL ? lock_fd : -1,
+        .runner = runner,
         .scopes_fd = &scopes_fd,
         .deferral = {.timeout_us = spec->cleanup.timeout_us,
-                     .scope = spec->scopes.ids[0],
+                     .scopes = spec->scopes,
                      .position = spec->cleanup.position},
     };
     enum err e = supervisor_start(all, &supervised, &out->supervisor, errmsg);

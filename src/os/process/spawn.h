@@ -12,9 +12,9 @@ struct spawned {
     int output[PROCESS_STREAMS];
 };
 
-/* Spawns a child without waiting for exec. See supervisor_spec for lock_fd, and scopes_join() for
+/* Spawns a child without waiting for exec. See supervisor_spec for runner and lock_fd, and scopes_join() for
  * scopes_file_fd. Errors: IO. */
-enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
-               int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg);
+enum err spawn(struct supervisors *all, const struct process_spec *spec, const char *runner,
+               int lock_fd, int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg);
 
 #endif

@@ -14,6 +14,8 @@
 #include "os/process/processes_internal.h"
 #include "wire/writer.h"
 
+enum { SURVIVORS_INTERVAL_US = 20000 };
+
 static void reply_result(struct subprocess *r, uint64_t call, struct buffer *result)
 {
     processes_reply(r->all, call, ERR_OK, NULL, slice_copy(buffer_bytes(result)));
@@ -241,6 +243,9 @@ void subprocess_free(struct subprocess *r)
 {
     processes_remove(r->all, r);
     event_free(r->supervisor_readable);
+    if (r->survivors_timer != NULL) {
+        event_free(r->survivors_timer);
+    }
     supervisor_free(r->supervisor);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         close_stream(&r->streams[i]);
@@ -253,6 +258,7 @@ void subprocess_free(struct subprocess *r)
     buffer_close(&r->unwritten);
     free(r->program);
     free(r->cwd);
+    free(r->user);
     while (pop_ready_call(&r->writes, UINT64_MAX) != 0 ||
            pop_ready_call(&r->waits, UINT64_MAX) != 0) {
     }
@@ -271,11 +277,36 @@ static void complete_release(struct subprocess *r)
     subprocess_free(r);
 }
 
+static void set_unkillable(struct subprocess *r, pid_t pid)
+{
+    r->unkillable = pid;
+    const struct subprocess *other;
+    LIST_FOREACH (other, &r->all->subprocesses, link) {
+        pid = pid != 0 ? pid : other->unkillable;
+    }
+    if (r->all->options.page != NULL) {
+        r->all->options.page->unkillable = pid;
+    }
+}
+
+/* Records in the guardian's page that the child and all its descendants are gone. */
+static void confirm_exit(struct subprocess *r)
+{
+    if (r->proxy != NULL) {
+        *r->proxy = 0;
+        r->proxy = NULL;
+    }
+    if (r->unkillable != 0) {
+        set_unkillable(r, 0);
+    }
+}
+
 /* Handles the exit of the child and all its descendants. */
 static void handle_exit(struct subprocess *r, int status)
 {
     r->status = status;
     r->exited = true;
+    confirm_exit(r);
     if (r->cleanup != NULL) {
         r->cleanup->state = status == 0 ? GUARDIAN_CLEANUP_SUCCEEDED : GUARDIAN_CLEANUP_FAILED;
     }
@@ -295,8 +326,9 @@ static void handle_exit(struct subprocess *r, int status)
     }
 }
 
-static void log_stuck_process(const struct subprocess *r, const struct supervisor_event *event)
+static void report_unkillable(struct subprocess *r, const struct supervisor_event *event)
 {
+    set_unkillable(r, event->pid);
     log_warn(r->all->options.log,
              event->errnum == EPERM ? "no permission to kill a descendant of an exited child "
                                       "process; waiting for it to exit"
@@ -356,7 +388,12 @@ static void fail_start(struct subprocess *r, const struct supervisor_event *even
 {
     struct errmsg errmsg = {""};
     enum err e = ERR_OK;
-    if (event->errnum == ETIME) {
+    if (event->runner) {
+        e = err_format(&errmsg, ERR_IO,
+                       "cannot run %s as %s: cannot use the account's runner: %s; see systemctl "
+                       "status moonkeeper-runner@%s",
+                       r->program, r->user, strerror(event->errnum), r->user);
+    } else if (event->errnum == ETIME) {
         struct clock_port clock = loop_clock();
         e = clock_now_us(&clock) >= r->lease_until_us
                 ? err_format(&errmsg, ERR_NOT_LEADER, "cannot run %s: the leader lease has expired",
@@ -367,6 +404,25 @@ static void fail_start(struct subprocess *r, const struct supervisor_event *even
     }
     reply_error(r, r->start_call, e, errmsg.text);
     r->start_call = 0;
+}
+
+static void on_survivors_timer(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct subprocess *r = ctx;
+    if (!supervisor_has_survivors(r->supervisor)) {
+        event_del(r->survivors_timer);
+        handle_exit(r, r->status);
+    }
+}
+
+/* Postpones the exit, and with it the release of any lease, while processes that outlived their
+ * supervisor are running. */
+static void wait_for_survivors(struct subprocess *r, int status)
+{
+    r->status = status;
+    r->survivors_timer = new_event(r, -1, EV_PERSIST, on_survivors_timer);
+    event_add(r->survivors_timer, &(struct timeval){.tv_usec = SURVIVORS_INTERVAL_US});
 }
 
 static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
@@ -380,22 +436,27 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
             reply_start(r, event.pid);
             break;
         case SUPERVISOR_STUCK:
-            log_stuck_process(r, &event);
+            report_unkillable(r, &event);
             break;
         case SUPERVISOR_FAILED:
+            confirm_exit(r);
             fail_start(r, &event);
             processes_unbind(r->all, r);
             complete_release(r);
             return;
         case SUPERVISOR_EXITED:
             if (event.pid != 0) {
-                log_stuck_process(r, &event);
+                report_unkillable(r, &event);
             }
             if (r->start_call != 0) {
                 reply_error(r, r->start_call, ERR_IO, "the process supervisor was killed");
             }
             event_del(r->supervisor_readable);
-            handle_exit(r, event.status);
+            if (supervisor_has_survivors(r->supervisor)) {
+                wait_for_survivors(r, event.status);
+            } else {
+                handle_exit(r, event.status);
+            }
             return;
         }
     }
@@ -406,6 +467,9 @@ bool subprocess_has_exited(struct subprocess *r)
     struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
     while (!r->exited && supervisor_read(r->supervisor, &event)) {
         r->exited = event.kind == SUPERVISOR_EXITED || event.kind == SUPERVISOR_FAILED;
+        if (r->exited && !supervisor_has_survivors(r->supervisor)) {
+            confirm_exit(r);
+        }
     }
     return r->exited;
 }
@@ -422,6 +486,29 @@ static struct guardian_cleanup *find_cleanup_slot(const struct processes *all)
     return NULL;
 }
 
+/* Returns an unused slot in the guardian's page, or NULL. */
+static _Atomic int32_t *find_proxy_slot(const struct processes *all)
+{
+    struct guardian_page *page = all->options.page;
+    for (size_t i = 0; page != NULL && i < GUARDIAN_PROXIES_MAX; i++) {
+        if (page->proxies[i] == 0) {
+            return &page->proxies[i];
+        }
+    }
+    return NULL;
+}
+
+static bool has_slot(const struct processes *all, const struct process_spec *spec)
+{
+    if (all->running_count >= PROCESS_RUNNING_MAX) {
+        return false;
+    }
+    if (spec->cleanup.timeout_us != 0) {
+        return find_cleanup_slot(all) != NULL;
+    }
+    return spec->user == NULL || find_proxy_slot(all) != NULL;
+}
+
 static void register_cleanup(struct subprocess *r, const struct process_cleanup *cleanup)
 {
     r->cleanup = find_cleanup_slot(r->all);
@@ -431,14 +518,16 @@ static void register_cleanup(struct subprocess *r, const struct process_cleanup 
     r->cleanup->state = GUARDIAN_CLEANUP_PENDING;
 }
 
-static void new_subprocess(struct processes *all, uint64_t call, uint64_t id,
-                           const struct process_spec *spec, const struct spawned *spawned)
+static struct subprocess *new_subprocess(struct processes *all, uint64_t call, uint64_t id,
+                                         const struct process_spec *spec,
+                                         const struct spawned *spawned)
 {
     struct subprocess *r = NEW(struct subprocess);
     *r = (struct subprocess){.all = all,
                              .id = id,
                              .program = alloc_string(spec->argv[0]),
                              .cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL,
+                             .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
                              .supervisor = spawned->supervisor,
                              .start_call = call,
                              .input = spawned->input,
@@ -465,6 +554,31 @@ static void new_subprocess(struct processes *all, uint64_t call, uint64_t id,
         new_event(r, supervisor_fd(r->supervisor), EV_READ | EV_PERSIST, on_supervisor_event);
     event_add(r->supervisor_readable, NULL);
     processes_add(all, r);
+    return r;
+}
+
+static enum err start(struct processes *all, uint64_t call, uint64_t id,
+                      const struct process_spec *spec, struct errmsg *errmsg)
+{
+    char runner[PATH_MAX];
+    _Atomic int32_t *proxy = NULL;
+    if (spec->user != NULL) {
+        processes_runner_path(all, spec->user, runner);
+        proxy = spec->cleanup.timeout_us == 0 ? find_proxy_slot(all) : NULL;
+    }
+    if (proxy != NULL) {
+        *proxy = -1; /* The node may crash between starting the proxy and recording its PID. */
+    }
+    struct spawned spawned = {.supervisor = NULL};
+    enum err e = spawn(&all->supervisors, spec, spec->user != NULL ? runner : NULL, all->lock_fd,
+                       &all->scopes_fd, &spawned, errmsg);
+    if (proxy != NULL) {
+        *proxy = e == ERR_OK ? supervisor_pid(spawned.supervisor) : 0;
+    }
+    if (e == ERR_OK) {
+        new_subprocess(all, call, id, spec, &spawned)->proxy = proxy;
+    }
+    return e;
 }
 
 void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
@@ -472,17 +586,13 @@ void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
 {
     struct process_spec spec = *requested;
     spec.lease_until_us = processes_lease_deadline_us(all, requested);
-    struct spawned spawned = {.supervisor = NULL};
     struct errmsg errmsg = {""};
-    bool has_slot = spec.cleanup.timeout_us == 0 || find_cleanup_slot(all) != NULL;
     enum err e =
-        all->running_count < PROCESS_RUNNING_MAX && has_slot
-            ? spawn(&all->supervisors, &spec, all->lock_fd, &all->scopes_fd, &spawned, &errmsg)
+        has_slot(all, &spec)
+            ? start(all, call, id, &spec, &errmsg)
             : err_format(&errmsg, ERR_BUSY, "cannot run %s: %d processes are already running",
                          spec.argv[0], PROCESS_RUNNING_MAX);
     if (e != ERR_OK) {
         processes_reply(all, call, e, errmsg.text, (struct slice){0});
-        return;
     }
-    new_subprocess(all, call, id, &spec, &spawned);
 }

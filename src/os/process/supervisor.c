@@ -16,6 +16,8 @@
 #include "base/alloc.h"
 #include "base/bytes.h"
 #include "os/loop.h"
+#include "os/process/cgroup.h"
+#include "os/process/packet.h"
 #include "os/process/proc.h"
 #include "os/process/supervisor_internal.h"
 #include "os/rlimits.h"
@@ -31,6 +33,9 @@ struct supervisor {
     struct supervisor_shared *shared;
     struct supervisors *all;
     bool ended;
+    /* The runner's program is unaccounted for until a final event arrives or its cgroup is removed. */
+    bool is_unconfirmed;
+    int witness_fd;   /* see cgroup_open_witness(); -1: none */
     bool has_cleanup; /* stays running until supervisor_free() */
     struct supervisor_event last;
     LIST_ENTRY(supervisor) link;
@@ -60,13 +65,16 @@ static void add_string(struct buffer *strings, const char *text, size_t *count)
     *count += 1;
 }
 
-/* Appends the inherited environment without MOONKEEPER_* variables, then the added variables. The
- * last definition of a name wins. */
-static void add_environment(struct buffer *strings, const char *const *added, size_t *count)
+/* Appends the inherited environment without MOONKEEPER_* variables, then the added variables. A
+ * detached program does not inherit NOTIFY_SOCKET either. The last definition of a name wins. */
+static void add_environment(struct buffer *strings, const struct supervisor_spec *spec,
+                            size_t *count)
 {
+    const char *const *added = spec->environment;
     static const char prefix[] = "MOONKEEPER_";
-    for (size_t i = 0; environ[i] != NULL; i++) {
+    for (size_t i = 0; spec->runner == NULL && environ[i] != NULL; i++) {
         if (strncmp(environ[i], prefix, sizeof prefix - 1) != 0 &&
+            !(spec->detached && has_name(environ[i], "NOTIFY_SOCKET")) &&
             !is_replaced(environ[i], added)) {
             add_string(strings, environ[i], count);
         }
@@ -89,6 +97,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .signals_group = spec->detached && !spec->signals_main_only,
                                      .restart = spec->restart,
                                      .has_cwd = spec->cwd != NULL,
+                                     .has_runner = spec->runner != NULL,
                                      .deferral = spec->deferral,
                                      .owner = getpid()};
     struct buffer strings = {0};
@@ -96,11 +105,12 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
     for (size_t i = 0; spec->argv[i] != NULL; i++) {
         add_string(&strings, spec->argv[i], &head.arguments_count);
     }
-    add_environment(&strings, spec->environment, &head.environment_count);
+    add_environment(&strings, spec, &head.environment_count);
     for (size_t i = 0; spec->cleanup_argv != NULL && spec->cleanup_argv[i] != NULL; i++) {
         add_string(&strings, spec->cleanup_argv[i], &head.cleanup_argc);
     }
     add_string(&strings, spec->cwd != NULL ? spec->cwd : "", &unused);
+    add_string(&strings, spec->runner != NULL ? spec->runner : "", &unused);
     head.size_bytes = sizeof head + strings.size;
     if (spec->detached) {
         sigemptyset(&head.mask);
@@ -181,7 +191,8 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
         .fds = {[SUPERVISOR_OWNER] = socket_fd,
                 [SUPERVISOR_SHARED] = shared_fd,
                 [SUPERVISOR_LOCK] = spec->lock_fd,
-                [SUPERVISOR_SCOPES] = spec->scopes_fd != NULL ? *spec->scopes_fd : -1},
+                [SUPERVISOR_SCOPES] = spec->scopes_fd != NULL ? *spec->scopes_fd : -1,
+                [SUPERVISOR_CGROUP] = spec->cgroup_fd != NULL ? *spec->cgroup_fd : -1},
         .argv = {(char *)(uintptr_t)supervisor_name},
         .shared = shared};
     for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
@@ -233,8 +244,11 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
                           struct supervisor **out, struct errmsg *errmsg)
 {
     struct supervisor *s = NEW(struct supervisor);
-    *s = (struct supervisor){
-        .fd = -1, .shared = MAP_FAILED, .all = all, .has_cleanup = spec->cleanup_argv != NULL};
+    *s = (struct supervisor){.fd = -1,
+                             .witness_fd = -1,
+                             .shared = MAP_FAILED,
+                             .all = all,
+                             .has_cleanup = spec->cleanup_argv != NULL};
     LIST_INSERT_HEAD(all, s, link);
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     sigset_t every, before;
@@ -385,10 +399,23 @@ static void reap(struct supervisor *s, bool was_killed)
     s->ended = true;
 }
 
+/* Receives an event into s->last and returns its size, 0 at EOF, or -1. */
+static ssize_t receive_event(struct supervisor *s)
+{
+    struct packet_fds fds;
+    ssize_t got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
+    if (got == 1 || (got < 0 && errno == EMSGSIZE)) { /* A proxy is about to start its program. */
+        s->is_unconfirmed = true;
+        s->witness_fd = fds.count > 0 ? fds.items[0] : -1;
+        got = packet_receive(s->fd, &s->last, sizeof s->last, &fds);
+    }
+    return got;
+}
+
 bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
 {
     if (!s->ended) {
-        ssize_t got = recv(s->fd, &s->last, sizeof s->last, MSG_DONTWAIT);
+        ssize_t got = receive_event(s);
         if (got < 0) {
             return false;
         }
@@ -397,11 +424,18 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
             s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
             wait_for_orphans(s->all, &s->last);
         } else if (s->last.kind == SUPERVISOR_EXITED || s->last.kind == SUPERVISOR_FAILED) {
+            s->is_unconfirmed = false;
             reap(s, false);
         }
     }
     *out = s->last;
     return true;
+}
+
+bool supervisor_has_survivors(struct supervisor *s)
+{
+    s->is_unconfirmed = s->is_unconfirmed && !cgroup_is_removed(s->witness_fd);
+    return s->is_unconfirmed || (s->last.pid != 0 && supervisor_kill_orphans(s->all));
 }
 
 void supervisor_signal(struct supervisor *s, int number)
@@ -433,6 +467,9 @@ void supervisor_free(struct supervisor *s)
     if (s->fd >= 0) {
         supervisor_kill(s);
         close(s->fd);
+    }
+    if (s->witness_fd >= 0) {
+        close(s->witness_fd);
     }
     if (s->shared != MAP_FAILED) {
         s->shared->cleanup_done = true;

@@ -27,6 +27,7 @@
 #include <sys/types.h>
 
 #include "base/err.h"
+#include "port/process.h"
 
 struct supervisor;
 /* All supervisors of one owner, which must have no other children. Not thread-safe. */
@@ -35,7 +36,7 @@ LIST_HEAD(supervisors, supervisor);
 /* Defers the program as a cleanup command; see struct process_cleanup. */
 struct supervisor_deferral {
     uint64_t timeout_us; /* 0: not deferred */
-    uint64_t scope;
+    struct process_scopes scopes;
     uint32_t position;
 };
 
@@ -62,7 +63,12 @@ struct supervisor_spec {
      * (including argv[0]) and the owner's environment once the tree has exited. May be NULL. */
     const char *const *cleanup_argv;
     const int *scopes_fd; /* descriptor from scopes_join(), greater than 2; NULL: none */
+    const int *cgroup_fd; /* cgroup for the program, greater than 2; NULL or -1: none */
     struct supervisor_deferral deferral;
+    /* Socket of the runner (runner.h) that starts the program, or NULL. If it is set, the owner's
+     * child is a proxy, and the program inherits the runner's environment and directory. Requires
+     * detached and stdio, and excludes restart, lock_fd and cleanup_argv. */
+    const char *runner;
 };
 
 struct supervisor_event {
@@ -76,6 +82,7 @@ struct supervisor_event {
     pid_t pid;
     int errnum;    /* errno; ETIME with FAILED if the deadline had passed */
     bool cwd;      /* FAILED: chdir() failed */
+    bool runner;   /* FAILED: the request did not reach the runner */
     int status;    /* EXITED: the program's wait(2) status */
     bool expired;  /* EXITED: killed at the deadline */
     char name[16]; /* name of the unkillable process */
@@ -98,6 +105,9 @@ void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us);
 void supervisor_signal(struct supervisor *s, int number);
 /* Kills the orphans of killed supervisors. Returns false if there are none. */
 bool supervisor_kill_orphans(const struct supervisors *all);
+/* Returns true, after the final event, while processes that outlived a killed supervisor or proxy
+ * may be running. Each call tries to kill them again. */
+bool supervisor_has_survivors(struct supervisor *s);
 /* Kills the whole tree immediately. The exit event is still delivered. */
 void supervisor_kill(struct supervisor *s);
 /* Kills any remaining processes without waiting and frees s. Accepts NULL. */

@@ -76,7 +76,8 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us)
                                          .stop_signal = SIGKILL,
                                          .detached = true,
                                          .lock_fd = -1,
-                                         .scopes_fd = command->scopes_fd};
+                                         .scopes_fd = command->scopes_fd,
+                                         .cgroup_fd = command->cgroup_fd};
     struct errmsg errmsg = {""};
     enum err e = run_to_completion(&spec, &errmsg);
     if (e != ERR_OK) {
@@ -92,7 +93,7 @@ static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_u
 {
     const struct supervisor_deferral *d = &command->deferral;
     uint64_t earliest_us = now_us() + d->timeout_us;
-    while (scopes_is_blocked(*command->scopes_fd, d->scope, d->position) &&
+    while (scopes_is_blocked(*command->scopes_fd, d->scopes.ids[0], d->position) &&
            (now_us() < end_us || now_us() < earliest_us)) {
         poll(NULL, 0, 1);
     }

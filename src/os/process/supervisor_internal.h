@@ -18,8 +18,13 @@ enum {
     SUPERVISOR_SHARED,
     SUPERVISOR_LOCK,
     SUPERVISOR_SCOPES,
+    SUPERVISOR_CGROUP,
     SUPERVISOR_ARGUMENTS
 };
+
+/* Time after which a process counts as unkillable. Killed processes normally exit within
+ * milliseconds. */
+enum { SUPERVISOR_STUCK_US = 2000000 };
 
 /* Parameters and state in shared memory.
  *
@@ -33,6 +38,7 @@ struct supervisor_shared {
     bool signals_group;
     bool restart;
     bool has_cwd;
+    bool has_runner;
     struct supervisor_deferral deferral;
     pid_t owner;
     sigset_t mask; /* the program's signal mask */
@@ -44,11 +50,16 @@ struct supervisor_shared {
     atomic_bool cleanup_done; /* the owner has finished its own cleanup */
     size_t size_bytes;
     size_t arguments_count, environment_count, cleanup_argc;
-    char strings[]; /* NUL-terminated argv, environment, cleanup_argv and cwd */
+    char strings[]; /* NUL-terminated argv, environment, cleanup_argv, cwd and runner */
 };
 
 /* Runs a deferred command until it succeeds or its deadline passes, and describes each failure on
  * standard output. Returns true on success. Implemented in supervisor_deferred.c. */
 bool supervisor_run_deferred(const struct supervisor_spec *command);
+/* Has spec->runner run the program, and sends its events to the owner. Returns the exit status of
+ * the proxy: 0 if all processes are gone or, for a deferred command, if it succeeded. Implemented in
+ * supervisor_proxy.c. */
+int supervisor_run_proxy(const struct supervisor_spec *spec, const _Atomic uint64_t *deadline_us,
+                         int owner_fd);
 
 #endif

@@ -7,7 +7,6 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
-#include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -17,30 +16,31 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "os/loop.h"
+#include "os/process/cgroup.h"
 #include "os/process/exec_program.h"
 #include "os/process/proc.h"
 #include "os/process/scopes.h"
 #include "os/process/supervisor_internal.h"
+#include "os/process/waker.h"
 
 const char supervisor_name[] = "mk-supervisor";
 
 enum {
-    TIMER_REPEAT_NS = 10000000, /* see wait_until() */
-    KILL_INTERVAL_US = 10000,   /* rescan interval, to catch newly forked or reparented processes */
+    KILL_INTERVAL_US = 10000, /* rescan interval, to catch newly forked or reparented processes */
     STUCK_INTERVAL_US = 500000,
-    STUCK_US = 2000000,         /* killed processes normally exit within milliseconds */
     RESTART_DELAY_US = 1000000, /* gives descendants time to exit before a restart */
 };
 
-/* The program's stdio is saved in descriptors 3 to 5; see detach_from_owner(). */
-enum { STDIO = 3 };
+/* The program's stdio is saved in descriptors 3 to 5, and its cgroup in the next one; see
+ * detach_from_owner(). */
+enum { STDIO = 3, CGROUP_FD = 2 * STDIO };
 
 struct supervisor_state {
     struct supervisor_shared *shared;
-    char **argv, **environment, **cleanup_argv, *cwd;
+    char **argv, **environment, **cleanup_argv, *cwd, *runner;
     int owner_fd;
-    int signal_fd; /* kept above the stdio descriptors until the program starts */
-    timer_t timer;
+    int cgroup_fd; /* -1: none */
+    struct waker waker;
     pid_t monitor;      /* original parent */
     int tty_signal;     /* pending terminal signal, or 0 */
     pid_t program;      /* 0 after exit */
@@ -102,6 +102,9 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
         if (dup2(STDIO + i, i) < 0) {
             close(i);
         }
+    }
+    if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
+        fail(s, errno);
     }
     if (now_us() >= atomic_load(&s->shared->deadline_us)) {
         fail(s, ETIME);
@@ -214,31 +217,23 @@ static void report_stuck(struct supervisor_state *s, struct supervisor_event *st
 static void kill_all(struct supervisor_state *s, uint64_t now)
 {
     s->killed_us = s->killed_us != 0 ? s->killed_us : now;
+    cgroup_kill(s->cgroup_fd);
     struct supervisor_event stuck = signal_all(SIGKILL);
-    if (!s->stuck_reported && stuck.pid != 0 && now - s->killed_us > STUCK_US) {
+    if (!s->stuck_reported && stuck.pid != 0 && now - s->killed_us > SUPERVISOR_STUCK_US) {
         report_stuck(s, &stuck);
     }
 }
 
 /* ---- waiting -------------------------------------------------------------------------------- */
 
-/* Waits for an event or the deadline. The timer sends SIGCONT repeatedly, so SIGSTOP cannot defeat
- * the deadline. */
+/* Waits for an event or the deadline. */
 static void wait_until(struct supervisor_state *s, uint64_t until_us)
 {
-    struct itimerspec when = {.it_value = {.tv_sec = (time_t)(until_us / 1000000),
-                                           .tv_nsec = (long)(until_us % 1000000) * 1000 + 1},
-                              .it_interval = {.tv_nsec = TIMER_REPEAT_NS}};
-    if (until_us == UINT64_MAX) {
-        when = (struct itimerspec){0};
-    }
-    timer_settime(s->timer, TIMER_ABSTIME, &when, NULL);
-    struct pollfd fds[] = {{.fd = s->signal_fd, .events = POLLIN},
+    waker_arm(&s->waker, until_us);
+    struct pollfd fds[] = {{.fd = s->waker.fd, .events = POLLIN},
                            {.fd = s->canceled ? -1 : s->owner_fd, .events = POLLIN}};
     poll(fds, 2, -1);
-    struct signalfd_siginfo info;
-    while (read(s->signal_fd, &info, sizeof info) > 0) {
-    }
+    waker_clear(&s->waker);
 }
 
 static void forward_signal(struct supervisor_state *s, int number)
@@ -363,20 +358,8 @@ static bool map_shared(struct supervisor_state *s, int fd)
     s->environment = unpack_strings(&at, s->shared->environment_count);
     s->cleanup_argv = unpack_strings(&at, s->shared->cleanup_argc);
     s->cwd = s->shared->has_cwd ? at : NULL;
+    s->runner = s->shared->has_runner ? at + strlen(at) + 1 : NULL;
     return true;
-}
-
-static bool open_events(struct supervisor_state *s)
-{
-    sigset_t events;
-    sigemptyset(&events);
-    sigaddset(&events, SIGCHLD);
-    sigaddset(&events, SIGCONT);
-    int fd = signalfd(-1, &events, SFD_CLOEXEC | SFD_NONBLOCK);
-    s->signal_fd = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
-    close(fd);
-    struct sigevent event = {.sigev_notify = SIGEV_SIGNAL, .sigev_signo = SIGCONT};
-    return s->signal_fd >= 0 && timer_create(CLOCK_BOOTTIME, &event, &s->timer) == 0;
 }
 
 /* Closes inherited descriptors, keeping the program's stdio only for restarts, and leaves the
@@ -389,20 +372,22 @@ static void detach_from_owner(struct supervisor_state *s, int lock_fd)
     for (int i = 0; i < STDIO; i++) {
         stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
     }
+    int cgroup_fd = fcntl(s->cgroup_fd, F_DUPFD_CLOEXEC, CGROUP_FD + 1);
     setsid();
     dup2(s->owner_fd, STDIN_FILENO);
     if (dup2(lock_fd, STDOUT_FILENO) < 0) {
         close(STDOUT_FILENO);
     }
-    dup2(s->signal_fd, STDERR_FILENO);
+    dup2(s->waker.fd, STDERR_FILENO);
     for (int i = 0; i < STDIO; i++) {
         if (dup3(stdio[i], STDIO + i, O_CLOEXEC) < 0) {
             close(STDIO + i);
         }
     }
-    close_range(2 * STDIO, ~0u, 0);
+    s->cgroup_fd = dup3(cgroup_fd, CGROUP_FD, O_CLOEXEC);
+    close_range(s->cgroup_fd >= 0 ? CGROUP_FD + 1 : CGROUP_FD, ~0u, 0);
     s->owner_fd = STDIN_FILENO;
-    s->signal_fd = STDERR_FILENO;
+    s->waker.fd = STDERR_FILENO;
     s->detached = true;
 }
 
@@ -434,7 +419,7 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
  * reports the outcome to the guardian if the owner has exited. */
 static int run_deferred(struct supervisor_state *s, int scopes_fd)
 {
-    if (!open_events(s)) {
+    if (!waker_init(&s->waker)) {
         return EXIT_FAILURE;
     }
     setsid();
@@ -448,11 +433,26 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
                                             .cwd = s->cwd,
                                             .deadline_us = s->shared->deadline_us,
                                             .scopes_fd = &scopes_fd,
+                                            .cgroup_fd = &s->cgroup_fd,
                                             .deferral = s->shared->deferral};
     int status = supervisor_run_deferred(&command) ? EXIT_SUCCESS : EXIT_FAILURE;
     s->last.status = W_EXITCODE(status, 0);
     send_event(s, &s->last);
     return status;
+}
+
+static int run_proxy(const struct supervisor_state *s, int scopes_fd)
+{
+    const struct supervisor_spec spec = {.argv = (const char *const *)s->argv,
+                                         .environment = (const char *const *)s->environment,
+                                         .cwd = s->cwd,
+                                         .stop_us = s->shared->stop_us,
+                                         .stop_signal = s->shared->stop_signal,
+                                         .signals_main_only = !s->shared->signals_group,
+                                         .scopes_fd = &scopes_fd,
+                                         .deferral = s->shared->deferral,
+                                         .runner = s->runner};
+    return supervisor_run_proxy(&spec, &s->shared->deadline_us, s->owner_fd);
 }
 
 static int parse_fd(const char *number)
@@ -464,6 +464,7 @@ static int run(char **argv)
 {
     int lock_fd = parse_fd(argv[SUPERVISOR_LOCK]);
     struct supervisor_state s = {.owner_fd = parse_fd(argv[SUPERVISOR_OWNER]),
+                                 .cgroup_fd = parse_fd(argv[SUPERVISOR_CGROUP]),
                                  .monitor = getpid(),
                                  .stop_by_us = UINT64_MAX,
                                  .last = {.kind = SUPERVISOR_EXITED}};
@@ -472,11 +473,15 @@ static int run(char **argv)
     signal(SIGCHLD, SIG_DFL); /* waitpid() does not work if SIGCHLD is ignored. */
     fcntl(s.owner_fd, F_SETFD, FD_CLOEXEC);
     fcntl(lock_fd, F_SETFD, FD_CLOEXEC);
+    fcntl(s.cgroup_fd, F_SETFD, FD_CLOEXEC);
     if (!map_shared(&s, parse_fd(argv[SUPERVISOR_SHARED])) || getppid() != s.shared->owner ||
         prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
         return EXIT_FAILURE;
     }
     int scopes_fd = parse_fd(argv[SUPERVISOR_SCOPES]);
+    if (s.runner != NULL) {
+        return run_proxy(&s, scopes_fd);
+    }
     if (s.shared->deferral.timeout_us != 0) {
         return run_deferred(&s, scopes_fd);
     }
@@ -491,7 +496,7 @@ static int run(char **argv)
         return EXIT_SUCCESS;
     }
     prctl(PR_SET_PDEATHSIG, SIGCONT);
-    if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !open_events(&s)) {
+    if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !waker_init(&s.waker)) {
         return EXIT_FAILURE;
     }
     /* Start before detaching so that the program stays in the owner's session. */

@@ -35,6 +35,7 @@ struct shared {
     _Atomic int holder_pid;
     uint8_t incarnations[8][16];
     bool new_guardian[8];
+    int proxy_status; /* see crash_with_proxy() */
 };
 
 static struct shared *shared;
@@ -228,6 +229,26 @@ static int crash_with_descendants(void *ctx, const struct guardian_host *host)
     return process_state(shared->child) == 'X' && process_state(shared->grandchild) == 'X' ? 0 : 1;
 }
 
+/* Crashes while a proxy is running. The next node exits with the number of revealed proofs. */
+static int crash_with_proxy(void *ctx, const struct guardian_host *host)
+{
+    (void)ctx;
+    if (record_start(host) > 1) {
+        host->page->next = GUARDIAN_EXIT;
+        return (int)host->page->revealed_count;
+    }
+    become_ready(host);
+    pid_t node = getpid(), proxy = fork();
+    if (proxy == 0) {
+        while (kill(node, 0) == 0) { /* The guardian reaps the node after killing its orphans. */
+            nanosleep(&(struct timespec){.tv_nsec = 1000000}, NULL);
+        }
+        _exit(shared->proxy_status);
+    }
+    host->page->proxies[3] = proxy;
+    return raise(SIGKILL);
+}
+
 static int stop_with_descendants(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
@@ -360,6 +381,20 @@ static void orphans_are_killed_before_restart(void **state)
 {
     (void)state;
     assert_int_equal(wait_for_exit(run(crash_with_descendants)), 0);
+    assert_int_equal(shared->starts, 2);
+}
+
+static void exit_proof_follows_the_confirmation_of_a_proxy(void **state)
+{
+    (void)state;
+    assert_int_equal(wait_for_exit(run(crash_with_proxy)), 1);
+}
+
+static void exit_proof_is_withheld_if_a_proxy_fails(void **state)
+{
+    (void)state;
+    shared->proxy_status = EXIT_FAILURE;
+    assert_int_equal(wait_for_exit(run(crash_with_proxy)), 0);
     assert_int_equal(shared->starts, 2);
 }
 
@@ -501,6 +536,8 @@ int main(void)
         TEST(permanent_failure_stops_guardian),
         TEST(deferred_restart_waits_for_request),
         TEST(orphans_are_killed_before_restart),
+        TEST(exit_proof_follows_the_confirmation_of_a_proxy),
+        TEST(exit_proof_is_withheld_if_a_proxy_fails),
         TEST(exit_is_detected_before_memory_is_freed),
         TEST(killing_memory_holder_kills_node),
         TEST(core_dumps_are_disabled_only_for_node),
