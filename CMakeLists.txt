@@ -147,7 +147,9 @@ foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL
 endforeach()
 install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 configure_file(conf/systemd/moonkeeper.service.in moonkeeper.service @ONLY)
-install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service DESTINATION lib/systemd/system)
+configure_file(conf/systemd/moonkeeper-runner@.service.in moonkeeper-runner@.service @ONLY)
+install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service ${CMAKE_BINARY_DIR}/moonkeeper-runner@.service
+              conf/systemd/moonkeeper-runner@.socket DESTINATION lib/systemd/system)
 install(FILES conf/systemd/hardening.conf DESTINATION lib/systemd/system/moonkeeper.service.d)
 install(FILES conf/systemd/sysusers.conf DESTINATION lib/sysusers.d RENAME moonkeeper.conf)
 install(FILES conf/systemd/tmpfiles.conf DESTINATION lib/tmpfiles.d RENAME moonkeeper.conf)

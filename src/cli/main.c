@@ -31,6 +31,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock", cmd_lock},
     {"run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
     {"announce", "announce ADDRESS INTERFACE", "announce an IP address to neighbors", cmd_announce},
+    {"runner", "runner serve|recover", "run programs for a node (used by systemd)", cmd_runner},
     {"certificates", "certificates", "print node certificates for HTTPS clients", cmd_certificates},
     {"subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {"quota", "quota show|set ...", "show or change the state quota", cmd_lua},

@@ -1,0 +1,374 @@
+#include "os/process/runner.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "os/loop.h"
+#include "os/process/cgroup.h"
+#include "os/process/packet.h"
+#include "os/process/runner_protocol.h"
+#include "os/process/runner_records.h"
+#include "os/process/waker.h"
+
+enum {
+    JOBS_MAX = 2 * PROCESS_RUNNING_MAX, /* includes the cleanup commands of an exited node */
+    WATCHDOG_INTERVAL_US = 1000000,
+    ENDING_INTERVAL_US = 5000,
+    FDS_FIXED = 2, /* waker, listener */
+};
+
+/* One connection and its program. */
+struct job {
+    enum { JOB_GREETED, JOB_RUNNING, JOB_ENDING } state;
+    char name[32]; /* name of the cgroup and the record */
+    int client_fd;
+    int cgroup_fd; /* -1: none */
+    int record_fd; /* -1 unless the program is a cleanup command */
+    struct runner_request request;
+    struct packet_fds fds; /* descriptors of the request */
+    struct supervisor *supervisor;
+    bool is_canceled; /* no further messages are read */
+    bool has_started;
+    struct supervisor_event last; /* sent when JOB_ENDING is over */
+};
+
+struct runner {
+    const struct runner_options *options;
+    struct supervisors supervisors;
+    struct waker waker;
+    struct job *jobs[JOBS_MAX];
+    size_t jobs_count;
+    uint64_t last_name;
+    uint64_t watchdog_due_us;
+    uint8_t packet[RUNNER_REQUEST_BYTES_MAX];
+};
+
+static uint64_t now_us(void)
+{
+    struct clock_port clock = loop_clock();
+    return clock_now_us(&clock);
+}
+
+static void close_if_open(int fd)
+{
+    if (fd >= 0) {
+        close(fd);
+    }
+}
+
+static void send_event(const struct job *j, const struct supervisor_event *event)
+{
+    struct buffer message = {0};
+    runner_event_encode(event, &message);
+    packet_send(j->client_fd, buffer_bytes(&message), NULL);
+    buffer_close(&message);
+}
+
+/* ---- accepting ------------------------------------------------------------------------------- */
+
+static void send_greeting(int client_fd, int errnum, const struct packet_fds *fds)
+{
+    struct buffer message = {0};
+    runner_greeting_encode(errnum, &message);
+    if (!packet_send(client_fd, buffer_bytes(&message), fds)) {
+        shutdown(client_fd, SHUT_RDWR);
+    }
+    buffer_close(&message);
+}
+
+static bool is_client(const struct runner *r, int fd)
+{
+    struct ucred peer;
+    socklen_t size = sizeof peer;
+    return getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 &&
+           peer.uid == r->options->client;
+}
+
+/* Returns 0 or an errno value. */
+static int create_cgroup(const struct runner *r, struct job *j, struct packet_fds *out_witness)
+{
+    if (r->options->cgroup_fd < 0) {
+        return 0;
+    }
+    j->cgroup_fd = cgroup_create(r->options->cgroup_fd, j->name);
+    int fd = j->cgroup_fd >= 0 ? cgroup_open_witness(j->cgroup_fd) : -1;
+    if (fd < 0) {
+        return errno;
+    }
+    out_witness->items[out_witness->count++] = fd;
+    return 0;
+}
+
+static void accept_job(struct runner *r)
+{
+    int fd = accept4(r->options->listener_fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
+    if (fd < 0) {
+        return;
+    }
+    if (!is_client(r, fd) || r->jobs_count == JOBS_MAX) {
+        send_greeting(fd, is_client(r, fd) ? EAGAIN : EACCES, NULL);
+        close(fd);
+        return;
+    }
+    struct job *j = NEW(struct job);
+    *j = (struct job){.client_fd = fd, .cgroup_fd = -1, .record_fd = -1};
+    r->jobs[r->jobs_count++] = j;
+    /* A name derived from the time differs from those that an earlier runner has left behind. */
+    r->last_name = max_u64(r->last_name + 1, now_us());
+    snprintf(j->name, sizeof j->name, RUNNER_JOB_PREFIX "%" PRIu64, r->last_name);
+    struct packet_fds witness = {0};
+    int errnum = create_cgroup(r, j, &witness);
+    send_greeting(fd, errnum, &witness);
+    packet_fds_close(&witness);
+    if (errnum != 0) {
+        shutdown(fd, SHUT_RDWR);
+        j->state = JOB_ENDING;
+    }
+}
+
+/* ---- starting -------------------------------------------------------------------------------- */
+
+static void fail_job(struct job *j, int errnum)
+{
+    j->last = (struct supervisor_event){.kind = SUPERVISOR_FAILED, .errnum = errnum};
+    j->state = JOB_ENDING;
+}
+
+/* Accepts only the kinds of file that a node sends: pipes or /dev/null, and a memory file. */
+static bool has_valid_fds(const struct job *j)
+{
+    struct stat null, info;
+    if (j->fds.count < RUNNER_STDIO || stat("/dev/null", &null) != 0) {
+        return false;
+    }
+    for (size_t i = 0; i < RUNNER_STDIO; i++) {
+        if (fstat(j->fds.items[i], &info) != 0 ||
+            !(S_ISFIFO(info.st_mode) || (S_ISCHR(info.st_mode) && info.st_rdev == null.st_rdev))) {
+            return false;
+        }
+    }
+    if (j->fds.count == RUNNER_STDIO) {
+        return j->request.spec.deferral.timeout_us == 0;
+    }
+    return fcntl(j->fds.items[RUNNER_STDIO], F_GET_SEALS) >= 0;
+}
+
+static bool start_supervisor(struct runner *r, struct job *j)
+{
+    struct supervisor_spec spec = j->request.spec;
+    spec.stdio = j->fds.items;
+    spec.scopes_fd = j->fds.count > RUNNER_STDIO ? &j->fds.items[RUNNER_STDIO] : NULL;
+    spec.cgroup_fd = &j->cgroup_fd;
+    struct supervisor *supervisor;
+    if (supervisor_start(&r->supervisors, &spec, &supervisor, NULL) != ERR_OK) {
+        return false;
+    }
+    supervisor_free(j->supervisor);
+    j->supervisor = supervisor;
+    if (j->is_canceled) {
+        supervisor_kill(supervisor);
+    }
+    return true;
+}
+
+/* The owner must see EOF when the program closes a pipe. The scopes stay open until the job ends. */
+static void close_stdio(struct job *j)
+{
+    for (size_t i = 0; i < RUNNER_STDIO; i++) {
+        close(j->fds.items[i]);
+    }
+    j->fds.items[0] = j->fds.items[RUNNER_STDIO];
+    j->fds.count -= RUNNER_STDIO;
+}
+
+static void read_request(struct runner *r, struct job *j)
+{
+    ssize_t got = packet_receive(j->client_fd, r->packet, sizeof r->packet, &j->fds);
+    if (got < 0 && errno == EAGAIN) {
+        return;
+    }
+    struct bytes request = bytes_of(r->packet, got > 0 ? (size_t)got : 0);
+    if (runner_request_decode(request, &j->request) != ERR_OK || !has_valid_fds(j)) {
+        fail_job(j, EPROTO);
+        return;
+    }
+    bool is_deferred = j->request.spec.deferral.timeout_us != 0;
+    if (is_deferred) {
+        j->record_fd = runner_record_create(r->options->records_fd, j->name,
+                                            j->request.spec.deadline_us, request);
+    }
+    if (is_deferred && j->record_fd < 0) {
+        fail_job(j, errno);
+    } else if (!start_supervisor(r, j)) {
+        fail_job(j, EAGAIN);
+    } else {
+        j->state = JOB_RUNNING;
+        if (!is_deferred) { /* A cleanup command may need another supervisor. */
+            close_stdio(j);
+        }
+    }
+}
+
+/* ---- running --------------------------------------------------------------------------------- */
+
+static void read_control(struct runner *r, struct job *j)
+{
+    struct packet_fds fds;
+    struct runner_control control;
+    ssize_t got = packet_receive(j->client_fd, r->packet, RUNNER_MESSAGE_BYTES_MAX, &fds);
+    if (got < 0 && errno == EAGAIN) {
+        return;
+    }
+    packet_fds_close(&fds);
+    if (got <= 0 || runner_control_decode(bytes_of(r->packet, (size_t)got), &control) != ERR_OK) {
+        j->is_canceled = true;
+        supervisor_kill(j->supervisor);
+        return;
+    }
+    j->request.spec.deadline_us = control.deadline_us;
+    supervisor_set_deadline(j->supervisor, control.deadline_us);
+    if (j->record_fd >= 0) {
+        runner_record_set_deadline(j->record_fd, control.deadline_us);
+    }
+    if (control.signal != 0) {
+        supervisor_signal(j->supervisor, control.signal);
+    }
+}
+
+/* The node may be gone, so the runner itself replaces the killed supervisor of a cleanup command. */
+static bool should_replace_supervisor(const struct job *j, const struct supervisor_event *last)
+{
+    const struct supervisor_spec *spec = &j->request.spec;
+    return j->record_fd >= 0 && WIFSIGNALED(last->status) &&
+           now_us() < spec->deadline_us + spec->deferral.timeout_us;
+}
+
+static void read_supervisor(struct runner *r, struct job *j, bool has_exited)
+{
+    if (has_exited) { /* Otherwise supervisor_read() would wait for processes of other users. */
+        cgroup_kill(j->cgroup_fd);
+    }
+    struct supervisor_event event;
+    if (!supervisor_read(j->supervisor, &event)) {
+        return;
+    }
+    if (event.kind == SUPERVISOR_STARTED || event.kind == SUPERVISOR_STUCK) {
+        if (event.kind == SUPERVISOR_STUCK || !j->has_started) {
+            send_event(j, &event);
+        }
+        j->has_started = true;
+    } else if (!should_replace_supervisor(j, &event) || !start_supervisor(r, j)) {
+        j->last = event;
+        j->state = JOB_ENDING;
+    }
+}
+
+/* Sends the final event and frees the job, unless any of its processes remain. */
+static bool try_finish_job(struct runner *r, struct job *j)
+{
+    if ((j->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) ||
+        (j->supervisor != NULL && supervisor_has_survivors(j->supervisor))) {
+        return false;
+    }
+    if (j->record_fd >= 0) {
+        unlinkat(r->options->records_fd, j->name, 0);
+    }
+    packet_fds_close(&j->fds);
+    send_event(j, &j->last);
+    supervisor_free(j->supervisor);
+    runner_request_close(&j->request);
+    close_if_open(j->record_fd);
+    close_if_open(j->cgroup_fd);
+    close(j->client_fd);
+    free(j);
+    return true;
+}
+
+/* ---- the loop -------------------------------------------------------------------------------- */
+
+/* Fills in the two poll entries of a job and returns the time at which it needs attention. */
+static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out[2])
+{
+    bool is_reading = j->state != JOB_ENDING && !j->is_canceled;
+    out[0] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
+    out[1] = (struct pollfd){.fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1,
+                             .events = POLLIN};
+    return j->state == JOB_ENDING ? now + ENDING_INTERVAL_US
+                                  : runner_next_check_us(now, j->request.spec.deadline_us);
+}
+
+static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2])
+{
+    if (fds[0].revents != 0 && j->state == JOB_GREETED) {
+        read_request(r, j);
+    } else if (fds[0].revents != 0) {
+        read_control(r, j);
+    }
+    if (fds[1].revents != 0) {
+        read_supervisor(r, j, (fds[1].revents & POLLHUP) != 0);
+    }
+}
+
+static void run_once(struct runner *r)
+{
+    struct pollfd fds[FDS_FIXED + 2 * JOBS_MAX] = {
+        {.fd = r->waker.fd, .events = POLLIN}, {.fd = r->options->listener_fd, .events = POLLIN}};
+    uint64_t now = now_us();
+    if (now >= r->watchdog_due_us) {
+        r->watchdog_due_us = now + WATCHDOG_INTERVAL_US;
+        if (r->options->notify != NULL) {
+            r->options->notify("WATCHDOG=1");
+        }
+    }
+    uint64_t until_us = r->watchdog_due_us;
+    for (size_t i = 0; i < r->jobs_count; i++) {
+        until_us = min_u64(until_us, prepare_job(r->jobs[i], now, &fds[FDS_FIXED + 2 * i]));
+    }
+    waker_arm(&r->waker, until_us);
+    poll(fds, FDS_FIXED + 2 * r->jobs_count, -1);
+    waker_clear(&r->waker);
+    size_t kept = 0;
+    for (size_t i = 0; i < r->jobs_count; i++) {
+        struct job *j = r->jobs[i];
+        step_job(r, j, &fds[FDS_FIXED + 2 * i]);
+        if (j->state != JOB_ENDING || !try_finish_job(r, j)) {
+            r->jobs[kept++] = j;
+        }
+    }
+    r->jobs_count = kept;
+    if (fds[1].revents != 0) {
+        accept_job(r);
+    }
+}
+
+enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
+{
+    sigset_t events;
+    sigemptyset(&events);
+    sigaddset(&events, SIGCHLD);
+    sigaddset(&events, SIGCONT);
+    sigprocmask(SIG_BLOCK, &events, NULL);
+    struct waker waker;
+    if (!waker_init(&waker) || fcntl(options->listener_fd, F_SETFL, O_NONBLOCK) != 0) {
+        return err_format(errmsg, ERR_IO, "cannot open the runner's event sources: %s",
+                          strerror(errno));
+    }
+    struct runner *r = NEW(struct runner);
+    r->options = options;
+    r->waker = waker;
+    for (;;) {
+        run_once(r);
+    }
+}

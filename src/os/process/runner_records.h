@@ -1,0 +1,16 @@
+/* Files that describe a runner's pending cleanup commands to runner_recover(). A record consists of
+ * the current deadline, in host byte order, and the request. */
+#ifndef MK_OS_PROCESS_RUNNER_RECORDS_H
+#define MK_OS_PROCESS_RUNNER_RECORDS_H
+
+#include "base/bytes.h"
+
+/* Prefix of the names of records and cgroups. */
+#define RUNNER_JOB_PREFIX "job-"
+
+/* Returns a descriptor of the new record, or -1 with errno set. */
+int runner_record_create(int directory_fd, const char *name, uint64_t deadline_us,
+                         struct bytes request);
+bool runner_record_set_deadline(int fd, uint64_t deadline_us);
+
+#endif
