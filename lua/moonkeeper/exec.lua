@@ -1,5 +1,6 @@
 -- mk.exec: child processes. A process is owned by the task that started it. When that task
 -- finishes, the process is stopped, gracefully if time permits.
+local account = require "moonkeeper.account"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
@@ -20,7 +21,7 @@ local LINE_MAX = 8192
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
   stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
-  stop_scope = { "group", "main" }, tail_bytes = "number" }
+  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -211,11 +212,14 @@ local function register(p, is_owned)
 end
 
 local function start(argv, opts, output)
+  local err = account.find_error(opts.user, argv[1])
+  if err then return nil, err end
   local lease = core.lookup_inherited(leases_by_task)
   local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
   local handle, pid, is_owned = core.process_start(argv, {
     env = lease and lease:environment(opts.env) or opts.env,
     cwd = opts.cwd,
+    user = opts.user,
     input = opts.stdin and true or false,
     stdout = output.stdout ~= "drop",
     stderr = output.stderr ~= "drop",
@@ -317,15 +321,17 @@ end
 -- does not go on to make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
-  names.check_options(opts, { env = "table", cwd = "string", timeout_ms = "number" }, 2)
+  names.check_options(opts, { env = "table", cwd = "string", user = "string", timeout_ms = "number" }, 2)
   names.check_integers(opts, { timeout_ms = 1 }, 2)
   check_args(argv, opts, 2)
   local lease = core.lookup_inherited(leases_by_task)
   if not lease then
     error("cannot defer the command: no lease is held. Call it inside mk.singleton or mk.lock.with", 2)
   end
+  local err = account.find_error(opts.user, argv[1])
+  if err then error(err) end
   cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}), env = lease:environment(opts.env),
-    cwd = opts.cwd, timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
+    cwd = opts.cwd, user = opts.user, timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
   return true
 end
 

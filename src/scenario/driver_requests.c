@@ -43,6 +43,7 @@ static const struct {
     {"cluster_disk", action_disk, NODE},
     {"cluster_program", action_program, CLUSTER},
     {"cluster_program_result", action_program_result, CLUSTER},
+    {"cluster_allow_user", action_allow_user, CLUSTER},
     {"cluster_programs", action_programs, CLUSTER},
     {"cluster_http_server", action_http_server, CLUSTER},
     {"cluster_http_response", action_http_response, CLUSTER},

@@ -348,6 +348,14 @@ static bool has_free_slot(const struct sim_exec *exec)
     return running < PROCESS_RUNNING_MAX;
 }
 
+static enum process_user_state port_check_user(void *ctx, const char *user)
+{
+    const struct sim_process *p = ((const struct sim_exec *)ctx)->process;
+    return sim_programs_is_user_allowed(p->options.programs, p->options.host, user)
+               ? PROCESS_USER_ALLOWED
+               : PROCESS_USER_NOT_ALLOWED;
+}
+
 static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
 {
     struct sim_exec *exec = ctx;
@@ -565,7 +573,8 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
                                        .signal = port_signal,
                                        .hold = port_hold,
                                        .release = port_release,
-                                       .lease = port_lease};
+                                       .lease = port_lease,
+                                       .check_user = port_check_user};
     return exec;
 }
 

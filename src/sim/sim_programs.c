@@ -16,7 +16,15 @@ struct definition {
     LIST_ENTRY(definition) link;
 };
 
+struct permission {
+    uint32_t host;
+    char *user;
+    bool is_allowed;
+};
+
 struct sim_programs {
+    struct permission *permissions; /* oldest first */
+    size_t permissions_count;
     LIST_HEAD(, definition) definitions;
     struct sim_run *runs;
     uint64_t count, capacity;
@@ -46,14 +54,17 @@ static void free_strings(char **strings)
 
 void sim_command_init(struct sim_command *command, const struct process_spec *spec)
 {
-    *command = (struct sim_command){
-        .argv = copy_strings(spec->argv), .env = copy_strings(spec->env), .has_input = spec->input};
+    *command = (struct sim_command){.argv = copy_strings(spec->argv),
+                                    .env = copy_strings(spec->env),
+                                    .user = spec->user != NULL ? alloc_string(spec->user) : NULL,
+                                    .has_input = spec->input};
 }
 
 void sim_command_close(struct sim_command *command)
 {
     free_strings(command->argv);
     free_strings(command->env);
+    free(command->user);
 }
 
 struct sim_programs *sim_programs_new(void)
@@ -83,11 +94,36 @@ void sim_programs_free(struct sim_programs *all)
     for (uint64_t i = 0; i < all->count; i++) {
         free(all->runs[i].name);
         free(all->runs[i].arguments);
+        free(all->runs[i].user);
         free_strings(all->runs[i].env);
         buffer_close(&all->runs[i].input);
     }
+    for (size_t i = 0; i < all->permissions_count; i++) {
+        free(all->permissions[i].user);
+    }
+    free(all->permissions);
     free(all->runs);
     free(all);
+}
+
+void sim_programs_allow_user(struct sim_programs *all, uint32_t host, const char *user,
+                             bool is_allowed)
+{
+    all->permissions =
+        alloc_resize(all->permissions, all->permissions_count + 1, sizeof *all->permissions);
+    all->permissions[all->permissions_count++] =
+        (struct permission){.host = host, .user = alloc_string(user), .is_allowed = is_allowed};
+}
+
+bool sim_programs_is_user_allowed(const struct sim_programs *all, uint32_t host, const char *user)
+{
+    for (size_t i = all->permissions_count; i-- > 0;) {
+        const struct permission *p = &all->permissions[i];
+        if ((p->host == host || p->host == SIM_EVERY_HOST) && strcmp(p->user, user) == 0) {
+            return p->is_allowed;
+        }
+    }
+    return false;
 }
 
 static struct definition *find(const struct sim_programs *all, uint32_t host, const char *name)
@@ -146,14 +182,16 @@ uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host,
         all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
         all->runs = alloc_resize(all->runs, all->capacity, sizeof *all->runs);
     }
-    all->runs[all->count] = (struct sim_run){.host = host,
-                                             .number = FIRST_NUMBER + all->count,
-                                             .name = alloc_string(argv[0]),
-                                             .arguments = join(argv + 1),
-                                             .env = copy_strings((const char *const *)command->env),
-                                             .has_open_input = command->has_input,
-                                             .token = token,
-                                             .started_us = now_us};
+    all->runs[all->count] =
+        (struct sim_run){.host = host,
+                         .number = FIRST_NUMBER + all->count,
+                         .name = alloc_string(argv[0]),
+                         .arguments = join(argv + 1),
+                         .user = command->user != NULL ? alloc_string(command->user) : NULL,
+                         .env = copy_strings((const char *const *)command->env),
+                         .has_open_input = command->has_input,
+                         .token = token,
+                         .started_us = now_us};
     return all->count++;
 }
 

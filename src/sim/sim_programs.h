@@ -38,6 +38,7 @@ struct sim_run {
     uint64_t number;     /* PID, unique within the cluster */
     char *name;          /* argv[0] */
     char *arguments;     /* remaining arguments, joined by spaces */
+    char *user;          /* account, or NULL for the node's own */
     char **env;          /* "NAME=value" variables that the node added, NULL-terminated */
     struct buffer input; /* data written to stdin so far */
     bool has_open_input;
@@ -61,9 +62,16 @@ void sim_programs_define(struct sim_programs *all, const struct sim_program *pro
 const struct sim_program *sim_programs_find(const struct sim_programs *all, uint32_t host,
                                             const char *name);
 
+/* Allows or forbids an account on a host or on SIM_EVERY_HOST. The latest matching call takes
+ * precedence, and accounts are initially forbidden. */
+void sim_programs_allow_user(struct sim_programs *all, uint32_t host, const char *user,
+                             bool is_allowed);
+bool sim_programs_is_user_allowed(const struct sim_programs *all, uint32_t host, const char *user);
+
 /* The parts of a struct process_spec that a run records. Owns its lists. */
 struct sim_command {
     char **argv, **env; /* NULL-terminated */
+    char *user;         /* may be NULL */
     bool has_input;
 };
 void sim_command_init(struct sim_command *command, const struct process_spec *spec);

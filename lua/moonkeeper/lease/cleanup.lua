@@ -24,7 +24,8 @@ end
 
 local function start_supervisor(lease, command)
   local handle, err = core.process_start(command.argv, {
-    env = command.env, cwd = command.cwd, stdout = true, stop_signal = "KILL", stop_ms = 0,
+    env = command.env, cwd = command.cwd, user = command.user,
+    stdout = true, stop_signal = "KILL", stop_ms = 0,
     until_ms = lease:expiry_ms() - command.lead_ms, scopes = lease:scopes(),
     cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret },
   })
@@ -38,6 +39,9 @@ end
 -- without the command having run.
 local function replace_supervisor(lease, command)
   local killed = command.handle
+  -- A runner runs the command when it loses its connection or exits, so the work must not continue. The
+  -- replacement runs the command again to obtain a result.
+  if command.user then lease:finish() end
   if not pcall(start_supervisor, lease, command) then return false end
   core.process_release(killed)
   core.log("warn", "cleanup supervisor replaced", { program = command.argv[1] })
@@ -112,7 +116,7 @@ local function reserve_time(lease, command)
   table.insert(lease.cleanups, command)
 end
 
--- Registers a cleanup command {argv, env, cwd, timeout_ms}. Raises an error at `level` on failure.
+-- Registers a cleanup command {argv, env, cwd, user, timeout_ms}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)

@@ -8,6 +8,8 @@ local by_task = require "moonkeeper.lease.by_task"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 
+local SURVIVOR_POLL_MS = 50
+
 local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
@@ -55,6 +57,15 @@ local function stop_if_expired(lease)
   if core.now_ms() >= lease:deadline_ms() then holder.stop(lease, lost_error(lease)) end
 end
 
+-- A task stops waiting for an unkillable process after some time. The lease must then expire instead of being
+-- revoked.
+local function wait_for_survivors(lease)
+  while core.process_is_dying_in(lease.scope) and core.now_ms() < lease:expiry_ms() do
+    core.sleep_until(core.now_ms() + SURVIVOR_POLL_MS)
+  end
+  return not core.process_is_dying_in(lease.scope)
+end
+
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
@@ -68,7 +79,7 @@ local function release(lease)
   end
   lease:finish()
   local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
-  local is_clean = cleanup.run_all(lease)
+  local is_clean = cleanup.run_all(lease) and wait_for_survivors(lease)
   if lease.before_release then lease.before_release() end
   if is_clean then
     local waits = not is_lost and (lease.stop_error or lease.proof)

@@ -131,15 +131,16 @@ return {
   ["mk.Process:write"] = {},
   ["mk.Process:close_stdin"] = {},
   ["mk.Process:read_line"] = {},
-  ["mk.exec.run"] = { options = { [2] = { env = true, cwd = true, stdout = { "capture", "log",
-    "drop" }, stderr = { "capture", "log", "drop" }, stop_signal = true, stop_ms = true,
+  ["mk.exec.run"] = { options = { [2] = { env = true, cwd = true, user = true, stdout = { "capture",
+    "log", "drop" }, stderr = { "capture", "log", "drop" }, stop_signal = true, stop_ms = true,
     stop_scope = { "group", "main" }, tail_bytes = true, stdin = true, timeout_ms = true,
     max_output = true } } },
-  ["mk.exec.defer"] = { options = { [2] = { timeout_ms = true, env = true, cwd = true } } },
-  ["mk.exec.spawn"] = { options = { [2] = { env = true, cwd = true, stdout = { "capture", "log",
-    "drop" }, stderr = { "capture", "log", "drop" }, stop_signal = true, stop_ms = true,
-    stop_scope = { "group", "main" }, tail_bytes = true, stdin = true } }, result = {
-    class = "mk.Process" } },
+  ["mk.exec.defer"] = { options = { [2] = { timeout_ms = true, env = true, cwd = true, user = true }
+    } },
+  ["mk.exec.spawn"] = { options = { [2] = { env = true, cwd = true, user = true, stdout = {
+    "capture", "log", "drop" }, stderr = { "capture", "log", "drop" }, stop_signal = true,
+    stop_ms = true, stop_scope = { "group", "main" }, tail_bytes = true, stdin = true } },
+    result = { class = "mk.Process" } },
   ["mk.job.fields"] = {},
   ["mk.job.spawn"] = { options = { [2] = { env = true, values = true, stop_ms = true,
     tail_bytes = true, should_wait = true } }, result = { class = "mk.Process" } },

@@ -815,6 +815,7 @@ function mk.singleton(name, fn, opts) end
 ---@class mk.ExecOptions: mk.Options
 ---@field env table<string, string>? Variables added to the node's environment.
 ---@field cwd string? Working directory.
+---@field user string? [Account](../conf/README.md#running-programs-as-other-users) to run as.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".
@@ -884,7 +885,7 @@ function mk.exec.run(argv, opts) end
 -- `lease:run`. Raises an error on failure. `timeout_ms` limits each attempt and defaults to 200.
 ---@async
 ---@param argv string[]
----@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, [string]: mk.UnknownOption}?
+---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, user: string?, [string]: mk.UnknownOption}?
 ---@return true
 function mk.exec.defer(argv, opts) end
 -- Starts a program. The process is stopped when the calling task finishes.

@@ -284,6 +284,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field node integer
 ---@field name string
 ---@field arguments string Space-separated arguments.
+---@field user string? Account that the `user` option selected.
 ---@field env table<string, string> Variables that moonkeeper and the script added to the environment.
 ---@field stdin string Data that the script wrote to standard input while the program was running.
 ---@field stdin_closed boolean No more input can arrive.
@@ -314,6 +315,12 @@ function Cluster:disk(id, kind, opts) end
 ---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?
 ---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Requires a `behavior` function.
 function Cluster:program(name, behavior, opts) end
+---Allows an account for the `user` option of simulated programs, on all nodes or on one. No account is
+---allowed initially. `allowed = false` withdraws the permission for programs that have not started.
+---@async
+---@param name string
+---@param opts { node: integer?, allowed: boolean? }?
+function Cluster:allow_user(name, opts) end
 ---Returns the simulated program runs in the order in which they started.
 ---@async
 ---@param name string?

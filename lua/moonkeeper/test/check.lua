@@ -19,6 +19,7 @@ local OPTIONS = {
   http_server = { status = true, body = "string", headers = "table", latency_ms = true,
     failure_rate = "number", down = "boolean", blocked_nodes = "table" },
   ["program with a function"] = { node = "number", stop_ms = "number", ignores_stop = "boolean" },
+  allow_user = { node = "number", allowed = "boolean" },
   ["program result"] = { run_ms = true, code = "number", stdout = "string", stderr = "string" },
   ["http_server with a function"] = { latency_ms = true, failure_rate = "number", down = "boolean",
     blocked_nodes = "table" },

@@ -299,6 +299,12 @@ function Cluster:program(name, behavior, opts)
   self.mocked_programs[name] = true
 end
 
+-- Lets simulated programs run under an account, as enabling its runner does on a real host.
+function Cluster:allow_user(name, opts)
+  opts = check.options("allow_user", opts) or {}
+  try("cluster_allow_user", self.number, name, opts.allowed ~= false, { node = opts.node })
+end
+
 -- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
 function Cluster:programs(name)
   local runs = {}

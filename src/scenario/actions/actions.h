@@ -54,6 +54,7 @@ struct mock_handler action_next_handler(struct test_request *a);
 
 void action_program(struct test_request *a);
 void action_program_result(struct test_request *a);
+void action_allow_user(struct test_request *a);
 void action_programs(struct test_request *a);
 
 /* ---- http.c -------------------------------------------------------------------------- */

@@ -69,6 +69,26 @@ void action_program(struct test_request *a)
     }
 }
 
+/* cluster_allow_user [cluster, name, is_allowed, {node}] */
+void action_allow_user(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    struct target_program p = {0};
+    char name[TEST_REQUEST_NAME_MAX];
+    test_request_next_text(a, name, sizeof name);
+    bool is_allowed = read_bool(&a->params);
+    if (!test_request_next_fields(a, parse_program_option, &p, "node")) {
+        return;
+    }
+    if (t->vtable->allow_user == NULL) {
+        test_request_fail(a, ERR_INVALID,
+                          "mock accounts require simulation: use t.requires(\"sim\")");
+    } else {
+        t->vtable->allow_user(t, p.node, name, is_allowed);
+        test_request_reply_nil(a);
+    }
+}
+
 /* cluster_program_result [cluster, run, {run_ms, code, stdout, stderr}] */
 void action_program_result(struct test_request *a)
 {

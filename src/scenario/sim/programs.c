@@ -42,6 +42,12 @@ void target_sim_program(struct target *target, const struct target_program *p)
     sim_programs_define(cluster_programs(target_sim_of(target)->cluster), &program);
 }
 
+void target_sim_allow_user(struct target *target, uint32_t node, const char *user, bool is_allowed)
+{
+    sim_programs_allow_user(cluster_programs(target_sim_of(target)->cluster),
+                            node != 0 ? node - 1 : SIM_EVERY_HOST, user, is_allowed);
+}
+
 static void write_ms(struct buffer *out, const char *key, uint64_t time_us)
 {
     write_text(out, key);
@@ -101,7 +107,8 @@ static void write_environment(struct buffer *out, char *const *env)
 
 static void write_run(struct buffer *out, const struct sim_run *run)
 {
-    write_map(out, 8u + (run->token != 0 ? 1u : 0u) + (run->ended ? 2u : 0u));
+    write_map(out, 8u + (run->token != 0 ? 1u : 0u) + (run->ended ? 2u : 0u) +
+                       (run->user != NULL ? 1u : 0u));
     write_text(out, "node");
     write_u64(out, run->host + 1);
     write_text(out, "name");
@@ -116,6 +123,9 @@ static void write_run(struct buffer *out, const struct sim_run *run)
     write_text(out, "pid");
     write_u64(out, run->number);
     write_ms(out, "started_ms", run->started_us);
+    if (run->user != NULL) {
+        write_text_field(out, "user", run->user);
+    }
     if (run->token != 0) {
         write_text(out, "token");
         write_u64(out, run->token);

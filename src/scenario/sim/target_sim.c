@@ -232,6 +232,7 @@ static const struct target_vtable sim_vtable = {
     .step_wall = target_sim_step_wall,
     .disk = target_sim_disk,
     .program = target_sim_program,
+    .allow_user = target_sim_allow_user,
     .program_result = target_sim_program_result,
     .programs = target_sim_programs,
     .actions = sim_actions,

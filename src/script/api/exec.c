@@ -297,6 +297,32 @@ static void read_cleanup(lua_State *L, struct process_cleanup *out)
     lua_pop(L, 1);
 }
 
+/* Returns the account name at index, which becomes part of a path. Stack: [-0, +0]. */
+static const char *check_user(lua_State *L, int index)
+{
+    static const char allowed[] =
+        "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_.-";
+    size_t size;
+    const char *name = luaL_checklstring(L, index, &size);
+    check_usage(L,
+                size >= 1 && size <= PROCESS_USER_MAX && strspn(name, allowed) == size &&
+                    name[0] != '-' && name[0] != '.',
+                "user must be the name of an account, such as \"www-data\"");
+    return name;
+}
+
+/* process_check_user(name) -> "allowed" | "not_allowed" | "unsupported" | nil without a process port */
+static int core_process_check_user(lua_State *L)
+{
+    static const char *const states[] = {[PROCESS_USER_ALLOWED] = "allowed",
+                                         [PROCESS_USER_NOT_ALLOWED] = "not_allowed",
+                                         [PROCESS_USER_UNSUPPORTED] = "unsupported"};
+    const char *user = check_user(L, 1);
+    const struct process_port *port = get_process_port(L);
+    lua_pushstring(L, port != NULL ? states[port->check_user(port->ctx, user)] : NULL);
+    return 1;
+}
+
 /* process_scope() -> a new ID for the `scopes` option of process_start() */
 static int core_process_scope(lua_State *L)
 {
@@ -304,8 +330,15 @@ static int core_process_scope(lua_State *L)
     return 1;
 }
 
+/* process_is_dying_in(scope) -> true if a killed process of the scope has not exited yet */
+static int core_process_is_dying_in(lua_State *L)
+{
+    lua_pushboolean(L, process_is_dying_in(thread_app(L)->host, (uint64_t)luaL_checkinteger(L, 1)));
+    return 1;
+}
+
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only})
+ *                      cleanup, signals_main_only, user})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -339,6 +372,7 @@ static int core_process_start(lua_State *L)
         .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };
+    spec.user = lua_getfield(L, 2, "user") != LUA_TNIL ? check_user(L, -1) : NULL;
     set_lease(host, task, &spec);
     spec.hold_until_us = get_deadline_option(L);
     read_stop_options(L, &spec);
@@ -348,7 +382,7 @@ static int core_process_start(lua_State *L)
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    *id = process_add(task->app, get_process_owner(task));
+    *id = process_add(task->app, get_process_owner(task), &spec);
     port->start(port->ctx, call, *id, &spec);
     return request_await(L, UINT64_MAX, on_started);
 }
@@ -496,7 +530,9 @@ void api_exec_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"process_start", core_process_start},
+        {"process_check_user", core_process_check_user},
         {"process_scope", core_process_scope},
+        {"process_is_dying_in", core_process_is_dying_in},
         {"process_read", core_process_read},
         {"process_write", core_process_write},
         {"process_wait", core_process_wait},

@@ -6,12 +6,28 @@
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 
-uint64_t process_add(struct app *app, struct task *owner)
+uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec)
 {
     struct process *p = NEW(struct process);
     *p = (struct process){.id = ++app->host->process_ids, .app = app, .owner = owner};
+    if (spec->cleanup.timeout_us == 0) {
+        p->scopes = spec->scopes;
+    }
     LIST_INSERT_HEAD(&app->host->processes, p, link);
     return p->id;
+}
+
+bool process_is_dying_in(const struct script_host *host, uint64_t scope)
+{
+    const struct process *p;
+    LIST_FOREACH (p, &host->processes, link) {
+        for (uint32_t i = 0; p->release != 0 && i < p->scopes.count; i++) {
+            if (p->scopes.ids[i] == scope) {
+                return true;
+            }
+        }
+    }
+    return false;
 }
 
 static struct process *find_process(struct script_host *host, uint64_t id)

@@ -10,6 +10,8 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
+#include "port/process.h"
+
 struct app;
 struct script_host;
 struct task;
@@ -17,9 +19,10 @@ struct task;
 struct process {
     uint64_t id;
     struct app *app;
-    struct task *owner; /* NULL if owned by the app */
-    bool exited;        /* the whole process tree has exited */
-    uint64_t release;   /* ID of the pending release call, or 0 */
+    struct task *owner;           /* NULL if owned by the app */
+    bool exited;                  /* the whole process tree has exited */
+    uint64_t release;             /* ID of the pending release call, or 0 */
+    struct process_scopes scopes; /* empty for a cleanup command */
     LIST_ENTRY(process) link;
 };
 LIST_HEAD(process_list, process);
@@ -29,7 +32,9 @@ LIST_HEAD(process_list, process);
 enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
 /* Registers a process and returns its ID. If owner is NULL, the app owns the process. */
-uint64_t process_add(struct app *app, struct task *owner);
+uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec);
+/* Returns true if a process in the scope has been killed but has not exited yet. */
+bool process_is_dying_in(const struct script_host *host, uint64_t scope);
 /* Records that the process has exited. */
 void process_mark_exited(struct script_host *host, uint64_t id);
 /* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
