@@ -82,8 +82,12 @@ local function notify(name)
   health:notify(name)
 end
 
+local release_account = {} -- functions by job name
+
 -- Adds or changes a job, or removes it if options is nil. A run in progress is not affected.
 local function configure(name, options)
+  if release_account[name] then release_account[name]() end
+  release_account[name] = options and options.user and mk.job.use_account(options) or nil
   configured[name] = options
   notify(name)
   return name

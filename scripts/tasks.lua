@@ -62,6 +62,7 @@ local settings = mk.config.declare(mk.job.fields({
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
 }, { "finish_ms", "history_bytes" }))
 kinds.load(settings)
+for _, kind in pairs(settings.kinds) do mk.job.use_account(kind) end
 
 local view = View.new(settings)
 local store = Store.new(settings)

@@ -2,6 +2,8 @@
 -- (src/os/process/runner.h).
 local core = require "moonkeeper.core"
 
+local NAME_BYTES_MAX = 32
+
 local account = {}
 
 -- Returns nil if programs can run as the user on this host, and otherwise a cause and a remedy.
@@ -14,6 +16,23 @@ function account.find_problem(user)
     return "the option user requires systemd, which this host does not run",
       "Remove the option, or run the node on a host with systemd"
   end
+end
+
+-- Returns an error message if the name is invalid or this host cannot support it, as a schema check does.
+function account.check(user)
+  if #user > NAME_BYTES_MAX or not user:find "^[%w_][%w_.-]*$" then
+    return 'must be the name of an account, such as "www-data"'
+  elseif core.process_check_user(user) == "unsupported" then
+    return "requires systemd, which this host does not run"
+  end
+end
+
+-- Adds the variables that differ for another account, which cannot access the node's entry in /proc.
+function account.environment(user, env)
+  if not user or user == "root" then return env end
+  local merged = { MOONKEEPER_PROGRAM = "moonkeeper" }
+  for name, value in pairs(env or {}) do merged[name] = value end
+  return merged
 end
 
 -- Returns an error if the program cannot run as the user, who may be nil.

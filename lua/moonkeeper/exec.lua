@@ -217,7 +217,7 @@ local function start(argv, opts, output)
   local lease = core.lookup_inherited(leases_by_task)
   local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
   local handle, pid, is_owned = core.process_start(argv, {
-    env = lease and lease:environment(opts.env) or opts.env,
+    env = account.environment(opts.user, lease and lease:environment(opts.env) or opts.env),
     cwd = opts.cwd,
     user = opts.user,
     input = opts.stdin and true or false,
@@ -330,7 +330,8 @@ function exec.defer(argv, opts)
   end
   local err = account.find_error(opts.user, argv[1])
   if err then error(err) end
-  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}), env = lease:environment(opts.env),
+  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}),
+    env = account.environment(opts.user, lease:environment(opts.env)),
     cwd = opts.cwd, user = opts.user, timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
   return true
 end

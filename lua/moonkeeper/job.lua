@@ -4,7 +4,9 @@
 --   job.program    settings of a job's program, and starting it
 --   job.slots      waiting for a process slot
 --   job.nodes      labels, drain states and placement rules
+--   job.accounts   the accounts that each host allows
 --   job.controls   the replicated records that operator commands write
+local accounts = require "moonkeeper.job.accounts"
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.json"
@@ -23,6 +25,7 @@ local job = {
   is_draining = nodes.is_draining,
   allows = nodes.allows,
   is_eligible = nodes.is_eligible,
+  use_account = accounts.use,
   on_drain = nodes.on_drain,
   watch_controls = controls.watch,
   control_key = controls.key,

@@ -9,6 +9,8 @@
 --   singleton.rivals        choice among the eligible nodes, by rank or by load
 --   singleton.reservation   handover to a given node
 --   singleton.report        health problems and events
+local account = require "moonkeeper.account"
+local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local controls = require "moonkeeper.job.controls"
@@ -86,6 +88,7 @@ end
 
 local function unregister(self)
   by_name[self.name] = nil
+  self.release_account()
   rivals.count(self, nil)
   on_state()
 end
@@ -128,7 +131,7 @@ function Singleton:stop(opts)
 end
 
 local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
-  prefer = "table", rank = "function", nodes = "table", labels = "table",
+  prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
   ttl_ms = "number", grace_ms = "number", renew_ms = "number" }
 local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, renew_ms = 1 }
 
@@ -151,6 +154,8 @@ local function check_args(name, fn, opts)
     error("nodes must be a non-empty list of node IDs", 3)
   end
   if not is_list_of_strings(opts.labels) then error("labels must be a list of strings", 3) end
+  local user_error = opts.user and account.check(opts.user)
+  if user_error then error("user " .. user_error, 3) end
   if opts.prefer and opts.rank then error("prefer and rank cannot be combined; choose one of them", 3) end
   if by_name[name] then error(("singleton %s already exists; stop it first"):format(name), 3) end
   if core.runs_as_user() then
@@ -164,7 +169,7 @@ return function(name, fn, opts)
   local me, prefer, position, ttl_ms = core.info().id, opts.prefer or {}, 1, opts.ttl_ms or TTL_MS
   while prefer[position] and prefer[position] ~= me do position = position + 1 end
   local self = setmetatable({
-    name = name, fn = fn, nodes = opts.nodes, labels = opts.labels, rank = opts.rank,
+    name = name, fn = fn, nodes = opts.nodes, labels = opts.labels, user = opts.user, rank = opts.rank,
     prefer = prefer, position = position, -- An unlisted node comes after the last listed one.
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
     check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
@@ -177,6 +182,7 @@ return function(name, fn, opts)
   local err = budget.find_error(self, 0)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
   if not has_started then start_views() end
+  self.release_account = accounts.use(self)
   self.task = core.spawn_daemon(run, self)
   core.set_urgent(self.task, true)
   by_name[name] = self

@@ -67,6 +67,10 @@ local function describe_placement(options, state, members)
     cause = ("job %s has no eligible node: no member matches its nodes and labels"):format(options.name),
     remedy = "Change the job's nodes or labels, or label a node",
   }
+  if options.user then
+    problem.cause = ("%s and allows the account %s"):format(problem.cause, options.user)
+    problem.remedy = "Allow the account on a host, or change the job's nodes or labels"
+  end
   for _, member in ipairs(members) do
     if mk.job.allows(options, member.id) then
       problem.severity = as_count(state.queued) > 0 and "error" or "warning"

@@ -15,7 +15,7 @@ local outcome = {}
 
 -- Returns the settings that can make a run fail.
 local function command_of(o)
-  return { o.argv, o.env or 0, o.cwd or 0, o.timeout_ms or 0, o.nodes or 0, o.labels or 0 }
+  return { o.argv, o.env or 0, o.cwd or 0, o.timeout_ms or 0, o.nodes or 0, o.labels or 0, o.user }
 end
 
 -- Returns a hash of those settings that is safe to store. Arguments and variables can be secret, so only

@@ -21,7 +21,8 @@ end
 -- Returns what determines the nodes on which a task can run. The result is also an mk.Placement.
 function kinds.requirements(settings, value)
   return { kind = value.kind, label = kinds.option(settings, value, "label"),
-    labels = kinds.option(settings, value, "labels"), nodes = kinds.option(settings, value, "nodes") }
+    labels = kinds.option(settings, value, "labels"), nodes = kinds.option(settings, value, "nodes"),
+    user = (settings.kinds[value.kind] or {}).user }
 end
 
 -- Returns the name of a task's kind for metrics, events and health problems. All unknown kinds are reported
@@ -74,6 +75,7 @@ function kinds.load(settings)
     if (kind.argv == nil) == (kind.handler == nil) then
       error(path .. " must have either argv or handler", 0)
     end
+    if kind.handler and kind.user then error(path .. ".user requires argv instead of handler", 0) end
     local err = kind.label and kinds.check_label(kind.label, labels)
     if err then error(path .. ".label: " .. err, 0) end
     if kind.handler then

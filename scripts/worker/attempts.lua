@@ -23,7 +23,7 @@ local attempts = {}
 
 -- Changing the command resets the counters.
 local function fingerprint(worker)
-  return mk.job.fingerprint { worker.argv, worker.env or 0, worker.cwd or 0 }
+  return mk.job.fingerprint { worker.argv, worker.env or 0, worker.cwd or 0, worker.user }
 end
 
 -- Returns the command for display, or nil if any part of it may be secret. The record is rewritten often, so

@@ -36,6 +36,8 @@ local function suggest_remedy(name, record)
   elseif is_ticket_held(record) then
     return ("Wait until the lease of %s expires; the worker then starts automatically"):format(record.node)
   elseif not has_eligible_node(watched[name].worker) then
+    local user = watched[name].worker.user
+    if user then return ("No node is eligible. Allow the account %s, or undrain a node"):format(user) end
     return "No node is eligible. Compare its nodes and labels with moonkeeper labels list, or undrain a node"
   end
   return "Check that every node runs this application and that election_ms suits the network"

@@ -24,14 +24,15 @@ local RENEWALS_PER_LEASE = 8
 
 local placement = {}
 
-local function is_restricted(worker) return worker.nodes ~= nil or worker.labels ~= nil end
+local function is_restricted(worker) return (worker.nodes or worker.labels or worker.user) ~= nil end
 
 local function is_sticky(worker) return worker.sticky or is_restricted(worker) end
 
 -- Returns an error message if the worker's settings contradict each other, or nil.
 function placement.find_error(worker)
   if worker.sticky == false and is_restricted(worker) then
-    return "a worker with nodes or labels cannot follow the leader; remove sticky = false"
+    return ("a worker with %s cannot follow the leader; remove sticky = false")
+      :format(worker.user and "a user" or "nodes or labels")
   end
 end
 
@@ -42,6 +43,7 @@ function placement.describe(worker)
   for _, field in ipairs { "nodes", "labels" } do
     if worker[field] then parts[#parts + 1] = field .. " " .. table.concat(worker[field], ",") end
   end
+  if worker.user then parts[#parts + 1] = "user " .. worker.user end
   return table.concat(parts, " ")
 end
 
@@ -106,7 +108,7 @@ local function start_sticky(prefix, worker, supervise)
   local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
     hold(held, worker, supervise)
   end, {
-    nodes = worker.nodes, labels = worker.labels,
+    nodes = worker.nodes, labels = worker.labels, user = worker.user,
     -- Only the grace period after a failed renewal must fit in the TTL, and it never exceeds lease_ms.
     ttl_ms = mk.lease.ttl_for(worker.lease_ms, math.min(grace_ms, worker.lease_ms)),
     grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,

@@ -1,7 +1,8 @@
 -- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
 --
---   mk.control/node/ID/labels   { labels = { ... } }
---   mk.control/node/ID/drain    { state = "draining" }
+--   mk.control/node/ID/labels         { labels = { ... } }
+--   mk.control/node/ID/drain          { state = "draining" }
+--   mk.control/node/ID/account=NAME   { is_allowed = true }, which job.accounts writes
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
@@ -18,13 +19,18 @@ nodes.FIELDS = { nodes = NAMES, labels = NAMES }
 local me = core.info().id
 local labels = {} -- list of labels by node ID
 local drains = {} -- version of the drain record by node ID, for the nodes that are draining
+local accounts = {} -- set of the nodes that allow an account, by its name
 local listeners, is_watching, is_synced = {}, false, false
 
 -- ---- view ----------------------------------------------------------------------------------------
 
 local function apply(name, record, version)
   local node, field = name:match "^(.*)/(%l+)$"
-  if field == "labels" then
+  local owner, user = name:match "^(.*)/account=(.+)$"
+  if user then
+    accounts[user] = accounts[user] or {}
+    accounts[user][owner] = record and record.is_allowed == true or nil
+  elseif field == "labels" then
     labels[node] = record and type(record.labels) == "table" and record.labels or nil
   elseif field == "drain" then
     drains[node] = record and record.state and version or nil
@@ -65,17 +71,30 @@ function nodes.is_draining(node)
   return drains[node or me] ~= nil
 end
 
+function nodes.account_record(node, user) return ("%s/account=%s"):format(node, user) end
+
+function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end
+
 -- ---- placement -----------------------------------------------------------------------------------
 
--- Returns true if the `nodes` and `labels` of a job permit the node.
+-- Returns true if the `nodes`, `labels` and `user` of a job permit the node.
 function nodes.allows(spec, node)
   require_view()
   node = node or me
   if spec.nodes and not names.is_one_of(node, spec.nodes) then return false end
+  if spec.user and not nodes.has_account(node, spec.user) then return false end
   for _, label in ipairs(spec.labels or {}) do
     if not names.is_one_of(label, labels[node] or {}) then return false end
   end
   return true
+end
+
+-- Returns true if a job with a `user` is permitted on any node.
+function nodes.has_account_node(spec)
+  for node in pairs(accounts[spec.user] or {}) do
+    if nodes.allows(spec, node) then return true end
+  end
+  return false
 end
 
 -- Returns true if the job may start on the node.

@@ -1,4 +1,5 @@
 -- The program of a job: its settings, and how it is started.
+local account = require "moonkeeper.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local names = require "moonkeeper.names"
@@ -10,6 +11,7 @@ program.FIELDS = {
   argv = { type = "table", required = true, min = 1, items = { type = "string" } },
   env = { type = "table", values = { type = "string" }, format = "environment" },
   cwd = { type = "string" },
+  user = { type = "string", check = account.check },
   stop_signal = { type = "string", one_of = { "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL" } },
   stop_scope = { type = "string", one_of = { "group", "main" } },
   stop_ms = { type = "integer", min = 0 },
@@ -35,7 +37,7 @@ local function prepare(spec, opts)
   local stop_ms = spec.stop_ms or opts.stop_ms
   -- A canceled task would otherwise be killed after five seconds, together with its program.
   if stop_ms then core.extend_grace(math.floor(stop_ms)) end
-  return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd,
+  return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd, user = spec.user,
     stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
     tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output }
 end

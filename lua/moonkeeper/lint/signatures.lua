@@ -109,10 +109,10 @@ return {
   ["mk.Lock:valid"] = {},
   ["mk.Lock:remaining_ms"] = {},
   ["mk.Lock:release"] = {},
-  ["mk.lock.acquire"] = { options = { [2] = { ttl_ms = true, timeout_ms = true } }, result = {
-    class = "mk.Lock" } },
-  ["mk.lock.with"] = { options = { [2] = { ttl_ms = true, timeout_ms = true, stop_on_shutdown = true
-    } }, callbacks = { [3] = { { class = "mk.Lock" } } } },
+  ["mk.lock.acquire"] = { options = { [2] = { user = true, ttl_ms = true, timeout_ms = true } },
+    result = { class = "mk.Lock" } },
+  ["mk.lock.with"] = { options = { [2] = { user = true, ttl_ms = true, timeout_ms = true,
+    stop_on_shutdown = true } }, callbacks = { [3] = { { class = "mk.Lock" } } } },
   ["mk.Held:valid"] = {},
   ["mk.Held:remaining_ms"] = {},
   ["mk.Held:resign"] = {},
@@ -155,6 +155,7 @@ return {
   ["mk.job.is_draining"] = {},
   ["mk.job.allows"] = {},
   ["mk.job.is_eligible"] = {},
+  ["mk.job.use_account"] = {},
   ["mk.job.on_drain"] = {},
   ["mk.job.watch_controls"] = {},
   ["mk.job.control_key"] = {},

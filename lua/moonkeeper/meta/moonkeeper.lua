@@ -726,6 +726,7 @@ function Lock:remaining_ms() end
 function Lock:release() end
 
 ---@class mk.LockOptions: mk.Options
+---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
@@ -900,10 +901,11 @@ function mk.exec.spawn(argv, opts) end
 ---@class mk.job
 mk.job = {}
 
--- Where a job may run. A node must satisfy both fields.
+-- Where a job may run. A node must satisfy all fields.
 ---@class mk.Placement
 ---@field nodes string[]? IDs of the permitted nodes. Default: all nodes.
 ---@field labels string[]? Labels that a node must have, all of them. Default: none.
+---@field user string? Account that a node must allow. Each node must call `mk.job.use_account`.
 
 ---@class mk.JobSpawnOptions: mk.Options
 ---@field env table<string, string>? Variables that are added to the job's own and take precedence.
@@ -990,6 +992,12 @@ function mk.job.allows(placement, node) end
 ---@param node string? defaults to this node
 ---@return boolean
 function mk.job.is_eligible(placement, node) end
+
+-- Declares that a job is configured on this node. If it has a `user`, the node tells the cluster whether its
+-- host allows that account, and otherwise reports a problem. Call the result when the job is removed.
+---@param placement mk.Placement
+---@return fun() release
+function mk.job.use_account(placement) end
 
 -- Makes `moonkeeper drain` wait for the application. While this node is draining, `fn` is called every
 -- 100 ms and returns one sentence for each reason to wait, such as "the export is running".

@@ -41,6 +41,9 @@ local function is_stopped(self) return self.stopped or holder.is_app_stopping() 
 
 -- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
 local function find_obstacle(self)
+  if self.user and not nodes.has_account(me, self.user) then
+    return "excluded", ("the node does not allow the account %s"):format(self.user)
+  end
   if not nodes.allows(self) then return "excluded", "the nodes or labels setting excludes the node" end
   if not self.healthy then return "unhealthy", self.check_failure end
   if self.backoff_reason then return "backoff", self.backoff_reason end
