@@ -37,7 +37,8 @@ local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 
 -- Runs a command and returns its stdout, or nil and an error message.
 local function run(argv, label)
-  local result, err = mk.exec.run(argv, { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES })
+  local result, err = mk.exec.run(argv,
+    { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false })
   if not result then return nil, ("%s: %s"):format(label, core.public_error(label, err)) end
   if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then

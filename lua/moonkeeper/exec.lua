@@ -21,7 +21,7 @@ local LINE_MAX = 8192
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
   stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
-  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string" }
+  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -220,6 +220,7 @@ local function start(argv, opts, output)
     env = account.environment(opts.user, lease and lease:environment(opts.env) or opts.env),
     cwd = opts.cwd,
     user = opts.user,
+    drops_net_admin = opts.net_admin == false,
     input = opts.stdin and true or false,
     stdout = output.stdout ~= "drop",
     stderr = output.stderr ~= "drop",

@@ -49,7 +49,7 @@ function receiver.send(settings, event, token)
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
-    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
+    net_admin = false, env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
   if not r then return false, core.public_error("receiver", err) end
   return r.code == 0, ("exit code %s %s"):format(r.code or r.signal, r.stderr)
 end

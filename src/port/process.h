@@ -80,6 +80,7 @@ struct process_spec {
     int stop_signal;            /* Signal sent to remaining descendants. */
     uint64_t stop_us;           /* Grace period after stop_signal. */
     bool signals_main_only;     /* signal() does not reach the rest of the process group. */
+    bool drops_net_admin;       /* Withhold the node's CAP_NET_ADMIN and CAP_NET_RAW. */
     struct process_scopes scopes;
     struct process_cleanup cleanup;
 };

@@ -817,6 +817,7 @@ function mk.singleton(name, fn, opts) end
 ---@field env table<string, string>? Variables added to the node's environment.
 ---@field cwd string? Working directory.
 ---@field user string? [Account](../conf/README.md#running-programs-as-other-users) to run as.
+---@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Default: true.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".

@@ -95,6 +95,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .stop_signal = spec->stop_signal,
         .detached = true,
         .signals_main_only = spec->signals_main_only,
+        .drops_net_admin = spec->drops_net_admin,
         /* Cleanup commands and proxies outlive the node, and must not prevent its restart. */
         .lock_fd = spec->cleanup.timeout_us == 0 && runner == NULL ? lock_fd : -1,
         .runner = runner,

@@ -55,6 +55,7 @@ struct supervisor_spec {
      * signals, and signals go only to the program. */
     bool detached;
     bool signals_main_only; /* Signals go only to the program, even if it is detached. */
+    bool drops_net_admin;   /* The program does not inherit CAP_NET_ADMIN and CAP_NET_RAW. */
     /* Restart the program if it exits while descendants are running, unless it was sent SIGINT,
      * SIGTERM or SIGQUIT. */
     bool restart;

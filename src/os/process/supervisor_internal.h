@@ -36,6 +36,7 @@ struct supervisor_shared {
     int stop_signal;
     bool detached;
     bool signals_group;
+    bool drops_net_admin;
     bool restart;
     bool has_cwd;
     bool has_runner;

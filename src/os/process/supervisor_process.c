@@ -1,6 +1,7 @@
 /* The supervisor and monitor processes. */
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/capability.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -102,6 +103,10 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
         if (dup2(STDIO + i, i) < 0) {
             close(i);
         }
+    }
+    if (s->shared->drops_net_admin) { /* Only ambient capabilities survive an unprivileged exec. */
+        prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_LOWER, CAP_NET_ADMIN, 0, 0);
+        prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_LOWER, CAP_NET_RAW, 0, 0);
     }
     if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
         fail(s, errno);

@@ -338,7 +338,7 @@ static int core_process_is_dying_in(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, user})
+ *                      cleanup, signals_main_only, drops_net_admin, user})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -369,6 +369,7 @@ static int core_process_start(lua_State *L)
         .cwd = lua_tostring(L, 5),
         .input = get_bool_option(L, "input"),
         .signals_main_only = get_bool_option(L, "signals_main_only"),
+        .drops_net_admin = get_bool_option(L, "drops_net_admin"),
         .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };

@@ -8,12 +8,14 @@
 #include <cmocka.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/capability.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -532,9 +534,49 @@ static void service_restarts_while_orphans_remain(void **state)
     unlink(path);
 }
 
+static bool raise_ambient_capabilities(uint32_t mask)
+{
+    struct __user_cap_header_struct header = {.version = _LINUX_CAPABILITY_VERSION_3};
+    struct __user_cap_data_struct data[2] = {{0}};
+    bool ok = syscall(SYS_capget, &header, data) == 0;
+    data[0].inheritable |= mask;
+    ok = ok && syscall(SYS_capset, &header, data) == 0;
+    for (unsigned i = 0; ok && i < 32; i++) {
+        ok = (mask >> i & 1) == 0 || prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, i, 0, 0) == 0;
+    }
+    return ok;
+}
+
+static void only_network_administration_is_withheld(void **state)
+{
+    (void)state;
+    prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
+    bool is_raised = raise_ambient_capabilities(1u << CAP_NET_BIND_SERVICE | 1u << CAP_NET_ADMIN |
+                                                1u << CAP_NET_RAW);
+    for (int drops = 0; is_raised && drops <= 1; drops++) {
+        const char *const argv[] = {"grep", "-q", drops ? "^CapAmb:.0*400$" : "^CapAmb:.0*3400$",
+                                    "/proc/self/status", NULL};
+        const char *const environment[] = {NULL};
+        const struct supervisor_spec spec = {.argv = argv,
+                                             .environment = environment,
+                                             .deadline_us = UINT64_MAX,
+                                             .drops_net_admin = drops,
+                                             .lock_fd = -1};
+        struct supervisor *s;
+        assert_int_equal(supervisor_start(&all, &spec, &s, NULL), ERR_OK);
+        assert_int_equal(await(s, SUPERVISOR_EXITED, SUPERVISOR_EXITED).status, 0);
+        supervisor_free(s);
+    }
+    prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
+    if (!is_raised) {
+        skip();
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test(only_network_administration_is_withheld),
         cmocka_unit_test(exit_code_is_reported),
         cmocka_unit_test(environment_is_inherited_and_extended),
         cmocka_unit_test(missing_program_is_reported),
