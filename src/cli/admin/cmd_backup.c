@@ -16,6 +16,7 @@
 #include "cli/client/fetch_snapshot.h"
 #include "cli/utc.h"
 #include "os/posix_fs.h"
+#include "os/private_tmp.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -333,6 +334,13 @@ static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t 
     }
     if (keep > 0 && destination.final.name[0] != 0) {
         return cli_usage_error(cli, "cannot use --keep: \"%s\" is not a directory", path);
+    }
+    if (private_tmp_contains(destination.final.directory, PRIVATE_TMP_MOUNTINFO)) {
+        return cli_usage_error(
+            cli,
+            "cannot write a backup to \"%s\": systemd deletes this private "
+            "temporary directory when the service stops; choose another directory",
+            path);
     }
     if (destination.final.name[0] == 0) {
         struct buffer status = {0};
