@@ -57,6 +57,14 @@ static void stub_process_release(void *ctx, uint64_t call, uint64_t process)
     (void)process;
 }
 
+/* The check may run on a host that is not a member. */
+static enum process_user_state stub_check_user(void *ctx, const char *user)
+{
+    (void)ctx;
+    (void)user;
+    return PROCESS_USER_ALLOWED;
+}
+
 static void stub_http_request(void *ctx, uint64_t call, const struct http_spec *spec)
 {
     (void)ctx;
@@ -87,8 +95,8 @@ static void write_file(void *ctx, uint64_t call, const char *path, struct bytes 
 }
 
 /* Processes never start, so the read, write and wait operations are not needed. */
-static const struct process_port no_processes = {.start = stub_process_start,
-                                                 .release = stub_process_release};
+static const struct process_port no_processes = {
+    .start = stub_process_start, .release = stub_process_release, .check_user = stub_check_user};
 static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
 static const struct files_port no_files = {.read = read_file, .write = write_file};
 

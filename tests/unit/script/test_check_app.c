@@ -157,6 +157,18 @@ static void hooks_timers_and_tasks_are_not_run(void **state)
     script_check_result_close(&c);
 }
 
+static void accounts_are_assumed_to_be_allowed(void **state)
+{
+    (void)state;
+    struct script_check_result c;
+    assert_int_equal(check("mk.singleton('s', print, { user = 'web' })\n"
+                           "assert(mk.exec.run({ 'true' }, { user = 'web' }))",
+                           (struct bytes){0}, &c),
+                     ERR_OK);
+    assert_true(c.blocked);
+    script_check_result_close(&c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -164,6 +176,7 @@ int main(void)
         cmocka_unit_test(other_failures_are_script_errors),
         cmocka_unit_test(missing_settings_are_reported_as_incomplete),
         cmocka_unit_test(external_calls_block_forever),
+        cmocka_unit_test(accounts_are_assumed_to_be_allowed),
         cmocka_unit_test(hooks_timers_and_tasks_are_not_run),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
