@@ -53,6 +53,25 @@ t.it("a cleanup command keeps its account after a crash", function()
   check_runs(c, 1)
 end)
 
+t.it("a lock expires instead of being released while a killed process survives", function()
+  local c <close> = start(1)
+  local waited_ms = c:node(1):eval [[
+    require("moonkeeper.core").process_is_dying_in = function() return true end
+    local started_ms = mk.time.now_ms()
+    mk.task.spawn(mk.lock.with, "l", { ttl_ms = 2000 }, function() end)
+    mk.task.sleep(100)
+    assert(mk.lock.acquire "l")
+    return mk.time.now_ms() - started_ms]]
+  t.ok(t.ok(waited_ms) >= 2000)
+end)
+
+t.it("user is a configuration error without systemd", function()
+  local c <close> = start(1)
+  t.match(c:node(1):eval [[
+    require("moonkeeper.core").process_check_user = function() return "unsupported" end
+    return mk.job.fields({}).user.check "web"]], "requires systemd")
+end)
+
 t.it("a worker follows the permission for its account", function()
   local c <close> = start(3, "worker", { workers = { { name = "w", argv = { "job" }, user = "web" } } })
   c:run_for(5000)

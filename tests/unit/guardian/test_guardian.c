@@ -249,6 +249,28 @@ static int crash_with_proxy(void *ctx, const struct guardian_host *host)
     return raise(SIGKILL);
 }
 
+/* Leaves a proxy that does not exit. The next node kills it once the guardian has reported it. */
+static int crash_with_stuck_proxy(void *ctx, const struct guardian_host *host)
+{
+    (void)ctx;
+    become_ready(host);
+    if (record_start(host) == 1) {
+        pid_t proxy = fork();
+        if (proxy == 0) {
+            wait_forever();
+        }
+        host->page->proxies[0] = shared->child = proxy;
+        return raise(SIGKILL);
+    }
+    host->page->next = GUARDIAN_EXIT;
+    bool is_reported = host->page->orphan == shared->child;
+    kill(shared->child, SIGKILL);
+    while (host->page->orphan != 0) {
+        nanosleep(&(struct timespec){.tv_nsec = 1000000}, NULL);
+    }
+    return is_reported && host->page->revealed_count == 0 ? 0 : 99;
+}
+
 static int stop_with_descendants(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
@@ -398,6 +420,12 @@ static void exit_proof_is_withheld_if_a_proxy_fails(void **state)
     assert_int_equal(shared->starts, 2);
 }
 
+static void survivor_is_reported_to_the_next_node_until_it_exits(void **state)
+{
+    (void)state;
+    assert_int_equal(wait_for_exit(run(crash_with_stuck_proxy)), 0);
+}
+
 static uint64_t resident_bytes(pid_t pid)
 {
     char path[64];
@@ -536,6 +564,7 @@ int main(void)
         TEST(permanent_failure_stops_guardian),
         TEST(deferred_restart_waits_for_request),
         TEST(orphans_are_killed_before_restart),
+        TEST(survivor_is_reported_to_the_next_node_until_it_exits),
         TEST(exit_proof_follows_the_confirmation_of_a_proxy),
         TEST(exit_proof_is_withheld_if_a_proxy_fails),
         TEST(exit_is_detected_before_memory_is_freed),

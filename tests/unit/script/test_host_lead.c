@@ -386,6 +386,31 @@ static void with_timeout_waits_for_killed_processes(void **state)
     fixture_close(&f);
 }
 
+static void killed_process_stays_in_its_scope_after_its_owner_gives_up(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_hung_process(&f, &port,
+                           MK
+                           "local core = require 'moonkeeper.core'\n"
+                           "mk.while_leader('w', function()\n"
+                           "  local opts = { scopes = { 7 }, stop_signal = 'KILL', stop_ms = 0 }\n"
+                           "  task.spawn(core.process_start, { 'program' }, opts):join()\n"
+                           "  log(('own %s, other %s'):format(core.process_is_dying_in(7), "
+                           "core.process_is_dying_in(8)))\n"
+                           "  task.sleep(20000)\n"
+                           "  log(('later %s'):format(core.process_is_dying_in(7)))\n"
+                           "end)");
+    lead(&f, 3, 17, 0);
+    run_for(&f, 40000);
+    assert_logged(&f, "own true, other false");
+    script_host_reply(f.host, release_call, ERR_OK, NULL, (struct slice){0});
+    run_for(&f, 20000);
+    assert_logged(&f, "later false");
+    fixture_close(&f);
+}
+
 /* A child task with slow cleanup, which outlives its parent function but uses the same token. */
 #define SLOW_CHILD                                                         \
     "mk.task.spawn(function()\n"                                           \
@@ -662,6 +687,7 @@ int main(void)
         cmocka_unit_test(transfer_waits_for_grace_period),
         cmocka_unit_test(transfer_waits_for_killed_processes),
         cmocka_unit_test(next_run_waits_for_previous_processes),
+        cmocka_unit_test(killed_process_stays_in_its_scope_after_its_owner_gives_up),
         cmocka_unit_test(with_timeout_waits_for_killed_processes),
         cmocka_unit_test(next_run_waits_for_previous_tasks),
         cmocka_unit_test(replacement_hook_waits_for_previous_run),
