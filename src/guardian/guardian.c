@@ -251,11 +251,23 @@ struct orphan_search {
     pid_t found;
 };
 
+static void note_descendant(void *ctx, pid_t pid)
+{
+    struct orphan_search *search = ctx;
+    if (supervisor_is_running_as(search->found)) {
+        search->found = pid;
+    }
+}
+
+/* Avoids naming a supervisor or proxy, because killing it would only hide the survivor. */
 static void note_orphan(void *ctx, pid_t pid)
 {
     struct orphan_search *search = ctx;
-    if (pid != search->guardian->node && !can_outlive_node(search->guardian, pid)) {
+    if (proxies_has(search->guardian->page, pid)) {
+        search->found = GUARDIAN_PID_OF_RUNNER;
+    } else if (pid != search->guardian->node && !can_outlive_node(search->guardian, pid)) {
         search->found = pid;
+        process_each_descendant(pid, note_descendant, search);
     }
 }
 

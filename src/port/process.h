@@ -43,7 +43,10 @@ struct process_scopes {
  * commands with a lower position.
  *
  * The command runs at least once and is retried until timeout_us after hold_until_us. stdout has
- * one line for each failed attempt. The exit status is 0 if an attempt succeeded. */
+ * one line for each failed attempt. The exit status is 0 if an attempt succeeded.
+ *
+ * A command with a user ends with SIGPIPE if its runner has exited. systemd then runs it, before a
+ * new runner starts. After any other signal, the runner may still be running it. */
 struct process_cleanup {
     uint64_t timeout_us; /* Limit for one attempt; 0 for an ordinary process. */
     uint32_t position;   /* Less than PROCESS_CLEANUPS_MAX. */

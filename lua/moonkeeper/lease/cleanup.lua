@@ -37,13 +37,18 @@ end
 -- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
 -- the handle were released before the replacement supervisor started, the lease could be released early
 -- without the command having run.
-local function replace_supervisor(lease, command)
+local function replace_supervisor(lease, command, status)
   local killed = command.handle
   -- A runner runs the command when it loses its connection or exits, so the work must not continue. The
   -- replacement runs the command again to obtain a result.
   if command.user then lease:finish() end
   if not pcall(start_supervisor, lease, command) then return false end
-  core.process_release(killed)
+  if command.user and status ~= -core.signal_number "PIPE" then
+    -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
+    command.unconfirmed = command.unconfirmed or killed
+  else
+    core.process_release(killed)
+  end
   core.log("warn", "cleanup supervisor replaced", { program = command.argv[1] })
   return true
 end
@@ -68,12 +73,12 @@ local function supervise(lease, command)
   command.registered:set()
   if not started then return command.finished:set() end
   local status = wait_for_supervisor(command)
-  while status < 0 and core.now_ms() < lease:expiry_ms() and replace_supervisor(lease, command) do
+  while status < 0 and core.now_ms() < lease:expiry_ms() and replace_supervisor(lease, command, status) do
     status = wait_for_supervisor(command)
   end
   if status < 0 then report_failure(command, "its supervisor was killed") end
   if status == 0 then core.health.clear(problem_key(command)) end
-  command.failed = status ~= 0
+  command.failed = status ~= 0 or command.unconfirmed ~= nil
   lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
   command.finished:set()
   local outermost = lease

@@ -23,9 +23,10 @@ static bool has_listener(void)
 /* Removes the variables that describe the runner's unit, because programs would inherit them. */
 static void clean_environment(void)
 {
-    static const char *const names[] = {"LISTEN_PID",     "LISTEN_FDS",      "LISTEN_FDNAMES",
-                                        "WATCHDOG_PID",   "WATCHDOG_USEC",   "RUNTIME_DIRECTORY",
-                                        "JOURNAL_STREAM", "SYSTEMD_EXEC_PID"};
+    static const char *const names[] = {"LISTEN_PID",     "LISTEN_FDS",       "LISTEN_FDNAMES",
+                                        "WATCHDOG_PID",   "WATCHDOG_USEC",    "RUNTIME_DIRECTORY",
+                                        "JOURNAL_STREAM", "SYSTEMD_EXEC_PID", "SERVICE_RESULT",
+                                        "EXIT_CODE",      "EXIT_STATUS"};
     for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
         unsetenv(names[i]);
     }
@@ -39,7 +40,8 @@ static int serve(struct cli *cli, struct runner_options *options, const char *cl
     }
     options->client = account->pw_uid;
     struct errmsg errmsg = {""};
-    return cli_fail(cli, runner_run(options, &errmsg), errmsg.text, NULL);
+    enum err e = runner_run(options, &errmsg);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
 int cmd_runner(struct cli *cli, int argc, char **argv)

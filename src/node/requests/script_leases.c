@@ -121,9 +121,15 @@ void script_leases_check_health(struct node *n, struct problems *out)
     }
     int32_t pid = n->ports.page->unkillable;
     pid = pid != 0 ? pid : n->ports.page->orphan;
-    if (pid != 0) {
+    if (pid == GUARDIAN_PID_OF_RUNNER) {
+        problem_set_remedy(problems_add(out, PROBLEM_PROCESS_UNKILLABLE, "",
+                                        "a program of another account cannot be killed; its job "
+                                        "may also be running on another node"),
+                           "Find the process with systemctl status 'moonkeeper-runner@*', and "
+                           "repair the storage that it is waiting for");
+    } else if (pid != 0) {
         problems_add(out, PROBLEM_PROCESS_UNKILLABLE, "",
-                     "process %d cannot be killed, and its job may also be running on another node",
+                     "process %d cannot be killed; its job may also be running on another node",
                      (int)pid);
     }
 }

@@ -18,7 +18,7 @@ static int open_directory(int parent_fd, const char *name)
     return openat(parent_fd, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 }
 
-bool cgroup_is_witness(int fd)
+bool cgroup_is_file(int fd)
 {
     struct statfs info;
     return fstatfs(fd, &info) == 0 && info.f_type == CGROUP2_SUPER_MAGIC;
@@ -57,7 +57,7 @@ int cgroup_open_unit(void)
     for (size_t i = 0; i < sizeof mounts / sizeof mounts[0]; i++) {
         snprintf(path, sizeof path, "%s%s", mounts[i], own);
         int fd = open_directory(AT_FDCWD, path);
-        if (fd >= 0 && cgroup_is_witness(fd)) {
+        if (fd >= 0 && cgroup_is_file(fd)) {
             return fd;
         }
         if (fd >= 0) {
@@ -119,16 +119,11 @@ bool cgroup_is_removed(int witness_fd)
     return pread(witness_fd, &byte, 1, 0) < 0 && errno == ENODEV;
 }
 
-static bool is_empty(int fd)
+bool cgroup_is_empty(int witness_fd)
 {
     char text[128] = "";
-    int events_fd = cgroup_open_witness(fd);
-    if (events_fd < 0) {
-        return false;
-    }
-    bool is_read = read(events_fd, text, sizeof text - 1) > 0;
-    close(events_fd);
-    return is_read && strstr(text, "populated 0") != NULL;
+    ssize_t got = pread(witness_fd, text, sizeof text - 1, 0);
+    return got < 0 ? errno == ENODEV : strstr(text, "populated 0") != NULL;
 }
 
 /* A program may have created cgroups of its own. */
@@ -161,7 +156,11 @@ bool cgroup_destroy(int parent_fd, const char *name)
     if (fd < 0) {
         return errno == ENOENT;
     }
-    bool was_empty = is_empty(fd);
+    int witness_fd = cgroup_open_witness(fd);
+    bool was_empty = cgroup_is_empty(witness_fd);
+    if (witness_fd >= 0) {
+        close(witness_fd);
+    }
     if (was_empty) {
         remove_tree(parent_fd, name, 0);
     } else {

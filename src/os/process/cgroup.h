@@ -19,8 +19,10 @@ bool cgroup_destroy(int parent_fd, const char *name);
 /* Returns a read-only descriptor with which any process can observe the removal of the cgroup, or
  * -1. Only an empty cgroup can be removed, and no process can join it afterward. */
 int cgroup_open_witness(int fd);
-/* Returns true if a descriptor from another process belongs to the cgroup file system. */
-bool cgroup_is_witness(int fd);
+/* Returns true if a descriptor belongs to the cgroup file system. */
+bool cgroup_is_file(int fd);
 bool cgroup_is_removed(int witness_fd);
+/* Returns true if the cgroup has no processes at the moment, or has been removed. */
+bool cgroup_is_empty(int witness_fd);
 
 #endif

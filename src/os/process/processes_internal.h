@@ -58,7 +58,8 @@ struct subprocess {
         *cleanup;                  /* slot in the guardian's page; NULL for an ordinary process */
     _Atomic int32_t *proxy;        /* slot in the guardian's page, or NULL */
     struct event *survivors_timer; /* see wait_for_survivors() */
-    pid_t unkillable;              /* descendant that has survived SIGKILL, or 0 */
+    unsigned survivors_polls;
+    pid_t unkillable; /* descendant that has survived SIGKILL, or 0 */
     LIST_ENTRY(subprocess) link;
 };
 LIST_HEAD(subprocess_list, subprocess);

@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
@@ -26,7 +27,9 @@ enum {
     JOBS_MAX = 2 * PROCESS_RUNNING_MAX, /* includes the cleanup commands of an exited node */
     WATCHDOG_INTERVAL_US = 1000000,
     ENDING_INTERVAL_US = 5000,
-    FDS_FIXED = 2, /* waker, listener */
+    REPLACEMENT_DELAY_US = 20000,
+    STUCK_US = 2000000,
+    FDS_FIXED = 3, /* waker, listener, SIGTERM */
 };
 
 /* One connection and its program. */
@@ -41,6 +44,8 @@ struct job {
     struct supervisor *supervisor;
     bool is_canceled; /* no further messages are read */
     bool has_started;
+    bool is_stuck;
+    uint64_t ended_us;            /* time of the supervisor's final event */
     struct supervisor_event last; /* sent when JOB_ENDING is over */
 };
 
@@ -48,6 +53,8 @@ struct runner {
     const struct runner_options *options;
     struct supervisors supervisors;
     struct waker waker;
+    int sigterm_fd;
+    bool is_stopping;
     struct job *jobs[JOBS_MAX];
     size_t jobs_count;
     uint64_t last_name;
@@ -171,6 +178,7 @@ static bool start_supervisor(struct runner *r, struct job *j)
     spec.stdio = j->fds.items;
     spec.scopes_fd = j->fds.count > RUNNER_STDIO ? &j->fds.items[RUNNER_STDIO] : NULL;
     spec.cgroup_fd = &j->cgroup_fd;
+    spec.never_waits = true; /* The deadlines of the other jobs must be passed on meanwhile. */
     struct supervisor *supervisor;
     if (supervisor_start(&r->supervisors, &spec, &supervisor, NULL) != ERR_OK) {
         return false;
@@ -237,6 +245,8 @@ static void read_control(struct runner *r, struct job *j)
         supervisor_kill(j->supervisor);
         return;
     }
+    control.deadline_us =
+        min_u64(control.deadline_us, j->record_fd >= 0 ? RUNNER_TIME_MAX_US : UINT64_MAX);
     j->request.spec.deadline_us = control.deadline_us;
     supervisor_set_deadline(j->supervisor, control.deadline_us);
     if (j->record_fd >= 0) {
@@ -247,39 +257,66 @@ static void read_control(struct runner *r, struct job *j)
     }
 }
 
-/* The node may be gone, so the runner itself replaces the killed supervisor of a cleanup command. */
-static bool should_replace_supervisor(const struct job *j, const struct supervisor_event *last)
+static bool has_time_for_cleanup(const struct job *j)
 {
     const struct supervisor_spec *spec = &j->request.spec;
-    return j->record_fd >= 0 && WIFSIGNALED(last->status) &&
-           now_us() < spec->deadline_us + spec->deferral.timeout_us;
+    return j->record_fd >= 0 && now_us() < spec->deadline_us + spec->deferral.timeout_us;
 }
 
-static void read_supervisor(struct runner *r, struct job *j, bool has_exited)
+/* The node may be gone, in which case only the journal shows the problem. */
+static void log_stuck(struct job *j)
 {
-    if (has_exited) { /* Otherwise supervisor_read() would wait for processes of other users. */
-        cgroup_kill(j->cgroup_fd);
+    if (!j->is_stuck) {
+        fprintf(stderr, "a process in the cgroup %s cannot be killed\n", j->name);
     }
+    j->is_stuck = true;
+}
+
+static void read_supervisor(struct job *j)
+{
     struct supervisor_event event;
     if (!supervisor_read(j->supervisor, &event)) {
         return;
     }
-    if (event.kind == SUPERVISOR_STARTED || event.kind == SUPERVISOR_STUCK) {
-        if (event.kind == SUPERVISOR_STUCK || !j->has_started) {
-            send_event(j, &event);
-        }
-        j->has_started = true;
-    } else if (!should_replace_supervisor(j, &event) || !start_supervisor(r, j)) {
+    if (event.kind == SUPERVISOR_STUCK) {
+        log_stuck(j);
+        send_event(j, &event);
+    } else if (event.kind != SUPERVISOR_STARTED) {
         j->last = event;
+        j->ended_us = now_us();
         j->state = JOB_ENDING;
+    } else if (!j->has_started) {
+        j->has_started = true;
+        send_event(j, &event);
     }
+}
+
+/* The node may be gone, so the runner itself replaces the killed supervisor of a cleanup command.
+ * Returns false if there is no replacement now or later. */
+static bool replace_supervisor(struct runner *r, struct job *j)
+{
+    if (!WIFSIGNALED(j->last.status) || !has_time_for_cleanup(j)) {
+        return false;
+    }
+    cgroup_kill(j->cgroup_fd);
+    if (!supervisor_has_survivors(j->supervisor) &&
+        now_us() >= j->ended_us + REPLACEMENT_DELAY_US && start_supervisor(r, j)) {
+        j->state = JOB_RUNNING;
+    }
+    return true;
 }
 
 /* Sends the final event and frees the job, unless any of its processes remain. */
 static bool try_finish_job(struct runner *r, struct job *j)
 {
+    if (replace_supervisor(r, j)) {
+        return false;
+    }
     if ((j->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) ||
         (j->supervisor != NULL && supervisor_has_survivors(j->supervisor))) {
+        if (now_us() > j->ended_us + STUCK_US) {
+            log_stuck(j);
+        }
         return false;
     }
     if (j->record_fd >= 0) {
@@ -305,8 +342,9 @@ static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out
     out[0] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
     out[1] = (struct pollfd){.fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1,
                              .events = POLLIN};
-    return j->state == JOB_ENDING ? now + ENDING_INTERVAL_US
-                                  : runner_next_check_us(now, j->request.spec.deadline_us);
+    return j->state == JOB_ENDING && !j->is_stuck
+               ? now + ENDING_INTERVAL_US
+               : runner_next_check_us(now, j->request.spec.deadline_us);
 }
 
 static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2])
@@ -317,21 +355,46 @@ static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2]
         read_control(r, j);
     }
     if (fds[1].revents != 0) {
-        read_supervisor(r, j, (fds[1].revents & POLLHUP) != 0);
+        read_supervisor(j);
     }
+    /* A supervisor that was stopped before it had set its timer does not wake by itself. */
+    if (j->state == JOB_RUNNING && now_us() >= j->request.spec.deadline_us) {
+        supervisor_signal(j->supervisor, 0);
+    }
+}
+
+static void notify_if_due(struct runner *r, uint64_t now)
+{
+    if (now < r->watchdog_due_us) {
+        return;
+    }
+    r->watchdog_due_us = now + WATCHDOG_INTERVAL_US;
+    if (r->options->notify != NULL) {
+        r->options->notify(r->is_stopping ? "WATCHDOG=1\nEXTEND_TIMEOUT_USEC=5000000"
+                                          : "WATCHDOG=1");
+    }
+}
+
+/* systemd restarts the runner together with a node that was killed, whose cleanup commands must
+ * not be interrupted. */
+static bool is_cleaning_up(const struct runner *r)
+{
+    for (size_t i = 0; i < r->jobs_count; i++) {
+        if (r->jobs[i]->is_canceled && has_time_for_cleanup(r->jobs[i])) {
+            return true;
+        }
+    }
+    return false;
 }
 
 static void run_once(struct runner *r)
 {
     struct pollfd fds[FDS_FIXED + 2 * JOBS_MAX] = {
-        {.fd = r->waker.fd, .events = POLLIN}, {.fd = r->options->listener_fd, .events = POLLIN}};
+        {.fd = r->waker.fd, .events = POLLIN},
+        {.fd = r->is_stopping ? -1 : r->options->listener_fd, .events = POLLIN},
+        {.fd = r->is_stopping ? -1 : r->sigterm_fd, .events = POLLIN}};
     uint64_t now = now_us();
-    if (now >= r->watchdog_due_us) {
-        r->watchdog_due_us = now + WATCHDOG_INTERVAL_US;
-        if (r->options->notify != NULL) {
-            r->options->notify("WATCHDOG=1");
-        }
-    }
+    notify_if_due(r, now);
     uint64_t until_us = r->watchdog_due_us;
     for (size_t i = 0; i < r->jobs_count; i++) {
         until_us = min_u64(until_us, prepare_job(r->jobs[i], now, &fds[FDS_FIXED + 2 * i]));
@@ -348,27 +411,32 @@ static void run_once(struct runner *r)
         }
     }
     r->jobs_count = kept;
-    if (fds[1].revents != 0) {
+    if (fds[2].revents != 0) {
+        r->is_stopping = true;
+        r->watchdog_due_us = 0;
+    } else if (fds[1].revents != 0) {
         accept_job(r);
     }
 }
 
 enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
 {
-    sigset_t events;
-    sigemptyset(&events);
-    sigaddset(&events, SIGCHLD);
-    sigaddset(&events, SIGCONT);
-    sigprocmask(SIG_BLOCK, &events, NULL);
-    struct waker waker;
-    if (!waker_init(&waker) || fcntl(options->listener_fd, F_SETFL, O_NONBLOCK) != 0) {
+    static struct runner r; /* The remaining jobs end with the process. */
+    r.options = options;
+    sigset_t signals;
+    sigemptyset(&signals);
+    sigaddset(&signals, SIGTERM);
+    r.sigterm_fd = signalfd(-1, &signals, SFD_CLOEXEC);
+    sigaddset(&signals, SIGCHLD);
+    sigaddset(&signals, SIGCONT);
+    sigprocmask(SIG_BLOCK, &signals, NULL);
+    if (r.sigterm_fd < 0 || !waker_init(&r.waker) ||
+        fcntl(options->listener_fd, F_SETFL, O_NONBLOCK) != 0) {
         return err_format(errmsg, ERR_IO, "cannot open the runner's event sources: %s",
                           strerror(errno));
     }
-    struct runner *r = NEW(struct runner);
-    r->options = options;
-    r->waker = waker;
-    for (;;) {
-        run_once(r);
+    while (!r.is_stopping || is_cleaning_up(&r)) {
+        run_once(&r);
     }
+    return ERR_OK;
 }

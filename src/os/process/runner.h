@@ -24,8 +24,8 @@ struct runner_options {
     void (*notify)(const char *state); /* receives sd_notify(3) states; may be NULL */
 };
 
-/* Serves connections until the process is killed. The process must have no other threads or
- * children. Errors: IO. */
+/* Serves connections until SIGTERM has arrived and no cleanup command is in progress. The process
+ * must have no other threads or children, and must exit afterward. Errors: IO. */
 enum err runner_run(const struct runner_options *options, struct errmsg *errmsg);
 /* Kills the programs that an exited runner has left behind, and runs its pending cleanup commands.
  * Describes failed attempts on standard error. Returns true if all commands succeeded. */

@@ -20,9 +20,6 @@ enum {
     CHECK_MAX_US = 100000,
 };
 
-/* Upper bound of durations and of a cleanup command's deadline, so that sums cannot overflow. */
-#define TIME_MAX_US (UINT64_C(1) << 60)
-
 void runner_greeting_encode(int errnum, struct buffer *out)
 {
     write_array(out, 2);
@@ -117,7 +114,7 @@ static uint64_t read_u64_max(struct reader *r, uint64_t max)
 
 static void read_deferral(struct reader *r, struct supervisor_deferral *out)
 {
-    out->timeout_us = read_u64_max(r, TIME_MAX_US);
+    out->timeout_us = read_u64_max(r, RUNNER_TIME_MAX_US);
     out->position = read_u32_max(r, PROCESS_CLEANUPS_MAX - 1);
     uint32_t count = read_array(r);
     if (count > PROCESS_SCOPES_MAX || (count == 0 && out->timeout_us != 0)) {
@@ -137,7 +134,7 @@ static bool is_valid(const struct supervisor_spec *spec)
         }
     }
     return spec->argv[0] != NULL &&
-           (spec->deferral.timeout_us == 0 || spec->deadline_us <= TIME_MAX_US);
+           (spec->deferral.timeout_us == 0 || spec->deadline_us <= RUNNER_TIME_MAX_US);
 }
 
 enum err runner_request_decode(struct bytes in, struct runner_request *out)
@@ -160,7 +157,7 @@ enum err runner_request_decode(struct bytes in, struct runner_request *out)
         spec->cwd = read_string(&r, &storage);
     }
     spec->deadline_us = read_u64(&r);
-    spec->stop_us = read_u64_max(&r, TIME_MAX_US);
+    spec->stop_us = read_u64_max(&r, RUNNER_TIME_MAX_US);
     spec->stop_signal = (int)read_u32_max(&r, NSIG - 1);
     spec->signals_main_only = read_bool(&r);
     read_deferral(&r, &spec->deferral);

@@ -21,6 +21,9 @@ enum {
     RUNNER_STDIO = 3,
 };
 
+/* Upper bound of durations and of a cleanup command's deadline, so that sums cannot overflow. */
+#define RUNNER_TIME_MAX_US (UINT64_C(1) << 60)
+
 /* errnum is 0, or the reason why the runner refuses the connection. */
 void runner_greeting_encode(int errnum, struct buffer *out);
 /* Returns the errnum of the greeting, or EPROTO if it is invalid or of another version. */

@@ -152,6 +152,7 @@ static void extend_stop_timeout(const struct runner_options *o, const struct com
 
 bool runner_recover(const struct runner_options *options)
 {
+    extend_stop_timeout(options, NULL, 0);
     destroy_cgroups(options->cgroup_fd);
     struct dirent **entries;
     int count = scandirat(options->records_fd, ".", &entries, is_job, NULL);
@@ -173,7 +174,12 @@ bool runner_recover(const struct runner_options *options)
     }
     bool have_succeeded = true;
     for (int i = 0; i < count; i++) {
-        have_succeeded &= wait_for_command(&commands[i]);
+        if (!wait_for_command(&commands[i])) {
+            have_succeeded = false;
+            fprintf(stderr, "cleanup command %s failed\n",
+                    commands[i].scopes_fd >= 0 ? commands[i].request.spec.argv[0]
+                                               : entries[i]->d_name);
+        }
         unlinkat(options->records_fd, entries[i]->d_name, 0);
         supervisor_free(commands[i].supervisor);
         runner_request_close(&commands[i].request);

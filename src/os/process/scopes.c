@@ -3,6 +3,7 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 enum { LAST_POSITION = PROCESS_CLEANUPS_MAX };
@@ -12,9 +13,21 @@ static off_t byte_offset(uint64_t scope, uint32_t position)
     return (off_t)(scope * (LAST_POSITION + 1) + position);
 }
 
+/* Runners receive descriptors of the file. The mode keeps their accounts from reopening it for
+ * writing, which would let them take locks that block scopes_join(). */
+static int create_file(void)
+{
+    int fd = memfd_create("scopes", MFD_CLOEXEC);
+    if (fd >= 0 && fchmod(fd, S_IRUSR) != 0) {
+        close(fd);
+        return -1;
+    }
+    return fd;
+}
+
 int scopes_join(int *file_fd, const struct process_spec *spec)
 {
-    if (*file_fd < 0 && (*file_fd = memfd_create("scopes", MFD_CLOEXEC)) < 0) {
+    if (*file_fd < 0 && (*file_fd = create_file()) < 0) {
         return -1;
     }
     char path[64]; /* Unlike dup(), reopening creates a file description with its own locks. */

@@ -14,7 +14,7 @@
 #include "os/process/processes_internal.h"
 #include "wire/writer.h"
 
-enum { SURVIVORS_INTERVAL_US = 20000 };
+enum { SURVIVORS_INTERVAL_US = 20000, SURVIVORS_POLLS_MAX = 100 };
 
 static void reply_result(struct subprocess *r, uint64_t call, struct buffer *result)
 {
@@ -328,7 +328,7 @@ static void handle_exit(struct subprocess *r, int status)
 
 static void report_unkillable(struct subprocess *r, const struct supervisor_event *event)
 {
-    set_unkillable(r, event->pid);
+    set_unkillable(r, event->pid != 0 ? event->pid : GUARDIAN_PID_OF_RUNNER);
     log_warn(r->all->options.log,
              event->errnum == EPERM ? "no permission to kill a descendant of an exited child "
                                       "process; waiting for it to exit"
@@ -413,6 +413,8 @@ static void on_survivors_timer(evutil_socket_t fd, short what, void *ctx)
     if (!supervisor_has_survivors(r->supervisor)) {
         event_del(r->survivors_timer);
         handle_exit(r, r->status);
+    } else if (r->unkillable == 0 && ++r->survivors_polls == SURVIVORS_POLLS_MAX) {
+        report_unkillable(r, &(struct supervisor_event){.kind = SUPERVISOR_STUCK});
     }
 }
 

@@ -33,6 +33,7 @@ struct supervisor {
     struct supervisor_shared *shared;
     struct supervisors *all;
     bool ended;
+    int timeout_ms; /* limit for each wait for killed processes */
     /* The runner's program is unaccounted for until a final event arrives or its cgroup is removed. */
     bool is_unconfirmed;
     int witness_fd;   /* see cgroup_open_witness(); -1: none */
@@ -247,6 +248,7 @@ enum err supervisor_start(struct supervisors *all, const struct supervisor_spec 
     struct supervisor *s = NEW(struct supervisor);
     *s = (struct supervisor){.fd = -1,
                              .witness_fd = -1,
+                             .timeout_ms = spec->never_waits ? 0 : TIMEOUT_US / 1000,
                              .shared = MAP_FAILED,
                              .all = all,
                              .has_cleanup = spec->cleanup_argv != NULL};
@@ -315,12 +317,12 @@ bool supervisor_kill_orphans(const struct supervisors *all)
 }
 
 /* Kills orphans until none remain or the timeout expires. Records any survivor in event. */
-static void wait_for_orphans(const struct supervisors *all, struct supervisor_event *event)
+static void wait_for_orphans(const struct supervisor *s, struct supervisor_event *event)
 {
     struct clock_port clock = loop_clock();
-    uint64_t deadline_us = clock_now_us(&clock) + TIMEOUT_US;
+    uint64_t deadline_us = clock_now_us(&clock) + (uint64_t)s->timeout_ms * 1000;
     struct orphans orphans;
-    while ((orphans = kill_orphans(all)).found != 0 && clock_now_us(&clock) < deadline_us) {
+    while ((orphans = kill_orphans(s->all)).found != 0 && clock_now_us(&clock) < deadline_us) {
         poll(NULL, 0, 1);
     }
     event->pid = orphans.found;
@@ -384,8 +386,8 @@ static void reap(struct supervisor *s, bool was_killed)
 {
     wake(s);
     bool is_running = true;
-    for (int ms = 0;
-         was_killed && is_running && s->shared->standby_pid == 0 && ms < TIMEOUT_US / 1000; ms++) {
+    for (int ms = 0; was_killed && is_running && s->shared->standby_pid == 0 && ms < s->timeout_ms;
+         ms++) {
         is_running = waitpid(s->pid, NULL, WNOHANG) == 0;
         poll(NULL, 0, is_running ? 1 : 0);
     }
@@ -423,7 +425,7 @@ bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
         if (got != (ssize_t)sizeof s->last) {
             reap(s, true);
             s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
-            wait_for_orphans(s->all, &s->last);
+            wait_for_orphans(s, &s->last);
         } else if (s->last.kind == SUPERVISOR_EXITED || s->last.kind == SUPERVISOR_FAILED) {
             s->is_unconfirmed = false;
             reap(s, false);

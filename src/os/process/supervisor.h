@@ -56,6 +56,9 @@ struct supervisor_spec {
     bool detached;
     bool signals_main_only; /* Signals go only to the program, even if it is detached. */
     bool drops_net_admin;   /* The program does not inherit CAP_NET_ADMIN and CAP_NET_RAW. */
+    /* supervisor_read() does not wait for the orphans of a killed supervisor, so the owner must poll
+     * supervisor_has_survivors(). */
+    bool never_waits;
     /* Restart the program if it exits while descendants are running, unless it was sent SIGINT,
      * SIGTERM or SIGQUIT. */
     bool restart;
@@ -75,8 +78,8 @@ struct supervisor_spec {
 struct supervisor_event {
     enum supervisor_event_kind {
         SUPERVISOR_STARTED, /* the program started or restarted as pid */
-        SUPERVISOR_STUCK,   /* pid survived SIGKILL, or could not be signaled (errnum) */
-        SUPERVISOR_FAILED,  /* final event: the program could not be executed */
+        SUPERVISOR_STUCK,  /* pid survived SIGKILL, or could not be signaled (errnum); 0: unknown */
+        SUPERVISOR_FAILED, /* final event: the program could not be executed */
         /* final event; pid is set if a killed supervisor left an unkillable orphan */
         SUPERVISOR_EXITED,
     } kind;

@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -21,7 +22,8 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-static enum err run_to_completion(const struct supervisor_spec *spec, struct errmsg *errmsg)
+static enum err run_to_completion(const struct supervisor_spec *spec, int owner_fd,
+                                  struct errmsg *errmsg)
 {
     struct supervisors all = LIST_HEAD_INITIALIZER(all);
     struct supervisor *s;
@@ -32,7 +34,9 @@ static enum err run_to_completion(const struct supervisor_spec *spec, struct err
     struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
     while (event.kind != SUPERVISOR_EXITED && event.kind != SUPERVISOR_FAILED) {
         poll(&(struct pollfd){.fd = supervisor_fd(s), .events = POLLIN}, 1, -1);
-        supervisor_read(s, &event);
+        if (supervisor_read(s, &event) && event.kind == SUPERVISOR_STUCK) {
+            send(owner_fd, &event, sizeof event, MSG_NOSIGNAL | MSG_DONTWAIT);
+        }
     }
     supervisor_free(s);
     if (event.kind == SUPERVISOR_FAILED) {
@@ -64,7 +68,7 @@ static void report_failure(const char *cause, int output_fd)
 }
 
 /* The output goes to a file, because a pipe to an exited node would raise SIGPIPE. */
-static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us)
+static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us, int owner_fd)
 {
     int output_fd = memfd_create("output", MFD_CLOEXEC);
     const int stdio[] = {STDIN_FILENO, output_fd, output_fd};
@@ -79,7 +83,7 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us)
                                          .scopes_fd = command->scopes_fd,
                                          .cgroup_fd = command->cgroup_fd};
     struct errmsg errmsg = {""};
-    enum err e = run_to_completion(&spec, &errmsg);
+    enum err e = run_to_completion(&spec, owner_fd, &errmsg);
     if (e != ERR_OK) {
         report_failure(errmsg.text, output_fd);
     }
@@ -99,13 +103,13 @@ static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_u
     }
 }
 
-bool supervisor_run_deferred(const struct supervisor_spec *command)
+bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd)
 {
     uint64_t timeout_us = command->deferral.timeout_us, end_us = command->deadline_us + timeout_us;
     fcntl(STDOUT_FILENO, F_SETFL, O_NONBLOCK); /* A stopped node does not read its pipe. */
     wait_for_scope(command, command->deadline_us);
     uint64_t deadline_us = now_us() + timeout_us;
-    for (uint32_t failures = 1; !attempt(command, deadline_us); failures++) {
+    for (uint32_t failures = 1; !attempt(command, deadline_us, owner_fd); failures++) {
         uint64_t delay_us = process_cleanup_retry_us(failures);
         if (now_us() + delay_us >= end_us) {
             return false;

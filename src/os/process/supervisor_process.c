@@ -440,7 +440,7 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
                                             .scopes_fd = &scopes_fd,
                                             .cgroup_fd = &s->cgroup_fd,
                                             .deferral = s->shared->deferral};
-    int status = supervisor_run_deferred(&command) ? EXIT_SUCCESS : EXIT_FAILURE;
+    int status = supervisor_run_deferred(&command, s->owner_fd) ? EXIT_SUCCESS : EXIT_FAILURE;
     s->last.status = W_EXITCODE(status, 0);
     send_event(s, &s->last);
     return status;

@@ -31,7 +31,8 @@ struct proxy {
     struct waker waker;
     uint64_t sent_deadline_us;
     uint64_t canceled_us; /* time at which the program had to end; 0: not yet */
-    pid_t program;        /* 0 until it has started */
+    bool has_started;
+    bool has_final_event; /* the runner has sent it */
     bool is_owner_done;   /* the owner canceled or exited */
     bool stuck_reported;
 };
@@ -76,14 +77,14 @@ static int wait_for_greeting(struct proxy *p)
      * already due. */
     struct pollfd fds[] = {{.fd = p->runner_fd, .events = POLLIN},
                            {.fd = is_deferred(p) ? -1 : p->owner_fd, .events = POLLRDHUP}};
-    while (fds[0].revents == 0) {
+    while (fds[0].revents == 0 && fds[1].revents == 0) {
         uint64_t now = now_us();
-        if (now >= until_us || fds[1].revents != 0) {
-            return now >= until_us ? ETIMEDOUT : ECANCELED;
+        if (now >= until_us) {
+            return ETIMEDOUT;
         }
         poll(fds, 2, (int)((until_us - now) / 1000) + 1);
     }
-    return 0;
+    return fds[1].revents != 0 ? ECANCELED : 0;
 }
 
 static int read_greeting(struct proxy *p)
@@ -98,7 +99,7 @@ static int read_greeting(struct proxy *p)
     if (errnum != 0 || fds.count == 0) {
         return errnum;
     }
-    if (fds.count > 1 || !cgroup_is_witness(fds.items[0])) {
+    if (fds.count > 1 || !cgroup_is_file(fds.items[0])) {
         return EPROTO;
     }
     /* The owner needs the witness if this process is killed, so it gets a copy before the program
@@ -129,8 +130,8 @@ static int send_request(struct proxy *p)
         errnum = packet_send(p->runner_fd, buffer_bytes(&request), &fds) ? 0 : errno;
     }
     buffer_close(&request);
-    close_range(0, RUNNER_STDIO - 1,
-                0); /* The owner must see EOF when the program closes a pipe. */
+    /* The owner must see EOF when the program closes a pipe. */
+    close_range(0, RUNNER_STDIO - 1, 0);
     return errnum;
 }
 
@@ -173,35 +174,40 @@ static void relay_owner(struct proxy *p)
     }
 }
 
-/* Returns true after receiving the final event, which it stores in *last. */
-static bool relay_runner(struct proxy *p, struct supervisor_event *last)
+static void disconnect(struct proxy *p)
+{
+    close(p->runner_fd);
+    p->runner_fd = -1;
+}
+
+/* Passes on one event, except that the final one is stored in *last. */
+static void relay_runner(struct proxy *p, struct supervisor_event *last)
 {
     uint8_t data[RUNNER_MESSAGE_BYTES_MAX];
     struct packet_fds fds;
     struct supervisor_event event;
     ssize_t got = packet_receive(p->runner_fd, data, sizeof data, &fds);
     if (got < 0 && errno == EAGAIN) {
-        return false;
+        return;
     }
     packet_fds_close(&fds);
-    bool has_started = p->program != 0;
     if (got <= 0 || runner_event_decode(bytes_of(data, (size_t)got), &event) != ERR_OK ||
-        (event.kind == SUPERVISOR_STARTED && (has_started || event.pid == 0)) ||
-        (event.kind == SUPERVISOR_FAILED && has_started)) {
-        close(p->runner_fd);
-        p->runner_fd = -1;
+        (event.kind == SUPERVISOR_STARTED && (p->has_started || event.pid == 0)) ||
+        (event.kind == SUPERVISOR_FAILED && p->has_started)) {
+        disconnect(p);
     } else if (event.kind == SUPERVISOR_STARTED) {
-        p->program = event.pid;
+        p->has_started = true;
         send_event(p, &event);
     } else if (event.kind != SUPERVISOR_STUCK) {
         *last = event;
         last->pid = 0;
-        return true;
+        last->cwd = event.cwd && p->spec->cwd != NULL;
+        p->has_final_event = true;
+        disconnect(p);
     } else if (!p->stuck_reported) {
         p->stuck_reported = true;
         send_event(p, &event);
     }
-    return false;
 }
 
 /* Covers the cases in which the runner cannot report a surviving process, because it hangs or has
@@ -214,22 +220,32 @@ static void report_if_stuck(struct proxy *p, uint64_t now)
     if (p->canceled_us != 0 && now - p->canceled_us > 2 * (uint64_t)SUPERVISOR_STUCK_US &&
         !p->stuck_reported && !is_deferred(p)) {
         p->stuck_reported = true;
-        send_event(p, &(struct supervisor_event){.kind = SUPERVISOR_STUCK,
-                                                 .pid = p->program != 0 ? p->program : getpid()});
+        send_event(p, &(struct supervisor_event){.kind = SUPERVISOR_STUCK});
     }
 }
 
-/* The loss of the connection proves nothing, because systemd has yet to kill the processes of a
- * runner that has exited. */
-static bool is_gone_with_runner(const struct proxy *p)
+/* The kernel must confirm a final event. The loss of the connection proves nothing, because systemd
+ * has yet to kill the processes of a runner that has exited, and a program may be about to start. */
+static bool is_finished(const struct proxy *p)
 {
+    if (p->has_final_event) {
+        return p->witness_fd < 0 || cgroup_is_empty(p->witness_fd);
+    }
     return p->runner_fd < 0 && (is_deferred(p) || cgroup_is_removed(p->witness_fd));
 }
 
 static struct supervisor_event relay(struct proxy *p)
 {
-    struct supervisor_event last = {.kind = SUPERVISOR_EXITED, .status = SIGKILL};
-    while (!(p->runner_fd >= 0 && relay_runner(p, &last)) && !is_gone_with_runner(p)) {
+    /* The status if the runner is lost; see struct process_cleanup. */
+    struct supervisor_event last = {.kind = SUPERVISOR_EXITED,
+                                    .status = is_deferred(p) ? SIGPIPE : SIGKILL};
+    for (;;) {
+        if (p->runner_fd >= 0) {
+            relay_runner(p, &last);
+        }
+        if (is_finished(p)) {
+            return last;
+        }
         relay_owner(p);
         uint64_t now = now_us();
         report_if_stuck(p, now);
@@ -242,7 +258,6 @@ static struct supervisor_event relay(struct proxy *p)
         poll(fds, 3, -1);
         waker_clear(&p->waker);
     }
-    return last;
 }
 
 int supervisor_run_proxy(const struct supervisor_spec *spec, const _Atomic uint64_t *deadline_us,

@@ -263,7 +263,7 @@ static int crash_with_stuck_proxy(void *ctx, const struct guardian_host *host)
         return raise(SIGKILL);
     }
     host->page->next = GUARDIAN_EXIT;
-    bool is_reported = host->page->orphan == shared->child;
+    bool is_reported = host->page->orphan == GUARDIAN_PID_OF_RUNNER;
     kill(shared->child, SIGKILL);
     while (host->page->orphan != 0) {
         nanosleep(&(struct timespec){.tv_nsec = 1000000}, NULL);

@@ -2,6 +2,7 @@
  * this process cannot create one. */
 #include "os/process/runner.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
@@ -14,6 +15,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -25,6 +27,7 @@
 #include "os/process/packet.h"
 #include "os/process/proc.h"
 #include "os/process/runner_protocol.h"
+#include "os/process/scopes.h"
 #include "os/process/spawn.h"
 
 enum { TIMEOUT_MS = 30000, CLEANUP_US = 20000000 };
@@ -58,7 +61,7 @@ static void start_runner(uid_t client)
             setenv("ORIGIN", "runner", 1);
             unsetenv("SECRET");
             alarm(2 * TIMEOUT_MS / 1000);
-            runner_run(&f.options, NULL);
+            _exit(runner_run(&f.options, NULL) != ERR_OK);
         }
         _exit(write(fds[1], &pid, sizeof pid) != sizeof pid);
     }
@@ -276,6 +279,58 @@ static void deadline_holds_while_all_processes_are_stopped(void **state)
     assert_int_not_equal(kill(pid, 0), 0);
 }
 
+static int is_job(const struct dirent *entry)
+{
+    return strncmp(entry->d_name, "job-", 4) == 0;
+}
+
+/* A process outside the supervisor's tree stands in for one that the supervisor may not signal. */
+static void every_process_in_the_cgroup_is_killed(void **state)
+{
+    (void)state;
+    require_cgroup();
+    start_runner(getuid());
+    struct spawned p = launch("exec sleep 100", (struct process_spec){0});
+    expect_start(&p);
+    struct dirent **jobs;
+    assert_int_equal(scandirat(f.options.cgroup_fd, ".", &jobs, is_job, NULL), 1);
+    pid_t outsider = fork();
+    if (outsider == 0) {
+        _exit(cgroup_join(openat(f.options.cgroup_fd, jobs[0]->d_name, O_RDONLY)) ? raise(SIGSTOP)
+                                                                                  : 1);
+    }
+    free(jobs[0]);
+    free(jobs);
+    int status;
+    assert_int_equal(waitpid(outsider, &status, WUNTRACED), outsider);
+    assert_true(WIFSTOPPED(status));
+    supervisor_kill(p.supervisor);
+    expect_exit(&p, SIGKILL);
+    assert_int_equal(waitpid(outsider, &status, 0), outsider);
+    assert_int_equal(status, SIGKILL);
+}
+
+static void sigterm_lets_a_cleanup_command_finish(void **state)
+{
+    (void)state;
+    start_runner(getuid());
+    struct spawned p = defer("kill $(cat log); sleep 0.05", 0);
+    int fd = openat(f.options.records_fd, "log", O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    dprintf(fd, "%d", (int)f.runner);
+    close(fd);
+    supervisor_kill(p.supervisor);
+    expect_exit(&p, 0);
+}
+
+static void other_accounts_cannot_reopen_the_scopes(void **state)
+{
+    (void)state;
+    struct stat info;
+    close(scopes_join(&f.scopes_fd, &(struct process_spec){.scopes = {.count = 1}}));
+    assert_int_equal(fstat(f.scopes_fd, &info), 0);
+    assert_int_equal(info.st_mode & 0777, S_IRUSR);
+}
+
 static void killed_proxy_leaves_survivors_until_the_cgroup_is_removed(void **state)
 {
     (void)state;
@@ -326,11 +381,11 @@ static void recovery_runs_the_cleanup_commands_of_a_killed_runner(void **state)
     start_runner(getuid());
     struct spawned first = defer("echo first >>log", 0);
     defer("sleep 0.05; echo second >>log", 1);
-    /* Like systemd, kill the whole unit. The runner must not replace the supervisors meanwhile. */
-    kill(f.runner, SIGSTOP);
-    process_kill_descendants(f.runner);
     kill(f.runner, SIGKILL);
-    expect_exit(&first, SIGKILL);
+    expect_exit(&first, SIGPIPE);
+    /* Without systemd, the runner's supervisors survive it and run the commands too. */
+    expect_text(first.output[PROCESS_STDOUT], "");
+    unlinkat(f.options.records_fd, "log", 0);
     assert_true(runner_recover(&f.options));
     expect_log("second\nfirst\n");
 }
@@ -344,6 +399,9 @@ int main(void)
         TEST(other_users_are_refused),
         TEST(invalid_requests_and_descriptors_are_rejected),
         TEST(deadline_holds_while_all_processes_are_stopped),
+        TEST(every_process_in_the_cgroup_is_killed),
+        TEST(sigterm_lets_a_cleanup_command_finish),
+        TEST(other_accounts_cannot_reopen_the_scopes),
         TEST(killed_proxy_leaves_survivors_until_the_cgroup_is_removed),
         TEST(loss_of_the_runner_does_not_count_as_an_exit),
         TEST(cleanup_commands_run_in_reverse_order_when_due),
