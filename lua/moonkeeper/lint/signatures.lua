@@ -109,10 +109,10 @@ return {
   ["mk.Lock:valid"] = {},
   ["mk.Lock:remaining_ms"] = {},
   ["mk.Lock:release"] = {},
-  ["mk.lock.acquire"] = { options = { [2] = { user = true, ttl_ms = true, timeout_ms = true } },
-    result = { class = "mk.Lock" } },
-  ["mk.lock.with"] = { options = { [2] = { user = true, ttl_ms = true, timeout_ms = true,
-    stop_on_shutdown = true } }, callbacks = { [3] = { { class = "mk.Lock" } } } },
+  ["mk.lock.acquire"] = { options = { [2] = { ttl_ms = true, timeout_ms = true } }, result = {
+    class = "mk.Lock" } },
+  ["mk.lock.with"] = { options = { [2] = { ttl_ms = true, timeout_ms = true, stop_on_shutdown = true
+    } }, callbacks = { [3] = { { class = "mk.Lock" } } } },
   ["mk.Held:valid"] = {},
   ["mk.Held:remaining_ms"] = {},
   ["mk.Held:resign"] = {},
@@ -122,8 +122,8 @@ return {
   ["mk.Singleton:stop"] = { options = { [1] = { will_restart = true } } },
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
-    nodes = true, labels = true, ttl_ms = true, grace_ms = true, renew_ms = true } }, result = {
-    class = "mk.Singleton" } },
+    nodes = true, labels = true, user = true, ttl_ms = true, grace_ms = true, renew_ms = true } },
+    result = { class = "mk.Singleton" } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},
   ["mk.Process:tail"] = {},

@@ -726,7 +726,6 @@ function Lock:remaining_ms() end
 function Lock:release() end
 
 ---@class mk.LockOptions: mk.Options
----@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
@@ -761,6 +760,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field rank (async fun(): number?)? Suitability of this node, computed when a holder must be chosen. The highest rank wins. Nil, an error or exceeding `interval_ms` ranks last. Cannot be combined with `prefer`.
 ---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
 ---@field labels string[]? Labels that a node must have, all of them. Default: none.
+---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
 ---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
@@ -817,7 +817,7 @@ function mk.singleton(name, fn, opts) end
 ---@field env table<string, string>? Variables added to the node's environment.
 ---@field cwd string? Working directory.
 ---@field user string? [Account](../conf/README.md#running-programs-as-other-users) to run as.
----@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Default: true.
+---@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Has no effect with `user`, or if the node runs as root. Default: true.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".

@@ -20,6 +20,7 @@ static bool is_private(const char *own_root, const char *other_root)
     struct statx info;
     assert_int_equal(statx(AT_FDCWD, ".", 0, STATX_MNT_ID, &info), 0);
     if ((info.stx_mask & STATX_MNT_ID) == 0) {
+        print_message("skipped: the kernel does not report mount IDs\n");
         skip();
     }
     int fd = memfd_create("mountinfo", MFD_CLOEXEC), id = (int)info.stx_mnt_id;

@@ -114,6 +114,7 @@ static int teardown(void **state)
 static void require_cgroup(void)
 {
     if (f.options.cgroup_fd < 0) {
+        print_message("skipped: requires a writable cgroup v2 hierarchy\n");
         skip();
     }
 }

@@ -569,6 +569,7 @@ static void only_network_administration_is_withheld(void **state)
     }
     prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
     if (!is_raised) {
+        print_message("skipped: requires CAP_NET_ADMIN\n");
         skip();
     }
 }
