@@ -162,7 +162,7 @@ history: singleton_acquired info n1 acquired the singleton a
 problem app warning: application "app": singleton a: work failed (total errors: 1). Run moonkeeper apps logs
     to see the traceback
 problem app/singleton/a is gone
-> state(3.3)
+> state(3.8)
 {state=backoff}
 error: script error {err=work failed where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=2000 singleton=a}
@@ -176,7 +176,7 @@ problem app warning: application "app": singleton a: work failed (total errors: 
     to see the traceback
 problem app/singleton_error/a warning: application "app": singleton a raised an error: work failed. See the
     node's log
-> set("work", "resign") state(4.5)
+> set("work", "resign") state(4)
 {holder=n1 state=running}
 info: singleton acquired {singleton=a}
 info: singleton released {reason=the holder resigned singleton=a}
