@@ -79,7 +79,7 @@ LUA
     pid=$(node_pid)
     cp /etc/moonkeeper/node.lua /srv/test/node.lua
     must "is upgraded without prompts" apt-get install -q -y /srv/test/package.deb
-    must "restarts after the upgrade" sh -c "moonkeeper status && [ \$(systemctl show -P MainPID moonkeeper) != $pid ]"
+    eventually "restarts after the upgrade" "moonkeeper status && [ \$(systemctl show -P MainPID moonkeeper) != $pid ]"
     must "the upgrade keeps the configuration" cmp /etc/moonkeeper/node.lua /srv/test/node.lua
     must "the upgrade keeps the data" sh -c '[ "$(moonkeeper kv get -o simple color)" = blue ]'
 
