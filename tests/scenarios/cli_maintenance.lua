@@ -315,3 +315,9 @@ NODE|LABELS
 n1|a
 ]]
 end)
+
+t.it("the confirmation that a node is idle does not count toward the deadline", function()
+  local cli = new_cli()
+  cli:run "drain n2 --deadline=0"
+  t.match(table.concat(cli.out.parts), "n2 is drained and can be stopped")
+end)

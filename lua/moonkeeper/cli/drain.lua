@@ -15,7 +15,10 @@ local function find_obstacles(id, check)
   local cluster, err = survey.try_collect()
   local records
   if cluster then records, err = control.try_list "node" end
-  if not records then return { "cannot read the state of the cluster: " .. err.message } end
+  if not records then
+    check:reset()
+    return { "cannot read the state of the cluster: " .. err.message }
+  end
   local apps = cli.request_machine("query", "mk.apps", "list")
   cluster.draining, cluster.apps = {}, apps and cli.decode(apps)
   for name, record in pairs(records) do
@@ -45,7 +48,7 @@ local function wait(id, version, deadline_ms)
     local now_ms = cli.now_ms()
     if #reasons == 0 then return nil end
     local text = format_reasons(reasons)
-    if now_ms - started_ms >= deadline_ms then return text end
+    if now_ms - started_ms >= deadline_ms and not check:is_confirming() then return text end
     if now_ms - shown_ms >= (text == shown and REMINDER_MS or PROGRESS_MS) then
       cli.note(("draining %s for %d s; waiting because:\n%s"):format(id, (now_ms - started_ms) // 1000, text))
       shown, shown_ms = text, now_ms

@@ -128,6 +128,12 @@ function drain.new_check(version)
   return setmetatable({ version = version, index = version, singletons = {} }, Check)
 end
 
+--- Returns true if the last call found no obstacle, so that only its confirmation is outstanding.
+function Check:is_confirming() return self.clear_ms ~= nil end
+
+--- Discards a partial confirmation. Must be called if the state of the cluster cannot be read.
+function Check:reset() self.clear_ms = nil end
+
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
 ---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
 --- draining nodes, and `apps` is the result of the query "list" of mk.apps, if it is available.
@@ -140,6 +146,7 @@ function Check:find_obstacles(cluster, node, now_ms)
   self.singletons = track_singletons(cluster, node, self.singletons, now_ms)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)
+    self:reset()
     return reasons
   end
   check_leadership(reasons, cluster, node)
@@ -156,7 +163,7 @@ function Check:find_obstacles(cluster, node, now_ms)
     if app.state ~= "failed" then check_app(reasons, app, self.version) end
   end
   if #reasons > 0 then
-    self.clear_ms = nil
+    self:reset()
     return reasons
   end
   self.clear_ms = self.clear_ms or now_ms
