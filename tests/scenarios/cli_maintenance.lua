@@ -25,6 +25,7 @@ local function new_cli()
   local cli = fake_cli.new {
     status = status "n1", ["status n2"] = status "n2", ["status n3"] = status "n3", whoami = "ops",
     members = { { id = "n2" }, { id = "n1" }, { id = "n9", invited = {} } },
+    ["mk.apps list"] = failure("not_found", nil, "unknown_machine"),
     ["kv get"] = function(_, _, args) return records[args.key] or {} end,
     ["kv list"] = function()
       local items = {}
@@ -320,4 +321,12 @@ t.it("the confirmation that a node is idle does not count toward the deadline", 
   local cli = new_cli()
   cli:run "drain n2 --deadline=0"
   t.match(table.concat(cli.out.parts), "n2 is drained and can be stopped")
+end)
+
+t.it("drain waits for a rollout, and also if it cannot tell whether there is one", function()
+  local cli = new_cli()
+  cli.replies["status n2"] = status("n2", { apps = { { app = "a", singletons = {} } } })
+  cli.replies["mk.apps list"] = sequence({ a = { rollout = {} } }, failure "timeout")
+  cli:run("drain n2 --deadline=0", "drain n2 --deadline=0")
+  t.match(table.concat(cli.out.parts), "app a is being rolled out.*cannot read the state of the cluster")
 end)

@@ -10,17 +10,25 @@ local DEADLINE = "1h"
 local PROGRESS_MS, REMINDER_MS = 1000, 30000 -- intervals for changed and for unchanged progress
 local REASONS_SHOWN = 10
 
+-- The state machine does not exist before the first deployment.
+local function list_apps()
+  local apps, err = cli.request_machine("query", "mk.apps", "list")
+  if apps then return cli.decode(apps) end
+  if err.reason == "unknown_machine" then return {} end
+  return nil, err
+end
+
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
 local function find_obstacles(id, check)
   local cluster, err = survey.try_collect()
-  local records
+  local records, apps
   if cluster then records, err = control.try_list "node" end
-  if not records then
+  if records then apps, err = list_apps() end
+  if not apps then
     check:reset()
     return { "cannot read the state of the cluster: " .. err.message }
   end
-  local apps = cli.request_machine("query", "mk.apps", "list")
-  cluster.draining, cluster.apps = {}, apps and cli.decode(apps)
+  cluster.draining, cluster.apps = {}, apps
   for name, record in pairs(records) do
     if record.state then cluster.draining[name:match "^(.*)/drain$" or ""] = true end
   end

@@ -136,7 +136,7 @@ function Check:reset() self.clear_ms = nil end
 
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
 ---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
---- draining nodes, and `apps` is the result of the query "list" of mk.apps, if it is available.
+--- draining nodes, and `apps` is the result of the query "list" of mk.apps.
 ---@param node table The element of cluster.nodes that is being drained.
 ---@return string[]
 function Check:find_obstacles(cluster, node, now_ms)
@@ -157,7 +157,7 @@ function Check:find_obstacles(cluster, node, now_ms)
     for _, singleton in ipairs(app.singletons) do
       check_singleton(reasons, singleton, self.singletons[singleton.name], now_ms)
     end
-    if cluster.apps and cluster.apps[app.app] and cluster.apps[app.app].rollout then
+    if cluster.apps[app.app] and cluster.apps[app.app].rollout then
       add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
     end
     if app.state ~= "failed" then check_app(reasons, app, self.version) end

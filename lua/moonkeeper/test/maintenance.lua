@@ -28,7 +28,9 @@ local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
   if not status then return { "there is no leader" } end
-  local cluster, drained = { nodes = {}, draining = {}, apps = c:query("mk.apps", "list") }, nil
+  local apps, err = c:query("mk.apps", "list")
+  if not apps and err.code ~= "not_found" then return { "the deployed apps cannot be read" } end
+  local cluster, drained = { nodes = {}, draining = {}, apps = apps or {} }, nil
   for i, member in ipairs(status.members) do
     local record = c:query("kv", "get", { key = controls.key("node", member.id .. "/drain") })
     if not record then return { "the drain records cannot be read" } end
