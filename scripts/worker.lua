@@ -88,10 +88,7 @@ local function run_attempt(worker, state)
     mk.task.with_timeout(math.max(0, left_ms), state.refund, state)
   end)
   -- This is closed before the deferred functions stop the process and update the record.
-  local _ <close> = setmetatable({}, { __close = function()
-    roster.set_stopping(attempt)
-    if not exit and not state.reason then handover.begin(worker.name) end
-  end })
+  local _ <close> = setmetatable({}, { __close = function() roster.set_stopping(attempt) end })
   exit = run(worker, state, attempt)
   state:clear_losses() -- The attempt did not crash the node.
   return exit
@@ -200,6 +197,7 @@ mk.config.reconcile("workers", {
     local stop = placement.start(settings.prefix, worker, supervise)
     roster.add(worker.name, placement.describe(worker))
     monitor.add(worker)
+    handover.add(worker)
     return { name = worker.name, stop = stop }
   end,
   -- Waiting for the process keeps the trial of a deployment from ending before the new command has run.
@@ -207,9 +205,9 @@ mk.config.reconcile("workers", {
     if is_removed then
       monitor.remove(instance.name)
       roster.remove(instance.name)
+      handover.remove(instance.name)
     end
     instance.stop(is_removed)
     roster.wait_stopped(instance.name)
-    handover.forget(instance.name)
   end,
 })

@@ -7,10 +7,12 @@
 --   exits         exits on any node since the worker was last healthy
 --   exits_total   all exits
 --   failed_on     set of the nodes that have given up on the worker since it was last healthy
+--   drained       draining nodes that the worker has left; see worker.handover
 --   trial         version of the app on whose trial all of those exits occurred, if there is one
 --   order         version of the last order that an owner has carried out; see worker.orders
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
+local handover = require "worker.handover"
 local probe = require "worker.probe"
 
 local RETRY_MS = 100
@@ -60,10 +62,11 @@ end
 function attempts.new(owner, prefix, worker)
   local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
     command = fingerprint(worker), argv = abbreviate(worker.argv), failures = 0, losses = 0, exits = 0,
-    exits_total = 0, order = 0, suspects = {}, failed_on = {} }, Attempts)
+    exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {} }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
   self.exits_total, self.order = count(record.exits_total), count(record.order)
+  self.drained = handover.inherit(record)
   if record.command ~= self.command then return self end
   self.losses, self.exits = count(record.losses), count(record.exits)
   self.reason, self.output, self.trial = record.reason, record.output, record.trial
@@ -115,7 +118,7 @@ function Attempts:write(state, extra)
     command = self.command, argv = self.argv, order = self.order, trial = self.trial,
     failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
     reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects,
-    failed_on = next(self.failed_on) and self.failed_on }
+    failed_on = next(self.failed_on) and self.failed_on, drained = next(self.drained) and self.drained }
   for name, value in pairs(extra or {}) do record[name] = value end
   while true do
     local results, err = owner.write { op = "set", key = self.key, value = record, if_version = self.version }
@@ -156,6 +159,7 @@ function Attempts:record_exit(reason, output, trial)
   self.trial = is_new and trial.version or nil
   self.exits, self.exits_total = self.exits + 1, self.exits_total + 1
   self.reason, self.output = reason, output
+  handover.prune(self.drained)
   self:write "waiting"
 end
 

@@ -1,55 +1,94 @@
--- Makes `moonkeeper drain` wait until the workers that this node has stopped are working elsewhere. That
+-- Makes `moonkeeper drain` wait until the workers that have left this node are working elsewhere. That
 -- another node owns a worker is not enough, because its program may fail there.
+--
+-- The next owner notes the handover in the field `drained` of the worker's record, so a restart of the app or
+-- the node does not lose it. For each draining node that the worker has left, the field has the value of
+-- `exits_total` at that time.
 local mk = require "moonkeeper"
 local orders = require "worker.orders"
+local roster = require "worker.roster"
 
 local STABLE_MS = 2000 -- time for which the next process must run
-local NOTICE_MS = 1000 -- time by which a transfer can precede this app's view of the drain
 
 local handover = {}
 
 local me = mk.info().id
-local pending = {} -- by worker name: { stopped_ms }, and { pid, since_ms } of the next process
+local workers = {} -- settings by worker name
+local successors = {} -- { node, pid, since_ms } of the next process by worker name
 
--- Notes that a working process is being stopped.
-function handover.begin(name) pending[name] = { stopped_ms = mk.time.now_ms() } end
+-- Returns false if the worker does not work on its recorded node either, so that a drain makes nothing worse.
+local function depends_on_node(record)
+  if record.state == "given_up" then return false end
+  return not (type(record.failed_on) == "table" and record.failed_on[record.node])
+end
 
-function handover.forget(name) pending[name] = nil end
+-- ---- the next owner ------------------------------------------------------------------------------
+
+-- Removes the nodes whose drain has ended. This node's view may not contain a drain that has just begun, so
+-- the reads are linearizable.
+function handover.prune(drained)
+  local nodes = {}
+  for node in pairs(drained) do nodes[#nodes + 1] = node end
+  table.sort(nodes)
+  for _, node in ipairs(nodes) do
+    local control, version = mk.kv.get(mk.job.control_key("node", node .. "/drain"))
+    local is_draining = type(control) == "table" and control.state
+    if not is_draining and type(version) ~= "table" then drained[node] = nil end
+  end
+end
+
+-- Returns the field `drained` with which this node takes over a record.
+function handover.inherit(record)
+  local drained = type(record.drained) == "table" and record.drained or {}
+  if type(record.node) == "string" and record.node ~= me and depends_on_node(record) then
+    drained[record.node] = math.tointeger(record.exits_total) or 0
+  end
+  handover.prune(drained)
+  return drained
+end
+
+-- ---- the draining node ---------------------------------------------------------------------------
 
 -- Returns why the worker does not count as moved, or nil.
-local function find_obstacle(name, record, successor)
-  if record.reason and record.node ~= me then
+local function find_obstacle(name, record)
+  if record.node == me then
+    if roster.has_attempt(name) or not depends_on_node(record) then return nil end
+    return "is not running on another node yet"
+  end
+  local exits_before = type(record.drained) == "table" and record.drained[me]
+  if not exits_before then return nil end
+  -- The reason may describe an exit on this node.
+  if record.reason and record.exits_total > exits_before then
     return ("has failed on %s: %s; to drain anyway, run moonkeeper workers stop %s")
       :format(record.node, record.reason, name)
   end
-  if record.node == me or not record.pid then return "is not running on another node yet" end
-  if successor.pid ~= record.pid then successor.pid, successor.since_ms = record.pid, mk.time.now_ms() end
+  if not record.pid then return "is not running on another node yet" end
+  local successor = successors[name] or {}
+  if successor.node ~= record.node or successor.pid ~= record.pid then
+    successor = { node = record.node, pid = record.pid, since_ms = mk.time.now_ms() }
+    successors[name] = successor
+  end
   if mk.time.now_ms() - successor.since_ms < STABLE_MS then
     return ("must keep running on %s for %d s"):format(record.node, STABLE_MS // 1000)
   end
 end
 
 local function list_reasons(prefix)
-  if next(pending) == nil then return {} end
   local reasons = {}
   for _, item in ipairs(assert(mk.kv.list(prefix, { read = "local" }))) do
     local name = item.key:sub(#prefix + 1)
-    if pending[name] and type(item.value) == "table" and not orders.is_stopped(name) then
-      local obstacle = find_obstacle(name, item.value, pending[name])
-      if obstacle then reasons[#reasons + 1] = ("worker %s %s"):format(name, obstacle) end
-    end
+    local is_wanted = workers[name] and mk.job.allows(workers[name]) and not orders.is_stopped(name)
+    local obstacle = is_wanted and type(item.value) == "table" and find_obstacle(name, item.value)
+    if obstacle then reasons[#reasons + 1] = ("worker %s %s"):format(name, obstacle) end
   end
   return reasons
 end
 
+function handover.add(worker) workers[worker.name] = worker end
+
+function handover.remove(name) workers[name], successors[name] = nil, nil end
+
 function handover.start(prefix)
-  local was_draining = false
-  mk.job.watch_nodes(function()
-    for name, entry in pairs(was_draining and {} or pending) do
-      if mk.time.now_ms() - entry.stopped_ms > NOTICE_MS then pending[name] = nil end
-    end
-    was_draining = mk.job.is_draining()
-  end)
   mk.job.on_drain(function() return list_reasons(prefix .. "/workers/") end)
 end
 

@@ -44,6 +44,8 @@ function roster.set_stopping(attempt)
   changed:set()
 end
 
+function roster.has_attempt(name) return attempts[name] ~= nil end
+
 -- Waits until the worker's last attempt on this node has finished.
 function roster.wait_stopped(name)
   if attempts[name] then core.wait_task(attempts[name].task) end

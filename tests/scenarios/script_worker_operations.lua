@@ -318,3 +318,58 @@ for _, sticky in ipairs { false, true } do
     t.ok(c:drain(node, 20000))
   end)
 end
+
+t.describe("a drain follows a worker to its next node", function()
+  -- Returns the cluster and the node of a worker that has just exited once and been restarted.
+  local function start_after_exit(sticky)
+    local c = start({ worker("a", { sticky = sticky, restart_ms = 100 }) }, {})
+    c:program("a", function() return { run_ms = #c:programs "a" > 1 and math.huge or 0 } end)
+    c:run_until(function() return #c:programs "a" > 1 end, 5000, "the restart")
+    return c, singleton.wait_for(c, "a").node
+  end
+
+  local function break_elsewhere(c, node)
+    for _, other in ipairs { node % 3 + 1, (node + 1) % 3 + 1 } do
+      c:program("a", { node = other, run_ms = 1500, code = 1 })
+    end
+  end
+
+  t.it("if it has exited recently, but does not blame the next node for that exit", function()
+    local c <close>, node = start_after_exit(true)
+    t.ok(c:drain(node, 4000))
+  end)
+
+  t.it("if it has exited recently and fails there", function()
+    local c <close>, node = start_after_exit(false)
+    for other = 1, 3 do c:program("a", { node = other, run_ms = 500, code = 1 }) end
+    t.match(t.ok(select(2, c:drain(node, 3000))).message, "worker a has failed on n%d")
+  end)
+
+  local config = { workers = { worker("a", { stop_ms = 1 }) } }
+  for _, case in ipairs {
+    { "restarted", { force = true } }, { "reconfigured", { scripts = { "bundled:worker" }, config = config } },
+  } do
+    local change, options = case[1], case[2]
+    t.it(("if the app is %s in the meantime"):format(change), function()
+      local c <close> = start({ worker "a" }, { a = {} })
+      local node = singleton.wait_for(c, "a").node
+      break_elsewhere(c, node)
+      t.err("timeout", c:drain(node, 1000))
+      t.ok(c:reload(node, options))
+      t.match(t.ok(select(2, c:drain(node, 3000))).message, "worker a has failed on n%d")
+    end)
+  end
+
+  t.it("unless it has been given up on the drained node, or has left in an earlier drain", function()
+    local c <close> = start({ worker("a", { restart_ms = 100, give_up_after = 2 }), worker "b" },
+      { a = { run_ms = 1, code = 1 }, b = {} })
+    local node = singleton.wait_for(c, "b").node
+    c:run_for(1000)
+    t.ok(c:drain(node, 4000))
+    t.ok(c:undrain(node))
+    c:program("b", { run_ms = 1, code = 1 })
+    wait_order(c, "b", order(c, "b", nil))
+    c:run_for(200)
+    t.ok(c:drain(node, 1000))
+  end)
+end)
