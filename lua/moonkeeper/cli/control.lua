@@ -1,12 +1,10 @@
 -- Reads and writes the control records of moonkeeper.job.controls for operator commands.
 local cli = require "moonkeeper.cli"
+local keys = require "moonkeeper.job.control_keys"
 
-local PREFIX = "mk.control/"
 local CLUSTER_VERSION = 2 -- first cluster version whose members all follow control records
 
 local control = {}
-
-local function key_of(kind, name) return ("%s%s/%s"):format(PREFIX, kind, name) end
 
 -- A client on the node's own host needs no token, so it is identified by its login name.
 local function identify_user()
@@ -22,7 +20,7 @@ end
 ---@param if_version integer? If the key has another version, the function returns nil.
 function control.set(kind, name, record, if_version)
   record.user, record.at_ms = identify_user(), cli.now_ms()
-  local args = { key = key_of(kind, name), value = record, if_version = if_version }
+  local args = { key = keys.path(kind, name), value = record, if_version = if_version }
   local result, err = cli.request_machine("propose", "kv", "set", args)
   if err and err.code == "quota_exceeded" then
     -- An administrator must be able to stop work even if that work has exhausted the quota.
@@ -36,14 +34,14 @@ end
 
 --- Returns a record and its version, or nil. Exits on failure.
 function control.get(kind, name)
-  local item = cli.query("kv", "get", { key = key_of(kind, name) })
+  local item = cli.query("kv", "get", { key = keys.path(kind, name) })
   return type(item.value) == "table" and item.value or nil, item.version
 end
 
 --- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
 --- KIND/NAME. `level` is the value of --read.
 function control.try_list(kind, level)
-  local records, prefix, after = {}, kind and key_of(kind, "") or PREFIX, nil
+  local records, prefix, after = {}, kind and keys.path(kind, "") or keys.PREFIX, nil
   repeat
     local page, err = cli.request_machine("query", "kv", "list", { prefix = prefix, after = after },
       { read = level })

@@ -8,10 +8,9 @@
 -- which could not name the user.
 local core = require "moonkeeper.core"
 local follow = require "moonkeeper.kv.follow"
+local keys = require "moonkeeper.job.control_keys"
 
-local controls = { PREFIX = "mk.control/" }
-
-function controls.key(kind, name) return ("%s%s/%s"):format(controls.PREFIX, kind, name) end
+local controls = { PREFIX = keys.PREFIX, key = keys.path }
 
 -- Calls fn(name, record, version) for each existing record of a kind and for each change, and fn(nil) once
 -- the existing records have been delivered. The record is nil if the key was deleted or has no valid value.

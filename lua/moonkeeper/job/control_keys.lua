@@ -1,0 +1,8 @@
+-- The keys of the control records; see job.controls. Both nodes and clients load this module.
+--
+-- The prefix also appears in src/auth/permissions.c and src/daemon/dashboard/overview.js.
+local keys = { PREFIX = "mk.control/" }
+
+function keys.path(kind, name) return ("%s%s/%s"):format(keys.PREFIX, kind, name) end
+
+return keys
