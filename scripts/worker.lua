@@ -68,7 +68,7 @@ local function run(worker, state, attempt)
     state:forget_failures()
     state:write("running", { pid = process.pid })
     probation.finish(worker.name)
-    failover.clear(settings, state.owner)
+    failover.clear(settings, state)
     status = process:wait()
     state.failures = 1
   end
@@ -100,15 +100,15 @@ local function backoff_ms(worker, count)
   return mk.job.backoff_ms(worker.restart_ms, worker.restart_max_ms, count)
 end
 
--- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until the
--- worker's key is deleted, or until a probe shows that one of the nodes did not crash.
+-- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until an
+-- operator gives an order or deletes the worker's key, or until a probe shows that a node did not crash.
 local function suspend(worker, state)
   local until_ms = state.suspended_until_ms -- cluster time
   if not until_ms then
     until_ms = mk.time.cluster_time_ms() + settings.avoid_ms
     mk.log.error("worker: suspended after repeated node failures", { worker = worker.name,
       losses = state.losses, retry_in_ms = settings.avoid_ms,
-      resume_with = "moonkeeper kv del " .. state.key })
+      resume_with = orders.format_command("start", worker.name) })
     state:write("given_up", { until_ms = until_ms })
   end
   while mk.time.cluster_time_ms() < until_ms do

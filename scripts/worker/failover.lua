@@ -1,4 +1,9 @@
 -- Moves a worker that keeps failing to a node on which it has not failed recently.
+--
+--   PREFIX/given_up/NODE   { worker, reason, at_ms, workers }
+--
+-- `workers` has { reason, at_ms } for each worker that the node has given up on. The other fields repeat the
+-- latest entry, and are all that release 0.2 writes.
 local mk = require "moonkeeper"
 
 local failover = {}
@@ -7,13 +12,52 @@ local me = mk.info().id
 
 local function given_up_key(settings, node) return settings.prefix .. "/given_up/" .. node end
 
--- The failures of other workers do not exclude a node, or one broken worker would pin all others.
+-- Returns the entries of a node by worker name and the version of its key, or nil if it cannot be read.
+local function fetch_entries(settings, node)
+  local record, version = mk.kv.get(given_up_key(settings, node))
+  if type(version) == "table" then return nil end
+  if type(record) ~= "table" then return {}, version or 0 end
+  if type(record.workers) == "table" then return record.workers, version end
+  return { [tostring(record.worker)] = { reason = record.reason, at_ms = record.at_ms } }, version
+end
+
+local function time_of(entry) return type(entry) == "table" and math.tointeger(entry.at_ms) or 0 end
+
+local function is_recent(settings, entry) return mk.time.wall_ms() - time_of(entry) < settings.avoid_ms end
+
+-- Returns the value of a node's key, or nil if there are no entries.
+local function to_record(entries)
+  local latest
+  for name, entry in pairs(entries) do
+    local ahead_ms = latest and time_of(entry) - time_of(entries[latest]) or 1
+    if ahead_ms > 0 or ahead_ms == 0 and name < latest then latest = name end
+  end
+  if not latest then return nil end
+  local entry = entries[latest]
+  return { worker = latest, reason = entry.reason, at_ms = entry.at_ms, workers = entries }
+end
+
+-- Sets or removes a worker's entry in this node's key, and drops the expired entries. The entries only guide
+-- the choice of a node, so the write is repeated only if another worker has changed the key.
+local function store_entry(settings, state, entry)
+  local key = given_up_key(settings, me)
+  repeat
+    local entries, version = fetch_entries(settings, me)
+    if not entries or version == 0 and not entry then return end
+    for name, other in pairs(entries) do
+      if not is_recent(settings, other) then entries[name] = nil end
+    end
+    entries[state.name] = entry
+    local record = to_record(entries)
+    local _, err = state.owner.write { op = record and "set" or "delete", key = key, value = record,
+      if_version = version }
+  until type(err) ~= "table" or err.code ~= "conflict" or err.key ~= key
+end
+
 local function is_avoided(settings, state, node)
   if not state.failed_on[node] then return false end
-  local record, err = mk.kv.get(given_up_key(settings, node))
-  if record == nil then return err ~= nil end
-  local at_ms = type(record) == "table" and math.tointeger(record.at_ms) or 0
-  return mk.time.wall_ms() - at_ms < settings.avoid_ms
+  local entries = fetch_entries(settings, node)
+  return not entries or is_recent(settings, entries[state.name])
 end
 
 local function find_node(settings, worker, state)
@@ -29,8 +73,7 @@ end
 -- Records that the worker cannot run on this node, and tries to move it. A move cancels the caller.
 function failover.try(settings, worker, state)
   local fields = { worker = worker.name, reason = state.reason }
-  state.owner.write { op = "set", key = given_up_key(settings, me),
-    value = { worker = worker.name, reason = state.reason, at_ms = mk.time.wall_ms() } }
+  store_entry(settings, state, { reason = state.reason, at_ms = mk.time.wall_ms() })
   state.failed_on[me] = true
   state:write "waiting"
   local node = find_node(settings, worker, state)
@@ -43,7 +86,7 @@ function failover.try(settings, worker, state)
   mk.log.warn("worker: cannot move to another node", { worker = worker.name, err = tostring(err) })
 end
 
--- Deletes this node's failure record after a worker has become healthy on it.
-function failover.clear(settings, owner) owner.write { op = "delete", key = given_up_key(settings, me) } end
+-- Removes this node's entry for a worker that has become healthy on it.
+function failover.clear(settings, state) store_entry(settings, state, nil) end
 
 return failover

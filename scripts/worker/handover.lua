@@ -59,8 +59,8 @@ local function find_obstacle(name, record)
   if not exits_before then return nil end
   -- The reason may describe an exit on this node.
   if record.reason and record.exits_total > exits_before then
-    return ("has failed on %s: %s; to drain anyway, run moonkeeper workers stop %s")
-      :format(record.node, record.reason, name)
+    return ("has failed on %s: %s; to drain anyway, run %s")
+      :format(record.node, record.reason, orders.format_command("stop", name))
   end
   if not record.pid then return "is not running on another node yet" end
   local successor = successors[name] or {}

@@ -24,6 +24,13 @@ function orders.start(key_prefix)
   end)
 end
 
+-- Returns the command line with which an operator gives an order.
+function orders.format_command(verb, name)
+  local command = ("moonkeeper workers %s %s"):format(verb, name)
+  if prefix == "worker/" then return command end
+  return ("%s --prefix %s"):format(command, prefix:sub(1, -2))
+end
+
 -- Answers from this node's view, which can be out of date.
 function orders.is_stopped(name) return stopped[name] ~= nil end
 

@@ -83,11 +83,11 @@ warn: worker: delaying start after node failures {losses=2 retry_in_ms=1000 work
 info: worker: started {worker=w}
 > crash(2)
 {losses=3 state=given_up}
-error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper kv del worker/workers/w
+error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper workers start w
     retry_in_ms=20000 worker=w}
 metric worker_given_up 1
 problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
-    moonkeeper kv del worker/workers/w
+    moonkeeper workers start w
 > wait(20) fields(get "worker/workers/w", "state losses")
 {losses=2 state=running}
 18s run: w ""
@@ -97,12 +97,12 @@ metric worker_running{name="w"} 1
 problem app/w is gone
 > crash(2)
 {losses=3 state=given_up}
-error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper kv del worker/workers/w
+error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper workers start w
     retry_in_ms=20000 worker=w}
 metric worker_given_up 1
 metric worker_running{name="w"} 0
 problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
-    moonkeeper kv del worker/workers/w
+    moonkeeper workers start w
 > delete "worker/workers/w" wait(3) fields(get "worker/workers/w", "state losses")
 {losses=0 state=running}
 0s run: w ""

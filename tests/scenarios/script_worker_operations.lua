@@ -195,6 +195,18 @@ t.it("one broken worker does not keep another from failing over", function()
   singleton.wait_for(c, "b", node)
 end)
 
+t.it("a worker that becomes healthy on a node does not make another one return to it", function()
+  local a = worker("a", { sticky = true, restart_ms = 100, restart_max_ms = 100, give_up_after = 2 })
+  local workers = { a }
+  for i = 1, 3 do workers[i + 1] = worker("b" .. i, { argv = { "b" }, nodes = { "n" .. i } }) end
+  local c <close> = start(workers, { a = { run_ms = 1, code = 1 }, b = {} })
+  c:run_for(9000)
+  local token = record(c, "a").token
+  c:run_for(4000)
+  t.eq(record(c, "a").token, token)
+  for id = 1, 3 do t.eq(t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id })).value.worker, "a") end
+end)
+
 t.it("a long stop_ms does not delay the failover of a sticky worker", function()
   local workers = { worker("a", { sticky = true, stop_ms = 600000 }) }
   local c <close> = start(workers, { a = { ignores_stop = true } })
@@ -347,7 +359,8 @@ t.describe("a drain follows a worker to its next node", function()
 
   local config = { workers = { worker("a", { stop_ms = 1 }) } }
   for _, case in ipairs {
-    { "restarted", { force = true } }, { "reconfigured", { scripts = { "bundled:worker" }, config = config } },
+    { "restarted", { force = true } },
+    { "reconfigured", { scripts = { "bundled:worker" }, config = config } },
   } do
     local change, options = case[1], case[2]
     t.it(("if the app is %s in the meantime"):format(change), function()
