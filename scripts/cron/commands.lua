@@ -219,8 +219,8 @@ end
 
 local function run(args, flags)
   local job = fetch_job(flags, args[1])
-  local created = cli.propose("kv", "create",
-    { prefix = ("%s/requests/%s/"):format(prefix_of(flags), job.name), value = true })
+  local prefix = ("%s/requests/%s/"):format(prefix_of(flags), job.name)
+  local created = cli.propose("kv", "create", { prefix = prefix, value = { user = control.identify_user() } })
   if cli.output ~= "table" then return cli.print(created) end
   print("run requested; check its status with: moonkeeper cron history " .. job.name)
 end

@@ -223,8 +223,12 @@ function Job:handle_requests(now_ms)
     if self.options then
       local state, must_kill = plan.on_time(self.options, self:situation(now_ms))
       if must_kill then store:request_kill() end
-      store:commit({ self:add_run(now_ms, state, request) },
-        { op = { op = "delete", key = request.key, if_version = request.version } })
+      local record = self:add_run(now_ms, state, request)
+      store:commit({ record }, { op = { op = "delete", key = request.key, if_version = request.version } })
+      if record.value.requested_by then
+        local message = ("%s requested a run of the job %s"):format(record.value.requested_by, self.name)
+        mk.history.record("run_requested", message, { subject = self.name })
+      end
     else
       mk.log.warn("cron: run requested for unknown job", { job = self.name })
       assert(mk.kv.delete(request.key, { fence = self.scheduler.lead.token }))

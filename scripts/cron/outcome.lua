@@ -88,8 +88,14 @@ local function has_attempts_left(store, value)
 end
 
 local function log(store, value, state)
-  mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = store.name, slot = value.slot,
+  local level = (state == "ok" or state == "canceled") and "info" or "warn"
+  mk.log[level]("cron: " .. state, { job = store.name, slot = value.slot,
     attempt = value.attempt, code = value.code, signal = value.signal, err = value.err or value.reason })
+end
+
+local function record_cancellation(store, value)
+  mk.history.record("run_canceled",
+    ("the run %s of job %s was %s"):format(value.slot, store.name, value.reason), { subject = store.name })
 end
 
 -- Ends a queued run without a further attempt. `reason` is stored if the state does not imply it.
@@ -97,8 +103,12 @@ function outcome.drop(store, record, state, reason)
   local value = record.value
   value.reason = reason or value.reason
   log(store, value, state)
-  mk.history.record("run_skipped", ("job %s %s its run of %s: %s"):format(store.name, state, value.slot,
-    reason or DROP_REASONS[state]), { subject = store.name, severity = "warning" })
+  if state == "canceled" then
+    record_cancellation(store, value)
+  else
+    mk.history.record("run_skipped", ("job %s %s its run of %s: %s"):format(store.name, state, value.slot,
+      reason or DROP_REASONS[state]), { subject = store.name, severity = "warning" })
+  end
   finish(store, record, state)
 end
 
@@ -119,7 +129,9 @@ local function end_attempt(store, record, state)
     state, value.reason = "canceled", "canceled by " .. tostring(value.canceled_by)
   end
   log(store, value, state)
-  if state ~= "ok" then
+  if state == "canceled" then
+    record_cancellation(store, value)
+  elseif state ~= "ok" then
     mk.history.record("run_failed",
       ("job %s did not succeed on %s: %s"):format(store.name, value.node, describe_exit(value)),
       { subject = store.name, severity = (state == "failed" or state == "timeout") and "error" or "warning" })

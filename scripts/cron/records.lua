@@ -157,6 +157,8 @@ function Records:add(slot_ms, request)
   if request then id = id .. "+" .. request.key:match("[^/]*$"):gsub("[^%w.-]", "_") end
   local record = { id = id, key = self.runs_prefix .. id,
     value = { slot = id, slot_ms = slot_ms, state = "queued", attempt = 0 } }
+  local user = request and type(request.value) == "table" and request.value.user
+  if type(user) == "string" then record.value.requested_by = user end
   self.open[#self.open + 1] = record
   return record
 end
@@ -173,8 +175,8 @@ function Records:claim(record, node, lease_id)
   local value = record.value
   record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
     refunded = value.refunded, lost_lease = value.lost_lease, ignores_pause = value.ignores_pause,
-    state = "running", attempt = value.attempt + 1, node = node, lease = lease_id,
-    started_ms = mk.time.wall_ms() }
+    requested_by = value.requested_by, state = "running", attempt = value.attempt + 1, node = node,
+    lease = lease_id, started_ms = mk.time.wall_ms() }
   self:commit({ record }, { compare = { { key = self.pause_key, version = self.state.pause_version or 0 } },
     op = { op = "set", key = self.active_key, value = lease_id, lease = lease_id, if_version = 0 } })
 end

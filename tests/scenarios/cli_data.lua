@@ -405,7 +405,7 @@ b|@hourly|UTC|running on n2<good>|11-14 23:00|-<dim>
       run.slot_ms, keys[#keys + 1] = NOW_MS, true
       keys["cron/runs/report/" .. #keys] = run
     end
-    local cli = fake_cli.new { ["kv create"] = { key = "k" }, range = function(args)
+    local cli = fake_cli.new { whoami = "ops", ["kv create"] = { key = "k" }, range = function(args)
       local values = {}
       for key, value in pairs(keys) do values[tostring(key)] = value end
       return serve_keys(values)(args)
@@ -451,10 +451,12 @@ error (not_found): unknown job "other"
   try: moonkeeper cron list
 exit 1
 $ cron run report
-> propose kv create {prefix=cron/requests/report/ value=true} {id=ID timeout_ms=5000}
+> whoami
+> propose kv create {prefix=cron/requests/report/ value={user=ops}} {id=ID timeout_ms=5000}
 run requested; check its status with: moonkeeper cron history report
 $ cron run report --output=json
-> propose kv create {prefix=cron/requests/report/ value=true} {id=ID timeout_ms=5000}
+> whoami
+> propose kv create {prefix=cron/requests/report/ value={user=ops}} {id=ID timeout_ms=5000}
 print: {key=k}
 ]]
   end)

@@ -1,4 +1,5 @@
 -- Tests of the event history: causes of leader changes, other event sources, limits and persistence.
+local cron = require "lib.cron"
 local t = require "moonkeeper.test"
 
 local DEPLOYED = "tests/scenarios/scripts/deployed"
@@ -333,6 +334,27 @@ t.describe("event history", function()
     local skipped = wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
     t.match(skipped.message, ": an earlier run had not finished$")
     t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
+  end)
+
+  t.it("lists who has requested and canceled a cron run, which is not a failure", function()
+    local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, overlap = "queue" } }
+    local c <close>, leader = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    c:program("job", {})
+    for _ = 1, 2 do
+      t.ok(c:propose("kv", "create", { prefix = "cron/requests/a/", value = { user = "ann" } }))
+    end
+    t.eq(wait_for(c, leader, { kind = "run_requested" }).message, "ann requested a run of the job a")
+    c:run_for(100)
+    local runs = cron.runs(c, "a")
+    for i = 2, 1, -1 do -- The second run is queued.
+      local run = runs[i]
+      t.eq(run.requested_by, "ann")
+      local order = { slot = run.slot, user = "bob" }
+      t.ok(c:propose("kv", "set", { key = "mk.control/cron-cancel/cron/a", value = order }))
+      local message = ("the run %s of job a was canceled by bob"):format(run.slot)
+      wait_for(c, leader, { kind = "run_canceled", message = message })
+    end
+    t.eq({ find(leader, { kind = "run_failed" }), find(leader, { kind = "run_skipped" }) }, { {}, {} })
   end)
 
   t.it("lists failed tasks", function()

@@ -6,8 +6,9 @@ local CLUSTER_VERSION = 2 -- first cluster version whose members all follow cont
 
 local control = {}
 
--- A client on the node's own host needs no token, so it is identified by its login name.
-local function identify_user()
+--- Returns the name under which a command is recorded. A client on the node's own host needs no token, so it
+--- is identified by its login name.
+function control.identify_user()
   local name = cli.request "whoami"
   if name and name ~= "" then return name end
   local login = os.getenv "SUDO_USER" or os.getenv "USER"
@@ -19,7 +20,7 @@ end
 --- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
 ---@param if_version integer? If the key has another version, the function returns nil.
 function control.set(kind, name, record, if_version)
-  record.user, record.at_ms = identify_user(), cli.now_ms()
+  record.user, record.at_ms = control.identify_user(), cli.now_ms()
   local args = { key = keys.path(kind, name), value = record, if_version = if_version }
   local result, err = cli.request_machine("propose", "kv", "set", args)
   if err and err.code == "quota_exceeded" then
