@@ -146,8 +146,11 @@ foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
 install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
-configure_file(conf/systemd/moonkeeper.service.in moonkeeper.service @ONLY)
-configure_file(conf/systemd/moonkeeper-runner@.service.in moonkeeper-runner@.service @ONLY)
+# The units contain the path of the binary, which `cmake --install --prefix` can still change.
+foreach(unit moonkeeper.service moonkeeper-runner@.service)
+    install(CODE "cmake_path(APPEND CMAKE_INSTALL_PREFIX \"${CMAKE_INSTALL_BINDIR}\" OUTPUT_VARIABLE CMAKE_INSTALL_FULL_BINDIR)
+                  configure_file(\"${CMAKE_SOURCE_DIR}/conf/systemd/${unit}.in\" \"${CMAKE_BINARY_DIR}/${unit}\" @ONLY)")
+endforeach()
 install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service ${CMAKE_BINARY_DIR}/moonkeeper-runner@.service
               conf/systemd/moonkeeper-runner@.socket DESTINATION lib/systemd/system)
 install(FILES conf/systemd/hardening.conf DESTINATION lib/systemd/system/moonkeeper.service.d)

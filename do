@@ -14,6 +14,7 @@ Usage: ./do COMMAND
       --long            Run the long simulations and the rolling upgrade test
       --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, nginx,
                         Patroni, PostgreSQL and Prometheus
+      --systemd         Test the Debian package on hosts that run systemd; requires root
       --preset NAME     Use another CMake preset, such as asan or clang
   coverage [...]        Like test, and write a line coverage report to build-coverage/report/
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
@@ -29,6 +30,7 @@ Usage: ./do COMMAND
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
       --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
+      --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
   clean                 Remove all build directories
   help                  Show this message
 
@@ -138,7 +140,7 @@ do_demo() {
 }
 
 do_test() {
-    preset=release dir=build pattern=. label_option=--label-exclude labels='interop|long'
+    preset=release dir=build pattern=. label_option=--label-exclude labels='interop|long|systemd'
     while [ $# -gt 0 ]; do
         case $1 in
         --preset)
@@ -147,7 +149,7 @@ do_test() {
             shift
             ;;
         --quick) pattern='^(unit|traces|fuzz)/' ;;
-        --interop | --long) label_option=--label-regex labels=${1#--} ;;
+        --interop | --long | --systemd) label_option=--label-regex labels=${1#--} ;;
         -*)
             log "./do $subcommand: unknown option \"$1\"; see ./do help"
             exit 2
@@ -296,12 +298,21 @@ do_reference() {
 do_package() {
     # shellcheck disable=SC2086
     install_packages $build_packages $package_packages
-    dir=build/package tree=build/package/source
+    dir=build/package
+    if [ "${1:-}" = --from ]; then
+        MK_BUILD_DIR=$(realpath "${2:?--from requires a build directory}")
+        cmake --build "$MK_BUILD_DIR" --parallel "$(jobs)" --target manual >&2
+        export MK_BUILD_DIR DEB_BUILD_OPTIONS=nostrip DPKG_DEB_COMPRESSOR_TYPE=none
+        dir=$MK_BUILD_DIR/quick-package
+    elif [ $# -gt 0 ]; then
+        log "./do package: unknown option \"$1\"; see ./do help"
+        exit 2
+    fi
+    tree=$dir/source
     version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
     revision=$(git rev-list --count HEAD 2>/dev/null || echo 1) # a later commit is an upgrade
     maintainer="${DEBFULLNAME:-moonkeeper} <${DEBEMAIL:-moonkeeper@$(uname -n)}>"
     rm -rf "$dir"
-    mkdir -p "$tree"
     mkdir -p "$tree/tests"
     cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md \
         COMPATIBILITY.md LICENSE src lua scripts conf "$tree"
@@ -330,7 +341,7 @@ endurance) do_endurance "$@" ;;
 mutate) do_mutate "$@" ;;
 fuzz) do_fuzz "$@" ;;
 reference) do_reference ;;
-package) do_package ;;
+package) do_package "$@" ;;
 clean) rm -rf build build-* ;;
 help | -h | --help) usage ;;
 *)

@@ -42,7 +42,7 @@ else()
                          unit/store/test_snapshot_crash PROPERTIES LABELS long)
 endif()
 
-foreach(part fuzz bench real interop traces scenarios swarm mutate lint)
+foreach(part fuzz bench real interop systemd traces scenarios swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

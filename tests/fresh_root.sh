@@ -2,6 +2,7 @@
 # Verifies the setup instructions in README.md on a fresh Debian installation.
 set -eu
 cd "$(dirname "$0")/.."
+script=tests/fresh_root.sh
 . tests/lib/fresh_root.sh
 
 usage() {
@@ -39,6 +40,11 @@ inside() {
     home=/srv/tester closed=/srv/closed
     checkout="$home/my projects/moonkeeper"
     install_release sudo,ca-certificates
+    for directory in srv tmp; do # The builds and the data of the tests belong on a real disk.
+        mv "$root/$directory" "$top"
+        mkdir "$root/$directory"
+        mount --bind "$top/$directory" "$root/$directory"
+    done
     add_tester
     if [ $# -gt 0 ]; then
         as_tester "$@"

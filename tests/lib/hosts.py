@@ -19,28 +19,41 @@ CLIENT, PEER, HTTP = 7117, 7118, 7119
 SECRET = "the shared secret of the initial members"
 
 
+def skip(reason):
+    print(f"skipped: {reason}")
+    sys.exit(77)
+
+
+def namespace_command():
+    """Returns the command that runs the test in new namespaces, or skips the test if they are unavailable."""
+    unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if os.geteuid() != 0:
+        skip("requires root to create network namespaces")
+    if not (shutil.which("ip") and shutil.which("unshare")):
+        skip("requires ip and unshare: apt-get install iproute2 util-linux")
+    if subprocess.run([*unshare, "true"], stderr=subprocess.DEVNULL, check=False).returncode != 0:
+        skip("namespaces are not available on this host")
+    # A shell serves as PID 1 and reaps orphans.
+    return [*unshare, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, *sys.argv]
+
+
 def in_namespaces():
     """Re-executes the test in new namespaces, or skips it if they are unavailable."""
-    if INSIDE in os.environ:
-        return
-    unshare = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    reason = None
-    if os.geteuid() != 0:
-        reason = "requires root to create network namespaces"
-    elif not (shutil.which("ip") and shutil.which("unshare")):
-        reason = "requires ip and unshare: apt-get install iproute2 util-linux"
-    elif subprocess.run([*unshare, "true"], stderr=subprocess.DEVNULL, check=False).returncode != 0:
-        reason = "namespaces are not available on this host"
-    if reason:
-        print(f"skipped: {reason}")
-        sys.exit(77)
-    os.environ[INSIDE] = "1"
-    # A shell serves as PID 1 and reaps orphans.
-    os.execvp(unshare[0], [*unshare, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, *sys.argv])
+    if INSIDE not in os.environ:
+        os.execvpe("unshare", namespace_command(), {**os.environ, INSIDE: "1"})
 
 
 def ip(*arguments):
     subprocess.run(["ip", *arguments], check=True)
+
+
+def create_bridge():
+    """Creates the network, and gives the test the address 10.0.0.254."""
+    ip("link", "set", "lo", "up")
+    # By default, a bridge adopts the lowest address of its ports, and a change empties its neighbor cache.
+    ip("link", "add", "bridge", "address", "02:00:00:00:00:fe", "type", "bridge")
+    ip("address", "add", "10.0.0.254/24", "dev", "bridge")
+    ip("link", "set", "bridge", "up")
 
 
 class Host(Node):
@@ -137,11 +150,7 @@ class Hosts(Cluster):
     def __init__(self, binary, n=3):
         self.binary, self.directory = os.path.abspath(binary), tempfile.mkdtemp(prefix="moonkeeper-hosts-")
         self.nodes, self.tls = [], False
-        ip("link", "set", "lo", "up")
-        # By default, a bridge adopts the lowest address of its ports, and a change empties its neighbor cache.
-        ip("link", "add", "bridge", "address", "02:00:00:00:00:fe", "type", "bridge")
-        ip("address", "add", "10.0.0.254/24", "dev", "bridge")
-        ip("link", "set", "bridge", "up")
+        create_bridge()
         for directory in ("/etc", "/var/lib"):  # Create the mount points.
             self.add_directory(directory, "moonkeeper")
         for _ in range(n):
