@@ -70,7 +70,7 @@ class Host(Node):
                            ("machine-id", os.urandom(16).hex()),
                            ("systemd/system/network.service", NETWORK_UNIT.format(address=self.host))):
             (self.root / "etc" / path).write_text(text + "\n")
-        (self.root / "root/moonkeeper.deb").write_bytes(pathlib.Path(os.environ["MK_PACKAGE"]).read_bytes())
+        (self.root / "opt/moonkeeper.deb").write_bytes(pathlib.Path(os.environ["MK_PACKAGE"]).read_bytes())
         subprocess.run(["chroot", self.root, "sh", "-ec", "rm -rf /etc/systemd/system/*.wants; systemctl -q enable network; "
                         "systemctl -q mask getty.target"], env=ENVIRONMENT, check=True)
 
@@ -195,11 +195,11 @@ class Host(Node):
     def install(self, version=None):
         """Installs or reinstalls the package, optionally relabeled with another version. A reinstallation runs
         the same maintainer scripts as an upgrade."""
-        package = "/root/moonkeeper.deb"
+        package = "/opt/moonkeeper.deb"
         if version:
-            self.sh(f"cd /root; dpkg-deb -R {package} tree; sed -i 's/^Version: .*/Version: {version}/' tree/DEBIAN/control; "
+            self.sh(f"cd /opt; dpkg-deb -R {package} tree; sed -i 's/^Version: .*/Version: {version}/' tree/DEBIAN/control; "
                     "dpkg-deb -Znone -b tree relabeled.deb; rm -r tree")
-            package = "/root/relabeled.deb"
+            package = "/opt/relabeled.deb"
         self.sh(["dpkg", "--install", package])
 
 
@@ -249,12 +249,12 @@ class Hosts(Cluster):
         is the source code of the configuration file."""
         host = next(x for x in self.nodes if x.is_up())
         if not script.startswith("bundled:"):
-            host.write(f"/root/{name}.lua", script)
-            script = f"/root/{name}.lua"
+            host.write(f"/opt/{name}.lua", script)
+            script = f"/opt/{name}.lua"
         options = []
         if config:
-            host.write(f"/root/{name}-config.lua", config)
-            options = ["--config", f"/root/{name}-config.lua"]
+            host.write(f"/opt/{name}-config.lua", config)
+            options = ["--config", f"/opt/{name}-config.lua"]
         host.sh(["moonkeeper", "apps", "deploy", name, script, *options, "--trial", "1s"])
 
     def show_logs(self):

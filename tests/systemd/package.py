@@ -120,7 +120,7 @@ class Package(HostsTest):
         self.assertEqual(self.host.run("pgrep -a -u moonkeeper,www-data").stdout, "")
         sh("test -e /var/lib/moonkeeper -a -e /etc/moonkeeper/node.lua")
         self.assertIn("/var/lib/moonkeeper", sh("dpkg --purge moonkeeper 2>&1"))
-        self.assertEqual(sh("find / -xdev -name '*moonkeeper*' -not -path '/root/*' -not -path '/var/cache/*'"), "")
+        self.assertEqual(sh("find / -xdev -name '*moonkeeper*' -not -path '/opt/*' -not -path '/var/cache/*'"), "")
 
 
 if __name__ == "__main__":
