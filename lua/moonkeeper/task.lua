@@ -162,6 +162,17 @@ function Event:wait(ms)
   return self.is_set or wait_in(self.waiters, ms, is_unset, self)
 end
 
+-- Returns true once condition() is true, or false on timeout. The event is cleared before each evaluation, so
+-- a change is not missed even if the condition yields.
+function Event:wait_until(condition, ms)
+  local until_ms = core.until_ms(ms)
+  repeat
+    self:clear()
+    if condition() then return true end
+  until not self:wait(until_ms and math.max(0, until_ms - core.now_ms()))
+  return false
+end
+
 function task.event() return setmetatable({ is_set = false, waiters = new_ring() }, Event) end
 
 local Channel = {}

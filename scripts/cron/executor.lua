@@ -22,22 +22,16 @@ local stop_max_ms -- the longest grace period of any attempt so far
 
 -- ---- shutdown ------------------------------------------------------------------------------------
 
-local function wait_until_idle(ms)
-  local until_ms = mk.time.now_ms() + ms
-  while next(attempts) and mk.time.now_ms() < until_ms do
-    ended:clear()
-    ended:wait(until_ms - mk.time.now_ms())
-  end
-end
+local function is_idle() return next(attempts) == nil end
 
 -- Lets the running programs finish for finish_ms, and then stops the rest.
 local function shut_down()
   is_shutting_down = true
   local ending = { state = "interrupted", reason = mk.info().id .. " was shut down", is_planned = true }
   for unfinished in pairs(attempts) do unfinished:expect_shutdown(ending) end
-  wait_until_idle(settings.finish_ms)
+  ended:wait_until(is_idle, settings.finish_ms)
   for unfinished in pairs(attempts) do unfinished:stop(unfinished:describe_interruption()) end
-  wait_until_idle((stop_max_ms or 0) + REPORT_MS)
+  ended:wait_until(is_idle, (stop_max_ms or 0) + REPORT_MS)
   results.save()
 end
 

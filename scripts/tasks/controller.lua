@@ -117,16 +117,13 @@ function Controller:rebalance(placement, writes)
 end
 
 function Controller:commit(writes, listings)
-  local index = self.store:write_all(writes, self.lead.token)
-  while index and self.view:is_behind(index, listings) do
-    self.view.changed:clear()
-    self.view.changed:wait()
-  end
+  local view, index = self.view, self.store:write_all(writes, self.lead.token)
+  if index then view.changed:wait_until(function() return not view:is_behind(index, listings) end) end
   self.lead:check()
   for _, write in ipairs(writes) do
     -- The delay keeps a task that cannot be written from occupying a slot in every step.
     if write.err and write.task.phase == "queued" then
-      self.view.queue:put_back(write.task, mk.time.cluster_time_ms() + RETRY_MS)
+      view.queue:put_back(write.task, mk.time.cluster_time_ms() + RETRY_MS)
     end
   end
   if not index then mk.task.sleep(PAUSE_MS) end

@@ -220,29 +220,21 @@ function Runner:task_ids() return tables.sorted_keys(self.runs) end
 -- Prevents new attempts from starting.
 function Runner:close() self.is_closed = true end
 
-local function is_executing(runs)
-  for _, run in pairs(runs) do
-    if run.is_executing then return true end
-  end
-  return false
-end
-
-local function wait_while(self, condition, timeout_ms)
-  local until_ms = mk.time.now_ms() + timeout_ms
-  while condition(self.runs) and mk.time.now_ms() < until_ms do
-    self.progressed:clear()
-    self.progressed:wait(until_ms - mk.time.now_ms())
-  end
-end
-
 -- Lets the running attempts finish for finish_ms, and then stops and requeues the rest.
 function Runner:finish()
-  wait_while(self, is_executing, self.settings.finish_ms)
-  if not next(self.runs) then return end
+  local function have_ended()
+    for _, run in pairs(self.runs) do
+      if run.is_executing then return false end
+    end
+    return true
+  end
+  local function are_recorded() return next(self.runs) == nil end
+  self.progressed:wait_until(have_ended, self.settings.finish_ms)
+  if are_recorded() then return end
   for _, run in pairs(self.runs) do cancel(run, "node is shutting down") end
   save_runs(self)
-  wait_while(self, is_executing, math.huge)
-  wait_while(self, next, RECORD_MS)
+  self.progressed:wait_until(have_ended)
+  self.progressed:wait_until(are_recorded, RECORD_MS)
 end
 
 -- Returns the time that finish() can take.

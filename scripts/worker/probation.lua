@@ -18,14 +18,10 @@ end
 
 -- Waits until the worker can start. The worker remains on probation until probation.finish(name) is called.
 function probation.begin(name, losses)
-  local until_ms = mk.time.now_ms() + WAIT_MAX_MS
   mk.task.defer(function() probation.finish(name) end)
   if losses >= SUSPECT_LOSSES then
     probation.waiting[name] = losses
-    while not is_next(name, losses) and mk.time.now_ms() < until_ms do
-      probation.changed:clear()
-      probation.changed:wait(until_ms - mk.time.now_ms())
-    end
+    probation.changed:wait_until(function() return is_next(name, losses) end, WAIT_MAX_MS)
     probation.waiting[name] = nil
   end
   probation.trying[name] = true

@@ -129,3 +129,19 @@ t.it("the fingerprint is the one in the records of release 0.2", function()
   local c <close> = start(1)
   t.eq(c:node(1):eval 'mk.job.fingerprint { { "w" }, 0, 0 }', "4b7a77b1055ef0c8")
 end)
+
+t.it("wait_until checks its condition whenever the event is set, within one time limit", function()
+  local c <close> = start(1)
+  t.eq(c:node(1):eval [[
+    local changed, count = mk.task.event(), 0
+    mk.task.spawn(function()
+      for _ = 1, 6 do
+        mk.task.sleep(100)
+        count = count + 1
+        changed:set()
+      end
+    end)
+    local function wait_for(n, ms) return changed:wait_until(function() return count == n end, ms) end
+    return { wait_for(0, 0), wait_for(2), count, wait_for(6, 250), count }
+  ]], { true, true, 2, false, 4 })
+end)

@@ -29,6 +29,7 @@ return {
   ["mk.TaskEvent:set"] = {},
   ["mk.TaskEvent:clear"] = {},
   ["mk.TaskEvent:wait"] = {},
+  ["mk.TaskEvent:wait_until"] = {},
   ["mk.Channel:send"] = {},
   ["mk.Channel:recv"] = {},
   ["mk.task.spawn"] = { result = { class = "mk.Task" } },

@@ -217,6 +217,13 @@ function TaskEvent:clear() end
 ---@param ms number?
 ---@return boolean set
 function TaskEvent:wait(ms) end
+-- Waits until `condition` returns true, and calls it again whenever the event is set. Clears the event before
+-- each call. Returns false on timeout.
+---@async
+---@param condition fun(): any
+---@param ms number?
+---@return boolean
+function TaskEvent:wait_until(condition, ms) end
 
 ---@class mk.Channel
 local Channel = {}

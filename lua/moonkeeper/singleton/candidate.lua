@@ -141,10 +141,7 @@ end
 
 -- Waits until condition(self) is true. `ms` is an optional timeout.
 local function wait_until(self, condition, ms)
-  local until_ms = core.until_ms(ms)
-  repeat
-    self.changed:clear()
-  until condition(self) or not self.changed:wait(until_ms and math.max(0, until_ms - core.now_ms()))
+  self.changed:wait_until(function() return condition(self) end, ms)
 end
 
 -- ---- holding -------------------------------------------------------------------------------------
