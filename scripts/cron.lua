@@ -52,24 +52,26 @@ local job_fields = mk.job.fields {
   schedule = { type = "string", required = true, check = check_schedule },
   tz = { type = "string", default = "UTC", check = check_zone },
   spread = { type = "boolean", default = false },
-  timeout_ms = { type = "integer", min = 1 },
-  lease_ms = { type = "integer", min = 1000, default = 7000 },
+  timeout_ms = mk.job.setting "timeout_ms",
+  lease_ms = mk.job.setting "lease_ms",
   overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
   missed = { type = "string", one_of = { "run_once", "run_all", "skip" }, default = "run_once" },
   window_ms = { type = "integer", min = 1000, default = 60000 },
-  retries = { type = "integer", min = 0, default = 0 },
+  retries = mk.job.setting "retries",
   retry_ms = { type = "integer", min = 0, default = 1000 },
   history = { type = "integer", min = 1, max = 10000, default = 100 },
 }
 
-local settings = mk.config.declare(mk.job.fields({
+local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "cron" },
-  stop_ms = { type = "integer", min = 0, default = 5000 },
+  stop_ms = mk.job.setting "stop_ms",
+  finish_ms = mk.job.setting "finish_ms",
+  history_bytes = mk.job.setting "history_bytes",
   -- A node can run 256 processes. The default leaves some to other apps.
   concurrency = { type = "integer", min = 1, max = 256, default = 224 },
   jobs = { type = "table", required = true, unique = "name",
     items = { type = "table", fields = job_fields } },
-}, { "finish_ms", "history_bytes" }))
+}
 
 local configured = {} -- maps each job name to its options
 local current -- scheduler created when this node last became leader

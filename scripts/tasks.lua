@@ -33,7 +33,7 @@ local Runner = require "tasks.runner"
 local Store = require "tasks.store"
 local View = require "tasks.view"
 
-local settings = mk.config.declare(mk.job.fields({
+local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
     -- Anyone who can write these keys can run programs. Nodes use the "tasks" prefix to determine which keys
     -- to protect.
@@ -50,17 +50,19 @@ local settings = mk.config.declare(mk.job.fields({
     label = { type = "string" },
     exclusive = { type = "boolean", default = false },
     movable = { type = "boolean", default = false },
-    retries = { type = "integer", min = 0, default = 0 },
-    timeout_ms = { type = "integer", min = 1 },
+    retries = mk.job.setting "retries",
+    timeout_ms = mk.job.setting "timeout_ms",
   } } },
   handlers_dir = { type = "string" },
   retry_ms = { type = "integer", min = 0, default = 1000 },
   move_after_ms = { type = "integer", min = 0, default = 10000 },
   rebalance_ms = { type = "integer", min = 100, default = 30000 },
   lock_ms = { type = "integer", min = 500, default = 10000 },
-  stop_ms = { type = "integer", min = 0, default = 5000 },
+  stop_ms = mk.job.setting "stop_ms",
+  finish_ms = mk.job.setting "finish_ms",
+  history_bytes = mk.job.setting "history_bytes",
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
-}, { "finish_ms", "history_bytes" }))
+}
 kinds.load(settings)
 for _, kind in pairs(settings.kinds) do mk.job.use_account(kind) end
 

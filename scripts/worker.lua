@@ -37,8 +37,8 @@ local settings = mk.config.declare {
     type = "table", check = placement.find_error, fields = mk.job.fields {
       name = { type = "string", required = true, max = 56, format = "name" },
       sticky = { type = "boolean" },
-      lease_ms = { type = "integer", min = 1000, default = 7000 },
-      stop_ms = { type = "integer", min = 0, default = 5000 },
+      lease_ms = mk.job.setting "lease_ms",
+      stop_ms = mk.job.setting "stop_ms",
       restart_ms = { type = "integer", min = 1, default = 500 },
       restart_max_ms = { type = "integer", min = 1, default = 60000 },
       well_after_ms = { type = "integer", min = 1, default = 10000 },

@@ -7,6 +7,7 @@
 --   job.accounts   the accounts that each host allows
 --   job.controls   the replicated records that operator commands write
 local accounts = require "moonkeeper.job.accounts"
+local budget = require "moonkeeper.lease.budget"
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.json"
@@ -15,6 +16,7 @@ local program = require "moonkeeper.job.program"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
 
 local PROCESS_ID_DIGITS = 16
+local RENEWALS_PER_LEASE = 8
 
 local job = {
   spawn = program.spawn,
@@ -36,25 +38,37 @@ for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
   for name, rule in pairs(fields) do shared_fields[name] = rule end
 end
 
--- Settings of a whole app, which must be selected by name.
-local APP_FIELDS = {
+-- The settings that apply to only some kinds of jobs, or to a whole app.
+local OPTIONAL_FIELDS = {
+  timeout_ms = { type = "integer", min = 1 },
+  retries = { type = "integer", min = 0, default = 0 },
+  lease_ms = { type = "integer", min = 1000, default = 7000 },
+  stop_ms = { type = "integer", min = 0, default = 5000 },
   finish_ms = { type = "integer", min = 0, default = 30000 },
   history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
 }
+
+local function reject_setting(name) error(("'%s' is not a shared job setting"):format(name), 3) end
+
+-- Returns the rule of an optional setting.
+function job.setting(name) return OPTIONAL_FIELDS[name] or reject_setting(name) end
 
 -- Returns a schema with the selected shared settings and the script's own, which take precedence.
 function job.fields(own, selected)
   local fields = {}
   if selected then
-    for _, name in ipairs(selected) do
-      fields[name] = shared_fields[name] or APP_FIELDS[name]
-        or error(("'%s' is not a shared job setting"):format(name), 2)
-    end
+    for _, name in ipairs(selected) do fields[name] = shared_fields[name] or reject_setting(name) end
   else
     for name, rule in pairs(shared_fields) do fields[name] = rule end
   end
   for name, rule in pairs(own) do fields[name] = rule end
   return fields
+end
+
+-- Returns the TTL and the renewal interval of a lease that survives an outage of lease_ms. Only a stop after
+-- a failed renewal must fit in the TTL. That stop is limited to lease_ms, because a long TTL delays failover.
+function job.lease_timing(lease_ms, grace_ms)
+  return budget.ttl_for(lease_ms, math.min(grace_ms, lease_ms)), lease_ms // RENEWALS_PER_LEASE
 end
 
 -- Returns the delay after the given number of consecutive failures.

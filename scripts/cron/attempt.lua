@@ -25,7 +25,6 @@ local CLAIM_MS = 10000 -- time to wait for the claim
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the leader
 local RETRY_MS = 250
 local OUTPUT_BYTES = 1024
-local RENEWALS_PER_LEASE = 8
 
 local Attempt = {}
 Attempt.__index = Attempt
@@ -175,11 +174,10 @@ end
 
 function Attempt:run()
   mk.task.defer(function() self.replied:set() end)
-  local lease_ms, grace_ms = self.options.lease_ms, self.stop_ms + results.TIMEOUT_MS
-  -- Only a stop after a failed renewal must fit in the TTL, and a long TTL would delay a failover.
-  local ttl_ms = mk.lease.ttl_for(lease_ms, math.min(grace_ms, lease_ms))
+  local grace_ms = self.stop_ms + results.TIMEOUT_MS
+  local ttl_ms, renew_ms = mk.job.lease_timing(self.options.lease_ms, grace_ms)
   local lease, err = mk.lease.grant(ttl_ms,
-    { grace_ms = grace_ms, stop_on_shutdown = false, renew_ms = lease_ms // RENEWALS_PER_LEASE })
+    { grace_ms = grace_ms, stop_on_shutdown = false, renew_ms = renew_ms })
   self.lease, self.refusal = lease, err and "cannot obtain a lease: " .. err
   if not lease then return end
   lease:run(self.work, self)

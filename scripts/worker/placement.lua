@@ -20,7 +20,6 @@ local REFUND_MS = 1000 -- time allowed for updating the record after the process
 local MOVE_MS = 5000 -- time limit for a move
 local RESIGN_MS = 3000 -- time for another node to take a singleton that this node has given up
 local CHECK_MS = 500
-local RENEWALS_PER_LEASE = 8
 
 local placement = {}
 
@@ -105,13 +104,12 @@ end
 
 local function start_sticky(prefix, worker, supervise)
   local grace_ms = worker.stop_ms + REFUND_MS
+  local ttl_ms, renew_ms = mk.job.lease_timing(worker.lease_ms, grace_ms)
   local singleton = mk.singleton(prefix .. "/" .. worker.name, function(held)
     hold(held, worker, supervise)
   end, {
     nodes = worker.nodes, labels = worker.labels, user = worker.user,
-    -- Only the grace period after a failed renewal must fit in the TTL, and it never exceeds lease_ms.
-    ttl_ms = mk.lease.ttl_for(worker.lease_ms, math.min(grace_ms, worker.lease_ms)),
-    grace_ms = grace_ms, renew_ms = worker.lease_ms // RENEWALS_PER_LEASE,
+    ttl_ms = ttl_ms, grace_ms = grace_ms, renew_ms = renew_ms,
   })
   orders.observe(worker.name, function(is_stopped) singleton:set_idle(is_stopped) end)
   return function(is_removed)

@@ -143,6 +143,8 @@ return {
     stop_signal = true, stop_ms = true, stop_scope = { "group", "main" }, tail_bytes = true,
     stdin = true } }, result = { class = "mk.Process" } },
   ["mk.job.fields"] = {},
+  ["mk.job.setting"] = {},
+  ["mk.job.lease_timing"] = {},
   ["mk.job.spawn"] = { options = { [2] = { env = true, values = true, stop_ms = true,
     tail_bytes = true, should_wait = true } }, result = { class = "mk.Process" } },
   ["mk.job.run"] = { options = { [2] = { env = true, values = true, stop_ms = true,

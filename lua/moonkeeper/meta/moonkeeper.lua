@@ -930,9 +930,20 @@ mk.job = {}
 -- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
 -- precedence.
 ---@param own table<string, mk.ConfigRule>
----@param selected string[]? names of the shared settings to include, which may also be `finish_ms` and `history_bytes` for a whole application; defaults to all settings of a job
+---@param selected string[]? names of the shared settings to include; defaults to all
 ---@return table<string, mk.ConfigRule>
 function mk.job.fields(own, selected) end
+
+-- Returns the rule of a shared setting that applies to only some kinds of jobs, or to a whole application.
+---@param name "timeout_ms"|"retries"|"lease_ms"|"stop_ms"|"finish_ms"|"history_bytes"
+---@return mk.ConfigRule
+function mk.job.setting(name) end
+
+-- Returns the TTL and the renewal interval of a lease under which a job survives an outage of `lease_ms`.
+---@param lease_ms integer
+---@param grace_ms integer time that the job needs for a planned stop
+---@return integer ttl_ms, integer renew_ms
+function mk.job.lease_timing(lease_ms, grace_ms) end
 
 -- Starts the program of a job like `mk.exec.spawn`, but waits if the node has reached its process limit.
 -- The waiting jobs of an application start in the order of their calls.
