@@ -1,11 +1,20 @@
 -- mk.job: what scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
 -- mk.singleton are built on it, so each setting has the same meaning everywhere.
 --
---   job.program    settings of a job's program, and starting it
---   job.slots      waiting for a process slot
---   job.nodes      labels, drain states and placement rules
---   job.accounts   the accounts that each host allows
---   job.controls   the replicated records that operator commands write
+--   job.program      settings of a job's program, starting it, and describing its exit
+--   job.slots        waiting for a process slot
+--   job.nodes        labels, drain states and placement rules
+--   job.accounts     the accounts that each host allows
+--   job.controls     the replicated records that operator commands write
+--
+-- The bundled scripts and commands require the following modules directly:
+--
+--   job.stored       reading records that may have been edited
+--   job.unrecorded   attempts that ended during a shutdown without a quorum
+--   job.drain        whether a draining node can be stopped
+--
+-- Each script has its own records and retry policy, because they differ in kind: cron retries a run after a
+-- fixed delay, tasks requeues with a growing delay, and worker restarts its program indefinitely.
 local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local controls = require "moonkeeper.job.controls"

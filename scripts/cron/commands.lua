@@ -3,6 +3,7 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
+local stored = require "moonkeeper.job.stored"
 
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
 local APPLY_MS, POLL_MS = 3000, 20 -- time to wait for the leader to act on a command
@@ -45,7 +46,7 @@ local function fetch_jobs(flags, name_prefix)
   local prefix, jobs = prefix_of(flags) .. "/jobs/", {}
   local items = cli.list(prefix .. (name_prefix or ""), flags.read)
   for i, item in ipairs(items) do
-    local job, err = read_job(item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {})
+    local job, err = read_job(item.key:sub(#prefix + 1), stored.table(item.value))
     if err then
       cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(job.name, err))
       job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
@@ -60,7 +61,7 @@ local function load_jobs(path)
   -- The file is the configuration of either a node or a deployed app.
   for number, app in ipairs(file.apps or { { config = file } }) do
     local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""
-    for i, value in ipairs(type(config) == "table" and type(config.jobs) == "table" and config.jobs or {}) do
+    for i, value in ipairs(stored.table(stored.table(config).jobs)) do
       local job, err = read_job(value.name, value)
       if err then
         cli.fail("invalid", ("%s: %sjobs[%d]: %s"):format(path, where, i, err))
@@ -98,7 +99,7 @@ end
 local function state_of(state)
   if type(state.running) == "table" then return "running" end
   if state.removed == true then return "removed" end
-  if (math.tointeger(state.queued) or 0) > 0 then return "queued" end
+  if stored.count(state.queued) > 0 then return "queued" end
   return state.paused_by and "paused" or "waiting"
 end
 
@@ -124,7 +125,7 @@ local function is_overdue(job, next_ms)
 end
 
 local function row_of(job)
-  local state, last = job.state, type(job.state.last) == "table" and job.state.last or {}
+  local state, last = job.state, stored.table(job.state.last)
   local is_due = state.removed ~= true and not state.paused_by and not job.is_unparsed
   local next_ms = is_due and job.schedule:next(math.tointeger(state.considered_ms) or 0)
   job.is_overdue = is_overdue(job, next_ms)

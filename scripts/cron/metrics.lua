@@ -1,5 +1,6 @@
 -- Exports the metrics of each job from its job key.
 local mk = require "moonkeeper"
+local stored = require "moonkeeper.job.stored"
 
 local OUTCOMES = { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
 local HELP = {
@@ -13,8 +14,6 @@ local metrics = {}
 
 local series = {} -- exported metrics, by job name and then by outcome or metric name
 
-local function as_count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
-
 function metrics.export(name, state)
   series[name] = series[name] or {}
   local function set(metric, value, outcome)
@@ -23,13 +22,13 @@ function metrics.export(name, state)
       or open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
     series[name][id]:set(value)
   end
-  set("cron_last_success_timestamp_seconds", as_count(state.succeeded_ms) // 1000)
-  set("cron_last_duration_seconds", as_count(state.duration_ms) / 1000)
+  set("cron_last_success_timestamp_seconds", stored.count(state.succeeded_ms) // 1000)
+  set("cron_last_duration_seconds", stored.count(state.duration_ms) / 1000)
   set("cron_running", state.running and 1 or 0)
-  local counts = type(state.counts) == "table" and state.counts or {}
+  local counts = stored.table(state.counts)
   for _, outcome in ipairs(OUTCOMES) do
-    local count = as_count(counts[outcome])
-    if outcome == "interrupted" then count = count + as_count(state.retracted) end
+    local count = stored.count(counts[outcome])
+    if outcome == "interrupted" then count = count + stored.count(state.retracted) end
     -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
     if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
   end

@@ -7,13 +7,11 @@ local controls = require "cron.controls"
 local follow = require "moonkeeper.kv.follow"
 local metrics = require "cron.metrics"
 local placement = require "cron.placement"
+local stored = require "moonkeeper.job.stored"
 
 local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
 local STARVED_MS = 10000 -- time for which a lack of process slots is reported
 local JOBS_PER_CHECKPOINT = 100
-
-local function as_table(value) return type(value) == "table" and value or {} end
-local function as_count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
 
 -- ---- problems of one job -------------------------------------------------------------------------
 
@@ -31,12 +29,12 @@ end
 
 -- A slot that was skipped for any other cause than an overlap has a reason.
 local function has_skipped_overlap(state)
-  local last = as_table(state.last)
+  local last = stored.table(state.last)
   return last.state == "skipped" and not last.reason
 end
 
 local function describe_waiting(name, state)
-  if as_count(state.queued) == 0 or not has_skipped_overlap(state) then return nil end
+  if stored.count(state.queued) == 0 or not has_skipped_overlap(state) then return nil end
   return {
     severity = "warning", after_ms = WAITING_MS,
     cause = ("job %s is behind schedule because its next run is waiting for a retry, a free slot or the "
@@ -49,7 +47,7 @@ end
 local function describe_overrun(name, state)
   if type(state.running) ~= "table" then return describe_waiting(name, state) end
   local expected_waiting = state.overlap == "kill" and 1 or 0
-  if not has_skipped_overlap(state) and as_count(state.queued) <= expected_waiting then return nil end
+  if not has_skipped_overlap(state) and stored.count(state.queued) <= expected_waiting then return nil end
   return {
     severity = "warning",
     cause = ("job %s is behind schedule because its run %s is still in progress on %s")
@@ -73,7 +71,7 @@ local function describe_placement(options, state, members)
   end
   for _, member in ipairs(members) do
     if mk.job.allows(options, member.id) then
-      problem.severity = as_count(state.queued) > 0 and "error" or "warning"
+      problem.severity = stored.count(state.queued) > 0 and "error" or "warning"
       problem.cause = ("job %s has no eligible node: its nodes are offline or draining"):format(options.name)
       problem.remedy = "Start or undrain one of the nodes, or pause the job"
     end
@@ -130,7 +128,7 @@ Monitor.__index = Monitor
 
 -- Updates the metrics of a job and the problems that follow from its key.
 function Monitor:examine(name, members)
-  local options, state = self.configured[name], as_table(self.states[name])
+  local options, state = self.configured[name], stored.table(self.states[name])
   -- Series outlive a restart of the app, and must be opened before they can be removed.
   metrics.export(name, state)
   if not options and not state.running then metrics.remove(name) end

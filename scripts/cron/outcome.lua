@@ -2,6 +2,7 @@
 -- memory; the caller commits the record.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
+local stored = require "moonkeeper.job.stored"
 
 local RESULT_FIELDS = { "code", "signal", "err", "reason", "output", "duration_ms", "canceled_by" }
 local MAY_RETRY = { failed = true, timeout = true, interrupted = true }
@@ -35,9 +36,7 @@ function outcome.is_obsolete(failure, options, previous_options)
 end
 
 local function describe_exit(value)
-  if value.reason or value.err then return value.reason or value.err end
-  if not value.signal and not value.code then return "ended without an exit status" end
-  return mk.job.describe_exit(value)
+  return value.reason or value.err or mk.job.describe_exit(value) or "ended without an exit status"
 end
 
 -- Updates the fields of the job key from which cron.monitor derives problems and metrics.
@@ -79,12 +78,12 @@ end
 
 -- Exempts an attempt from the retry limit. A job without retries is never started twice.
 local function refund(store, value)
-  if store.options.retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end
+  if store.options.retries > 0 then value.refunded = stored.count(value.refunded) + 1 end
 end
 
 local function has_attempts_left(store, value)
   local retries = store.options.retries
-  return retries > 0 and value.attempt <= retries + (math.tointeger(value.refunded) or 0)
+  return retries > 0 and value.attempt <= retries + stored.count(value.refunded)
 end
 
 local function log(store, value, state)
@@ -172,7 +171,7 @@ local function retract_loss(store, value)
   if type(job.failure) == "table" and job.failure.lease == value.lease then job.failure = nil end
   if not value.ended_ms then return end
   store:count("interrupted", -1)
-  job.retracted = (math.tointeger(job.retracted) or 0) + 1 -- The exported counter must not decrease.
+  job.retracted = stored.count(job.retracted) + 1 -- The exported counter must not decrease.
   if type(job.last) == "table" and job.last.slot_ms == value.slot_ms then job.last = nil end
 end
 
@@ -247,10 +246,10 @@ function outcome.apply_result(store, lease_id, result)
     apply_timely_result(store, running, result)
     return running
   end
-  for stored in store:stored_runs() do
+  for saved in store:stored_runs() do
     -- The results of release 0.2 have no slot.
-    if stored.value.slot == result.slot or not result.slot and tostring(stored.value.lease) == lease_id then
-      local record = store:find_open(stored.value.slot) or stored
+    if saved.value.slot == result.slot or not result.slot and tostring(saved.value.lease) == lease_id then
+      local record = store:find_open(saved.value.slot) or saved
       apply_late_result(store, record, lease_id, result)
       return record
     end

@@ -1,8 +1,7 @@
 -- Delivers the result of an attempt to the key PREFIX/results/JOB/LEASE, from which the leader records it.
---
--- The last nodes to shut down have no quorum. They save their results in a file and deliver them after the
--- next start, because the leader would otherwise conclude that they had crashed.
+-- Results that are undelivered at the end of a shutdown are delivered after the next start.
 local mk = require "moonkeeper"
+local unrecorded = require "moonkeeper.job.unrecorded"
 
 local TIMEOUT_MS = 1000 -- time limit for one write
 local RESEND_MS = 250
@@ -43,21 +42,18 @@ end
 
 -- Saves the results that have not been delivered. Must be called at the end of a graceful shutdown.
 function results.save()
-  if not next(unsent) then return end
-  local saved, err = mk.fs.write(path, mk.msgpack.encode(unsent), { mode = "0600" })
-  if not saved then mk.log.warn("cron: cannot save the results of the last runs", { err = err }) end
+  if next(unsent) then unrecorded.save(path, unsent) end
 end
 
 local function deliver_saved()
-  local text = mk.fs.read(path)
-  local saved = text and text ~= "" and mk.msgpack.decode(text)
-  if type(saved) ~= "table" then return end
+  local saved = unrecorded.load(path)
+  if not next(saved) then return end
   -- A shutdown can overwrite the file at any time.
   for key, result in pairs(saved) do unsent[key] = result end
   for key, result in pairs(saved) do
     while not results.try_deliver(key, result) do mk.task.sleep(RESEND_MS) end
   end
-  if not next(unsent) then mk.fs.write(path, "") end
+  if not next(unsent) then unrecorded.save(path, {}) end
 end
 
 function results.start(prefix)

@@ -5,6 +5,7 @@ local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
 local record = require "tasks.record"
+local stored = require "moonkeeper.job.stored"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
@@ -113,7 +114,7 @@ end
 
 local function describe_work(task)
   local words = { type(task.kind) == "string" and task.kind or nil }
-  for _, word in ipairs(type(task.argv) == "table" and task.argv or {}) do
+  for _, word in ipairs(stored.table(task.argv)) do
     words[#words + 1] = tostring(word)
   end
   return table.concat(words, " "):sub(1, 60)
@@ -129,7 +130,7 @@ local function list_tasks(_, flags)
   end
   local tasks, rows = mk.array {}, {}
   for _, item in ipairs(cli.list(prefix_of(flags) .. "/task/", flags.read)) do
-    local task = type(item.value) == "table" and item.value or {}
+    local task = stored.table(item.value)
     if not flags.state or task.state == flags.state then
       task.id = short_id(item.key)
       tasks[#tasks + 1] = task

@@ -44,9 +44,7 @@ function record.short_id(id) return (id:gsub("^0+(.)", "%1")) end
 -- Returns the error or the exit status of a failed task.
 function record.describe_failure(value)
   if type(value.error) == "string" then return value.error end
-  if type(value.signal) == "string" then return mk.job.describe_exit { signal = value.signal } end
-  if math.type(value.code) then return mk.job.describe_exit { code = value.code } end
-  return "no reason was recorded"
+  return mk.job.describe_exit(value) or "no reason was recorded"
 end
 
 ---@class Task

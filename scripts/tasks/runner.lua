@@ -7,6 +7,7 @@ local Placement = require "tasks.placement"
 local plan = require "tasks.plan"
 local record = require "tasks.record"
 local tables = require "tasks.tables"
+local unrecorded = require "moonkeeper.job.unrecorded"
 
 local RETRY_MS = 500
 local SLOT_WAIT_MS = 1000 -- time after which a task that was assigned in advance is returned to the queue
@@ -46,22 +47,19 @@ end
 
 -- ---- attempts of an earlier process --------------------------------------------------------------
 
--- A node that shuts down without a quorum cannot record how its attempts ended. It saves them in a file, so
--- that the next process neither takes them for crashes nor repeats those that have finished.
+-- Keeps the next process from taking the attempts for crashes, and from repeating those that have finished.
 local function save_runs(self)
   local saved = {}
   for id, run in pairs(self.runs) do
     saved[id] = { attempt = run.attempt, process = run.process, outcome = run.outcome }
   end
-  local _, err = mk.fs.write(self.directory .. "unrecorded", mk.msgpack.encode(saved), { mode = "0600" })
-  if err then mk.log.warn("tasks: cannot save the interrupted attempts", { err = tostring(err) }) end
+  unrecorded.save(self.directory .. "unrecorded", saved)
 end
 
 -- Must be called before check().
 function Runner:load()
   self.process = mk.job.process_id()
-  local data = mk.fs.read(self.directory .. "unrecorded")
-  self.saved = data and mk.msgpack.decode(data) or {}
+  self.saved = unrecorded.load(self.directory .. "unrecorded")
   self.stopped_process = mk.fs.read(self.directory .. "stopped") -- Release 0.2 saves only this.
 end
 

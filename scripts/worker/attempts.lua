@@ -14,6 +14,7 @@ local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local handover = require "worker.handover"
 local probe = require "worker.probe"
+local stored = require "moonkeeper.job.stored"
 
 local RETRY_MS = 100
 local ARGV_BYTES_MAX = 512
@@ -44,8 +45,6 @@ local function abbreviate(argv)
   return shown
 end
 
-local function count(value) return math.type(value) == "integer" and value >= 0 and value or 0 end
-
 -- Probes each suspect node to determine whether it crashed. The failure is no longer counted if the node was
 -- only paused or partitioned, or if it shut down when it had no quorum to record that. A node that does not
 -- respond remains suspect.
@@ -65,19 +64,18 @@ function attempts.new(owner, prefix, worker)
     exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {} }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
-  self.exits_total, self.order = count(record.exits_total), count(record.order)
+  self.exits_total, self.order = stored.count(record.exits_total), stored.count(record.order)
   self.drained = handover.inherit(record)
   if record.command ~= self.command then return self end
-  self.losses, self.exits = count(record.losses), count(record.exits)
+  self.losses, self.exits = stored.count(record.losses), stored.count(record.exits)
   self.reason, self.output, self.trial = record.reason, record.output, record.trial
-  if type(record.failed_on) == "table" then self.failed_on = record.failed_on end
-  if record.node == mk.info().id then self.failures = count(record.failures) end
-  if type(record.suspects) == "table" then self.suspects = record.suspects end
-  if record.state == "running" and count(record.failures) > 0 and record.node then
+  self.failed_on, self.suspects = stored.table(record.failed_on), stored.table(record.suspects)
+  if record.node == mk.info().id then self.failures = stored.count(record.failures) end
+  if record.state == "running" and stored.count(record.failures) > 0 and record.node then
     self.losses, self.suspects[record.node] = self.losses + 1, record.process
   end
   self:review_losses()
-  self.suspended_until_ms = record.state == "given_up" and count(record.until_ms) or nil
+  self.suspended_until_ms = record.state == "given_up" and stored.count(record.until_ms) or nil
   return self
 end
 
@@ -92,7 +90,7 @@ function Attempts:has_other_instance(record)
     return ticket ~= nil or err ~= nil
   end
   local status = mk.raft.status()
-  if status.leader_id and status.term > count(record.term) then return false end
+  if status.leader_id and status.term > stored.count(record.term) then return false end
   local reply = probe.ask(record.node)
   return not reply or reply.tokens[self.name] == record.token
 end

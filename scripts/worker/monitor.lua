@@ -3,6 +3,7 @@
 local mk = require "moonkeeper"
 local orders = require "worker.orders"
 local probe = require "worker.probe"
+local stored = require "moonkeeper.job.stored"
 
 local INTERVAL_MS = 1000
 local ABSENT_MS = 5000 -- longer than an election takes
@@ -13,8 +14,6 @@ local watched = {} -- { worker, running, exits } by worker name; the last two ar
 
 local given_up = mk.metrics.gauge("worker_given_up", nil,
   { help = "Number of workers suspended after repeated node failures." })
-
-local function count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
 
 -- Returns true if the singleton under which a sticky worker last ran has not been released yet.
 local function is_ticket_held(record)
@@ -58,7 +57,7 @@ local function find_problem(name, key, record, state)
     return { cause = ("worker %s is suspended after repeated node failures"):format(name),
       remedy = "To resume it, run " .. orders.format_command("start", name) }
   elseif record.reason then
-    return { severity = count(record.exits) > 1 and "error" or "warning",
+    return { severity = stored.count(record.exits) > 1 and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),
       remedy = ("See its output with moonkeeper kv get %s. If a deployment caused the failure, run "
         .. "moonkeeper apps rollback %s"):format(key, mk.info().app) }
@@ -79,7 +78,7 @@ local function survey(prefix)
   if not items then return nil end
   local records, states, replies = {}, {}, {}
   for _, item in ipairs(items) do
-    local name, record = item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {}
+    local name, record = item.key:sub(#prefix + 1), stored.table(item.value)
     records[name] = record
     if watched[name] and (record.pid or record.is_queued) and record.token and record.node then
       local node = record.node
@@ -109,7 +108,7 @@ local function check(prefix)
   for name, metrics in pairs(watched) do
     local record = records[name] or {}
     metrics.running:set(states[name] == "running" and 1 or 0)
-    metrics.exits:set(count(record.exits_total))
+    metrics.exits:set(stored.count(record.exits_total))
     problems[name] = find_problem(name, prefix .. name, record, states[name])
     if record.state == "given_up" then suspended = suspended + 1 end
   end

@@ -62,10 +62,10 @@ function program.run(spec, opts)
   return exec.finish_run(process, exec_options)
 end
 
--- Describes an mk.ExitStatus.
+-- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is valid.
 function program.describe_exit(status)
-  if status.signal then return "killed by SIG" .. status.signal end
-  return "exited with code " .. status.code
+  if type(status.signal) == "string" then return "killed by SIG" .. status.signal end
+  if math.type(status.code) then return "exited with code " .. status.code end
 end
 
 return program

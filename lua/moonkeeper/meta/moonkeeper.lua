@@ -960,9 +960,9 @@ function mk.job.spawn(spec, opts) end
 ---@return mk.RunResult? result, mk.Error? err
 function mk.job.run(spec, opts) end
 
--- Returns a text such as "exited with code 1" or "killed by SIGTERM".
+-- Returns a text such as "exited with code 1" or "killed by SIGTERM", or nil if there is no exit status.
 ---@param status { code: integer?, signal: string? }
----@return string
+---@return string?
 function mk.job.describe_exit(status) end
 
 -- Returns `first_ms` after the first failure and twice as much after each further one, up to `max_ms`.
