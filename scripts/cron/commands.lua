@@ -3,19 +3,16 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
+local script = require "moonkeeper.cli.script" "cron"
 local stored = require "moonkeeper.job.stored"
 
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
 local APPLY_MS, POLL_MS = 3000, 20 -- time to wait for the leader to act on a command
-local PREFIX = { "prefix", "PREFIX", "key prefix of the script (default: cron)" }
+local PREFIX = script.PREFIX_FLAG
 local STYLES = {
   ok = "good", running = "good", queued = "warn", skipped = "warn", missed = "warn", removed = "dim",
   waiting = "plain", paused = "warn", canceled = "warn",
 }
-
-local function prefix_of(flags) return flags.prefix or "cron" end
-
-local function control_name(flags, name) return prefix_of(flags) .. "/" .. name end
 
 local function styled(state) return { state, STYLES[state] or "bad" } end
 
@@ -43,10 +40,9 @@ end
 -- A job is listed even if this host cannot parse its schedule, for example because of a missing
 -- time zone.
 local function fetch_jobs(flags, name_prefix)
-  local prefix, jobs = prefix_of(flags) .. "/jobs/", {}
-  local items = cli.list(prefix .. (name_prefix or ""), flags.read)
+  local items, jobs = script.list(flags, "jobs", name_prefix), {}
   for i, item in ipairs(items) do
-    local job, err = read_job(item.key:sub(#prefix + 1), stored.table(item.value))
+    local job, err = read_job(item.name, item.value)
     if err then
       cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(job.name, err))
       job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
@@ -73,13 +69,8 @@ local function load_jobs(path)
 end
 
 local function find(jobs, name)
-  local names = {}
-  for i, job in ipairs(jobs) do
-    if job.name == name then return job end
-    names[i] = job.name
-  end
-  local nearest = cli.nearest(name, names)
-  cli.fail("not_found", ('unknown job "%s"%s'):format(name,
+  local job, nearest = cli.find_named(jobs, name)
+  return job or cli.fail("not_found", ('unknown job "%s"%s'):format(name,
     nearest and ('; did you mean "%s"?'):format(nearest) or ""), "moonkeeper cron list")
 end
 
@@ -88,10 +79,6 @@ local function fetch_job(flags, name)
   local job = fetch_jobs(flags, name)[1]
   if job and job.name == name then return job end
   return find(fetch_jobs(flags), name)
-end
-
-local function fetch_runs(flags, name)
-  return cli.list(("%s/runs/%s/"):format(prefix_of(flags), name), flags.read)
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
@@ -141,7 +128,7 @@ end
 local function apply_controls(jobs, flags)
   local records = control.try_list(nil, flags.read) or {}
   for _, job in ipairs(jobs) do
-    local state, name = job.state, control_name(flags, job.name)
+    local state, name = job.state, script.key(flags, job.name)
     local pause, cancel = records["cron/" .. name], records["cron-cancel/" .. name]
     if pause then state.paused_by = pause.state and text(pause.user) end
     state.is_canceled = cancel and type(state.running) == "table" and state.running.slot == cancel.slot
@@ -156,12 +143,8 @@ local function list_jobs(_, flags)
       .. "or run moonkeeper dev -c conf/cron.lua")
   end
   if cli.output == "table" then apply_controls(jobs, flags) end
-  local rows = {}
-  for i, job in ipairs(jobs) do
-    if cli.output == "simple" then print(job.name) else rows[i] = row_of(job) end
-  end
+  cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", row_of)
   if cli.output ~= "table" then return end
-  cli.table("JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", rows)
   local overdue = {}
   for _, job in ipairs(jobs) do
     if job.is_overdue then overdue[#overdue + 1] = job.name end
@@ -201,7 +184,7 @@ end
 
 local function history(args, flags)
   local job = fetch_job(flags, args[1])
-  local items = fetch_runs(flags, job.name)
+  local items = script.list(flags, "runs/" .. job.name)
   if cli.output ~= "table" then return cli.print(values_of(items)) end
   local rows = {}
   for i, item in ipairs(items) do
@@ -220,7 +203,7 @@ end
 
 local function run(args, flags)
   local job = fetch_job(flags, args[1])
-  local prefix = ("%s/requests/%s/"):format(prefix_of(flags), job.name)
+  local prefix = script.key(flags, "requests/" .. job.name .. "/")
   local created = cli.propose("kv", "create", { prefix = prefix, value = { user = control.identify_user() } })
   if cli.output ~= "table" then return cli.print(created) end
   print("run requested; check its status with: moonkeeper cron history " .. job.name)
@@ -228,10 +211,8 @@ end
 
 -- ---- pause, resume, cancel -----------------------------------------------------------------------
 
-local function job_key(flags, name) return ("%s/jobs/%s"):format(prefix_of(flags), name) end
-
 local function describe_job(flags, name)
-  if prefix_of(flags) == "cron" then return "cron job " .. name end
+  if script.prefix(flags) == "cron" then return "cron job " .. name end
   return ("cron job %s (prefix %s)"):format(name, flags.prefix)
 end
 
@@ -239,16 +220,13 @@ end
 -- Returns that value.
 local function command_leader(kind, name, record, key, is_applied)
   control.set(kind, name, record)
-  local until_ms = cli.now_ms() + APPLY_MS
-  while true do
-    local value = cli.query("kv", "get", { key = key }).value
-    if type(value) ~= "table" or is_applied(value) then return value end
-    if cli.now_ms() >= until_ms then
-      cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet; the leader may be "
-        .. "handing over, or may not run this release of the cron script", "moonkeeper status")
-    end
-    cli.sleep(POLL_MS)
-  end
+  local item = control.wait(APPLY_MS, POLL_MS, function()
+    local item = cli.query("kv", "get", { key = key })
+    if type(item.value) ~= "table" or is_applied(item.value) then return item end
+  end)
+  if item then return item.value end
+  cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet; the leader may be "
+    .. "handing over, or may not run this release of the cron script", "moonkeeper status")
 end
 
 local function confirm(message, record)
@@ -265,10 +243,10 @@ local function pause(args, flags)
   if job.state.running then
     message = ("%s; to stop the run in progress, use: moonkeeper cron cancel %s"):format(message, job.name)
   end
-  local subject, undo = describe_job(flags, job.name), "cron resume " .. job.name
-  if flags.prefix then undo = undo .. " --prefix " .. flags.prefix end
-  local record = { state = "paused", action = "paused the " .. subject, subject = subject, undo = undo }
-  command_leader("cron", control_name(flags, job.name), record, job_key(flags, job.name),
+  local subject = describe_job(flags, job.name)
+  local record = { state = "paused", action = "paused the " .. subject, subject = subject,
+    undo = script.format_command(flags, "cron resume " .. job.name) }
+  command_leader("cron", script.key(flags, job.name), record, script.key(flags, "jobs/" .. job.name),
     function(state) return state.paused_by end)
   confirm(message, record)
 end
@@ -276,13 +254,13 @@ end
 -- A pause can outlive its job, and must still be possible to lift.
 local function resume(args, flags)
   local name = args[1]
-  local record = control.get("cron", control_name(flags, name))
+  local record = control.get("cron", script.key(flags, name))
   if not record or not record.state then
     fetch_job(flags, name)
     return confirm(name .. " is not paused", record or {})
   end
   record = { action = "resumed the " .. describe_job(flags, name) }
-  command_leader("cron", control_name(flags, name), record, job_key(flags, name),
+  command_leader("cron", script.key(flags, name), record, script.key(flags, "jobs/" .. name),
     function(state) return not state.paused_by or state.removed end)
   confirm(name .. " is resumed", record)
 end
@@ -291,9 +269,8 @@ end
 local function find_current_run(items)
   local queued
   for _, item in ipairs(items) do
-    local state = type(item.value) == "table" and item.value.state
-    if state == "running" then return item end
-    if state == "queued" then queued = queued or item end
+    if item.value.state == "running" then return item end
+    if item.value.state == "queued" then queued = queued or item end
   end
   return queued
 end
@@ -301,7 +278,7 @@ end
 -- The command names the run, so that it cannot hit a later one if this run ends in the meantime.
 local function cancel(args, flags)
   local job = fetch_job(flags, args[1])
-  local item = find_current_run(fetch_runs(flags, job.name))
+  local item = find_current_run(script.list(flags, "runs/" .. job.name))
   if not item then
     cli.fail("not_found", ("cannot cancel a run of %s: none is running or queued"):format(job.name),
       "moonkeeper cron history " .. job.name)
@@ -313,7 +290,7 @@ local function cancel(args, flags)
   end
   local action = ("canceled the run %s of the %s"):format(slot, describe_job(flags, job.name))
   local record = { slot = slot, action = action }
-  local result = command_leader("cron-cancel", control_name(flags, job.name), record, item.key,
+  local result = command_leader("cron-cancel", script.key(flags, job.name), record, item.key,
     function(value) return value.canceled_by or value.ended_ms end)
   if type(result) == "table" and not result.canceled_by then
     cli.fail("conflict",

@@ -5,23 +5,21 @@ local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
 local record = require "tasks.record"
+local script = require "moonkeeper.cli.script" "tasks"
 local stored = require "moonkeeper.job.stored"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
 local RETRIES_MAX = 999999999
 local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
-local PREFIX = { "prefix", "KEY", "key prefix of the script (default: tasks)" }
-
-local function prefix_of(flags) return flags.prefix or "tasks" end
-
-local function short_id(key) return record.short_id(key:match "[^/]*$") end
+local STYLES = { failed = "bad", running = "good" }
+local PREFIX = script.PREFIX_FLAG
 
 local function key_of(id, flags)
   if not id:match "^[0-9a-f]+$" or #id > ID_DIGITS then
     cli.usage_error(('invalid task ID "%s"; see moonkeeper tasks list'):format(id))
   end
-  return prefix_of(flags) .. "/task/" .. ("0"):rep(ID_DIGITS - #id) .. id
+  return script.key(flags, "task/" .. ("0"):rep(ID_DIGITS - #id) .. id)
 end
 
 local function fetch(id, flags)
@@ -44,27 +42,22 @@ local function check_known(known, message, name)
     or names[1] and "available: " .. table.concat(names, ", ") or "none are configured"))
 end
 
--- Adds the elements of a list in a record to the set.
-local function collect(value, field, set)
-  if type(value) == "table" and type(value[field]) == "table" then tables.set_of(value[field], set) end
-end
-
 -- Fails unless some node can run the task, and chooses the field for its label.
 local function resolve_placement(task, flags)
-  local offers = cli.list(prefix_of(flags) .. "/node/")
+  local offers = script.list(flags, "node")
   if not offers[1] then
     cli.fail("not_found", "no node is running the tasks script",
       'add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua')
   end
   local offered_kinds, labels = {}, {}
   for _, offer in ipairs(offers) do
-    collect(offer.value, "kinds", offered_kinds)
-    collect(offer.value, "labels", labels)
+    tables.set_of(stored.table(offer.value.kinds), offered_kinds)
+    tables.set_of(stored.table(offer.value.labels), labels)
   end
   if task.kind then check_known(offered_kinds, "unknown kind", task.kind) end
   for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
   if task.label and not labels[task.label] then
-    for _, value in pairs(control.list "node") do collect(value, "labels", labels) end
+    for _, value in pairs(control.list "node") do tables.set_of(stored.table(value.labels), labels) end
     check_known(labels, "no node has the label", task.label)
     task.label, task.labels = nil, { task.label } -- The task must wait if an operator removes the label.
   end
@@ -98,8 +91,9 @@ local function submit(args, flags, is_command)
     task.args = value
   end
   resolve_placement(task, flags)
-  local created = cli.propose("kv", "create", { prefix = prefix_of(flags) .. "/task/", value = task })
-  if cli.output == "json" then cli.print(created) else print(short_id(created.key)) end
+  local created = cli.propose("kv", "create", { prefix = script.key(flags, "task/"), value = task })
+  if cli.output == "json" then return cli.print(created) end
+  print(record.short_id(created.key:match "[^/]*$"))
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
@@ -112,15 +106,13 @@ local function describe_error(task)
   return math.type(task.code) == "integer" and task.code ~= 0 and "exit code " .. task.code or ""
 end
 
-local function describe_work(task)
-  local words = { type(task.kind) == "string" and task.kind or nil }
-  for _, word in ipairs(stored.table(task.argv)) do
-    words[#words + 1] = tostring(word)
-  end
-  return table.concat(words, " "):sub(1, 60)
-end
-
 local function text(value) return type(value) == "string" and value or "" end
+
+local function to_row(task)
+  local work = (text(task.kind) .. " " .. stored.words(task.argv)):match "^ ?(.-) ?$"
+  return { task.id, { text(task.state), STYLES[task.state] }, text(task.node), stored.count(task.attempt),
+    work:sub(1, 60), { describe_error(task), "dim" } }
+end
 
 local function list_tasks(_, flags)
   if flags.state and not tables.set_of(STATES)[flags.state] then
@@ -128,24 +120,12 @@ local function list_tasks(_, flags)
     cli.usage_error(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s')
       :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
   end
-  local tasks, rows = mk.array {}, {}
-  for _, item in ipairs(cli.list(prefix_of(flags) .. "/task/", flags.read)) do
-    local task = stored.table(item.value)
-    if not flags.state or task.state == flags.state then
-      task.id = short_id(item.key)
-      tasks[#tasks + 1] = task
-      local style = task.state == "failed" and "bad" or task.state == "running" and "good" or nil
-      rows[#rows + 1] = { task.id, { text(task.state), style }, text(task.node),
-        math.tointeger(task.attempt) or 0, describe_work(task), { describe_error(task), "dim" } }
-    end
+  local tasks = mk.array {}
+  for _, item in ipairs(script.list(flags, "task")) do
+    item.value.id = record.short_id(item.name)
+    if not flags.state or item.value.state == flags.state then tasks[#tasks + 1] = item.value end
   end
-  if cli.output == "json" then
-    cli.print(tasks)
-  elseif cli.output == "simple" then
-    for _, task in ipairs(tasks) do print(task.id) end
-  else
-    cli.table("ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", rows)
-  end
+  cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
 end
 
 -- ---- show, cancel, retry -------------------------------------------------------------------------

@@ -3,24 +3,16 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
+local script = require "moonkeeper.cli.script" "worker"
+local stored = require "moonkeeper.job.stored"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS = 100
-local PREFIX = { "prefix", "PREFIX", "key prefix of the script (default: worker)" }
+local PREFIX = script.PREFIX_FLAG
 local ALL = { "all", false, "apply the command to every worker", "a" }
 local STYLES = { running = "good", stopping = "warn", queued = "warn", stopped = "warn" }
 
-local function prefix_of(flags) return flags.prefix or "worker" end
-
 -- ---- listing -------------------------------------------------------------------------------------
-
-local function fetch_records(prefix)
-  local records, start = {}, prefix .. "/workers/"
-  for _, item in ipairs(cli.list(start)) do
-    if type(item.value) == "table" then records[item.key:sub(#start + 1)] = item.value end
-  end
-  return records
-end
 
 -- Returns { placement, process } by name for the workers that any node defines or runs. `process` is
 -- { node, pid, is_stopping }.
@@ -72,8 +64,9 @@ end
 
 -- Returns the workers that are defined, that may be running or that an operator has stopped, sorted by name.
 -- The second result has the records by name.
-local function collect(prefix)
-  local statuses, records = survey.collect().statuses, fetch_records(prefix)
+local function collect(flags)
+  local statuses, prefix, records = survey.collect().statuses, script.prefix(flags), {}
+  for _, item in ipairs(script.list(flags, "workers")) do records[item.name] = item.value end
   local workers, orders, list = merge_rosters(statuses, prefix), {}, mk.array {}
   for full_name, order in pairs(control.list "worker") do
     local order_prefix, name = full_name:match "^(.*)/(.*)$"
@@ -91,36 +84,26 @@ local function collect(prefix)
   return list, records
 end
 
-local function format_command(argv)
-  local words = {}
-  for i, word in ipairs(type(argv) == "table" and argv or { "-" }) do words[i] = tostring(word) end
-  return table.concat(words, " ")
-end
-
 local function to_row(worker)
   local state = worker.state
   if worker.stopped_by then state = ("%s (by %s)"):format(state, worker.stopped_by) end
   return {
     worker.name, { state, STYLES[worker.state] or "bad" }, worker.node or "-", worker.pid or "-",
     tostring(worker.exits_total), worker.placement or { worker.removed and "removed" or "-", "dim" },
-    format_command(worker.argv), tostring(worker.reason or "-"),
+    stored.words(worker.argv or { "-" }), tostring(worker.reason or "-"),
   }
 end
 
 local function select_worker(operation, workers, name)
-  local known = {}
-  for i, worker in ipairs(workers) do
-    if worker.name == name then return mk.array { worker } end
-    known[i] = worker.name
-  end
-  local nearest = cli.nearest(name, known)
+  local worker, nearest = cli.find_named(workers, name)
+  if worker then return mk.array { worker } end
   cli.fail("not_found", ("cannot %s %s: there is no such worker%s")
     :format(operation, name, nearest and ("; did you mean %s?"):format(nearest) or ""),
     "moonkeeper workers list")
 end
 
 local function list(args, flags)
-  local workers = collect(prefix_of(flags))
+  local workers = collect(flags)
   if args[1] then workers = select_worker("list", workers, args[1]) end
   cli.print_list(workers, "WORKER|STATE|NODE|>PID|>EXITS|PLACEMENT|COMMAND|LAST FAILURE", to_row)
 end
@@ -133,13 +116,13 @@ local function needs_order(verb, worker)
 end
 
 -- Returns the version of the order.
-local function give_order(verb, prefix, name)
-  local flag = prefix == "worker" and "" or " --prefix " .. prefix
+local function give_order(verb, flags, name)
   local record = { action = ("%s the worker %s"):format(verb == "stop" and "stopped" or verb .. "ed", name) }
   if verb == "stop" then
-    record.state, record.subject, record.undo = "stopped", "worker " .. name, "workers start " .. name .. flag
+    record.state, record.subject = "stopped", "worker " .. name
+    record.undo = script.format_command(flags, "workers start " .. name)
   end
-  return control.set("worker", prefix .. "/" .. name, record)
+  return control.set("worker", script.key(flags, name), record)
 end
 
 -- Returns true once the owner has carried out the order, or a later one. The owner stops the old process
@@ -150,26 +133,22 @@ local function is_carried_out(worker, record, version)
   return worker.pid == record.pid and (record.state ~= "running" or record.pid ~= nil)
 end
 
--- Waits for the orders in `versions`, by worker name, and returns all workers. The time for which a process
--- is stopping does not count toward the time limit, because it may take its whole grace period.
-local function wait_for_owners(verb, prefix, versions)
-  local until_ms = cli.now_ms() + cli.timeout_ms()
-  while true do
-    local pending, workers, records = {}, collect(prefix)
+-- Waits for the orders in `versions`, by worker name, and returns all workers.
+local function wait_for_owners(verb, flags, versions)
+  local pending
+  return control.wait(cli.timeout_ms(), POLL_MS, function()
+    local is_stopping, workers, records = false, collect(flags)
+    pending = {}
     for _, worker in ipairs(workers) do
       local version = versions[worker.name]
       if version and not is_carried_out(worker, records[worker.name] or {}, version) then
-        pending[#pending + 1] = worker.name
-        if worker.state == "stopping" then until_ms = cli.now_ms() + cli.timeout_ms() end
+        pending[#pending + 1], is_stopping = worker.name, is_stopping or worker.state == "stopping"
       end
     end
     if #pending == 0 then return workers end
-    if cli.now_ms() >= until_ms then
-      cli.fail("timeout", ("the order to %s %s is in effect, but no node has carried it out yet")
-        :format(verb, table.concat(pending, ", ")), "moonkeeper status")
-    end
-    cli.sleep(POLL_MS)
-  end
+    return nil, is_stopping
+  end) or cli.fail("timeout", ("the order to %s %s is in effect, but no node has carried it out yet")
+    :format(verb, table.concat(pending, ", ")), "moonkeeper status")
 end
 
 local function print_outcomes(verb, workers, name)
@@ -195,8 +174,7 @@ local function order(verb, args, flags)
     cli.usage_error(("workers %s needs either the name of a worker or --all"):format(verb))
   end
   control.require_upgrade(verb .. " a worker")
-  local prefix, versions = prefix_of(flags), {}
-  local workers = collect(prefix)
+  local workers, versions = collect(flags), {}
   if args[1] then workers = select_worker(verb, workers, args[1]) end
   for _, worker in ipairs(workers) do
     if verb == "restart" and worker.stopped_by then
@@ -206,13 +184,13 @@ local function order(verb, args, flags)
           "moonkeeper workers start " .. worker.name)
       end
     elseif needs_order(verb, worker) then
-      local version = give_order(verb, prefix, worker.name)
+      local version = give_order(verb, flags, worker.name)
       -- A worker without an owner cannot confirm a stop, but its next owner will obey the order.
       local is_idle = worker.removed or verb == "stop" and worker.state == "not running"
       if not is_idle then versions[worker.name] = version end
     end
   end
-  print_outcomes(verb, wait_for_owners(verb, prefix, versions), args[1])
+  print_outcomes(verb, wait_for_owners(verb, flags, versions), args[1])
 end
 
 local function order_command(verb, summary, about)

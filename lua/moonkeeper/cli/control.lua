@@ -58,6 +58,20 @@ end
 --- Like try_list(), but exits on failure.
 function control.list(kind, level) return cli.check(control.try_list(kind, level)) end
 
+--- Waits until a command has been carried out. Returns the first result of check() that is not nil, or nil
+--- after timeout_ms. If the second result is true, work is stopping, and the time limit starts again, because
+--- the work may take its whole grace period.
+function control.wait(timeout_ms, poll_ms, check)
+  local until_ms = cli.now_ms() + timeout_ms
+  while true do
+    local result, is_stopping = check()
+    if result ~= nil then return result end
+    if is_stopping then until_ms = cli.now_ms() + timeout_ms end
+    if cli.now_ms() >= until_ms then return nil end
+    cli.sleep(poll_ms)
+  end
+end
+
 --- Exits unless all members obey control records. Returns the status of the contacted node.
 ---@param operation string Completes the sentence "cannot ...".
 function control.require_upgrade(operation)

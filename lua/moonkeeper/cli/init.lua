@@ -74,6 +74,16 @@ function cli.format_minutes(minutes)
   return hours .. " " .. cli.plural(minutes % 60, "minute")
 end
 
+-- Returns the element of a list with this `name`. Otherwise returns nil and the most similar name, if any.
+function cli.find_named(list, name)
+  local names = {}
+  for i, element in ipairs(list) do
+    if element.name == name then return element end
+    names[i] = element.name
+  end
+  return nil, cli.nearest(name, names)
+end
+
 -- Reports an error and exits with the corresponding exit code. The hint is optional.
 function cli.fail(code, message, hint) cli.exit(cli.print_error(code, message, hint)) end
 

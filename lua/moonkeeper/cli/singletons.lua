@@ -95,21 +95,18 @@ local function check_movable(entry, target)
   refuse(entry.name, "no other node is ready to take it")
 end
 
--- Returns the entry of the next holder. The time for which the old holder is stopping does not count toward
--- the time limit, because the work may take its whole grace period.
+-- Returns the entry of the next holder.
 local function wait_for_move(old)
-  local until_ms, has_stopped = cli.now_ms() + ACCEPT_MS, false
-  while cli.now_ms() < until_ms do
-    cli.sleep(POLL_MS)
+  local has_stopped = false
+  return control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
     local entry = cluster and find(cluster, old.name) or { states = {} }
     if (entry.token or 0) > old.token and entry.states[entry.holder] == "running" then return entry end
-    if entry.states[old.holder] == "stopping" then
-      if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
-      until_ms, has_stopped = cli.now_ms() + ACCEPT_MS, true
-    end
-  end
-  refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
+    if entry.states[old.holder] ~= "stopping" then return nil end
+    if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
+    has_stopped = true
+    return nil, true
+  end) or refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
 end
 
 local function move(args)

@@ -7,7 +7,7 @@ local unrecorded = {}
 -- Replaces the saved table. The file is private, because it can contain the output of programs.
 function unrecorded.save(path, attempts)
   local _, err = core.fs.write(path, core.msgpack.encode(attempts), { mode = "0600" })
-  if err then core.log("warn", "cannot save the attempts that are not recorded yet", { err = tostring(err) }) end
+  if err then core.log("warn", "cannot save the unrecorded attempts", { err = tostring(err) }) end
 end
 
 -- Returns the saved table, which is empty if the file is missing or invalid.

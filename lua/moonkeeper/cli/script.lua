@@ -1,0 +1,34 @@
+-- What the subcommands of a bundled script have in common. They find its keys under the prefix that the
+-- option --prefix selects, because a script can be deployed several times.
+local cli = require "moonkeeper.cli"
+local stored = require "moonkeeper.job.stored"
+
+-- Returns the helpers for the script whose default prefix is given. `flags` are the flags of a subcommand.
+return function(default)
+  local script = {}
+
+  script.PREFIX_FLAG = { "prefix", "PREFIX", ("key prefix of the script (default: %s)"):format(default) }
+
+  function script.prefix(flags) return flags.prefix or default end
+
+  -- Returns PREFIX/PATH, which is a key or the name of a control record.
+  function script.key(flags, path) return script.prefix(flags) .. "/" .. path end
+
+  -- Returns the records under PREFIX/DIRECTORY/ as { key, name, value }, where each value is a table.
+  function script.list(flags, directory, name_prefix)
+    local start = script.key(flags, directory .. "/")
+    local items = cli.list(start .. (name_prefix or ""), flags.read)
+    for _, item in ipairs(items) do
+      item.name, item.value = item.key:sub(#start + 1), stored.table(item.value)
+    end
+    return items
+  end
+
+  -- Returns a command line that applies to the same deployment.
+  function script.format_command(flags, command)
+    if script.prefix(flags) == default then return command end
+    return command .. " --prefix " .. flags.prefix
+  end
+
+  return script
+end
