@@ -6,18 +6,15 @@ local mk = require "moonkeeper"
 
 local controls = {}
 
-local prefix
 local views = { cron = {}, ["cron-cancel"] = {} } -- { record, version } by kind and job name
 local synced = { cron = mk.task.event(), ["cron-cancel"] = mk.task.event() }
 
 -- Calls on_change(job) whenever a record of a job changes.
-function controls.start(key_prefix, on_change)
-  prefix = key_prefix .. "/"
+function controls.start(prefix, on_change)
   for kind, view in pairs(views) do
-    mk.job.watch_controls(kind, function(name, record, version)
-      if not name then return synced[kind]:set() end
-      local job = name:sub(1, #prefix) == prefix and name:match("^[^/]+$", #prefix + 1)
-      if not job then return end
+    mk.job.watch_controls(kind .. "/" .. prefix, function(job, record, version)
+      if not job then return synced[kind]:set() end
+      if not job:find "^[^/]+$" then return end -- The record belongs to a deployment with a longer prefix.
       view[job] = version and { record = record or {}, version = version }
       on_change(job)
     end)

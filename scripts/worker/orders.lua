@@ -15,9 +15,8 @@ local function is_stop(record) return type(record) == "table" and record.state =
 
 function orders.start(key_prefix)
   prefix = key_prefix .. "/"
-  mk.job.watch_controls("worker", function(full_name, record)
-    if not full_name or full_name:sub(1, #prefix) ~= prefix then return end
-    local name = full_name:sub(#prefix + 1)
+  mk.job.watch_controls("worker/" .. key_prefix, function(name, record)
+    if not name then return end
     stopped[name] = is_stop(record) or nil
     if changes[name] then changes[name]:set() end
     if observers[name] then observers[name](stopped[name] ~= nil) end

@@ -290,7 +290,7 @@ check("worker.orders", "ignores a notification of an order that it has already f
 >> m.start "p"
 >> order = m.fetch "w"
 >> function is_replaced()
->>   notify("p/w", node.keys["mk.control/worker/p/w"])
+>>   notify("w", node.keys["mk.control/worker/p/w"])
 >>   return not select(2, mk.task.with_timeout(10, m.wait_change, "w", order))
 >> end
 >> return is_replaced()

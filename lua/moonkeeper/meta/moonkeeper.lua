@@ -1025,7 +1025,7 @@ function mk.job.on_drain(fn) end
 
 -- Follows the control records that operator commands write. Calls `fn` for each existing record of the kind
 -- and for each change, with a nil record after a deletion. A call with a nil name marks the end of a listing.
----@param kind string
+---@param kind string a kind such as "worker", or KIND/PREFIX for the names under a prefix, which is then removed
 ---@param fn fun(name: string?, record: table?, version: integer?)
 function mk.job.watch_controls(kind, fn) end
 
