@@ -4,10 +4,15 @@
 -- A slot is a point in time at which a job is scheduled to run. The leader processes slots in order and
 -- commits each state change before acting on it:
 --
---   queued -> running -> ok, failed, timeout, killed, canceled, interrupted (or queued for a retry)
---   skipped   the previous run was still in progress, or the job was paused or removed
---   missed    no node could start the run in time, and the policy does not allow a late run
+--   slot    -> queued        the run is due, or `moonkeeper cron run` has requested it
+--   slot    -> skipped       an earlier run has not finished, or the job is paused
+--   slot    -> missed        no node could start the run in time, and the policy does not allow a late run
+--   queued  -> running       a node has accepted the attempt; see cron.attempt for its phases on that node
+--   queued  -> skipped, missed, canceled   the job was paused or removed, or the run is too late or canceled
+--   running -> ok, failed, timeout, killed, canceled, interrupted
+--   running -> queued        for a retry, or because the node has not started the program after all
 --
+-- A run is `interrupted` if its lease ends without a result. A late result corrects that; see cron.outcome.
 -- Once started, a run has its own lease and remains on the node that started it. All other state is
 -- replicated, so any new leader can take over.
 --
@@ -30,6 +35,9 @@
 --   cron.controls    the operator's pause and cancel commands
 --   cron.monitor     health problems
 --   cron.metrics     metrics
+--
+-- In the client:
+--   cron.commands    the `moonkeeper cron` subcommands
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local controls = require "cron.controls"

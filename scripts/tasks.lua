@@ -9,21 +9,31 @@
 --   running    -> done, failed, queued               by the runner, after the attempt
 --   assigned or running -> queued, failed, canceled  by the runner, or by the controller if the node is lost
 --   assigned or running -> assigned                  by the controller, to balance load
+--   done, failed, canceled -> queued                 by `moonkeeper tasks retry`
 --
 -- Nodes of different releases share these keys during an upgrade, so the transitions must stay compatible.
 --
---   tasks.view         what a node remembers about the keys
---   tasks.queue        counts of the queued tasks and, on the leader, their order
+-- On the leader:
 --   tasks.controller   assigns tasks, recovers them from lost nodes and trims the history
 --   tasks.placement    chooses the node for a task
---   tasks.plan         computes the changes to a record for each transition
---   tasks.runner       runs the tasks assigned to this node
---   tasks.attempt      executes one attempt
+--
+-- On every node:
+--   tasks.view         what a node remembers about the keys
+--   tasks.queue        counts of the queued tasks and, on the leader, their order, which tasks.heap keeps
 --   tasks.offer        advertises this node's slots
+--   tasks.runner       runs the tasks assigned to this node, and finishes them at shutdown
+--   tasks.attempt      executes one attempt
+--   tasks.monitor      health problems, metrics and the drain report
+--
+-- Used by both:
+--   tasks.plan         computes the changes to a record for each transition, including retries
 --   tasks.store        reads and writes records in batches
 --   tasks.record       validates records
 --   tasks.kinds        task kinds and the options that a task can override
---   tasks.monitor      health problems, metrics and the drain report
+--   tasks.tables       table utilities
+--
+-- In the client:
+--   tasks.commands     the `moonkeeper tasks` subcommands
 local mk = require "moonkeeper"
 local controller = require "tasks.controller"
 local kinds = require "tasks.kinds"

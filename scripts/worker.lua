@@ -1,18 +1,30 @@
 -- worker: supervises programs that must run as a single instance in the cluster. See scripts/README.md for
 -- settings, keys and guarantees.
 --
--- A worker that exits is restarted with exponential backoff. After repeated failures, it moves to
--- another node if that interrupts no other work.
+-- A worker that exits is restarted with exponential backoff. After repeated failures, it moves to another
+-- node if that interrupts no other work. Its owner commits each state to the key worker/workers/NAME:
 --
---   worker.placement   ownership of a worker, through the leadership or a singleton
---   worker.attempts    replicated attempt counters, which survive a node crash
---   worker.failover    choice of another node for a failing worker
---   worker.handover    what a drain waits for after a worker has left this node
+--   running    an attempt has begun; the record has a `pid` once the process exists
+--   waiting    the process has exited, and the next attempt follows after the backoff
+--   stopped    an operator has stopped the worker, or its owner has stopped the attempt gracefully
+--   given_up   the worker is suspended, because nodes have repeatedly failed while it was starting
+--
+-- A new owner starts an attempt from any state, unless the worker is suspended or an operator has stopped it.
+--
+-- On the owner, in addition to the supervision loop in this file:
+--   worker.attempts    the record, whose counters survive a node crash
 --   worker.probation   serialized startup, to identify a worker that crashes nodes
+--   worker.failover    choice of another node for a failing worker
+--
+-- On every node:
+--   worker.placement   ownership of a worker, through the leadership or a singleton
 --   worker.orders      an operator's orders to stop, start or restart a worker
+--   worker.handover    what a drain waits for after a worker has left this node
 --   worker.roster      the workers and processes of this node, as shown in its status
 --   worker.probe       queries about the workers that a node is running
 --   worker.monitor     health problems and metrics
+--
+-- In the client:
 --   worker.commands    the `moonkeeper workers` subcommands
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
