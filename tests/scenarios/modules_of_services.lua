@@ -224,7 +224,7 @@ must have exactly one of http and argv false must be a URL such as http://127.0.
 ]=])
 
 check("worker.attempts", "counts only the node failures that it cannot rule out", [=[
-> node.job = { process_id = function() return "process" end, fingerprint = mk.job.fingerprint }
+> node.job = setmetatable({ process_id = function() return "process" end }, { __index = mk.job })
 > owner = { token = 1, write = function(op)
 >>   written = op.value
 >>   return { { version = 2 } }
