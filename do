@@ -22,6 +22,7 @@ Usage: ./do COMMAND
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
   swarm [--seeds N]     Run randomized fault-injection simulations
       --liveness        Check instead that delays and pauses do not interrupt work
+      --operations      Check instead cron, worker, tasks and their commands under faults
   endurance [--for 10m] Run workloads on three emulated hosts under random faults; requires root
       --seed N          Repeat a sequence of faults
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes

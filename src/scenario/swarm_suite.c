@@ -10,6 +10,7 @@
 #include "os/loop.h"
 #include "scenario/jobs.h"
 #include "sim/swarm/liveness.h"
+#include "sim/swarm/operations.h"
 
 enum { LIMIT_MS = 600000, SHIFT_BLOCKS = 64, SHIFT_BYTES = 4000 };
 
@@ -98,6 +99,8 @@ static int run_job(void *ctx, uint64_t job, int pipe_end)
     };
     if (r->options->liveness) {
         swarm_run_liveness(&options, NULL, &result, &report);
+    } else if (r->options->operations) {
+        swarm_run_operations(&options, &result, &report);
     } else {
         swarm_run(&options, &result, &report);
     }

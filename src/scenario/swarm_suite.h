@@ -15,6 +15,7 @@ struct swarm_suite_options {
     uint64_t first_seed, seeds;
     uint32_t jobs;      /* 0: one per CPU, or 1 when tracing */
     bool liveness;      /* use the liveness mode (sim/swarm/liveness.h) */
+    bool operations;    /* use the operations mode (sim/swarm/operations.h) */
     bool twice;         /* run each seed twice and compare trace hashes */
     const char *trace;  /* trace file to append to, or NULL */
     uint64_t limit_ms;  /* real-time limit per run; 0 for the default */

@@ -226,7 +226,7 @@ def test_of(rule):
 
 
 def target_of(test):
-    if test.startswith(("swarm:", "scenario/")):
+    if test.startswith(("swarm:", "swarm/", "scenario/")):
         return "moonkeeper"
     kind, _, rest = test.partition("/")
     return "raft_traces" if kind == "traces" else test.replace("/", "_")

@@ -28,7 +28,7 @@ struct test {
     bool shows_progress;      /* the terminal displays a progress line */
     uint64_t progress_due_us; /* time of the next progress line in a log; 0 before a search */
     bool swarm;
-    bool liveness, twice, knobs; /* These require swarm. */
+    bool liveness, operations, twice, knobs; /* These require swarm. */
     uint64_t seed;
     enum format format;
     struct suite_options options;
@@ -325,7 +325,11 @@ static int run_swarm(struct test *t, int count)
     if (o->real || o->filter != NULL || t->list || t->format_name != NULL) {
         return cli_usage_error(
             t->cli, "--real, --filter, --list and --format are for test files; --swarm "
-                    "accepts --seeds, --seed, --jobs, --trace, --liveness, --twice and --knobs");
+                    "accepts --seeds, --seed, --jobs, --trace, --liveness, --operations, "
+                    "--twice and --knobs");
+    }
+    if (t->liveness && t->operations) {
+        return cli_usage_error(t->cli, "--liveness and --operations cannot be combined");
     }
     if (t->report_path != NULL) {
         return cli_usage_error(t->cli, "--report is for test files; use --trace with --swarm");
@@ -340,6 +344,7 @@ static int run_swarm(struct test *t, int count)
                           .seeds = o->seeds > 0 ? o->seeds : seeds,
                           .jobs = o->jobs,
                           .liveness = t->liveness,
+                          .operations = t->operations,
                           .twice = t->twice,
                           .trace = o->trace,
                       },
@@ -373,6 +378,8 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"format", 0, "FORMAT", "machine-readable output: tap or junit", &t.format_name, NULL},
         {"swarm", 0, NULL, "run randomized fault injection instead of test files", NULL, &t.swarm},
         {"liveness", 0, NULL, "swarm: check that delays do not interrupt work", NULL, &t.liveness},
+        {"operations", 0, NULL, "swarm: check cron, worker, tasks and their commands", NULL,
+         &t.operations},
         {"twice", 0, NULL, "swarm: run each seed twice, and compare the traces", NULL, &t.twice},
         {"knobs", 0, NULL, "swarm: print the generated parameters", NULL, &t.knobs},
         {"list", 'l', NULL, "list tests without running them", NULL, &t.list},
@@ -416,8 +423,9 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     if (count == 0) {
         return cli_usage_error(cli, "test requires a file, a directory or --swarm");
     }
-    if (t.liveness || t.twice || t.knobs) {
-        return cli_usage_error(cli, "--liveness, --twice and --knobs require --swarm");
+    if (t.liveness || t.operations || t.twice || t.knobs) {
+        return cli_usage_error(cli,
+                               "--liveness, --operations, --twice and --knobs require --swarm");
     }
     return load_and_run(&t, count, argv);
 }

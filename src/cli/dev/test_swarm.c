@@ -16,8 +16,9 @@ struct progress {
 
 static void print_rerun(const struct progress *progress, uint64_t seed)
 {
-    printf("run again: %s test --swarm%s --seed %" PRIu64 "%s --trace swarm-%" PRIu64 ".txt\n\n",
-           progress->cli->program, progress->options->liveness ? " --liveness" : "", seed,
+    printf("run again: %s test --swarm%s%s --seed %" PRIu64 "%s --trace swarm-%" PRIu64 ".txt\n\n",
+           progress->cli->program, progress->options->liveness ? " --liveness" : "",
+           progress->options->operations ? " --operations" : "", seed,
            progress->options->twice ? " --twice" : "", seed);
 }
 
@@ -68,7 +69,7 @@ static void print_summary(const struct swarm_suite *s, const struct swarm_suite_
            (double)s->simulated_us / 1e6, count_faults(s), s->knobs[SWARM_ELECTIONS].times,
            s->knobs[SWARM_CONFIGS].times, s->knobs[SWARM_INSTALLS].times,
            s->knobs[SWARM_SETS].times + s->knobs[SWARM_GETS].times);
-    if (!o->liveness) {
+    if (!o->liveness && !o->operations) {
         printf("; slowest recovery %.2f s", (double)s->recovery_max_us / 1e6);
     }
     printf("\n");

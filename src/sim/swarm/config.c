@@ -1,5 +1,7 @@
 #include "sim/swarm/config.h"
 
+#include "base/assert.h"
+
 enum { MS = 1000, NODES_MAX = 7 };
 
 static uint64_t pick(struct rng *rng, const uint64_t *from, uint64_t count)
@@ -141,4 +143,21 @@ struct swarm_config swarm_config(struct rng *rng, uint64_t seed)
      * failed elections. */
     d.recovery_us = 8000 * MS + 40 * d.cluster.raft.election_max_us;
     return d;
+}
+
+void swarm_config_load_apps(const char *text, const char *settings, struct config *config,
+                            struct script_app *apps)
+{
+    struct errmsg errmsg;
+    config_defaults("swarm", config);
+    enum err err = config_overlay_text("apps", bytes_of_string(text), config, &errmsg);
+    if (err == ERR_OK && settings != NULL) {
+        err = config_overlay_text("settings", bytes_of_string(settings), config, &errmsg);
+    }
+    ASSERT(err == ERR_OK);
+    for (uint32_t i = 0; i < config->apps_count; i++) {
+        const struct config_app *app = &config->apps[i];
+        apps[i] = (struct script_app){
+            .name = app->name, .path = app->script, .config = buffer_bytes(&app->config)};
+    }
 }

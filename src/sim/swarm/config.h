@@ -5,6 +5,7 @@
 #include <stdint.h>
 
 #include "base/rng.h"
+#include "config/config.h"
 #include "sim/cluster.h"
 #include "sim/swarm/faults.h"
 
@@ -16,5 +17,11 @@ struct swarm_config {
 };
 
 struct swarm_config swarm_config(struct rng *rng, uint64_t seed);
+
+/* Loads the text of a valid configuration file into config, followed by the optional text of further
+ * settings. Fills one element of apps for each app in it. The elements borrow from config, which the
+ * caller must close. */
+void swarm_config_load_apps(const char *text, const char *settings, struct config *config,
+                            struct script_app *apps);
 
 #endif

@@ -61,6 +61,10 @@
     X(SINGLETON_HOLDERS, "singleton holders")                                                      \
     X(VERSIONS_ACCEPTED, "deployed versions accepted")                                             \
     X(VERSIONS_FAILED, "deployed versions rolled back")                                            \
+    X(TASKS_FINISHED, "tasks finished")                                                            \
+    X(RUNS_PAUSED, "cron runs dropped by a pause")                                                 \
+    X(RUNS_CANCELED, "cron runs canceled")                                                         \
+    X(ORDERS_CONFIRMED, "worker orders carried out")                                               \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -3,9 +3,9 @@
 #include <inttypes.h>
 #include <string.h>
 
-#include "base/assert.h"
 #include "node/options.h"
 #include "sim/sim_programs.h"
+#include "sim/swarm/config.h"
 #include "wire/problem.h"
 
 enum {
@@ -87,19 +87,7 @@ struct run {
 
 static void load_config(struct run *r, const char *settings)
 {
-    struct errmsg errmsg;
-    config_defaults("liveness", &r->config);
-    enum err err =
-        config_overlay_text("liveness", bytes_of_string(apps_config), &r->config, &errmsg);
-    if (err == ERR_OK && settings != NULL) {
-        err = config_overlay_text("settings", bytes_of_string(settings), &r->config, &errmsg);
-    }
-    ASSERT(err == ERR_OK);
-    for (uint32_t i = 0; i < BUNDLED_APPS; i++) {
-        const struct config_app *app = &r->config.apps[i];
-        r->apps[i] = (struct script_app){
-            .name = app->name, .path = app->script, .config = buffer_bytes(&app->config)};
-    }
+    swarm_config_load_apps(apps_config, settings, &r->config, r->apps);
     r->apps[BUNDLED_APPS] = (struct script_app){
         .name = "singleton", .path = "singleton.lua", .source = singleton_source};
 }
@@ -377,11 +365,7 @@ static void run_and_check(struct run *r, uint64_t duration_us)
 static void run_phases(struct run *r)
 {
     cluster_note(r->cluster, TIMELINE_WORLD, "condition: %s", r->condition->name);
-    /* Vary the time of the first cron slot. */
-    int64_t offset_ms = (int64_t)rng_range(&r->rng, 0, 60000);
-    for (uint32_t host = 0; host < cluster_nodes(r->cluster); host++) {
-        sim_clock_jump_wall(sim_process_clock(cluster_host(r->cluster, host)), offset_ms);
-    }
+    swarm_vary_first_slot(r->cluster, &r->rng);
     cluster_boot_all(r->cluster);
     sim_clients_start(cluster_clients(r->cluster));
     await_work(r);

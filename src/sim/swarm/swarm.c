@@ -11,9 +11,9 @@ enum { MS = 1000 };
 
 /* ---- recovery phase -------------------------------------------------------------------------- */
 
-/* Clears all faults and restores healthy network and disk behavior. */
-static void restore_health(struct cluster *c)
+void swarm_clear_faults(struct cluster *c)
 {
+    cluster_note(c, TIMELINE_WORLD, "recovery phase: fault injection stopped");
     const struct cluster_options healthy = cluster_defaults(0);
     uint32_t hosts = cluster_nodes(c);
     for (uint32_t i = 0; i < hosts; i++) {
@@ -117,8 +117,7 @@ static void run_recovery(struct cluster *c, const struct swarm_config *d,
                          struct swarm_result *result)
 {
     struct safety *safety = cluster_safety(c);
-    cluster_note(c, TIMELINE_WORLD, "recovery phase: fault injection stopped");
-    restore_health(c);
+    swarm_clear_faults(c);
     uint64_t healed_us = world_now_us(cluster_world(c));
     if (!await_commit(c, d->recovery_us)) {
         safety_fail(safety, 0, "liveness", "no commit within %.3f s after all faults were cleared",
@@ -286,6 +285,14 @@ struct cluster *swarm_begin(const struct swarm_options *options,
         *options->running_cluster = c;
     }
     return c;
+}
+
+void swarm_vary_first_slot(struct cluster *c, struct rng *rng)
+{
+    int64_t offset_ms = (int64_t)rng_range(rng, 0, 60000);
+    for (uint32_t host = 0; host < cluster_nodes(c); host++) {
+        sim_clock_jump_wall(sim_process_clock(cluster_host(c, host)), offset_ms);
+    }
 }
 
 void swarm_finish(const struct swarm_options *options, struct cluster *c,

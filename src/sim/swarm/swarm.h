@@ -8,7 +8,8 @@
  * The recovery phase clears all faults and starts all hosts. The cluster must elect a leader and
  * commit within a time limit, and all nodes with intact disks must converge.
  *
- * Finally, the client history must be linearizable. See liveness.h for the other mode. */
+ * Finally, the client history must be linearizable. See liveness.h and operations.h for the other
+ * modes. */
 #ifndef MK_SIM_SWARM_SWARM_H
 #define MK_SIM_SWARM_SWARM_H
 
@@ -40,10 +41,14 @@ struct swarm_result {
 void swarm_run(const struct swarm_options *options, struct swarm_result *result,
                struct buffer *out);
 
-/* Creates the cluster of a run in either mode, and clears the result. */
+/* Creates the cluster of a run in any mode, and clears the result. */
 struct cluster *swarm_begin(const struct swarm_options *options,
                             const struct cluster_options *cluster_options,
                             struct swarm_result *result);
+/* Advances all wall clocks by the same part of a minute, to vary the time of the first cron slot. */
+void swarm_vary_first_slot(struct cluster *c, struct rng *rng);
+/* Restores healthy network and disk behavior, and starts all hosts and the clients. */
+void swarm_clear_faults(struct cluster *c);
 /* Checks the client history, completes the result, appends any failure to out, and frees c. */
 void swarm_finish(const struct swarm_options *options, struct cluster *c,
                   const struct cluster_options *cluster_options,

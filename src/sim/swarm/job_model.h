@@ -1,0 +1,66 @@
+/* Checks the guarantees of the cron, worker and tasks scripts in the operations mode.
+ *
+ * The model follows the committed writes to the scripts' keys and to the control records, and
+ * compares them with the programs that really ran. The argument of a cron or task program is the
+ * end of its record's key, and the program of a worker has the worker's name. */
+#ifndef MK_SIM_SWARM_JOB_MODEL_H
+#define MK_SIM_SWARM_JOB_MODEL_H
+
+#include "sim/cluster.h"
+
+/* The names of the programs, and of the task kinds, cron jobs and workers that run them. */
+#define JOB_SHORT_TASK     "short"     /* succeeds */
+#define JOB_FAILING_TASK   "failing"   /* fails, with JOB_RETRIES retries */
+#define JOB_EXCLUSIVE_TASK "exclusive" /* succeeds, with unlimited retries */
+#define JOB_FLAKY_CRON     "flaky"     /* fails, with JOB_RETRIES retries; is paused and resumed */
+#define JOB_HUNG_CRON      "hung"      /* never exits, with unlimited retries; is canceled */
+#define JOB_LEADER_WORKER  "leader"
+#define JOB_STICKY_WORKER  "sticky"
+
+enum { JOB_RETRIES = 2, JOB_WORKERS = 2, JOB_RECORDS_MAX = 512, JOB_TEXT_MAX = 64 };
+
+extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
+
+/* A task, or a run of a cron job. */
+struct job_record {
+    char name[JOB_TEXT_MAX]; /* task ID, or JOB/SLOT */
+    bool is_task;
+    bool is_open;     /* queued, assigned or running */
+    bool is_canceled; /* named by a committed cancel command */
+    uint64_t lease;   /* of the latest attempt of a cron run */
+    uint32_t claims;  /* committed attempts */
+    uint32_t starts;  /* programs that were started */
+};
+
+struct job_worker {
+    raft_index order;     /* latest stop, start or restart command, or 0 */
+    raft_index confirmed; /* latest order that an owner has carried out */
+    bool is_stopped;      /* the latest order is a stop */
+};
+
+/* Zero-initialize this structure, and set the first two fields before the simulation starts. */
+struct job_model {
+    struct cluster *cluster;
+    const uint64_t *shutdowns; /* number of graceful shutdowns so far */
+    raft_index applied;        /* highest index applied by any node */
+    uint64_t runs_checked;
+    struct job_record records[JOB_RECORDS_MAX];
+    uint32_t records_count;
+    const struct job_record *hung;     /* latest run of that job to be claimed, or NULL */
+    const struct job_record *canceled; /* subject of the latest cancel command, or NULL */
+    struct job_worker workers[JOB_WORKERS];
+    bool is_paused;
+    bool is_draining[SIM_NET_HOSTS_MAX];
+    uint64_t tasks_finished, runs_canceled, runs_paused, orders_confirmed;
+};
+
+/* Implements cluster_options.applied. */
+void job_model_on_applied(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
+                          enum err outcome, bool duplicate);
+/* Checks the programs that have started since the last call or entry. */
+void job_model_check_runs(struct job_model *m);
+/* Returns true if all work is in the state that the commands require. Otherwise describes one
+ * exception in out. */
+bool job_model_is_settled(const struct job_model *m, struct buffer *out);
+
+#endif
