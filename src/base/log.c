@@ -169,6 +169,21 @@ static void format_console(struct buffer *line, const struct log *log, enum log_
     add_message(line, message);
 }
 
+/* Every line of a multi-line message gets the prefix, so that its text cannot set a priority. */
+static void add_priorities(struct buffer *text, enum log_level level)
+{
+    static const char *const priorities[] = {"<7>", "<6>", "<4>", "<3>", ""};
+    struct buffer prefixed = {0};
+    for (size_t from = 0, to; from < text->size; from = to) {
+        to = (size_t)((uint8_t *)memchr(text->data + from, '\n', text->size - from) - text->data) +
+             1;
+        buffer_add_bytes(&prefixed, bytes_of_string(priorities[level]));
+        buffer_add_bytes(&prefixed, bytes_of(text->data + from, to - from));
+    }
+    buffer_close(text);
+    *text = prefixed;
+}
+
 void log_write(const struct log *log, enum log_level level, struct bytes message,
                const struct log_field *fields, size_t fields_count)
 {
@@ -186,6 +201,9 @@ void log_write(const struct log *log, enum log_level level, struct bytes message
         add_value(&line, &fields[i], json);
     }
     buffer_add_format(&line, json ? "}\n" : "\n");
+    if (log->has_priorities) {
+        add_priorities(&line, level);
+    }
     log->write(log->sink, (const char *)line.data, line.size);
     buffer_close(&line);
 }

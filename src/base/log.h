@@ -68,6 +68,7 @@ struct log_message_limits {
 struct log {
     _Atomic enum log_level level; /* May be changed while other threads are logging. */
     enum log_format format;
+    bool has_priorities; /* Lines start with a syslog priority such as "<4>"; see sd-daemon(3). */
     /* Returns Unix time in milliseconds. Must be thread-safe. */
     int64_t (*wall_ms)(void *clock);
     void *clock;

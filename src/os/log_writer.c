@@ -159,6 +159,7 @@ static void report_dropped(struct log_writer *w)
     }
     const struct log log = {.level = LOG_LEVEL_WARN,
                             .format = w->log->format,
+                            .has_priorities = w->log->has_priorities,
                             .wall_ms = w->log->wall_ms,
                             .clock = w->log->clock,
                             .write = write_or_queue,

@@ -127,9 +127,24 @@ static enum err reread_config(void *ctx, struct config *out, struct errmsg *errm
     return e;
 }
 
+/* The variable alone proves nothing, because standard error may have been redirected since. */
+static bool is_logging_to_journal(void)
+{
+    const char *stream = getenv("JOURNAL_STREAM");
+    struct stat info;
+    if (stream == NULL || fstat(STDERR_FILENO, &info) != 0) {
+        return false;
+    }
+    char own[48];
+    snprintf(own, sizeof own, "%llu:%llu", (unsigned long long)info.st_dev,
+             (unsigned long long)info.st_ino);
+    return strcmp(stream, own) == 0;
+}
+
 static void open_log(struct start *s)
 {
     s->log = (struct log){
+        .has_priorities = is_logging_to_journal(),
         .limits = &s->log_limits,
         .wall_ms = s->clock.wall_ms,
         .clock = s->clock.ctx,

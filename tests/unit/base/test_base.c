@@ -204,6 +204,14 @@ static void log_lines_are_complete_and_escaped(void **context)
     assert_string_equal(buffer_text(&out),
                         "ts=2023-11-14T22:13:20.123Z level=warn msg=\"hello\" node=n1 bare=word "
                         "spaced=\"two words\" none=\"\" i=-1 a_b_c=2\n");
+    buffer_clear(&out);
+    log.format = LOG_CONSOLE;
+    log.has_priorities = true;
+    log_warn(&log, "two\n<0>lines");
+    log_info(&log, "one");
+    assert_string_equal(
+        buffer_text(&out),
+        "<4>22:13:20.123 warn  n1 two\n<4><0>lines\n<6>22:13:20.123 info  n1 one\n");
     buffer_close(&out);
     log_info(NULL, "a silent log");
 }
