@@ -21,7 +21,8 @@ local LINE_MAX = 8192
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
   stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
-  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean" }
+  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean",
+  job = "string" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -149,7 +150,7 @@ local function log_lines(p, stream)
       local last = stop and stop - 1 or #unread
       if last - from >= LINE_MAX then last = utf8_boundary(unread, from + LINE_MAX - 1) end
       local line = unread:sub(from, last)
-      core.log("info", line, { program = p.program, pid = p.pid, stream = stream })
+      core.log("info", line, { job = p.job, program = p.program, pid = p.pid, stream = stream })
       from = from + #line + (stop == from + #line and 1 or 0)
     end
     unread = unread:sub(from)
@@ -230,7 +231,7 @@ local function start(argv, opts, output)
   })
   if not handle then return nil, pid end
   local p = setmetatable({
-    handle = handle, pid = pid, program = tostring(argv[1]), output = output,
+    handle = handle, pid = pid, program = tostring(argv[1]), job = opts.job, output = output,
     stop_signal = stop_signal, stop_ms = stop_ms,
     exited = task.event(), logged = {}, offset = { stdout = 0, stderr = 0 },
     unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes,

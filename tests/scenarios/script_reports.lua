@@ -10,10 +10,10 @@ observe("bundled:worker", "worker reports exits, recovery and removal", [=[
 0s run: w ""
 2s run: w ""
 info: worker: started {worker=w}
-info: oh {program=w stream=stderr}
+info: oh {job=w program=w stream=stderr}
 warn: worker: exited with code 3 {failures=1 retry_in_ms=1000 worker=w}
 info: worker: started {worker=w}
-info: oh {program=w stream=stderr}
+info: oh {job=w program=w stream=stderr}
 history: worker_exited error worker w: exited with code 3
 metric worker_exits_total{name="w"} 1
 problem app/w warning: application "app": worker w failed: exited with code 3. See its output with moonkeeper

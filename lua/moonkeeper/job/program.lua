@@ -38,7 +38,7 @@ local function prepare(spec, opts)
   -- A canceled task would otherwise be killed after five seconds, together with its program.
   if stop_ms then core.extend_grace(math.floor(stop_ms)) end
   return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd, user = spec.user, net_admin = false,
-    stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
+    job = spec.name, stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
     tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output }
 end
 

@@ -827,6 +827,7 @@ function mk.singleton(name, fn, opts) end
 ---@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Has no effect with `user`, or if the node runs as root. Default: true.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
+---@field job string? Name that each logged line of output has in its field `job`.
 ---@field stop_signal string? Signal for a graceful stop. Default: "TERM".
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 ---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
@@ -946,7 +947,7 @@ function mk.job.setting(name) end
 function mk.job.lease_timing(lease_ms, grace_ms) end
 
 -- Starts the program of a job like `mk.exec.spawn`, but waits if the node has reached its process limit.
--- The waiting jobs of an application start in the order of their calls.
+-- The waiting jobs of an application start in the order of their calls. Logged output has the job's `name`.
 ---@async
 ---@param spec table a job with the shared settings
 ---@param opts mk.JobSpawnOptions?
