@@ -10,6 +10,7 @@
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -89,6 +90,23 @@ static void fail(const struct supervisor_state *s, int number)
     _exit(EXIT_FAILURE);
 }
 
+/* Removes the two capabilities from the inheritable set, and therefore from the ambient set. No
+ * other set survives an unprivileged exec. */
+static bool drop_net_admin(void)
+{
+    const uint32_t mask = CAP_TO_MASK(CAP_NET_ADMIN) | CAP_TO_MASK(CAP_NET_RAW);
+    struct __user_cap_header_struct header = {.version = _LINUX_CAPABILITY_VERSION_3};
+    struct __user_cap_data_struct sets[_LINUX_CAPABILITY_U32S_3] = {{0}};
+    if (syscall(SYS_capget, &header, sets) != 0) {
+        return false;
+    }
+    if ((sets[0].inheritable & mask) == 0) {
+        return true;
+    }
+    sets[0].inheritable &= ~mask;
+    return syscall(SYS_capset, &header, sets) == 0;
+}
+
 /* Runs after vfork(), so it must use only async-signal-safe calls. */
 static void exec_child(const struct supervisor_state *s, pid_t supervisor)
 {
@@ -104,9 +122,8 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
             close(i);
         }
     }
-    if (s->shared->drops_net_admin) { /* Only ambient capabilities survive an unprivileged exec. */
-        prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_LOWER, CAP_NET_ADMIN, 0, 0);
-        prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_LOWER, CAP_NET_RAW, 0, 0);
+    if (s->shared->drops_net_admin && !drop_net_admin()) {
+        fail(s, errno);
     }
     if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
         fail(s, errno);
