@@ -256,6 +256,8 @@ static void on_deadline(void *ctx)
 static void on_round_end(void *ctx)
 {
     struct daemon *d = ctx;
+    /* The timer of the pause detector causes rounds even on an idle node. */
+    atomic_fetch_add_explicit(&d->host->page->rounds, 1, memory_order_relaxed);
     node_round_end(d->node);
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_set_deadline(d->loop, node_deadline(d->node));
@@ -704,6 +706,8 @@ static void announce_ready(struct daemon *d)
  * servers to reply to pending requests. */
 static void close_all(struct daemon *d)
 {
+    /* The guardian must not restart a node that is slow to exit after a disk failure. */
+    atomic_store(&d->host->page->rounds, 0);
     daemon_scripts_stop(d->scripts);
     disk_thread_stop(d->disk);
     daemon_reload_free(d->reload);

@@ -3,7 +3,9 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "os/process/proc.h"
+#include "port/process.h"
 
 void cleanups_close(struct cleanups *all)
 {
@@ -11,13 +13,17 @@ void cleanups_close(struct cleanups *all)
     *all = (struct cleanups){0};
 }
 
-void cleanups_adopt(struct cleanups *all, struct guardian_page *page)
+void cleanups_adopt(struct cleanups *all, struct guardian_page *page, uint64_t now_us)
 {
     for (size_t i = 0; i < GUARDIAN_CLEANUPS_MAX; i++) {
         struct guardian_cleanup *c = &page->cleanups[i];
         if (c->state == GUARDIAN_CLEANUP_PENDING && !process_is_child(c->pid)) {
             /* The node reaped the supervisor but did not record the result. */
             c->state = GUARDIAN_CLEANUP_FAILED;
+        }
+        if (c->state == GUARDIAN_CLEANUP_PENDING) {
+            all->until_us = max_u64(all->until_us,
+                                    process_cleanup_end_us(now_us, c->deadline_us, c->timeout_us));
         }
         if (c->state != GUARDIAN_CLEANUP_UNUSED) {
             all->items = alloc_resize(all->items, all->count + 1, sizeof *all->items);

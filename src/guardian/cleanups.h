@@ -12,11 +12,12 @@
 struct cleanups {
     struct guardian_cleanup *items;
     size_t count;
+    uint64_t until_us; /* Time by which all commands end, unless one cannot be killed. */
 };
 
 void cleanups_close(struct cleanups *all);
 /* Takes over the cleanup commands that an exited node recorded in the guardian page. */
-void cleanups_adopt(struct cleanups *all, struct guardian_page *page);
+void cleanups_adopt(struct cleanups *all, struct guardian_page *page, uint64_t now_us);
 /* Returns true if pid is the supervisor of an unfinished command. */
 bool cleanups_has_supervisor(const struct cleanups *all, pid_t pid);
 /* Records the wait(2) status of a reaped child. Children that are not supervisors are ignored. */

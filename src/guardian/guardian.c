@@ -23,6 +23,7 @@
 #include "guardian/notify.h"
 #include "guardian/page.h"
 #include "guardian/proxies.h"
+#include "guardian/watchdog.h"
 #include "net/peer/exit_notices.h"
 #include "os/alarm.h"
 #include "os/process/proc.h"
@@ -33,7 +34,7 @@ enum {
     POLL_US = 1000000,         /* Page polling interval, in case a wake-up is lost. */
     POLL_STOPPED_US = 5000,    /* Orphan polling interval while the node is stopped. */
     POLL_STOPPING_US = 100000, /* Page polling interval during a graceful shutdown. */
-    STOP_MARGIN_US = 10000000, /* Time for exiting and for cleanup commands after the deadline. */
+    STOP_MARGIN_US = 10000000, /* Time for exiting after the deadline of a shutdown. */
     REAP_TIMEOUT_US = 2000000, /* Killed children normally exit within microseconds. */
     EXIT_PROOF_RETRY_US = 5000000,
     FLUSH_TIMEOUT_US = 100000,
@@ -48,6 +49,7 @@ struct guardian {
     int signal_fd;
     int wake_fd;
     struct alarm alarm; /* Unlike a poll() timeout, this includes time spent suspended. */
+    struct watchdog watchdog;
     sigset_t saved_sigmask;
 
     pid_t node;   /* 0 if not running. */
@@ -183,6 +185,15 @@ static void kill_if_hung(struct guardian *g)
     }
 }
 
+/* Also covers a node that is deadlocked or stopped by a signal. */
+static void service_watchdog(struct guardian *g, uint64_t now)
+{
+    if (watchdog_step(&g->watchdog, now, g->node != 0 ? atomic_load(&g->page->rounds) : 0)) {
+        log_error(g->options->log, "node has not run within the watchdog timeout; killing it");
+        kill(g->node, SIGKILL);
+    }
+}
+
 /* ---- Node exit ------------------------------------------------------------------------------- */
 
 static void kill_unless_cleanup(void *ctx, pid_t pid)
@@ -204,7 +215,7 @@ static void kill_unless_cleanup(void *ctx, pid_t pid)
 /* Sends SIGKILL to the descendants of an exited node, except for its cleanup commands. */
 static void kill_descendants(struct guardian *g)
 {
-    cleanups_adopt(&g->cleanups, g->page);
+    cleanups_adopt(&g->cleanups, g->page, now_us());
     process_each_child(getpid(), kill_unless_cleanup, g);
 }
 
@@ -425,11 +436,11 @@ static void on_stop_signal(struct guardian *g)
     }
 }
 
-/* Keeps systemd from killing a node whose shutdown includes long grace periods. systemd ignores a
- * request that would shorten TimeoutStopSec. */
+/* Keeps systemd from killing a node whose shutdown includes long grace periods or cleanup
+ * commands. systemd ignores a request that would shorten TimeoutStopSec. */
 static void extend_stop_timeout(struct guardian *g, uint64_t now)
 {
-    uint64_t until_us = atomic_load(&g->page->stop_until_us);
+    uint64_t until_us = max_u64(atomic_load(&g->page->stop_until_us), g->cleanups.until_us);
     if (g->stop_requests == 0 || until_us <= max_u64(g->stop_until_us, now)) {
         return;
     }
@@ -483,6 +494,7 @@ static uint64_t next_deadline_us(const struct guardian *g, uint64_t now)
     if (can_start(g)) {
         deadline = min_u64(deadline, g->start_due_us);
     }
+    deadline = min_u64(deadline, g->watchdog.due_us);
     return min_u64(deadline, exit_notices_deadline_us(g->notices));
 }
 
@@ -512,6 +524,7 @@ static void run_once(struct guardian *g)
     now = now_us();
     poll_page(g);
     kill_if_hung(g);
+    service_watchdog(g, now);
     extend_stop_timeout(g, now);
     exit_notices_step(g->notices, fds + FDS_FIXED, notices_count, now);
     send_cleanup_proofs(g);
@@ -550,6 +563,7 @@ static enum err guardian_init(struct guardian *g, struct errmsg *errmsg)
     if (e != ERR_OK) {
         return e;
     }
+    watchdog_init(&g->watchdog);
     crashes_load(g->page, g->options->data_dir);
     if (!g->options->core_dumps) {
         rlimits_set(RLIMIT_CORE, NO_CORE);

@@ -45,6 +45,7 @@ void page_prepare(struct guardian_page *page, const uint8_t incarnation[16])
     memcpy(page->incarnation, incarnation, sizeof page->incarnation);
     page->memory_holder = 0;
     page->unkillable = 0;
+    atomic_store(&page->rounds, 0);
     atomic_store(&page->ready, false);
     atomic_store(&page->loaded, false);
     atomic_store(&page->work, GUARDIAN_WORK_NONE);

@@ -83,6 +83,8 @@ struct guardian_cleanup {
     _Atomic uint32_t state; /* enum guardian_cleanup_state; written after the other fields */
     int32_t pid;            /* Supervisor, which exits with status 0 if the command succeeded. */
     uint8_t secret[16];     /* Revealed after all commands with this secret have succeeded. */
+    uint64_t deadline_us;   /* Time at which the command starts at the latest. */
+    uint64_t timeout_us;
 };
 
 struct guardian_page {
@@ -125,6 +127,7 @@ struct guardian_page {
     /* CPU time of the event loop thread at the start of the current activity or batch of
      * entries. */
     _Atomic uint64_t work_start_cpu_us;
+    _Atomic uint64_t rounds; /* Rounds of the event loop; 0 before and after the loop runs. */
     _Atomic uint64_t stop_until_us; /* Deadline of the graceful shutdown, once it has begun. */
     _Atomic bool ready;             /* The identity fields are set and the listeners are open. */
     _Atomic bool loaded;            /* Script loading has finished, successfully or not. */

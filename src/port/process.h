@@ -101,6 +101,14 @@ static inline uint64_t process_deadline_us(uint64_t lease_until_us, uint64_t hol
     return hold_until_us != 0 && hold_until_us < lease_until_us ? hold_until_us : lease_until_us;
 }
 
+/* Returns the time by which a cleanup command that is due now has ended. It may wait for one timeout
+ * or until its deadline, and then make a full attempt. */
+static inline uint64_t process_cleanup_end_us(uint64_t now_us, uint64_t deadline_us,
+                                              uint64_t timeout_us)
+{
+    return (deadline_us > now_us + timeout_us ? deadline_us : now_us + timeout_us) + timeout_us;
+}
+
 struct process_port {
     void *ctx;
     /* Starts a process and replies with its PID. spec is borrowed. Errors: NOT_FOUND (program or

@@ -226,8 +226,11 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
 /* The caller holds the lock. */
 static void set_deadline(struct subprocess *r)
 {
-    supervisor_set_deadline(r->supervisor,
-                            process_deadline_us(r->lease_until_us, r->hold_until_us));
+    uint64_t deadline_us = process_deadline_us(r->lease_until_us, r->hold_until_us);
+    supervisor_set_deadline(r->supervisor, deadline_us);
+    if (r->cleanup != NULL) {
+        r->cleanup->deadline_us = deadline_us;
+    }
 }
 
 /* Returns the lease deadline, including extensions since the spawn request. The caller holds the

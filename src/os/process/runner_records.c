@@ -140,8 +140,9 @@ static void extend_stop_timeout(const struct runner_options *o, const struct com
     uint64_t now_us = clock_now_us(&clock), needed_us = 0;
     for (int i = 0; i < count; i++) {
         const struct supervisor_spec *spec = &commands[i].request.spec;
-        uint64_t wait_us = max_u64(spec->deadline_us, now_us) - now_us;
-        needed_us = max_u64(needed_us, wait_us + 2 * spec->deferral.timeout_us);
+        uint64_t end_us =
+            process_cleanup_end_us(now_us, spec->deadline_us, spec->deferral.timeout_us);
+        needed_us = max_u64(needed_us, end_us - now_us);
     }
     char state[64];
     snprintf(state, sizeof state, "EXTEND_TIMEOUT_USEC=%" PRIu64, needed_us + STOP_MARGIN_US);

@@ -517,6 +517,8 @@ static void register_cleanup(struct subprocess *r, const struct process_cleanup 
     ASSERT(r->cleanup != NULL);
     r->cleanup->pid = supervisor_pid(r->supervisor);
     memcpy(r->cleanup->secret, cleanup->secret, sizeof cleanup->secret);
+    r->cleanup->deadline_us = process_deadline_us(r->lease_until_us, r->hold_until_us);
+    r->cleanup->timeout_us = cleanup->timeout_us;
     r->cleanup->state = GUARDIAN_CLEANUP_PENDING;
 }
 
