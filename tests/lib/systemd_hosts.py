@@ -23,7 +23,7 @@ from hosts import CLIENT, HTTP, INSIDE, PEER, create_bridge, ip, namespace_comma
 
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(command.BINARY).parent
-PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, procps, sudo"
+PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, polkitd, procps, sudo"
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "LANG": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
 CGROUP_PREFIX = "moonkeeper-test-"
 JOURNAL_LINES = 60  # Lines printed per host when a test fails.

@@ -81,6 +81,7 @@ class Package(HostsTest):
         self.wait_restarted(pid)
 
     def reload(self):
+        self.host.sh("rm /bin/kill")  # The package does not depend on procps.
         self.host.sh("sed -i 's/id -un;/echo reloaded;/' /etc/moonkeeper/who.lua; systemctl reload moonkeeper")
         self.wait_for_key("who", "reloaded")
 
