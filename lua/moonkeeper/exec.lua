@@ -172,9 +172,7 @@ end
 
 -- Stops all processes of an owner concurrently.
 local function stop_all(owner)
-  local stopping, numbered = {}, {}
-  for number in pairs(running[owner] or {}) do numbered[#numbered + 1] = number end
-  table.sort(numbered)
+  local stopping, numbered = {}, names.sorted_keys(running[owner] or {})
   for i, number in ipairs(numbered) do stopping[i] = running[owner][number] end
   for _, p in ipairs(stopping) do
     if not p.exited.is_set then

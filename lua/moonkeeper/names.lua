@@ -34,6 +34,14 @@ function names.suggest(hint, known)
   return (#known == 1 and "expected " or "expected one of ") .. table.concat(known, ", ")
 end
 
+-- Returns the keys of a table, which must be all strings or all numbers, in order.
+function names.sorted_keys(map)
+  local keys = {}
+  for key in pairs(map) do keys[#keys + 1] = key end
+  table.sort(keys)
+  return keys
+end
+
 function names.is_one_of(word, words)
   for _, other in ipairs(words) do
     if word == other then return true end
@@ -51,9 +59,7 @@ function names.option_error(opts, known)
     local words = type(expected) == "table" and expected
     if words then expected = "string" end
     if not expected then
-      local all = {}
-      for other in pairs(known) do all[#all + 1] = other end
-      table.sort(all)
+      local all = names.sorted_keys(known)
       local hint = names.suggest(names.nearest(tostring(name), all), all)
       return ("unknown option '%s'; %s"):format(tostring(name), hint)
     elseif expected ~= true and type(value) ~= expected then
@@ -83,9 +89,7 @@ end
 
 -- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
 function names.raise_unknown(t, where, name, level)
-  local all = {}
-  for other in pairs(t) do all[#all + 1] = other end
-  table.sort(all)
+  local all = names.sorted_keys(t)
   local hint = names.nearest(tostring(name), all)
   hint = names.suggest(hint and where .. "." .. hint, all)
   error(("unknown field %s.%s; %s"):format(where, tostring(name), hint), level + 1)

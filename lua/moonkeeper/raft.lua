@@ -54,22 +54,19 @@ local waits_count = 0
 -- Waits for a leader and returns its ID, or nil and a timeout error.
 function raft.wait_leader(ms)
   check_ms(ms)
-  local known = core.status().leader_id
-  if known then return known end
-  local until_ms = ms and core.now_ms() + ms
+  local leader = core.status().leader_id
+  if leader then return leader end
   local elected = task.event()
   -- The hook has a name, because the script's unnamed hooks are identified by their position.
   waits_count = waits_count + 1
   local _ <close> = core.on("leader_elected", function() elected:set() end,
     { name = "mk.raft.wait_leader " .. waits_count })
-  while true do
-    elected:clear()
-    local leader = core.status().leader_id
-    if leader then return leader end
-    if not elected:wait(until_ms and math.max(0, until_ms - core.now_ms())) then
-      return nil, core.error("timeout", "no leader was elected in time")
-    end
-  end
+  elected:wait_until(function()
+    leader = core.status().leader_id
+    return leader
+  end, ms)
+  if leader then return leader end
+  return nil, core.error("timeout", "no leader was elected in time")
 end
 
 return raft

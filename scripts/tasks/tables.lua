@@ -1,14 +1,8 @@
 -- Table utilities.
 local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
 
-local tables = {}
-
-function tables.sorted_keys(map)
-  local keys = {}
-  for key in pairs(map) do keys[#keys + 1] = key end
-  table.sort(keys)
-  return keys
-end
+local tables = { sorted_keys = names.sorted_keys }
 
 -- Adds the elements of a list to a set, or to a new one, and returns the set.
 function tables.set_of(list, set)

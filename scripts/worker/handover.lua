@@ -5,8 +5,10 @@
 -- the node does not lose it. For each draining node that the worker has left, the field has the value of
 -- `exits_total` at that time.
 local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
 local orders = require "worker.orders"
 local roster = require "worker.roster"
+local stored = require "moonkeeper.job.stored"
 
 local STABLE_MS = 2000 -- time for which the next process must run
 
@@ -19,7 +21,7 @@ local successors = {} -- { node, pid, since_ms } of the next process by worker n
 -- Returns false if the worker does not work on its recorded node either, so that a drain makes nothing worse.
 local function depends_on_node(record)
   if record.state == "given_up" then return false end
-  return not (type(record.failed_on) == "table" and record.failed_on[record.node])
+  return not stored.table(record.failed_on)[record.node]
 end
 
 -- ---- the next owner ------------------------------------------------------------------------------
@@ -27,10 +29,7 @@ end
 -- Removes the nodes whose drain has ended. This node's view may not contain a drain that has just begun, so
 -- the reads are linearizable.
 function handover.prune(drained)
-  local nodes = {}
-  for node in pairs(drained) do nodes[#nodes + 1] = node end
-  table.sort(nodes)
-  for _, node in ipairs(nodes) do
+  for _, node in ipairs(names.sorted_keys(drained)) do
     local control, version = mk.kv.get(mk.job.control_key("node", node .. "/drain"))
     local is_draining = type(control) == "table" and control.state
     if not is_draining and type(version) ~= "table" then drained[node] = nil end
@@ -39,9 +38,9 @@ end
 
 -- Returns the field `drained` with which this node takes over a record.
 function handover.inherit(record)
-  local drained = type(record.drained) == "table" and record.drained or {}
+  local drained = stored.table(record.drained)
   if type(record.node) == "string" and record.node ~= me and depends_on_node(record) then
-    drained[record.node] = math.tointeger(record.exits_total) or 0
+    drained[record.node] = stored.count(record.exits_total)
   end
   handover.prune(drained)
   return drained
@@ -55,7 +54,7 @@ local function find_obstacle(name, record)
     if roster.has_attempt(name) or not depends_on_node(record) then return nil end
     return "is not running on another node yet"
   end
-  local exits_before = type(record.drained) == "table" and record.drained[me]
+  local exits_before = stored.table(record.drained)[me]
   if not exits_before then return nil end
   -- The reason may describe an exit on this node.
   if record.reason and record.exits_total > exits_before then

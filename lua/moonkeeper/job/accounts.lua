@@ -5,6 +5,7 @@ local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.health"
 local kv = require "moonkeeper.kv"
+local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 
 local INTERVAL_MS = 1000
@@ -38,10 +39,8 @@ end
 
 local function check()
   if not nodes.is_synced() then return nil end
-  local users, problems = {}, {}
-  for user in pairs(uses) do users[#users + 1] = user end
-  table.sort(users)
-  for _, user in ipairs(users) do
+  local problems = {}
+  for _, user in ipairs(names.sorted_keys(uses)) do
     local cause, remedy = account.find_problem(user)
     publish(user, cause == nil)
     local severity = cause and find_severity(user)
