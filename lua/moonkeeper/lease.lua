@@ -41,6 +41,7 @@ end
 function Lease:set_holder(held)
   fence.register(held)
   self.holder = held -- This keeps the fence valid if the script retains only the token.
+  self.key = held.key
   if not self.expired then core.observe_lease(self.description, true) end
 end
 
@@ -181,13 +182,24 @@ end
 
 -- ---- granting and revoking -----------------------------------------------------------------------
 
+-- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
+-- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
+function Lease:ensure_revocation()
+  if self.key and self.is_bound then core.emit("moonkeeper.revocation", { id = self.id, key = self.key }) end
+end
+
 -- Proposes the revocation through `send`, which is core.request or core.notify.
 function Lease:send_revocation(send)
   self:finish()
+  -- A node that is stopping may exit before it learns that the proposal has failed.
+  local is_doubtful = self:is_lost() or core.is_node_stopping()
+  if is_doubtful then self:ensure_revocation() end
   if self.method == "propose_remotely" then
     core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
   end
-  return send("propose", "kv", "lease_revoke", { id = self.id }, {})
+  local revoked, err = send("propose", "kv", "lease_revoke", { id = self.id }, {})
+  if err and not is_doubtful then self:ensure_revocation() end
+  return revoked, err
 end
 
 -- Revokes the lease and deletes its keys. If the lease protects work with a grace period or cleanup

@@ -413,10 +413,10 @@ static bool shutdown_hooks_done(const struct script_host *host)
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        /* The app manager saves the events that other apps record while they stop. */
+        /* The app manager saves the events and leases that other apps submit while they stop. */
         bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
                           (hook->app->kind == SCRIPT_APP_MANAGER &&
-                           strcmp(hook->event, "moonkeeper.history") == 0);
+                           strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
         if (is_awaited && (hook->call != NULL || hook->queue_count > 0)) {
             return false;
         }

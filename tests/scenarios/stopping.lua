@@ -92,6 +92,49 @@ t.it("a failed renewal ends a planned stop in time for the cleanup and the next 
   t.le(c:programs("undo")[1].ended_ms, next_run.started_ms)
 end)
 
+t.describe("a singleton that was released without a quorum", function()
+  local function stop_others(c, node)
+    c:stop(node % 3 + 1)
+    c:stop((node + 1) % 3 + 1)
+  end
+
+  -- Starts the stopped nodes and returns the time until the work runs again.
+  local function measure_restart(c)
+    local started_ms = c:now_ms()
+    c:start()
+    local run = c:run_until(function() return c:programs("work")[2] end, 60000, "the next run")
+    c:check_no_overlap { program = "work" }
+    return run.started_ms - started_ms
+  end
+
+  for _, delay_ms in ipairs { 0, 20000 } do
+    t.it(("is free after the restart of a node that shuts down %d ms later"):format(delay_ms), function()
+      local c <close>, node = start("singleton", 100)
+      stop_others(c, node)
+      c:run_for(delay_ms)
+      c:stop(node)
+      c:run_for(10000) -- The exit proof is no longer sent.
+      t.lt(measure_restart(c), 4000)
+    end, OPTIONS)
+  end
+
+  t.it("is free when the quorum returns", function()
+    local c <close>, node = start("singleton", 100)
+    stop_others(c, node)
+    c:run_for(30000)
+    t.lt(measure_restart(c), 4000)
+  end, OPTIONS)
+
+  t.it("must expire if its cleanup has failed", function()
+    local c <close>, node = start("singleton", 100)
+    c:program("undo", { run_ms = 10, code = 1 })
+    stop_others(c, node)
+    c:stop(node)
+    c:run_for(10000)
+    t.gt(measure_restart(c), 7000)
+  end, OPTIONS)
+end)
+
 t.it("a long grace period does not make work sensitive to a short outage", function()
   local c <close>, node = start("singleton", 100)
   c:isolate(node)

@@ -13,6 +13,7 @@ local SURVIVOR_POLL_MS = 50
 local holder = {}
 
 local running = {} -- leases with unfinished work or cleanup, by ID
+local claiming = {} -- leases whose holder.claim() is in progress, by ID
 local ended -- set to {at_ms, err, is_restart} when the application begins to stop
 
 local function lost_error(lease) return core.error("fenced", lease.description .. " was lost") end
@@ -115,6 +116,16 @@ local function start(lease, fn, ...)
   lease:update_deadlines()
 end
 
+-- Returns the result of propose(), which attaches `key` to a lease that has no work yet. A proposal that
+-- fails, or that a shutdown interrupts, can still be committed and would block the next holder.
+function holder.claim(lease, key, propose)
+  lease.key, claiming[lease.id] = key, lease
+  local _ <close> = setmetatable({}, { __close = function() claiming[lease.id] = nil end })
+  local claim, err = propose()
+  if err and err.code ~= "conflict" then lease:ensure_revocation() end
+  return claim
+end
+
 -- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
 -- Propagates errors raised by fn and uncaught errors of the tasks that it started.
 function holder.run(lease, fn, ...)
@@ -146,6 +157,7 @@ function holder.is_app_restarting() return ended ~= nil and ended.is_restart end
 -- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
   ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
+  for _, lease in pairs(claiming) do lease:ensure_revocation() end -- run() will refuse these.
   local leases = {}
   for _, lease in pairs(running) do leases[#leases + 1] = lease end
   for _, lease in ipairs(leases) do

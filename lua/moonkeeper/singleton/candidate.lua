@@ -327,8 +327,10 @@ local function campaign(self)
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   if preempts(self) and not wait_as_preferred(self, lease) then return end
   if not is_open(self) then return end
-  local reserved = reservation.get(self.name)
-  local claim = kv.set(keys.path(self.name, "holder"), me, { lease = lease, if_version = 0, reserve = true })
+  local reserved, key = reservation.get(self.name), keys.path(self.name, "holder")
+  local claim = holder.claim(lease, key, function()
+    return kv.set(key, me, { lease = lease, if_version = 0, reserve = true })
+  end)
   if not claim then return end
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by

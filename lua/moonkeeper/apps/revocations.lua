@@ -1,0 +1,86 @@
+-- Revokes the leases of the locks and singletons that this node has released without a quorum.
+--
+-- Cluster time stands still while there is no quorum, so such a lease would block the next holder for most of
+-- its TTL after the outage. The list is saved in a file, because the last nodes of a cluster that shuts down
+-- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
+-- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
+local core = require "moonkeeper.core"
+local loop = require "moonkeeper.apps.loop"
+local task = require "moonkeeper.task"
+
+local FILE, EVENT = ".mk-revocations", "moonkeeper.revocation"
+local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
+local CONCURRENCY = 16
+
+local pending = {} -- key of the lock or singleton by lease ID
+local loaded, added = task.event(), task.event()
+
+local function list_pending()
+  local list = core.array {}
+  for id, key in pairs(pending) do list[#list + 1] = { id = id, key = key } end
+  table.sort(list, function(a, b) return a.id < b.id end)
+  return list
+end
+
+-- ---- file ----------------------------------------------------------------------------------------
+
+local function load()
+  local data, err = core.fs.read(FILE)
+  if not data then return err.code ~= "not_found" and error(err, 0) end
+  for _, lease in ipairs(assert(core.msgpack.decode(data))) do
+    pending[assert(math.tointeger(lease.id), "invalid lease ID")] = tostring(lease.key)
+  end
+end
+
+local function save()
+  loaded:wait()
+  local _, err = core.fs.write(FILE, core.msgpack.encode(list_pending()), { mode = "0600" })
+  if err then core.log("warn", "cannot save the leases to revoke", { err = tostring(err) }) end
+end
+
+local is_save_queued = false
+
+-- The request goes to the end of the hook's queue, so that one write covers a burst of changes. During a
+-- shutdown, the node waits for that hook.
+local function queue_save()
+  if is_save_queued then return end
+  is_save_queued = true
+  core.emit(EVENT, { is_save = true })
+end
+
+local function on_submitted(ev)
+  if ev.payload.is_save then
+    is_save_queued = false
+    return task.with_timeout(SAVE_MS, save)
+  end
+  pending[ev.payload.id] = ev.payload.key
+  added:set()
+  queue_save()
+end
+
+-- ---- revocation ----------------------------------------------------------------------------------
+
+-- A client can choose the ID of a lease that has ended, so the key must still belong to the lease.
+local function revoke(lease)
+  local item = core.request("query", "kv", "get", { key = lease.key }, {})
+  if not item then return end
+  if item.lease == lease.id and not core.request("propose", "kv", "lease_revoke", { id = lease.id }, {}) then
+    return
+  end
+  pending[lease.id] = nil
+  queue_save()
+end
+
+local function revoke_loop()
+  local ok, err = pcall(load)
+  if not ok then core.log("warn", "cannot read the leases to revoke", { err = tostring(err) }) end
+  loaded:set()
+  while not core.is_node_stopping() do
+    added:clear()
+    task.map(list_pending(), CONCURRENCY, revoke)
+    added:wait(next(pending) and loop.RETRY_MS)
+  end
+end
+
+core.on(EVENT, on_submitted, { name = "revocations" })
+core.spawn_work(revoke_loop)
