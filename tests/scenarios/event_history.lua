@@ -76,6 +76,19 @@ t.describe("event history", function()
     t.eq(wait_for(c, node, { kind = "leader_elected", previous = "n1" }).cause, "transfer")
   end)
 
+  t.it("blames the loss of a majority on a shutdown only if that alone explains it", function()
+    local c <close>, leader, other = start()
+    local third = other.id % 3 + 1
+    c:stop(other.id)
+    c:stop(third)
+    t.eq(wait_for(c, leader, { kind = "leader_lost", cause = "shutdown" }).severity, "info")
+    c:start(other.id)
+    leader = c:wait_leader()
+    c:run_for(1000)
+    c:isolate(leader.id)
+    wait_for(c, leader, { kind = "leader_lost", cause = "network" })
+  end)
+
   t.it("does not report a crash when a node is elected during its shutdown and exits", function()
     local records = {
       { kind = "first_term", subject = "n1", term = 1, stopped = true },

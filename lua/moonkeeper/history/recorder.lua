@@ -57,7 +57,28 @@ local function record_loss(ev, leader, cause, reason)
   }
 end
 
-local function on_step_down(ev) record_loss(ev, NODE, ev.cause, ev.reason) end
+-- Returns true if the voters that have not been shut down are too few for a quorum.
+local function is_quorum_shut_down()
+  local processes = {} -- the latest first_term record of each node
+  for _, record in ipairs((store.journal:list())) do
+    local is_process = record.source == "leader" and record.kind == "first_term"
+    if is_process and record.term > (processes[record.subject] or { term = 0 }).term then
+      processes[record.subject] = record
+    end
+  end
+  local voters, remaining = 0, 0
+  for _, member in ipairs(core.members()) do
+    local is_stopped = not member.is_self and (processes[member.id] or {}).stopped
+    if member.voter then voters = voters + 1 end
+    if member.voter and not is_stopped then remaining = remaining + 1 end
+  end
+  return remaining <= voters // 2
+end
+
+local function on_step_down(ev)
+  local cause = ev.cause == "network" and is_quorum_shut_down() and "shutdown" or ev.cause
+  record_loss(ev, NODE, cause, ev.reason)
+end
 
 -- A leader timeout is not recorded, because the fault may lie with this node rather than with the leader.
 local function on_leader_lost(ev)

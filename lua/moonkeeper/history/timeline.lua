@@ -11,8 +11,10 @@ local SAME_PROBLEM_MS = 30000 -- Time window for merging different nodes' report
 local CAUSES = {
   crash = "crashed", pause = "was paused", disk = "had a full, stalled or failed disk",
   network = "lost contact with a majority", transfer = "gave up leadership",
+  shutdown = "lost its majority because other nodes were shut down",
   unknown = "was lost for an unknown reason",
 }
+local IS_PLANNED = { transfer = true, shutdown = true }
 
 local timeline = {}
 
@@ -70,7 +72,7 @@ local function find_cause(term, processes)
 end
 
 local function explain(event, leader, cause)
-  event.cause, event.severity = cause, cause == "transfer" and "info" or "warning"
+  event.cause, event.severity = cause, IS_PLANNED[cause] and "info" or "warning"
   return ("%s %s"):format(leader, CAUSES[cause] or cause)
 end
 
