@@ -47,18 +47,21 @@ end
 
 -- ---- the time of a deployment --------------------------------------------------------------------
 
-local origin -- stamp of the moment at which this app first reached the cluster, plus `steady_ms`
+local origin -- stamp of the moment at which this app first reached the cluster, with `steady_ms` and `index`
 
 function clock.start()
   mk.task.spawn(function()
     while not mk.raft.barrier() do mk.task.sleep(RETRY_MS) end
     origin = clock.stamp()
-    origin.steady_ms = mk.time.now_ms()
+    origin.steady_ms, origin.index = mk.time.now_ms(), mk.raft.status().commit_index
   end)
 end
 
 -- Returns the time since this app first reached the cluster.
 function clock.connected_ms() return origin and mk.time.now_ms() - origin.steady_ms or 0 end
+
+-- Returns true if the log entry was committed before this app first reached the cluster.
+function clock.is_before_connection(index) return not origin or index <= origin.index end
 
 -- Returns the current moment, for use with clock.earliest_ms().
 function clock.stamp()

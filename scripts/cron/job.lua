@@ -13,6 +13,7 @@ local spans = require "cron.spans"
 local RETRY_MS = 1000
 local NO_NODE_MS = 10000 -- polling interval of a run that has no eligible node
 local SAVED_RESULTS_MS = 3000
+local RETURN_MS = 300000 -- time by which a node may start later than the others
 local AHEAD_MS = 60000 -- A deployment that lies further in the future is reported.
 local BATCH = 50 -- records written per command
 
@@ -238,11 +239,32 @@ end
 
 -- ---- starting runs -------------------------------------------------------------------------------
 
+local function is_offline(node)
+  for _, member in ipairs(mk.cluster.members()) do
+    if member.id == node then return not member.online end
+  end
+  return false
+end
+
+-- Returns true if a retry should wait for the node of the lost attempt, which may have saved a success at a
+-- shutdown of all nodes. In that case, this app has started after the attempt. The wait takes at most half
+-- of the time until the next slot, so that the retry does not displace that slot.
+function Job:awaits_result(value)
+  if not value.lost_lease or value.lost_lease ~= value.lease then return false end
+  local limit_ms = math.min(RETURN_MS, (self.records:next_slot() or math.huge) - mk.time.wall_ms())
+  if clock.connected_ms() >= limit_ms or not is_offline(value.node) then return false end
+  return clock.is_before_connection(math.tointeger(value.lease) or 0) -- The ID is the index of the grant.
+end
+
 -- Returns the first queued run that may start. Otherwise returns nil and the time until a retry is due.
 function Job:next_run()
   local wait_ms = math.huge
   if self.is_leased then return nil, wait_ms end
   for _, record in ipairs(self.records:find "queued") do
+    if self:awaits_result(record.value) then
+      record.due_ms = math.max(record.due_ms or 0, mk.time.now_ms() + SAVED_RESULTS_MS)
+      wait_ms = math.min(wait_ms, RETRY_MS)
+    end
     wait_ms = math.min(wait_ms, (record.due_ms or 0) - mk.time.now_ms())
     if wait_ms <= 0 then return record end
   end

@@ -144,7 +144,8 @@ end
 -- Ends an attempt whose lease is gone although it has not stored a result.
 function outcome.lose_attempt(store, record)
   local value = record.value
-  value.reason = ("%s crashed or was unreachable until the lease of the run expired"):format(value.node)
+  value.reason = ("the outcome is unknown: %s crashed, was unreachable or was shut down without a quorum")
+    :format(value.node)
   value.lost_lease = value.lease
   end_attempt(store, record, "interrupted")
 end
@@ -208,6 +209,14 @@ local function correct_dropped(store, value, result)
   end
 end
 
+-- The record describes the later attempt, so only the history can show that the retry was unnecessary.
+local function report_repetition(store, value)
+  local message = ("job %s repeated its run of %s, which had succeeded on a node that reported too late")
+    :format(store.name, value.slot)
+  mk.log.warn("cron: repeated a successful run", { job = store.name, slot = value.slot })
+  mk.history.record("run_repeated", message, { subject = store.name, severity = "warning" })
+end
+
 -- Corrects the record of an attempt that was considered lost, for example because its node was the last one
 -- to shut down. The run may have been retried or finished in the meantime.
 local function apply_late_result(store, record, lease_id, result)
@@ -216,6 +225,7 @@ local function apply_late_result(store, record, lease_id, result)
   if was_lost then value.lost_lease = nil end -- A result can be delivered twice.
   if not is_last_attempt then
     if was_lost and (result.is_planned or result.is_unstarted) then refund(store, value) end
+    if was_lost and result.state == "ok" then report_repetition(store, value) end
     return
   end
   if not was_lost or value.state ~= "interrupted" and value.state ~= "queued" then

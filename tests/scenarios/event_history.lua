@@ -370,6 +370,18 @@ t.describe("event history", function()
     t.eq({ find(leader, { kind = "run_failed" }), find(leader, { kind = "run_skipped" }) }, { {}, {} })
   end)
 
+  t.it("lists a cron run that was repeated because its success was reported too late", function()
+    local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
+    local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    c:program("job", { run_ms = 500 })
+    t.ok(c:propose("kv", "create", { prefix = "cron/requests/a/", value = true }))
+    c:run_until(function() return c:programs("job")[1] end, 1000, "the first attempt")
+    c:isolate(leader.id)
+    c:run_until(function() return c:programs("job")[2] end, 30000, "the retry")
+    c:heal()
+    wait_for(c, other, { kind = "run_repeated", subject = "a" })
+  end)
+
   t.it("lists failed tasks", function()
     local kinds = { build = { argv = { "job" }, retries = 0 } }
     local c <close>, leader, other = start { scripts = { "bundled:tasks" }, config = { kinds = kinds } }

@@ -329,8 +329,7 @@ t.describe("maintenance", function()
 
   for retries = 0, 1 do
     t.it(("with %d retries, a success during a shutdown of all nodes is ok"):format(retries), function()
-      local c <close> = start({ jobs = { job("a", { retries = retries, retry_ms = MINUTE }) } },
-        { a = { run_ms = 4000 } })
+      local c <close> = start({ jobs = { job("a", { retries = retries }) } }, { a = { run_ms = 4000 } })
       request(c, "a")
       local last = stop_all(c, 0)
       for id = 1, 3 do
@@ -347,6 +346,21 @@ t.describe("maintenance", function()
       t.eq(c:node(last):metrics()[series] or 0, 1 - retries, "a counter never decreases")
     end, OPTIONS)
   end
+
+  t.it("a retry waits for a late node only until half of the time to the next slot has passed", function()
+    local jobs = { job("a", { retries = 1, schedule = "* * * * *" }) }
+    local c <close> = start({ jobs = jobs }, { a = { run_ms = 4000 } })
+    c:run_until(function() return c:programs("a")[1] end, MINUTE, "the first attempt")
+    local last = stop_all(c, 0)
+    for id = 1, 3 do
+      if id ~= last then c:start(id) end
+    end
+    c:run_for(20000)
+    t.eq(#c:programs "a", 1)
+    c:run_for(20000)
+    t.eq(cron.states(c, "a"), { "12:00 ok" })
+    t.eq(#c:programs "a", 2)
+  end, OPTIONS)
 
   t.it("a late success corrects a run whose retry a pause has dropped", function()
     local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 4000 } })
@@ -402,7 +416,7 @@ t.describe("maintenance", function()
       if id ~= last then c:start(id) end
     end
     c:run_for(30000)
-    t.match(cron.runs(c, "a")[1].reason, "crashed or was unreachable")
+    t.match(cron.runs(c, "a")[1].reason, "^the outcome is unknown")
     c:program("a", { run_ms = 100, code = 1 })
     for _ = 1, 2 do
       c:start(last)
