@@ -11,7 +11,9 @@ local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one chec
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
 local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
-local health = { report = core.health.report, clear = core.health.clear, trial = trial.find }
+local health = {
+  report = core.health.report, clear = core.health.clear, trial = trial.find, on_trial_end = trial.on_end,
+}
 
 local Monitor = {}
 Monitor.__index = Monitor

@@ -276,6 +276,17 @@ t.describe("a leader without an app", function()
   end)
 end)
 
+t.it("an app can extend its trial beyond the time limit for reports, and an error ends it", function()
+  local c <close> = start { n = 1 }
+  local function set_delay(reason) t.ok(c:propose("kv", "set", { key = "delay", value = reason })) end
+  set_delay "not ready"
+  t.ok(c:deploy("app", "tests/scenarios/scripts/trial.lua", { trial_ms = 0, wait = false }))
+  c:run_for(20000)
+  t.eq(history(c).rollout.phase, "confirming")
+  set_delay "raise"
+  expect_failure("the check is broken", c:wait_rollout "app")
+end)
+
 t.it("an app is on trial only from the switch of its node until the end of the rollout", function()
   local c <close> = t.cluster()
   c:start()

@@ -1,5 +1,6 @@
 -- Performs this node's rollout steps for one app. Each step is derived from the replicated rollout state,
 -- and every command is idempotent, so a request with an unknown outcome is simply repeated.
+local ask_for_delay = require("moonkeeper.apps.trial").ask_for_delay
 local core = require "moonkeeper.core"
 local format_failure = require("moonkeeper.apps.trial").format_failure
 local host = require "moonkeeper.apps.host"
@@ -12,7 +13,8 @@ local REPORTS_PER_TIMEOUT = 5
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
 
--- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure } for the latest rollout.
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, delay } for the latest rollout.
+-- `delay` is the app's reason to postpone the confirmation.
 local Participant = {}
 Participant.__index = Participant
 
@@ -96,6 +98,17 @@ function Participant:reject(app)
   return loop.RETRY_MS
 end
 
+-- The time limit of the call leaves room for the next heartbeat.
+function Participant:consult_app(rollout)
+  local trial = self.trial
+  if rollout.phase ~= "confirming" or trial.reported_state == "confirmed" or trial.failure then return end
+  local delay = ask_for_delay(self.instance.name, math.max(1, rollout.timeout_ms // 3))
+  if delay and delay ~= trial.delay then
+    core.log("info", "extending the trial", { name = self.instance.name, reason = delay })
+  end
+  trial.delay = delay
+end
+
 function Participant:report_progress(rollout)
   local loaded_ms = self.trial.loaded_ms
   local soak_ms = loaded_ms and loaded_ms + math.min(SOAK_MS, rollout.trial_ms) - core.now_ms()
@@ -105,6 +118,7 @@ function Participant:report_progress(rollout)
     soak_ms = math.max(soak_ms, loop.RETRY_MS)
   end
   if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
+  if self.trial.delay then return math.min(loop.RETRY_MS, self:report(rollout, "running")) end
   return self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
 end
 
@@ -136,6 +150,7 @@ function Participant:step(app)
   end
   local trial = self:enter_trial(rollout)
   if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then self:switch(app) end
+  self:consult_app(rollout)
   if self.trial ~= trial then return 0 end -- keep_turn() has entered a later rollout.
   trial.failure = trial.failure or self:find_failure(node)
   if trial.failure then return self:reject(app) end

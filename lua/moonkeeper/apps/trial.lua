@@ -1,5 +1,6 @@
--- mk.health.trial: lets a deployed app reject its own version without raising an error. This module runs in
--- that app, except for format_failure(), which the app manager also uses.
+-- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without raising an
+-- error, and postpone its acceptance. This module runs in that app, except for format_failure() and
+-- ask_for_delay(), which the app manager uses.
 local core = require "moonkeeper.core"
 
 local REASON_BYTES_MAX = 8000
@@ -32,7 +33,36 @@ function trial.find()
   local app = (core.request("query", "mk.apps", "list", nil, { read = "local" }) or {})[info.app]
   if not (app and app.rollout and app.rollout.version == info.app_version) then return nil end
   return setmetatable({ version = info.app_version, previous = app.current and app.current.version,
-    rollout_id = app.rollout.id }, Trial)
+    period_ms = app.rollout.trial_ms, rollout_id = app.rollout.id }, Trial)
+end
+
+-- ---- the end of the trial ------------------------------------------------------------------------
+
+local checks = {}
+
+local function topic_of(app) return "moonkeeper.trial." .. app end
+
+local function run_checks()
+  local current = trial.find()
+  if not current then return "the app cannot read the state of its trial" end
+  for _, fn in ipairs(checks) do
+    local reason = fn(current)
+    if reason then return tostring(reason) end
+  end
+  return false
+end
+
+function trial.on_end(fn)
+  if type(fn) ~= "function" then error("on_trial_end(fn): fn must be a function", 2) end
+  checks[#checks + 1] = fn
+  if #checks == 1 then core.handle(topic_of(core.info().app), run_checks) end
+end
+
+--- Returns the reason why an app on this node does not want its version to be accepted yet, or nil.
+function trial.ask_for_delay(app, timeout_ms)
+  local reason, err = core.cluster_call(core.info().id, topic_of(app), nil, timeout_ms)
+  if not err then return reason or nil end
+  if err.code ~= "not_found" then return "the app has not answered: " .. err.code end
 end
 
 return trial

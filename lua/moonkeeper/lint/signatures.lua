@@ -220,6 +220,7 @@ return {
   ["mk.health.status"] = {},
   ["mk.Trial:fail"] = {},
   ["mk.health.trial"] = { result = { class = "mk.Trial" } },
+  ["mk.health.on_trial_end"] = { callbacks = { [1] = { { class = "mk.Trial" } } } },
   ["mk.history.record"] = { options = { [3] = { subject = true, severity = { "info", "warning",
     "error" } } } },
   ["mk.on_reload"] = {},

@@ -1409,6 +1409,7 @@ function mk.health.status() end
 ---@class mk.Trial
 ---@field version integer Version of the application that is on trial.
 ---@field previous integer? Version that a rollback restores.
+---@field period_ms integer Length of the trial period.
 local Trial = {}
 -- Rejects the version, so that all nodes return to the previous one. Has no effect if the trial has ended.
 ---@async
@@ -1420,6 +1421,12 @@ function Trial:fail(reason) end
 ---@async
 ---@return mk.Trial? trial
 function mk.health.trial() end
+-- Extends the trial of a deployment for as long as `fn` returns a reason, for example because the work that
+-- would reveal a defect has not started yet. Each node calls `fn` about four times per second once the trial
+-- period has elapsed, and logs the reason. A call must return within 5 seconds. There is no limit on the
+-- extension, so `fn` should call `trial:fail` when it gives up.
+---@param fn async fun(trial: mk.Trial): string?
+function mk.health.on_trial_end(fn) end
 
 ---@class mk.history
 mk.history = {}

@@ -10,6 +10,7 @@ local versions = require "moonkeeper.cli.apps.versions"
 
 local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
 local PROBLEMS_SHOWN = 10
+local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
 local NODE_STATES = { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
 
 -- ---- preparation ---------------------------------------------------------------------------------
@@ -77,7 +78,7 @@ end
 -- ---- rollout -------------------------------------------------------------------------------------
 
 -- Prints the progress messages that are not yet in the set `printed`.
-local function print_progress(rollout, printed)
+local function print_progress(rollout, printed, is_overdue)
   local function print_once(line)
     if not printed[line] then cli.note("  " .. line) end
     printed[line] = true
@@ -86,6 +87,7 @@ local function print_progress(rollout, printed)
     if NODE_STATES[node.state] then print_once(node.id .. ": " .. NODE_STATES[node.state]) end
   end
   if rollout.phase == "trial" then print_once(("trial period: %g s"):format(rollout.trial_ms / 1000)) end
+  if is_overdue then print_once "waiting for the nodes to confirm; their logs show why" end
 end
 
 local function fetch_history(name)
@@ -99,9 +101,10 @@ end
 
 -- Waits for a rollout to end. Returns the version record for that rollout and the app's version history.
 local function follow(name, id)
-  local printed, app = {}, fetch_history(name)
+  local printed, app, due_ms = {}, fetch_history(name), math.huge
   while app.rollout and app.rollout.id == id do
-    print_progress(app.rollout, printed)
+    if app.rollout.phase == "confirming" then due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS) end
+    print_progress(app.rollout, printed, cli.now_ms() >= due_ms)
     cli.sleep(POLL_MS)
     app = fetch_history(name)
   end
