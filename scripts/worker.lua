@@ -20,6 +20,7 @@
 --   worker.placement   ownership of a worker, through the leadership or a singleton
 --   worker.orders      an operator's orders to stop, start or restart a worker
 --   worker.handover    what a drain waits for after a worker has left this node
+--   worker.trial       what the trial of a deployment waits for
 --   worker.roster      the workers and processes of this node, as shown in its status
 --   worker.probe       queries about the workers that a node is running
 --   worker.monitor     health problems and metrics
@@ -37,6 +38,7 @@ local placement = require "worker.placement"
 local probation = require "worker.probation"
 local probe = require "worker.probe"
 local roster = require "worker.roster"
+local trials = require "worker.trial"
 
 local POLL_MS = 1000 -- interval for checking whether a suspension or a drain has ended
 local OUTPUT_BYTES = 1024
@@ -70,6 +72,7 @@ local function run(worker, state, attempt)
     attempt.is_queued = true
     return true
   end })
+  trials.note_attempt(worker.name)
   if not process then return { reason = core.public_error("worker " .. worker.name, err) } end
   state.owner.process = process
   roster.set_process(attempt, process)
@@ -115,6 +118,7 @@ end
 -- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until an
 -- operator gives an order or deletes the worker's key, or until a probe shows that a node did not crash.
 local function suspend(worker, state)
+  trials.note_attempt(worker.name)
   local until_ms = state.suspended_until_ms -- cluster time
   if not until_ms then
     until_ms = mk.time.cluster_time_ms() + settings.avoid_ms
@@ -203,6 +207,7 @@ orders.start(settings.prefix)
 roster.start(settings.prefix)
 probe.listen(settings.prefix)
 monitor.start(settings.prefix)
+trials.start(settings.prefix)
 
 mk.config.reconcile("workers", {
   start = function(worker)
@@ -210,6 +215,7 @@ mk.config.reconcile("workers", {
     roster.add(worker.name, placement.describe(worker))
     monitor.add(worker)
     handover.add(worker)
+    trials.add(worker)
     return { name = worker.name, stop = stop }
   end,
   -- Waiting for the process keeps the trial of a deployment from ending before the new command has run.
@@ -218,6 +224,7 @@ mk.config.reconcile("workers", {
       monitor.remove(instance.name)
       roster.remove(instance.name)
       handover.remove(instance.name)
+      trials.remove(instance.name)
     end
     instance.stop(is_removed)
     roster.wait_stopped(instance.name)

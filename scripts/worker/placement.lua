@@ -35,6 +35,12 @@ function placement.find_error(worker)
   end
 end
 
+-- Returns true if the node may own the worker now. During an election, any node may become the leader.
+function placement.can_own(worker, node)
+  if is_sticky(worker) then return mk.job.is_eligible(worker, node) end
+  return (mk.raft.status().leader_id or node) == node
+end
+
 -- Returns a text such as "leader", "any node" or "nodes n1,n2 labels ssd".
 function placement.describe(worker)
   if not is_restricted(worker) then return worker.sticky and "any node" or "leader" end

@@ -143,6 +143,44 @@ t.it("a worker that was already failing does not fail an unrelated deployment", 
   t.eq(deploy(c, { a, worker "b" }), 2)
 end)
 
+t.describe("a trial waits for a worker whose last holder has failed", function()
+  local function start_without_holder()
+    local c = start(nil, { a = {}, exits = { run_ms = 500, code = 3 } })
+    t.ok(deploy(c, { worker("a", { sticky = true, lease_ms = 4000 }) }, 0))
+    local node = singleton.wait_for(c, "a").node
+    if c:leader().id == node then t.ok(c:transfer()) end
+    c:crash(node, { host = true })
+    c:run_for(2500)
+    return c, node
+  end
+
+  t.it("and gives it a whole trial period in which to fail", function()
+    local c <close> = start_without_holder()
+    local _, err = deploy(c, { worker("a", { sticky = true, argv = { "exits" } }) })
+    t.match(t.ok(err).message, "worker a: exited with code 3")
+  end)
+
+  t.it("but not for workers that are stopped or have no online node", function()
+    local c <close>, node = start_without_holder()
+    order(c, "b", "stopped")
+    t.ok(deploy(c, { worker("a", { sticky = true }), worker "b", worker("c", { nodes = { "n" .. node } }) }))
+    local runs = c:programs "a"
+    t.ge(c:now_ms() - runs[#runs].started_ms, 2000)
+    t.eq(runs[#runs].ended_ms, nil)
+  end)
+end)
+
+t.it("a trial fails if a worker never starts", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  c:wait_leader()
+  t.ok(c:propose("kv", "set", { key = "lock/singleton/worker/a/holder", value = "n9" }))
+  t.ok(c:deploy("worker", "bundled:worker",
+    { config = { workers = { worker("a", { sticky = true }) } }, trial_ms = 1000, wait = false }))
+  c:run_for(140000)
+  t.match(t.ok(select(2, c:wait_rollout "worker")).message, "worker a has not started")
+end, LONG)
+
 t.it("a worker that has failed one trial also fails the next", function()
   local c <close> = start(nil, {})
   t.err("rejected", deploy(c, { worker "typo" }))
