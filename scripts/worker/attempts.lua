@@ -124,9 +124,11 @@ function Attempts:write(state, extra)
       self.version = results[1].version
       return
     end
+    -- The node is shutting down without a quorum. The next owner learns of the stop from worker.probe.
+    if err.code == "shutdown" and state == "stopped" then return end
     mk.log.debug("worker: retrying after error", { err = tostring(err) })
-    if err.code ~= "conflict" or err.key ~= self.key then mk.task.sleep(RETRY_MS) end
-    self:fetch()
+    mk.task.sleep(RETRY_MS)
+    if err.code == "conflict" then self:fetch() end
   end
 end
 

@@ -92,9 +92,11 @@ for _, sticky in ipairs { false, true } do
       c:run_for(100)
       c:stop(node % 3 + 1)
       c:stop((node + 1) % 3 + 1)
+      local stopped_ms = c:now_ms()
       c:stop(node)
+      t.lt(c:now_ms() - stopped_ms, 4000, "the shutdown does not wait for the lease to end")
       c:start()
-      c:run_until(function() return c:programs("a")[2] end, 20000, "the next run")
+      c:run_until(function() return c:programs("a")[2] end, 4000, "the next run")
       t.eq({ record(c, "a").losses, record(c, "a").failures }, { 0, 1 })
     end)
 
