@@ -40,10 +40,11 @@ end
 -- Sets or removes a worker's entry in this node's key, and drops the expired entries. The entries only guide
 -- the choice of a node, so the write is repeated only if another worker has changed the key.
 local function store_entry(settings, state, entry)
-  local key = given_up_key(settings, me)
+  local key, last_version = given_up_key(settings, me), nil
   repeat
     local entries, version = fetch_entries(settings, me)
-    if not entries or version == 0 and not entry then return end
+    if not entries or version == last_version or version == 0 and not entry then return end
+    last_version = version
     for name, other in pairs(entries) do
       if not is_recent(settings, other) then entries[name] = nil end
     end
@@ -51,7 +52,7 @@ local function store_entry(settings, state, entry)
     local record = to_record(entries)
     local _, err = state.owner.write { op = record and "set" or "delete", key = key, value = record,
       if_version = version }
-  until type(err) ~= "table" or err.code ~= "conflict" or err.key ~= key
+  until type(err) ~= "table" or err.code ~= "conflict"
 end
 
 local function is_avoided(settings, state, node)

@@ -247,6 +247,15 @@ t.it("a worker that becomes healthy on a node does not make another one return t
   for id = 1, 3 do t.eq(t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id })).value.worker, "a") end
 end)
 
+t.it("a node records all workers that it gives up on at the same time", function()
+  local workers = {}
+  for i = 1, 5 do workers[i] = worker("missing" .. i, { restart_ms = 60000, give_up_after = 1 }) end
+  local c <close> = start(workers, {})
+  c:run_for(1000)
+  local entries = t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. c:leader().id })).value.workers
+  for i = 1, 5 do t.ok(entries["missing" .. i]) end
+end)
+
 t.it("a long stop_ms does not delay the failover of a sticky worker", function()
   local workers = { worker("a", { sticky = true, stop_ms = 600000 }) }
   local c <close> = start(workers, { a = { ignores_stop = true } })
