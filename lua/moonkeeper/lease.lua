@@ -220,14 +220,16 @@ function Lease:__close()
   if not self.expired and not self.work then self:send_revocation(core.notify) end
 end
 
-local grant_options = { grace_ms = "number", renew_ms = "number", stop_on_shutdown = "boolean" }
+local grant_options = { grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
+  stop_on_shutdown = "boolean" }
 for name, kind in pairs(options.propose) do grant_options[name] = kind end
 
 local exit_hash -- identifies this incarnation
 
 local function new_lease(ttl_ms, opts)
   return setmetatable({
-    ttl_ms = ttl_ms, grace_ms = opts.grace_ms, renew_ms = opts.renew_ms,
+    ttl_ms = ttl_ms, grace_ms = opts.grace_ms, expiry_grace_ms = opts.expiry_grace_ms,
+    renew_ms = opts.renew_ms,
     outlasts_shutdown = opts.stop_on_shutdown == false,
     description = "the lease", owner = core.current(), granted_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.
@@ -245,7 +247,7 @@ function lease.grant(ttl_ms, opts)
   if math.type(ttl_ms) ~= "integer" then error("grant(ttl_ms): ttl_ms must be an integer", 2) end
   names.check_options(opts, grant_options, 2)
   opts = opts or {}
-  names.check_integers(opts, { grace_ms = 0, renew_ms = 1 }, 2)
+  names.check_integers(opts, { grace_ms = 0, expiry_grace_ms = 0, renew_ms = 1 }, 2)
   local self, proposal = new_lease(ttl_ms, opts), {}
   local budget_error = (opts.grace_ms or opts.renew_ms) and budget.find_error(self, 0)
   if budget_error then error("cannot grant the lease: " .. budget_error, 2) end

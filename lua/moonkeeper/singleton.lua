@@ -132,8 +132,9 @@ end
 
 local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
   prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
-  ttl_ms = "number", grace_ms = "number", renew_ms = "number" }
-local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, renew_ms = 1 }
+  ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number" }
+local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, expiry_grace_ms = 0,
+  renew_ms = 1 }
 
 local function is_list_of_strings(list)
   for key, value in pairs(list or {}) do
@@ -172,6 +173,7 @@ return function(name, fn, opts)
     name = name, fn = fn, nodes = opts.nodes, labels = opts.labels, user = opts.user, rank = opts.rank,
     prefer = prefer, position = position, -- An unlisted node comes after the last listed one.
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
+    expiry_grace_ms = opts.expiry_grace_ms,
     check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,
     healthy = not opts.check, check_failure = "the health check has not passed yet",

@@ -144,6 +144,22 @@ t.it("a long grace period does not make work sensitive to a short outage", funct
   t.eq(c:programs("work")[1].ended_ms, nil)
 end)
 
+t.it("expiry_grace_ms lets work with a long grace period survive a longer outage", function()
+  local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/configured_source.lua" }, config = {
+    source = ([[
+      local mk = require "moonkeeper"
+      mk.singleton("s", function() mk.exec.spawn { "work" } end, { grace_ms = %d, expiry_grace_ms = 500 })
+    ]]):format(GRACE_MS) } }
+  c:program("work", { stop_ms = 100 })
+  c:start()
+  local run = singleton.wait_for(c, "work")
+  t.ok(c:transfer(run.node % 3 + 1))
+  c:isolate(run.node)
+  c:run_for(6000)
+  t.eq(c:programs("work")[1].ended_ms, nil)
+  t.eq(wait_exit(c, 2200).code, 0)
+end)
+
 for _, is_stopping in ipairs { false, true } do
   t.it("a full disk cuts the grace period short" .. (is_stopping and " during a shutdown" or ""), function()
     local c <close>, node = start "leader"

@@ -29,7 +29,8 @@ end
 -- Returns the grace period after a failed renewal, which is never longer than the renewal window.
 function budget.grace_ms(settings, cleanup_ms)
   local shared_ms = usable_ms(settings, cleanup_ms)
-  return math.min(settings.grace_ms or 0, shared_ms // 2, shared_ms - window_min_ms(settings))
+  local wanted_ms = math.min(settings.grace_ms or 0, settings.expiry_grace_ms or math.maxinteger)
+  return math.min(wanted_ms, shared_ms // 2, shared_ms - window_min_ms(settings))
 end
 
 local function window_ms(settings, cleanup_ms)

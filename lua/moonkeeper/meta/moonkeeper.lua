@@ -692,6 +692,7 @@ function Lease:revoke() end
 
 ---@class mk.LeaseOptions: mk.ProposeOptions
 ---@field grace_ms integer? Time allowed for the `lease:run` function to stop after it is canceled.
+---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
 ---@field stop_on_shutdown boolean? If false, a graceful shutdown does not cancel the `lease:run` function, so that a `shutdown` hook can decide when it ends. Default: true.
 
@@ -770,6 +771,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
 ---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
+---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
 
 ---@class mk.Held

@@ -322,7 +322,8 @@ local function campaign(self)
     self.is_claiming = true
     count_for_spreading(self)
   end
-  local lease <close> = leases.grant(self.ttl_ms, { grace_ms = self.grace_ms, renew_ms = self.renew_ms })
+  local lease <close> = leases.grant(self.ttl_ms,
+    { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms })
   if not lease then return end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   if preempts(self) and not wait_as_preferred(self, lease) then return end
