@@ -137,8 +137,13 @@ local function utf8_boundary(text, last)
   return last
 end
 
+-- When an app stops, the daemon tasks of a process are canceled together with any daemon task that owns it,
+-- such as a health monitor. The owner must not wait for them in vain.
+local function set_on_exit(event) return setmetatable({}, { __close = function() event:set() end }) end
+
 -- Logs each line of a stream until EOF. Runs as a daemon task.
 local function log_lines(p, stream)
+  local _ <close> = set_on_exit(p.logged[stream])
   local unread = ""
   repeat
     local data = retry_while_busy(read, p, stream)
@@ -155,11 +160,11 @@ local function log_lines(p, stream)
     end
     unread = unread:sub(from)
   until not data
-  p.logged[stream]:set()
 end
 
 -- Records the exit status and unregisters the process, even if no caller waits for it.
 local function monitor(p, owner)
+  local _ <close> = set_on_exit(p.exited)
   local status = retry_while_busy(core.process_wait, p.handle)
   if status then
     p.status = status >= 0 and { code = status } or { signal = core.signal_name(-status) }

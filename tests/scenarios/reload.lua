@@ -140,3 +140,20 @@ t.describe("reload", function()
     t.gt(reloads, 0)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 300000 })
 end)
+
+t.it("a program that a health monitor is running does not delay a reload", function()
+  t.requires "sim"
+  local function app(source)
+    return { scripts = { "tests/scenarios/scripts/configured_source.lua" }, config = { source = source } }
+  end
+  local settings = app 'mk.health.monitor(function() mk.exec.run({ "probe" }, { stderr = "log" }) end)'
+  settings.n = 1
+  local c <close> = t.cluster(settings)
+  c:program "probe"
+  c:start()
+  c:run_until(function() return c:programs("probe")[1] end, 1000, "the start of the program")
+  local started_ms = c:now_ms()
+  t.ok(c:reload(1, app ""))
+  t.le(c:now_ms() - started_ms, 100)
+  t.ok(c:programs("probe")[1].ended_ms)
+end)
