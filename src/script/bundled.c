@@ -71,9 +71,15 @@ enum err bundled_find(const char *path, struct bytes *out, struct errmsg *errmsg
     return unknown_script_error(name, errmsg);
 }
 
+/* vip has no modules of its own. */
+static const char *module_directory(const char *script)
+{
+    return strcmp(script, "vip") == 0 ? "service" : script;
+}
+
 const struct embedded_file *bundled_next_module(const char *path, const struct embedded_file *last)
 {
-    const char *name = path + PREFIX_SIZE;
+    const char *name = module_directory(path + PREFIX_SIZE);
     size_t size = strlen(name);
     for (size_t i = last != NULL ? (size_t)(last - bundled_files) + 1 : 0; i < bundled_files_count;
          i++) {

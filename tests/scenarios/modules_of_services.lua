@@ -1,4 +1,4 @@
--- Unit tests of the modules of notify, vip and worker that decide policy or read editable records.
+-- Unit tests of the modules of notify, service and worker that decide policy or read editable records.
 local fakes = require "lib.fakes"
 local mk = require "moonkeeper"
 local modules = require "lib.modules"
@@ -167,7 +167,7 @@ check("notify.dead_letters", "omits large changes", [=[
 {changes_omitted=true id=a reason=refused rejected_ms=1000000}
 ]=])
 
-check("vip.address", "normalizes addresses", [=[
+check("service.address", "normalizes addresses", [=[
 > m.parse "10.0.0.1/32"
 {cidr=10.0.0.1/32 ip=10.0.0.1 is_ipv6=false}
 > m.parse "2001:DB8:0:0:1:0:0:1/128"
@@ -192,7 +192,7 @@ nil nil nil
 'fe80::1/0' needs a prefix length from 1 to 128, as in fe80::1/64
 ]=])
 
-check("vip.check", "rejects a peer address, a link without carrier and a failing service", [=[
+check("service.check", "rejects a peer address, a link without carrier and a failing service", [=[
 > node.exec, node.http, link = {}, {}, "<UP,LOWER_UP>"
 >> function node.http.get() return response, { code = "timeout" } end
 >> function node.exec.run(argv)
@@ -202,7 +202,12 @@ check("vip.check", "rejects a peer address, a link without carrier and a failing
 >> function node.cluster.members()
 >>   return { { id = "n1", addr = "[2001:DB8::1]:1" }, { id = "n2", addr = "host" } }
 >> end
->> function run(ip, service) return m.new({ ip = ip or "10.0.0.1", interface = "eth0" }, service)() end
+>> function run(ip, service)
+>>   local group = { addresses = { { ip = ip or "10.0.0.1", interface = "eth0" } }, check = service }
+>>   local is_prepared, reason = m.prepare(group)
+>>   if is_prepared then is_prepared, reason = m.node(group) end
+>>   return is_prepared, reason
+>> end
 > run "2001:db8::1"
 nil 2001:db8::1 is the peer address of n1
 > run()

@@ -1,13 +1,14 @@
--- Runs a short command. Returns its output, or nil and a message that starts with the label.
+-- Runs a short command. Returns its output, or nil and a message that starts with the label. `opts` may have
+-- the fields `timeout_ms`, `user` and `env` of mk.exec.run.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
-local OUTPUT_BYTES, TAIL_BYTES = 4096, 200
+local OUTPUT_BYTES, TAIL_BYTES = 65536, 200
 
-return function(label, argv, timeout_ms)
-  local result, err = mk.exec.run(argv,
-    { timeout_ms = timeout_ms, stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
-  if not result then return nil, ("%s failed: %s"):format(label, core.public_error("vip", err)) end
+return function(label, argv, opts)
+  local result, err = mk.exec.run(argv, { timeout_ms = opts.timeout_ms, user = opts.user, env = opts.env,
+    stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
+  if not result then return nil, ("%s failed: %s"):format(label, core.public_error("service", err)) end
   -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
   if result.code == 0 then return result.stdout end
   if result.timed_out then return nil, label .. " timed out" end

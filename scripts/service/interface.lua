@@ -1,27 +1,33 @@
 -- Commands that inspect and change a network interface. `vip` is a result of address.parse with the
--- additional field `interface`. Unless noted, functions return a true value, or nil and a message.
+-- additional fields `interface` and `user`, the account that runs the commands (nil: the node's own). Unless
+-- noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
-local run = require "vip.command"
+local run = require "service.command"
 
-local TIMEOUT_MS, REMOVAL_TIMEOUT_MS = 2000, 500
+local TIMEOUT_MS = 2000
 
 local interface = {}
 
-local function run_ip(argv) return run("`" .. table.concat(argv, " ") .. "`", argv, TIMEOUT_MS) end
+local function run_ip(argv, user)
+  return run("`" .. table.concat(argv, " ") .. "`", argv, { timeout_ms = TIMEOUT_MS, user = user })
+end
 
 -- Unlike `ip address delete`, this command succeeds if the address is absent.
 local function removal(vip) return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip } end
 
 -- Registers the removal of the address as a cleanup command. Raises an error on failure.
-function interface.defer_removal(vip) mk.exec.defer(removal(vip), { timeout_ms = REMOVAL_TIMEOUT_MS }) end
-
--- Removes the address if it is still configured on a node that does not hold the singleton.
-function interface.remove_stale(vip)
-  local found, err = run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
-  if not found or found == "" then return found, err end
-  mk.log.warn("vip: removing a stale address", { address = vip.ip, interface = vip.interface })
-  return run_ip(removal(vip))
+function interface.defer_removal(vip, timeout_ms)
+  mk.exec.defer(removal(vip), { timeout_ms = timeout_ms, user = vip.user })
 end
+
+-- Returns true if the address is configured, and false if it is not.
+function interface.has_address(vip)
+  local found, err = run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
+  if not found then return nil, err end
+  return found ~= ""
+end
+
+function interface.remove(vip) return run_ip(removal(vip), vip.user) end
 
 -- Adds the address or resets its lifetime.
 function interface.assign(vip, seconds)
@@ -32,17 +38,20 @@ function interface.assign(vip, seconds)
   -- address.
   local options = vip.is_ipv6 and { "preferred_lft", "0", "nodad", "noprefixroute" }
     or { "preferred_lft", lifetime }
-  return run_ip(table.move(options, 1, #options, #argv + 1, argv))
+  return run_ip(table.move(options, 1, #options, #argv + 1, argv), vip.user)
 end
 
 -- Sends a gratuitous ARP request or an unsolicited neighbor advertisement.
 function interface.announce(vip)
   return run("`moonkeeper announce`",
-    { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" announce "$0" "$1"', vip.ip, vip.interface }, TIMEOUT_MS)
+    { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" announce "$0" "$1"', vip.ip, vip.interface },
+    { timeout_ms = TIMEOUT_MS, user = vip.user })
 end
 
--- Verifies that this node may configure the interface, by requesting an empty change.
-function interface.check_permission(vip) return run_ip { "ip", "link", "set", "dev", vip.interface } end
+-- Verifies that the account may configure the interface, by requesting an empty change.
+function interface.check_permission(vip, user)
+  return run_ip({ "ip", "link", "set", "dev", vip.interface }, user)
+end
 
 -- Verifies that the interface is up and has a carrier.
 function interface.check_link(vip)

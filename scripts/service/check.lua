@@ -1,0 +1,136 @@
+-- Decides whether this node can hold a group. Unless noted, functions return a true value, or nil and a
+-- message.
+local mk = require "moonkeeper"
+local address = require "service.address"
+local interface = require "service.interface"
+local run = require "service.command"
+local systemd = require "service.systemd"
+
+local check = {}
+
+-- Configuration rule for the `check` setting.
+check.rule = { type = "table", fields = {
+  http = { type = "string", check = function(url)
+    return not url:find "^https?://[^/%s]%S*$" and "must be a URL such as http://127.0.0.1:8080/health"
+  end },
+  argv = { type = "table", min = 1, items = { type = "string" } },
+}, check = function(service)
+  return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
+end }
+
+-- The message omits the URL, which can contain credentials.
+local function check_http(url)
+  local response, err = mk.http.get(url)
+  if not response then return nil, "the HTTP check failed: " .. err.code end
+  if response.status // 100 ~= 2 then return nil, "the HTTP check returned status " .. response.status end
+  return true
+end
+
+--- Runs the group's `check`, if it has one. The caller enforces the timeout.
+function check.service(group)
+  if not group.check then return true end
+  if group.check.http then return check_http(group.check.http) end
+  return run(("`%s`"):format(group.check.argv[1]), group.check.argv, {})
+end
+
+-- ---- addresses -----------------------------------------------------------------------------------
+
+-- Fails if the virtual IP address is also a member's peer address. Such an address would be removed as stale,
+-- which would disconnect the member.
+local function check_members(vip)
+  local members, err = mk.cluster.members()
+  if not members then return nil, "cannot list the members: " .. tostring(err) end
+  for _, member in ipairs(members) do
+    if address.normalize(member.addr:match "^%[?(.-)%]?:%d+$" or "") == vip.ip then
+      return nil, ("%s is the peer address of %s"):format(vip.ip, member.id)
+    end
+  end
+  return true
+end
+
+-- Selects root if the node itself may not configure the interface. A group with units always uses root,
+-- because only the cleanup commands of one account keep their order under all failures.
+local function choose_account(vip, group)
+  local allowed, reason = interface.check_permission(vip, group.user)
+  vip.user = group.user
+  if allowed or group.user then return allowed, reason end
+  if not interface.check_permission(vip, systemd.USER) then return nil, reason end
+  vip.user = systemd.USER
+  return true
+end
+
+local function remove_stale(vip, group)
+  local is_stale, err = interface.has_address(vip)
+  if not is_stale then return is_stale == false, err end
+  mk.log.warn(group.kind.name .. ": removing a stale address",
+    { address = vip.ip, interface = vip.interface })
+  return interface.remove(vip)
+end
+
+-- ---- units ---------------------------------------------------------------------------------------
+
+--- Returns the reason why the group cannot manage its units as they are installed on this host, or nil.
+function check.find_unit_error(group, states)
+  local listed = {}
+  for _, state in ipairs(states) do listed[state.Id] = true end
+  for i, state in ipairs(states) do
+    if state.LoadState == "not-found" then return ("the unit %s does not exist"):format(group.units[i]) end
+    if state.LoadState ~= "loaded" then
+      return ("the unit %s has the load state %s"):format(group.units[i], state.LoadState)
+    end
+    -- Killing a unit such as Debian's postgresql.service would have no effect on the server.
+    for part in (state.Type == "oneshot" and state.ConsistsOf or ""):gmatch "%S+" do
+      if not listed[part] then
+        return ("%s only controls other units; list %s instead"):format(group.units[i], part)
+      end
+    end
+  end
+end
+
+local function stop_leftovers(group)
+  local states, err = systemd.observe(group)
+  if not states then return nil, err end
+  local has_leftovers = systemd.is_running(states.lease)
+  for _, state in ipairs(states) do has_leftovers = has_leftovers or systemd.is_running(state) end
+  if not has_leftovers then return true end
+  mk.log.warn("service: stopping leftover units", { service = group.name })
+  return systemd.stop(group)
+end
+
+-- ---- the node ------------------------------------------------------------------------------------
+
+--- Runs the steps that must succeed once before this node is eligible: it may configure the interfaces, and
+--- no part of the group is active on it. Otherwise, a preferred node that cannot start the group would
+--- repeatedly take it from a healthy holder.
+function check.prepare(group)
+  if group.user then
+    local stopped, reason = stop_leftovers(group)
+    if not stopped then return nil, reason end
+  end
+  for _, vip in ipairs(group.addresses) do
+    for _, step in ipairs { check_members, choose_account, remove_stale } do
+      local ok, reason = step(vip, group)
+      if not ok then return nil, reason end
+    end
+  end
+  return true
+end
+
+--- The health check of the group's singleton, which enforces the timeout. The service of a group with units
+--- runs only on the holder, so service.holder checks it instead.
+function check.node(group)
+  if group.obstacle then return nil, group.obstacle end
+  if group.user and not group.states then return nil, "its units have not been inspected yet" end
+  local checked = {}
+  for _, vip in ipairs(group.addresses) do
+    if not checked[vip.interface] then
+      local is_up, reason = interface.check_link(vip)
+      if not is_up then return nil, reason end
+    end
+    checked[vip.interface] = true
+  end
+  if group.user then return true end
+  return check.service(group)
+end
+
+return check

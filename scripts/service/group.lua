@@ -1,0 +1,149 @@
+-- A group: addresses and systemd units that run together on one node, as one singleton. This module connects
+-- the singleton to service.check and service.holder, and watches the group's parts on every node.
+local mk = require "moonkeeper"
+local address = require "service.address"
+local check = require "service.check"
+local core = require "moonkeeper.core"
+local holder = require "service.holder"
+local monitor = require "service.monitor"
+local systemd = require "service.systemd"
+
+local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
+local RENEW_MS = 500
+local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
+local KILL_MS = 2000 -- time to kill the units after stop_ms
+local RETRY_MS, OBSERVE_MS = 1000, 3000
+
+---@class service.Kind How a script names its groups.
+---@field name string Prefix of singletons, metrics and log messages.
+---@field label string What a group is called in metrics.
+
+---@class service.Group The settings of the group, and the following fields.
+---@field kind service.Kind
+---@field title string Name of the group in messages.
+---@field addresses table[] Parsed addresses; see service.interface.
+---@field user string? The account that manages the units; nil if the group has none.
+---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
+---@field states service.UnitState[]? The latest observation of the units.
+---@field stray_unit string? A unit that is running although this node does not hold the group.
+---@field phase string? See holder.run().
+
+local groups = {}
+
+groups.ADDRESS_FIELDS = {
+  address = { type = "string", required = true, check = address.find_error },
+  interface = { type = "string", required = true, min = 1, max = 15, format = "name" },
+}
+
+--- Returns the schema of a group with the settings that both scripts have, in addition to `own`.
+function groups.fields(own)
+  local fields = mk.job.fields({
+    prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
+    check = check.rule,
+    interval_ms = { type = "integer", min = 100, default = 1000 },
+    rise = { type = "integer", min = 1, default = 2 },
+    fall = { type = "integer", min = 1, default = 2 },
+    ttl_ms = { type = "integer", min = 4000, max = 600000 },
+  }, { "nodes", "labels" })
+  for name, rule in pairs(own) do fields[name] = rule end
+  return fields
+end
+
+--- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of
+--- the list has the fields `addresses` and `units`, both optional.
+function groups.find_duplicate(entries)
+  local first = {}
+  for i, entry in ipairs(entries) do
+    local parts = {}
+    for _, vip in ipairs(entry.addresses or {}) do
+      table.insert(parts, "the address " .. address.parse(vip.address).ip)
+    end
+    for _, unit in ipairs(entry.units or {}) do table.insert(parts, "the unit " .. unit) end
+    for _, part in ipairs(parts) do
+      if first[part] == i then return ("element %d has %s twice"):format(i, part) end
+      if first[part] then return ("elements %d and %d both have %s"):format(first[part], i, part) end
+      first[part] = i
+    end
+  end
+end
+
+-- ---- watching the host ---------------------------------------------------------------------------
+
+-- On a host that must not run the group, units of the same names may serve another purpose.
+local function may_touch(group)
+  return not group.user or mk.job.allows { nodes = group.nodes, labels = group.labels }
+end
+
+local function find_stray_unit(group, states)
+  for i, state in ipairs(states) do
+    if systemd.is_running(state) then return group.units[i] end
+  end
+end
+
+local function observe_units(group)
+  local was_held = group.singleton:held()
+  local states, err = systemd.observe(group)
+  if not states then
+    if not group.states then group.obstacle = err end -- Otherwise, the previous observation stays in effect.
+    return
+  end
+  group.states, group.obstacle = states, check.find_unit_error(group, states)
+  group.stray_unit = not was_held and not group.singleton:held() and find_stray_unit(group, states) or nil
+  local trial = group.obstacle and mk.health.trial()
+  if trial then trial:fail(("cannot run %s: %s"):format(group.title, group.obstacle)) end
+end
+
+-- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
+-- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
+local function watch_host(group)
+  local is_prepared = false
+  while not is_prepared or group.user do
+    if not may_touch(group) then
+      group.states, group.stray_unit = nil, nil
+      group.obstacle = "the nodes or labels setting excludes the node"
+    else
+      if not is_prepared then is_prepared, group.obstacle = check.prepare(group) end
+      if is_prepared and group.user then observe_units(group) end
+    end
+    group.inspected:set()
+    mk.task.sleep(group.obstacle and RETRY_MS or OBSERVE_MS)
+  end
+end
+
+-- ---- starting and stopping -----------------------------------------------------------------------
+
+--- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
+--- service.Group.
+function groups.start(kind, title, group)
+  group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
+  group.user = #group.units > 0 and systemd.USER or nil
+  group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
+  local addresses = {}
+  for i, entry in ipairs(group.addresses or {}) do
+    addresses[i] = address.parse(entry.address)
+    addresses[i].interface, addresses[i].expires_ms = entry.interface, 0
+  end
+  group.addresses = addresses
+  group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
+    check = function()
+      group.inspected:wait(group.interval_ms // 2)
+      return check.node(group)
+    end,
+    interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
+    prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
+    ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
+    grace_ms = group.user and group.stop_ms + KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
+  })
+  group.watcher = core.spawn_shared(watch_host, group)
+  monitor.add(group)
+  return group
+end
+
+--- Withdraws this node as a candidate, and waits until the group has stopped on it.
+function groups.stop(group, is_removed)
+  group.watcher:cancel()
+  group.singleton:stop { will_restart = not is_removed }
+  monitor.remove(group)
+end
+
+return groups

@@ -1,0 +1,212 @@
+-- Runs a group on the node that holds its singleton:
+--
+--   claim the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
+--
+-- An error in any step releases the singleton, so that another node takes over. Three mechanisms stop a
+-- group, and each covers a failure of the previous one:
+--
+--   1. The node stops the units while it keeps renewing the lease, for up to stop_ms.
+--   2. Cleanup commands stop the units and remove the addresses, even if the node is killed or stopped.
+--   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
+--      systemd for the units, so it does not depend on any process of moonkeeper.
+local mk = require "moonkeeper"
+local check = require "service.check"
+local core = require "moonkeeper.core"
+local interface = require "service.interface"
+local monitor = require "service.monitor"
+local systemd = require "service.systemd"
+
+-- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd
+-- is up to 250 ms late, and the units then have to exit and be unmounted.
+local LATENESS_MS = 1200
+-- A lifetime is extended for the last time when this much usable lease time remains.
+local LAST_SECOND_MS = 1100
+local NOTIFY_DELAY_MAX_MS = 300 -- part of LATENESS_MS that a slow command may use
+local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
+local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
+local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
+
+local holder = {}
+
+-- Like assert(), but without a source location, because these errors describe the host and not the script.
+local function must(result, reason)
+  if not result then error(reason, 0) end
+  return result
+end
+
+-- ---- claims --------------------------------------------------------------------------------------
+
+-- While a new configuration is rolled out, a part can belong to different groups on different nodes. The
+-- holder therefore locks each part. The key of an address is that of its singleton in bundled:vip.
+local function claim_parts(group, held)
+  local ops, compare = {}, {}
+  local function add(key)
+    if key == held.key then return end
+    table.insert(compare, { key = key, version = 0 })
+    table.insert(ops, { op = "set", key = key, value = mk.info().id, lease = held.lease.id })
+  end
+  for _, vip in ipairs(group.addresses) do add(("lock/singleton/vip/%s/holder"):format(vip.ip)) end
+  for _, unit in ipairs(group.units) do add(("lock/singleton/unit/%s/owner"):format(unit)) end
+  if #ops == 0 then return true end
+  for failures = 1, math.maxinteger do
+    local claimed, err = mk.kv.txn(ops, { compare = compare, reserve = true })
+    -- After any other error, the keys may or may not exist, and only a new lease starts without them.
+    if claimed or err.code ~= "conflict" then return claimed end
+    group.phase = "waiting"
+    mk.task.sleep(mk.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
+  end
+end
+
+-- ---- lifetimes -----------------------------------------------------------------------------------
+
+local function usable_ms(held) return math.floor(held:remaining_ms()) - LATENESS_MS end
+
+-- Calls extend(group, held) now and after each lease renewal, and sets `extended` after the first call. The
+-- lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time does.
+-- If renewals stop, a final call covers most of the difference.
+local function keep(extend, group, held, extended)
+  core.set_urgent(core.current(), true) -- Like the renewal, the update must not wait for long computations.
+  while held:valid() do
+    local delay_ms = usable_ms(held) - LAST_SECOND_MS
+    local final_ms = mk.time.now_ms() + delay_ms
+    extend(group, held)
+    if extended then extended:set() end
+    held.lease:wait_renewal(delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil)
+  end
+end
+
+-- Repeats the announcement at increasing intervals, because neighboring hosts may miss an announcement.
+local function announce(vip)
+  local wait_ms = ANNOUNCE_MIN_MS
+  while true do
+    vip.announce_error = select(2, interface.announce(vip))
+    if vip.announce_error then wait_ms = ANNOUNCE_MIN_MS end
+    mk.task.sleep(wait_ms)
+    wait_ms = math.min(2 * wait_ms, ANNOUNCE_MAX_MS)
+  end
+end
+
+local function extend_address(group, held, vip)
+  local now_ms, seconds = mk.time.now_ms(), usable_ms(held) // 1000
+  if seconds <= 0 then return end
+  must(interface.assign(vip, seconds))
+  if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
+    if vip.announcer then
+      vip.announcer:cancel()
+      monitor.count_assignment(group)
+    end
+    vip.announcer = mk.task.spawn(announce, vip)
+    mk.log.info(group.kind.name .. ": address assigned", { address = vip.cidr, interface = vip.interface })
+  end
+  vip.expires_ms = now_ms + 1000 * seconds
+end
+
+local function extend_addresses(group, held)
+  for _, vip in ipairs(group.addresses) do extend_address(group, held, vip) end
+end
+
+-- systemd measures the lifetime from the moment at which it gets the request, so a late request is repeated.
+local function extend_units(group, held)
+  repeat
+    local sent_ms, lifetime_ms = mk.time.now_ms(), usable_ms(held)
+    must(systemd.extend_lease(group.lease_pid, math.max(1, lifetime_ms)))
+  until mk.time.now_ms() - sent_ms <= NOTIFY_DELAY_MAX_MS
+end
+
+-- ---- units ---------------------------------------------------------------------------------------
+
+-- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
+-- their lifetimes end the stop early.
+local function stop_units(group, held)
+  group.phase = "stopping"
+  if not held:valid() then return end
+  local keepers = {}
+  for i, extend in ipairs { extend_addresses, extend_units } do
+    keepers[i] = mk.task.spawn(pcall, keep, extend, group, held)
+  end
+  local stopped, reason = systemd.stop(group, group.stop_ms)
+  if not stopped then
+    mk.log.warn("service: killing the units", { service = group.name, reason = reason })
+    systemd.kill(group)
+  end
+  for _, keeper in ipairs(keepers) do keeper:cancel() end
+end
+
+local function start_units(group)
+  for _, unit in ipairs(group.units) do must(systemd.start(unit)) end
+  return true
+end
+
+-- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails.
+local function find_failed_unit(group)
+  local states = systemd.observe(group)
+  for i, state in ipairs(states or {}) do
+    if not systemd.is_active(state) then
+      local result = state.ActiveState == "failed" and state.Result
+      return ("%s is %s%s"):format(group.units[i], state.ActiveState, result and " (" .. result .. ")" or "")
+    end
+  end
+end
+
+local function find_failed_check(group)
+  local passed, reason = mk.task.with_timeout(group.interval_ms, check.service, group)
+  if passed then return nil end
+  return type(reason) == "string" and reason or "the health check timed out"
+end
+
+-- Raises an error after `fall` consecutive failures. Until the check has passed once, or the time is
+-- ready_ms, only the states of the units count.
+local function watch_units(group, ready_ms)
+  local failures = 0
+  while true do
+    local next_ms = mk.time.now_ms() + group.interval_ms
+    local failed_unit = find_failed_unit(group)
+    local failure = failed_unit or find_failed_check(group)
+    if not failure then
+      failures, group.phase = 0, "running"
+    elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
+      failures = failures + 1
+      must(failures < group.fall, failure)
+    end
+    mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
+  end
+end
+
+local function run_units(group, held)
+  local ready_ms = mk.time.now_ms() + group.start_ms
+  group.lease_pid = must(systemd.start_lease(group, math.max(1, usable_ms(held))))
+  -- The scope shields the tasks of the stop from any further cancellation.
+  mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
+  local extended = mk.task.event()
+  mk.task.spawn(keep, extend_units, group, held, extended)
+  extended:wait()
+  must(mk.task.with_timeout(group.start_ms, start_units, group),
+    ("the units did not start within %d ms"):format(group.start_ms))
+  mk.log.info("service: units started", { service = group.name })
+  watch_units(group, ready_ms)
+end
+
+-- ---- the singleton's function --------------------------------------------------------------------
+
+--- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
+--- held, to "waiting", "starting", "running" or "stopping".
+function holder.run(group, held)
+  core.set_urgent(core.current(), true)
+  group.phase = "starting"
+  for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
+  if not claim_parts(group, held) then return held:resign() end
+  group.phase = "starting"
+  -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
+  for _, vip in ipairs(group.addresses) do
+    interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
+  end
+  if group.user then systemd.defer_stop(group) end
+  local assigned = mk.task.event()
+  mk.task.spawn(keep, extend_addresses, group, held, assigned)
+  assigned:wait()
+  monitor.count_assignment(group)
+  if group.user then return run_units(group, held) end
+  group.phase = "running"
+end
+
+return holder

@@ -1,0 +1,111 @@
+-- Reports health problems and metrics for the groups on this node. A group without a holder, errors on the
+-- holder and failed cleanup commands are reported by mk.singleton.
+local mk = require "moonkeeper"
+
+local INTERVAL_MS = 1000
+local STRAY_MS = 4000 -- covers two observations, because the first may have seen a cleanup in progress
+local WAITING_MS = 3000
+
+local monitor = {}
+
+local watched = {} -- metrics by group
+
+local function find_unknown_node(group, members)
+  for _, id in ipairs(group.prefer) do
+    if not members[id] then return id end
+  end
+end
+
+local function find_holder_problem(group)
+  if group.phase == "waiting" then
+    return { after_ms = WAITING_MS,
+      cause = ("%s cannot start, because one of its parts is in use elsewhere"):format(group.title),
+      remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip" }
+  end
+  for _, vip in ipairs(group.addresses) do
+    if vip.announce_error then
+      return { cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
+        remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf" }
+    end
+  end
+end
+
+local function find_problem(group, members)
+  local problem = group.singleton:held() and find_holder_problem(group)
+  if problem then return problem end
+  local is_healthy, reason = group.singleton:is_healthy()
+  local unknown = find_unknown_node(group, members)
+  if not is_healthy and mk.job.allows(group) then
+    return { severity = "warning", after_ms = (group.rise + 1) * group.interval_ms,
+      cause = ("this node cannot hold %s: %s"):format(group.title, reason),
+      remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
+        or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf" }
+  elseif unknown then
+    return { severity = "warning", remedy = "Use the IDs from moonkeeper members in the prefer setting",
+      cause = ("%s prefers %s, which is not a member"):format(group.title, unknown) }
+  end
+end
+
+local function add_unit_problems(group, problems)
+  local unit = group.stray_unit
+  if unit and not group.singleton:held() then
+    problems[group.name .. "/stray"] = { after_ms = STRAY_MS,
+      cause = ("%s is running on this node, which does not hold %s"):format(unit, group.title),
+      remedy = ("Run as root on that host: systemctl stop '%s'. If that fails, reboot the host")
+        :format(unit) }
+  end
+  local enabled = {}
+  for i, state in ipairs(group.states or {}) do
+    if state.UnitFileState:find "^enabled" then table.insert(enabled, group.units[i]) end
+  end
+  if #enabled > 0 then
+    problems[group.name .. "/enabled"] = { severity = "warning",
+      cause = ("%s is enabled at boot, so %s could run on two hosts"):format(enabled[1], group.title),
+      remedy = ("Run as root on that host: systemctl disable '%s'"):format(table.concat(enabled, "' '")) }
+  end
+end
+
+local function is_up(group)
+  if not group.singleton:held() or group.phase ~= "running" then return false end
+  for _, vip in ipairs(group.addresses) do
+    if mk.time.now_ms() >= vip.expires_ms then return false end
+  end
+  return true
+end
+
+local function check()
+  local list, members, problems = mk.cluster.members(), {}, {}
+  if not list then return nil end
+  for _, member in ipairs(list) do members[member.id] = true end
+  for group, metrics in pairs(watched) do
+    metrics.held:set(is_up(group) and 1 or 0)
+    metrics.healthy:set(group.singleton:is_healthy() and 1 or 0)
+    problems[group.name] = find_problem(group, members)
+    add_unit_problems(group, problems)
+  end
+  return problems
+end
+
+function monitor.add(group)
+  local kind = group.kind
+  local labels = { [kind.label] = group.name }
+  watched[group] = {
+    held = mk.metrics.gauge(kind.name .. "_held", labels,
+      { help = ("Whether this node has the %s."):format(kind.label) }),
+    healthy = mk.metrics.gauge(kind.name .. "_healthy", labels,
+      { help = ("Whether the health checks for this %s pass on this node."):format(kind.label) }),
+    assignments = mk.metrics.counter(kind.name .. "_assignments_total", labels,
+      { help = ("Number of times that this node took the %s."):format(kind.label) }),
+  }
+end
+
+function monitor.count_assignment(group) watched[group].assignments:add(1) end
+
+function monitor.remove(group)
+  for _, metric in pairs(watched[group]) do metric:remove() end
+  watched[group] = nil
+end
+
+function monitor.start() mk.health.monitor(check, { interval_ms = INTERVAL_MS }) end
+
+return monitor

@@ -1,0 +1,168 @@
+-- Commands that inspect, start and stop the units of a group. They run as root. Unless noted, functions
+-- return a true value, or nil and a message.
+--
+-- While a node holds a group, a transient unit, the lease unit, represents the lease in systemd. Its main
+-- process only sleeps, and the holder resets its watchdog timer after each lease renewal. When the lease unit
+-- ends for any reason, systemd kills the units. No process of moonkeeper takes part in that.
+local mk = require "moonkeeper"
+local run = require "service.command"
+
+local USER = "root"
+local SHOW_TIMEOUT_MS, CLEANUP_TIMEOUT_MS = 5000, 1000
+local NAME_BYTES_MAX = 255
+local TYPES = { service = true, mount = true, socket = true, timer = true }
+local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
+
+-- Stops the units in its arguments gracefully and in order, and then the lease unit, which is $0.
+--
+-- During a reboot, systemd has queued stop jobs that wait for the node to exit, so their order must be
+-- ignored. systemctl reports success if it has given up on a process, so the last line verifies that the
+-- units' cgroups are gone.
+local STOP_SCRIPT = [[
+[ "$(systemctl is-system-running)" = stopping ] && mode=ignore-dependencies || mode=replace
+for unit; do systemctl stop --job-mode=$mode "$unit" || ! systemctl -q is-active "$unit" || exit; done
+systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
+! systemctl show -P ControlGroup "$0" "$@" | sed -n 's/^\//processes remain in &/p' | grep .]]
+
+local systemd = { USER = USER }
+
+--- Returns the reason why a unit cannot be part of a group, or nil.
+function systemd.find_error(unit)
+  local suffix = #unit <= NAME_BYTES_MAX and unit:match "^[%w_][%w:_.\\@-]*%.(%l+)$"
+  if not TYPES[suffix] or unit:find "@%.%l+$" then
+    return 'must be the full name of a service, mount, socket or timer unit, such as "nginx.service"'
+  elseif unit:find "^moonkeeper[.-]" then
+    return "must not be one of moonkeeper's own units"
+  end
+end
+
+local function lease_unit(group) return ("moonkeeper-lease-%s.service"):format(group.name) end
+
+local function append(list, tail) return table.move(tail, 1, #tail, #list + 1, list) end
+
+local function reverse(list)
+  local reversed = {}
+  for i, item in ipairs(list) do reversed[#list + 1 - i] = item end
+  return reversed
+end
+
+---@class service.UnitState Properties of a unit; see org.freedesktop.systemd1(5).
+---@field Id string
+---@field LoadState string
+---@field ActiveState string
+---@field UnitFileState string
+---@field ControlGroup string Empty unless the unit is active or has processes.
+---@field ConsistsOf string Names of the units that are `PartOf=` this one.
+---@field Type string?
+---@field Result string?
+---@field MainPID string?
+
+--- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
+function systemd.observe(group)
+  local argv = { "systemctl", "show", "--all",
+    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,Type,Result,MainPID" }
+  table.insert(append(argv, group.units), lease_unit(group))
+  local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  if not output then return nil, err end
+  local states = {}
+  for paragraph in (output .. "\n"):gmatch "(.-\n)\n" do
+    local state = {}
+    for name, value in paragraph:gmatch "(%w+)=([^\n]*)" do state[name] = value end
+    states[#states + 1] = state
+  end
+  if #states ~= #group.units + 1 then return nil, "`systemctl show` did not describe every unit" end
+  states.lease = table.remove(states)
+  return states
+end
+
+--- Returns true unless the unit has stopped completely.
+function systemd.is_running(state)
+  return state.ActiveState ~= "inactive" and state.ActiveState ~= "failed" or state.ControlGroup ~= ""
+end
+
+--- Returns true if the unit has started and is not stopping.
+function systemd.is_active(state)
+  return ACTIVE_STATES[state.ActiveState] == true
+end
+
+local function stop_command(group)
+  return append({ "sh", "-c", STOP_SCRIPT, lease_unit(group) }, reverse(group.units))
+end
+
+--- Registers the graceful stop of the units as a cleanup command. It is retried until the units have stopped
+--- or the lease unit has killed them. Raises an error on failure.
+function systemd.defer_stop(group)
+  mk.exec.defer(stop_command(group), { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS })
+end
+
+--- Stops the units gracefully, in reverse order, and then the lease unit.
+function systemd.stop(group, timeout_ms)
+  return run("stopping the units", stop_command(group), { user = USER, timeout_ms = timeout_ms })
+end
+
+--- Stops the lease unit, which kills the units.
+function systemd.kill(group)
+  return run("killing the units",
+    { "systemctl", "stop", "--job-mode=ignore-dependencies", lease_unit(group) }, { user = USER })
+end
+
+function systemd.start(unit)
+  return run("starting " .. unit, { "systemctl", "start", unit }, { user = USER })
+end
+
+-- Returns the shell script that kills the units. The stop jobs are queued first, so that systemd does not
+-- restart the killed processes. Mounts and oneshot services have effects that killing does not undo, so they
+-- are then stopped in order. An unmount fails until the killed processes have exited.
+local function write_kill_script(group)
+  local stop = "systemctl stop --job-mode=ignore-dependencies "
+  local at_once, killed, lines = {}, {}, {}
+  for i = #group.units, 1, -1 do
+    local unit = group.units[i]
+    local quoted = "'" .. unit .. "'"
+    if unit:find "%.service$" then table.insert(killed, quoted) end
+    if unit:find "%.mount$" or group.states[i].Type == "oneshot" then
+      table.insert(lines, ("until %s%s; do sleep 0.1; done"):format(stop, quoted))
+    else
+      table.insert(at_once, quoted)
+    end
+  end
+  if #killed > 0 then table.insert(lines, 1, "systemctl kill --signal=KILL " .. table.concat(killed, " ")) end
+  if #at_once > 0 then table.insert(lines, 1, stop .. "--no-block " .. table.concat(at_once, " ")) end
+  return table.concat(lines, "\n")
+end
+
+--- Starts the lease unit, which ends after lifetime_ms. Returns the ID of its main process.
+function systemd.start_lease(group, lifetime_ms)
+  local units = table.concat(group.units, " ")
+  local properties = {
+    "Description=moonkeeper lease of " .. group.title,
+    ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
+    -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
+    "ExecStartPre=-systemctl reset-failed " .. units,
+    -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
+    "After=" .. units, "Before=moonkeeper.service",
+    -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
+    -- transient unit when it reloads its configuration.
+    "ExecStopPost=-sh", "StandardInput=data",
+    "StandardInputData=" .. mk.base64.encode(write_kill_script(group)),
+  }
+  local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
+  for _, property in ipairs(properties) do
+    table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))
+  end
+  local started, err = run("`systemd-run`", append(argv, { "sleep", "infinity" }), { user = USER })
+  if not started then return nil, err end
+  local states, show_error = systemd.observe(group)
+  if not states then return nil, show_error end
+  if not systemd.is_active(states.lease) then return nil, lease_unit(group) .. " did not start" end
+  return states.lease.MainPID
+end
+
+--- Makes the lease unit end lifetime_ms after systemd has processed the request, which it has on return. Root
+--- may send notifications on behalf of another process; see sd_pid_notify(3).
+function systemd.extend_lease(pid, lifetime_ms)
+  local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }
+  return run("`systemd-notify`", argv, { user = USER, env = { NOTIFY_SOCKET = "/run/systemd/notify" } })
+end
+
+return systemd
