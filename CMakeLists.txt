@@ -140,7 +140,7 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/dashboard.png conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
-             conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md tests/report.png SECURITY.md
+             conf/service.lua conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md tests/report.png SECURITY.md
              COMPATIBILITY.md)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})

@@ -415,7 +415,7 @@ class Offline(unittest.TestCase):
 
     def test_lint_accepts_bundled_scripts(self):
         root = os.path.join(os.path.dirname(__file__), "../..")
-        names = ["cron", "demo", "etcd", "notify", "request", "tasks", "vip", "worker"]
+        names = ["cron", "demo", "etcd", "notify", "request", "service", "tasks", "vip", "worker"]
         done = moonkeeper("lint", *["bundled:" + name for name in names])
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
         for name in names:

@@ -1,4 +1,4 @@
--- A cluster that runs bundled:vip against a model of `ip` and the kernel.
+-- A cluster that runs bundled:vip or bundled:service against a model of `ip` and the kernel.
 local t = require "moonkeeper.test"
 
 local Network = {}
@@ -29,7 +29,8 @@ function Network:run_ip(node, argv)
   if self.failing[node] and command:find(self.failing[node]) then
     result.code, result.stderr = 2, "RTNETLINK answers: Operation not permitted\n"
   elseif command:find "link show" then
-    result.stdout = self.link_down[node] and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
+    local is_down = self.link_down[node] == true or self.link_down[node] == argv[#argv]
+    result.stdout = is_down and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
   elseif command:find "address show" then
     result.stdout = period and "2: eth0 " .. address or ""
   elseif command:find "address flush" and period then
@@ -65,7 +66,7 @@ end
 function Network:problems(node)
   local causes = {}
   for _, problem in ipairs(t.ok(self.c:node(node):status()).problems) do
-    causes[#causes + 1] = problem.cause:gsub('^application "vip": ', "")
+    causes[#causes + 1] = problem.cause:gsub('^application "%l+": ', "")
   end
   return table.concat(causes, "\n")
 end
@@ -75,13 +76,21 @@ function Network:metric(node, name, address)
     ('moonkeeper_script_vip_%s{app="vip",address="%s"}'):format(name, address)]
 end
 
-function Network.new(addresses, app)
-  local c = t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } }
+function Network:run_announce(node, argv)
+  self.announced[argv[4]] = { node = node, at_ms = self.c:now_ms() }
+end
+
+-- Adds the model to a cluster. In `link_down`, a node maps to the name of an interface, or to true for all.
+function Network.attach(c)
   local net = setmetatable({ c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
     Network)
   c:program("ip", function(node, argv) return net:run_ip(node.id, argv) end)
-  c:program("sh", function(node, argv) net.announced[argv[4]] = { node = node.id, at_ms = c:now_ms() } end)
+  c:program("sh", function(node, argv) net:run_announce(node.id, argv) end)
   return net
+end
+
+function Network.new(addresses, app)
+  return Network.attach(t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } })
 end
 
 return Network

@@ -1,0 +1,41 @@
+-- service: runs groups of virtual IP addresses and systemd units, each on at most one healthy node. See
+-- scripts/README.md for settings and guarantees. bundled:vip uses the same modules.
+--
+--   service.group       shared settings, and the singleton of a group
+--   service.holder      starting, keeping and stopping a group on the node that holds it
+--   service.check       whether this node can hold a group
+--   service.systemd     commands for units, and the unit that enforces the lease
+--   service.interface   commands that change and announce addresses
+--   service.address     parsing of IPv4 and IPv6 addresses
+--   service.monitor     health problems and metrics
+local mk = require "moonkeeper"
+local groups = require "service.group"
+local monitor = require "service.monitor"
+local systemd = require "service.systemd"
+
+local KIND = { name = "service", label = "service" }
+
+local check_account = mk.job.fields({}, { "user" }).user.check
+
+local function check_parts(entry)
+  if not entry.addresses and not entry.units then return "must have addresses, units or both" end
+end
+
+mk.config.declare {
+  services = { type = "table", required = true, min = 1, max = 32, unique = "name",
+    check = groups.find_duplicate,
+    items = { type = "table", check = check_parts, fields = groups.fields {
+      name = { type = "string", required = true, min = 1, max = 64, format = "name" },
+      addresses = { type = "table", min = 1, max = 8,
+        items = { type = "table", fields = groups.ADDRESS_FIELDS } },
+      units = { type = "table", min = 1, max = 32, items = { type = "string", check = systemd.find_error },
+        check = function() return check_account(systemd.USER) end },
+      start_ms = { type = "integer", min = 100, default = 90000 },
+      stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
+    } } },
+}
+
+local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
+
+monitor.start()
+mk.config.reconcile("services", { start = start, stop = groups.stop })

@@ -1,0 +1,146 @@
+-- A cluster that runs bundled:service against a model of systemd. tests/systemd checks the shell scripts of
+-- service.systemd, whose effects this model assumes.
+--
+-- The periods in which a unit runs are recorded like those of an address, so they have the same checks.
+local Network = require "lib.vip_network"
+local t = require "moonkeeper.test"
+
+local WATCHDOG_LATE_MS = 250
+
+local Hosts = {}
+Hosts.__index = Hosts
+
+function Hosts:__close() self.c:close() end
+
+-- Returns the lease unit of that name on the node as { pid, until_ms, units }, if it is running.
+function Hosts:find_lease(node, name)
+  local lease = self.leases[node .. name]
+  return lease and self.c:now_ms() < lease.until_ms and lease or nil
+end
+
+-- Starts a unit as an administrator would. `period.stops_ms` is the time at which it ends by itself.
+function Hosts:start_unit(node, unit)
+  if self.net:find(unit, node) then return end
+  self.net:assign(node, unit, math.huge)
+  self.net:find(unit, node).stops_ms = math.huge
+  table.insert(self.log, ("n%d starts %s"):format(node, unit))
+end
+
+-- Stops a unit after delay_ms, or earlier if it is killed. Returns false if it was not running.
+function Hosts:stop_unit(node, unit, delay_ms)
+  local period = self.net:find(unit, node)
+  if not period then return false end
+  if period.stops_ms == math.huge then table.insert(self.log, ("n%d stops %s"):format(node, unit)) end
+  period.stops_ms = math.min(period.stops_ms, self.c:now_ms() + delay_ms)
+  period.until_ms = math.min(period.until_ms, period.stops_ms)
+  return true
+end
+
+-- Makes the lease unit kill its running units at a new time.
+function Hosts:set_deadline(node, lease, until_ms)
+  lease.until_ms = until_ms
+  for _, unit in ipairs(lease.units) do
+    local period = self.net:find(unit, node)
+    if period then period.until_ms = math.min(period.stops_ms, until_ms) end
+  end
+end
+
+function Hosts:describe(node, unit)
+  local lease = self:find_lease(node, unit)
+  local is_running = lease or self.net:find(unit, node)
+  local state = { Id = unit, LoadState = "loaded", ActiveState = is_running and "active" or "inactive",
+    UnitFileState = "disabled", ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
+    Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
+  for name, value in pairs(self.properties[node][unit] or {}) do state[name] = value end
+  local lines = {}
+  for name, value in pairs(state) do lines[#lines + 1] = ("%s=%s\n"):format(name, value) end
+  table.sort(lines)
+  return table.concat(lines)
+end
+
+function Hosts:run_systemctl(node, argv)
+  local unit = argv[#argv]
+  if argv[2] == "show" then
+    local paragraphs = {}
+    for i = 5, #argv do paragraphs[i - 4] = self:describe(node, argv[i]) end
+    return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
+  elseif argv[2] == "stop" then
+    local lease = self:find_lease(node, unit)
+    if lease then self:set_deadline(node, lease, self.c:now_ms()) end
+  elseif self.is_broken[node] then
+    return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
+  else
+    self:start_unit(node, unit)
+    for _, lease in pairs(self.leases) do
+      if self:find_lease(node, lease.name) == lease then self:set_deadline(node, lease, lease.until_ms) end
+    end
+    return { run_ms = self.start_ms }
+  end
+end
+
+function Hosts:run_systemd_run(node, argv)
+  local command, units = table.concat(argv, "\n"), {}
+  local name = command:match "%-%-unit=(%S+)"
+  if self:find_lease(node, name) then return { code = 1, stderr = "the unit already exists" } end
+  for unit in command:match "=After=([^\n]*)":gmatch "%S+" do units[#units + 1] = unit end
+  self.last_pid = self.last_pid + 1
+  self.leases[node .. name] = { name = name, pid = self.last_pid, units = units,
+    until_ms = self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS }
+end
+
+function Hosts:run_systemd_notify(node, argv)
+  for _, lease in pairs(self.leases) do
+    if self:find_lease(node, lease.name) == lease and argv[2] == "--pid=" .. lease.pid then
+      self:set_deadline(node, lease, self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS)
+    end
+  end
+end
+
+-- Like a real stop job, the stop of a unit continues if the script is killed.
+function Hosts:run_stop_script(node, argv)
+  for i = 5, #argv do
+    if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
+      local period = self.net:find(argv[i], node)
+      while period and self.c:now_ms() < period.until_ms do
+        self.c:run_for(math.max(1, math.min(500, period.until_ms - self.c:now_ms())))
+      end
+    end
+  end
+  local lease = self:find_lease(node, argv[4])
+  if lease then self:set_deadline(node, lease, self.c:now_ms()) end
+end
+
+-- Waits until the node runs all of the units and addresses, and checks that none has ever run twice at once.
+function Hosts:wait_running(node, parts, timeout_ms)
+  self.c:run_until(function()
+    for _, part in ipairs(parts) do
+      if not self.net:find(part, node) then return false end
+    end
+    return true
+  end, timeout_ms, ("n%d runs %s"):format(node, table.concat(parts, ", ")))
+  for _, part in ipairs(parts) do self.net:count_periods(part) end
+end
+
+-- `settings` are those of t.cluster. A test may change these fields of the result:
+--
+--   properties   by node and unit, properties that override the model's
+--   is_broken    by node, true if no unit can start
+--   stop_ms      by unit, the time that it needs to stop
+--   start_ms     the time that `systemctl start` takes
+--   show_ms      the time that `systemctl show` takes
+function Hosts.new(settings)
+  local c = t.cluster(settings)
+  local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
+    properties = { {}, {}, {} }, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
+  c:allow_user "root"
+  c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
+  c:program("systemd-run", function(node, argv) return self:run_systemd_run(node.id, argv) end)
+  c:program("systemd-notify", function(node, argv) return self:run_systemd_notify(node.id, argv) end)
+  c:program("sh", function(node, argv)
+    if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
+    return self:run_stop_script(node.id, argv)
+  end)
+  return self
+end
+
+return Hosts

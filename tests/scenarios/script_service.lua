@@ -1,0 +1,295 @@
+-- Tests bundled:service with the default timeouts. script_vip.lua covers the handling of addresses.
+local Hosts = require "lib.systemd_hosts"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local ADDRESS, MOUNT, UNIT = "10.0.0.100", "srv.mount", "nginx.service"
+local PARTS = { ADDRESS, MOUNT, UNIT }
+local LONG = { timeout_ms = 300000 }
+
+local function web(settings)
+  local entry = { name = "web", addresses = { { address = ADDRESS .. "/24", interface = "eth0" } },
+    units = { MOUNT, UNIT }, prefer = { "n1", "n2" } }
+  for name, value in pairs(settings or {}) do entry[name] = value end
+  return entry
+end
+
+local function new(...)
+  local hosts = Hosts.new { scripts = { "bundled:service" }, config = { services = { ... } } }
+  hosts.c:http_server("http://service/", function(node)
+    local is_up = hosts.net:find(UNIT, node.id) and hosts.sick ~= node.id
+    return { status = is_up and 200 or 503 }
+  end)
+  return hosts, hosts.c, hosts.net
+end
+
+-- Returns hosts on which n1 runs the service and n3 is the leader.
+local function start(settings)
+  local hosts, c, net = new(web(settings))
+  c:start()
+  hosts:wait_running(1, PARTS, 6000)
+  t.ok(c:transfer(3))
+  c:run_for(math.random(1000, 1500))
+  return hosts, c, net
+end
+
+local function reconfigure(c, id, ...)
+  return t.ok(c:reload(id, { scripts = { "bundled:service" }, config = { services = { ... } } }))[1]
+end
+
+local function expect_undisturbed(net)
+  for _, part in ipairs(PARTS) do
+    t.eq(net:count_periods(part), 1)
+    t.ok(net:find(part, 1))
+  end
+end
+
+for _, fault in ipairs { "crash", "stop", "drain" } do
+  t.it(("a service moves in order within 300 ms after a %s"):format(fault), function()
+    local hosts <close>, c, net = start()
+    local address, mount = net:find(ADDRESS), net:find(MOUNT)
+    local started_ms = c:now_ms()
+    c[fault](c, 1)
+    hosts:wait_running(2, PARTS, 1000)
+    t.eq(hosts.log, { "n1 starts srv.mount", "n1 starts nginx.service", "n1 stops nginx.service",
+      "n1 stops srv.mount", "n2 starts srv.mount", "n2 starts nginx.service" })
+    t.ok(address.from_ms <= mount.from_ms and mount.until_ms <= address.until_ms)
+    t.le(net:find(UNIT).from_ms - math.max(started_ms, address.until_ms - 20), 300)
+    t.eq(hosts:find_lease(1, "moonkeeper-lease-web.service"), nil)
+  end)
+end
+
+for _, fault in ipairs { "crash", "pause", "isolate" } do
+  t.it("a unit that is slow to stop is killed before the lease ends: " .. fault, function()
+    local hosts <close>, c, net = start()
+    hosts.stop_ms[UNIT] = 60000
+    local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + 7000 * 9 // 11
+    c[fault](c, 1)
+    hosts:wait_running(2, PARTS, 8000)
+    t.le(unit.until_ms, guaranteed_ms - 900)
+  end)
+end
+
+t.it("a service runs elsewhere within 10 s after the leader loses power", function()
+  local hosts <close>, c = start()
+  t.ok(c:transfer(1))
+  c:crash(1, { host = true })
+  hosts:wait_running(2, PARTS, 9500)
+end)
+
+t.it("a planned stop keeps the address and waits for a slow unit", function()
+  local hosts <close>, c, net = start()
+  hosts.stop_ms[UNIT] = 15000
+  local unit, address, started_ms = net:find(UNIT), net:find(ADDRESS), c:now_ms()
+  c:stop(1)
+  hosts:wait_running(2, PARTS, 17000)
+  t.le(started_ms + 15000, unit.until_ms)
+  t.le(unit.until_ms, address.until_ms)
+  t.eq(net:count_periods(ADDRESS), 2)
+end, LONG)
+
+t.it("the units are killed after stop_ms", function()
+  local hosts <close>, c = start { stop_ms = 1000 }
+  hosts.stop_ms[UNIT] = 60000
+  c:node(1):eval "mk.shutdown()"
+  hosts:wait_running(2, PARTS, 1500)
+end)
+
+t.it("a service stays during an election, a 2.5 s loss of quorum and a slow systemd", function()
+  local hosts <close>, c, net = start()
+  c:crash(3, { host = true })
+  c:run_for(4000)
+  c:restart(3)
+  c:run_for(1000)
+  t.ok(c:transfer(3))
+  c:isolate(1)
+  c:run_for(2500)
+  c:heal()
+  hosts.show_ms = 8000
+  c:run_for(12000)
+  expect_undisturbed(net)
+end, LONG)
+
+for cause, fail in pairs {
+  ["nginx.service is failed %(signal%)"] = function(hosts)
+    hosts:stop_unit(1, UNIT, 0)
+    hosts.properties[1][UNIT] = { ActiveState = "failed", Result = "signal" }
+  end,
+  ["the HTTP check returned status 503"] = function(hosts) hosts.sick = 1 end,
+  ["the link of eth0 is down"] = function(hosts) hosts.net.link_down[1] = true end,
+} do
+  t.it("the whole group moves when " .. cause:gsub("%%", ""), function()
+    local hosts <close>, c = start { check = { http = "http://service/" } }
+    c:allow_errors(cause)
+    c:run_for(3000)
+    t.eq(hosts.net:problems(2), "", "the check does not run on a standby")
+    fail(hosts)
+    hosts:wait_running(2, PARTS, 2300)
+    c:run_until(function() return hosts.net:problems(1):find(cause) end, 5000, "the problem is reported")
+  end)
+end
+
+t.it("one failed check does not move a service, and a slow start is not a failure", function()
+  local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 8000 })
+  hosts.sick = 1
+  c:start()
+  hosts:wait_running(1, PARTS, 6000)
+  c:run_for(5000)
+  local metric = 'moonkeeper_script_service_held{app="service",service="web"}'
+  t.eq(t.ok(c:node(1):metrics())[metric], 0)
+  for _ = 1, 3 do
+    hosts.sick = nil
+    c:run_for(2100)
+    hosts.sick = 1
+    c:run_for(900)
+  end
+  t.eq(t.ok(c:node(1):metrics())[metric], 1)
+  expect_undisturbed(net)
+end)
+
+for cause, fail in pairs {
+  ["starting srv.mount failed with exit status 1: Job for"] = function(hosts) hosts.is_broken[1] = true end,
+  ["the units did not start within 2000 ms"] = function(hosts) hosts.start_ms = 3000 end,
+  ["the HTTP check returned status 503"] = function(hosts) hosts.sick = 1 end,
+} do
+  t.it("another node starts the service when " .. cause, function()
+    local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 2000 })
+    c:allow_errors(cause)
+    fail(hosts)
+    c:start()
+    c:run_until(function() return net:problems(1):find(cause, 1, true) end, 10000, "the problem is reported")
+    hosts:wait_running(2, { ADDRESS, MOUNT }, 500)
+  end)
+end
+
+t.it("leftovers are stopped at startup without a quorum, except on an excluded node", function()
+  local hosts <close>, c, net = new(web { nodes = { "n1", "n2" } })
+  hosts:start_unit(3, UNIT)
+  t.ok(c:start(3))
+  c:run_for(9000)
+  t.ok(net:find(UNIT, 3))
+  t.ok(not net:problems(3):find "nginx" and not net:problems(3):find "cannot hold")
+  c:crash(3)
+  hosts:start_unit(2, UNIT)
+  t.ok(c:start(2))
+  c:run_until(function() return not net:find(UNIT, 2) end, 1000, "the leftover is stopped")
+end)
+
+t.it("a node does not take a service while its leftovers are stopping", function()
+  local hosts <close>, c, net = new(web())
+  hosts:start_unit(1, MOUNT)
+  hosts.stop_ms[MOUNT] = 6000
+  c:start()
+  c:run_for(5500)
+  t.ok(net:find(ADDRESS, 2))
+  t.eq(net:count_periods(ADDRESS), 1)
+end)
+
+t.it("a unit that is enabled or was started by hand is reported until that ends", function()
+  local hosts <close>, c, net = start()
+  hosts.properties[1][UNIT] = { UnitFileState = "enabled" }
+  hosts:start_unit(2, UNIT)
+  hosts.properties[3][UNIT] = { ActiveState = "failed", ControlGroup = "/system.slice/nginx.service" }
+  c:run_for(9000)
+  t.eq(net:problems(1), "nginx.service is enabled at boot, so the service web could run on two hosts")
+  t.eq(net:problems(2), "nginx.service is running on this node, which does not hold the service web")
+  t.eq(net:problems(3), net:problems(2))
+  hosts.properties = { {}, {}, {} }
+  hosts:stop_unit(2, UNIT, 0)
+  c:run_for(4500)
+  t.eq(net:problems(1) .. net:problems(2) .. net:problems(3), "")
+end)
+
+t.it("a node is not eligible without the units or the account root", function()
+  local hosts <close>, c, net = new(web { prefer = { "n1", "n2", "n3" } })
+  c:allow_user("root", { node = 1, allowed = false })
+  hosts.properties[2][UNIT] = { LoadState = "not-found" }
+  c:start()
+  hosts:wait_running(3, PARTS, 6000)
+  c:run_for(4000)
+  t.eq(net:problems(1), "jobs cannot run on this node: the account root is not allowed on this host")
+  t.eq(net:problems(2), "this node cannot hold the service web: the unit nginx.service does not exist")
+  hosts.properties[2][UNIT] = { Type = "oneshot", ConsistsOf = "srv.mount nginx@a.service" }
+  c:run_for(3000)
+  t.match(net:problems(2), "nginx.service only controls other units; list nginx@a.service instead")
+  c:allow_user("root", { node = 1 })
+  hosts:wait_running(1, PARTS, 5000)
+end)
+
+t.it("a deployment with a missing unit is rolled back", function()
+  local hosts <close> = Hosts.new {}
+  local c = hosts.c
+  c:start()
+  for id = 1, 3 do hosts.properties[id]["ngnix.service"] = { LoadState = "not-found" } end
+  t.ok(c:deploy("service", "bundled:service", { config = { services = { web() } } }))
+  hosts:wait_running(1, PARTS, 10000)
+  local deployed, err = c:deploy("service", "bundled:service",
+    { config = { services = { web { units = { "ngnix.service" } } } } })
+  t.eq(deployed, nil)
+  t.match(tostring(err), "cannot run the service web: the unit ngnix.service does not exist")
+  hosts:wait_running(1, PARTS, 10000)
+end, LONG)
+
+t.it("a part that belongs to different groups on two nodes runs on only one", function()
+  local hosts <close>, c, net = start()
+  local renamed = web { name = "www", prefer = { "n2" } }
+  renamed.addresses = nil
+  reconfigure(c, 2, renamed)
+  t.ok(c:reload(3, { scripts = { "bundled:vip" },
+    config = { addresses = { { address = ADDRESS .. "/24", interface = "eth0" } } } }))
+  c:run_for(8000)
+  expect_undisturbed(net)
+  t.eq(net:problems(2), "the service www cannot start, because one of its parts is in use elsewhere")
+  c:stop(1)
+  hosts:wait_running(2, { MOUNT, UNIT }, 1500)
+  hosts:wait_running(3, { ADDRESS }, 1500)
+end)
+
+t.it("addresses without units move together, and use root only if the node lacks the permission", function()
+  local pair = { "10.9.0.100", "10.8.0.100" }
+  local hosts <close>, c, net = new { name = "pair", prefer = { "n1", "n2" }, addresses = {
+    { address = pair[1] .. "/32", interface = "eth0" }, { address = pair[2] .. "/32", interface = "eth1" } } }
+  c:program("ip", function(node, argv)
+    local runs = c:programs "ip"
+    if node.id == 2 and runs[#runs].user ~= "root" and argv[2] ~= "-oneline" then return { code = 2 } end
+    return net:run_ip(node.id, argv)
+  end)
+  c:allow_user("root", { node = 1, allowed = false })
+  c:start()
+  hosts:wait_running(1, pair, 6000)
+  net.link_down[1] = "eth1"
+  hosts:wait_running(2, pair, 2300)
+  t.eq(c:programs "systemctl", {})
+end)
+
+t.it("invalid settings are rejected, and the service keeps running", function()
+  local _ <close>, c, net = start()
+  local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end
+  expect_error("must have addresses, units or both", { name = "web" })
+  for _, unit in ipairs { "nginx", "web.target", "-.mount", "a b.service", "*.service", "getty@.service" } do
+    expect_error("units%[1%]: must be the full name of a service", web { units = { unit } })
+  end
+  expect_error("moonkeeper's own units", web { units = { "moonkeeper.service" } })
+  expect_error("element 1 has the unit nginx.service twice", web { units = { UNIT, UNIT } })
+  expect_error("1 and 2 both have the unit nginx.service", web(), { name = "other", units = { UNIT } })
+  expect_error("1 and 2 both have the address", web(), web { name = "other", units = { "a.service" } })
+  expect_undisturbed(net)
+end)
+
+t.it("the largest groups fit into the shortest lease, and services are spread", function()
+  local services = {}
+  for i = 1, 32 do services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 4000 } end
+  services[1].addresses = {}
+  for i = 1, 8 do services[1].addresses[i] = { address = ("10.0.1.%d/24"):format(i), interface = "eth0" } end
+  for i = 2, 32 do services[1].units[i] = ("a%d.service"):format(i) end
+  local _ <close>, c, net = new(table.unpack(services))
+  c:start()
+  local loads = { 0, 0, 0 }
+  for i = 1, 32 do
+    local node = c:run_until(function() return net:find(i .. ".service") end, 10000, "its start").node
+    loads[node] = loads[node] + 1
+  end
+  t.le(5, math.min(table.unpack(loads)))
+  c:run_until(function() return net:find "a32.service" end, 1000, "the start of the last unit")
+end)
