@@ -1,0 +1,184 @@
+#!/usr/bin/env python3
+"""Tests that bundled:service fails over nginx, a mount and an address, and never runs them on two hosts.
+
+With MK_ALL_SUBSETS=1, every subset of moonkeeper's processes is killed and stopped, instead of a selection.
+That takes about ten minutes."""
+import contextlib
+import itertools
+import os
+import pathlib
+import signal
+import sys
+import time
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import web_service  # noqa: E402
+from systemd_hosts import HostsTest, main, poll  # noqa: E402
+from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
+from web_service import ADDRESS, MOUNT_UNIT, RUNNER, PortProber, find_holder, is_mounted, wait_moved  # noqa: E402
+
+TTL_SECONDS = 7
+KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
+SELECTION = [(signal.SIGKILL, ("node",)), (signal.SIGKILL, ("guardian",)), (signal.SIGKILL, ("runner",)),
+             (signal.SIGKILL, KINDS), (signal.SIGSTOP, KINDS)]
+DROP_IN = "/run/systemd/system/nginx.service.d/test.conf"
+# nginx reloads its configuration on SIGHUP, and keeps serving.
+IGNORES_STOP = "[Service]\nExecStop=\nKillSignal=SIGHUP\nTimeoutStopSec=60\nRestart=always\n"
+
+
+def parent(pid):
+    with contextlib.suppress(OSError):
+        return int(pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    return None
+
+
+def find_processes(host, kinds):
+    """Returns the PIDs of the selected kinds, parents first."""
+    ours, runners = host.processes("moonkeeper.service"), host.processes(RUNNER)
+    guardian = [pid for pid in ours if parent(pid) == host.init_pid]
+    node = [pid for pid in ours if parent(pid) in guardian]
+    runner = [pid for pid in runners if parent(pid) == host.init_pid]
+    by_kind = {"guardian": guardian, "node": node, "proxies": sorted(set(ours) - {*guardian, *node}),
+               "runner": runner, "supervisors": sorted(set(runners) - set(runner))}
+    return [pid for kind in kinds for pid in by_kind[kind]]
+
+
+class Service(HostsTest):
+    @classmethod
+    def prepare(cls):
+        super().prepare()
+        cls.hosts.each(web_service.install)
+        cls.hosts.each("systemctl enable --now moonkeeper-runner@root.socket")
+        web_service.deploy(cls.hosts)
+
+    def setUp(self):
+        self.holder = self.wait_ready()
+        self.arp = self.enterContext(ArpProber(self.hosts, [ADDRESS]))
+        self.ports = self.enterContext(PortProber([x.host for x in self.hosts.nodes]))
+        poll(lambda: self.arp.responders(ADDRESS) and self.ports.responders(self.holder.host), "the probes")
+
+    def tearDown(self):
+        super().tearDown()
+        self.check_exclusive()
+
+    def check_exclusive(self):
+        self.assertEqual(self.arp.duplicated_seconds(ADDRESS), 0, "the address was on two hosts")
+        self.assertEqual(self.ports.count_overlaps([x.host for x in self.hosts.nodes]), 0, "nginx ran on two hosts")
+
+    def wait_ready(self):
+        """Waits until one node runs the service and the others could take over. Returns the first."""
+        def states():
+            return [singleton["state"] for x in self.hosts.nodes for app in (x.status() or {}).get("apps", [])
+                    for singleton in app.get("singletons", [])]
+        poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")
+        return poll(lambda: find_holder(self.hosts), "nginx to serve requests")
+
+    def wait_problem(self, host, text):
+        poll(lambda: text in str((host.status() or {}).get("problems")), f"{host.name} to report: {text}")
+
+    def expect_move(self):
+        """Waits for another host to serve requests, by which time nothing may remain on the holder."""
+        successor = wait_moved(self.hosts, self.holder)
+        self.assertEqual(self.holder.processes("nginx.service"), [])
+        self.assertFalse(is_mounted(self.holder))
+        self.assertTrue(is_mounted(successor))
+
+    @contextlib.contextmanager
+    def slow_unit(self):
+        host = self.holder
+        host.write(DROP_IN, IGNORES_STOP)
+        host.sh("systemctl daemon-reload")
+        try:
+            yield
+        finally:
+            host.sh(f"rm {DROP_IN}; systemctl daemon-reload")
+
+    def test_drain_stops_the_units_gracefully(self):
+        self.holder.sh(f"moonkeeper drain {self.holder.name}")
+        self.expect_move()
+        self.assertEqual(self.holder.sh("systemctl show -P Result nginx.service"), "success")
+        self.holder.sh(f"moonkeeper undrain {self.holder.name}")
+
+    def test_failed_unit_moves_the_group(self):
+        self.holder.sh("systemctl kill --signal=KILL nginx.service")
+        self.expect_move()
+        self.holder.eventually("moonkeeper events | grep 'nginx.service is failed'")
+
+    def test_killed_or_stopped_processes(self):
+        cases = SELECTION
+        if os.environ.get("MK_ALL_SUBSETS"):
+            cases = [(number, kinds) for number in (signal.SIGKILL, signal.SIGSTOP)
+                     for size in range(1, len(KINDS) + 1) for kinds in itertools.combinations(KINDS, size)]
+        for number, kinds in cases:
+            with self.subTest(signal=number.name, kinds=kinds):
+                self.signal_holder(number, kinds)
+                self.holder = self.wait_ready()
+                self.check_exclusive()
+
+    def signal_holder(self, number, kinds):
+        """Some faults need not move the service, so their effects are observed until the lease has expired."""
+        host, nginx = self.holder, self.holder.processes("nginx.service")
+        stopped = find_processes(host, kinds) if number == signal.SIGSTOP else []
+        send_signal(stopped, signal.SIGSTOP)
+        if number == signal.SIGKILL:
+            kill_together(lambda: find_processes(host, kinds))
+        until = time.monotonic() + TTL_SECONDS + 2
+
+        def has_settled():
+            restarted = find_holder(self.hosts) and host.processes("nginx.service") != nginx
+            return restarted or "node" not in kinds and time.monotonic() > until
+        try:
+            poll(has_settled, "nginx to start again")
+        finally:
+            send_signal(stopped, signal.SIGCONT)
+
+    def test_systemd_alone_kills_a_slow_unit(self):
+        """Unlike a stopped process, a frozen one cannot be woken by its timer."""
+        switches = [next(self.holder.cgroup.glob(f"system.slice/**/{unit}")) / "cgroup.freeze"
+                    for unit in ("moonkeeper.service", RUNNER)]
+        with self.slow_unit():
+            for switch in switches:
+                switch.write_text("1")
+            try:
+                self.expect_move()
+            finally:
+                for switch in switches:
+                    with contextlib.suppress(FileNotFoundError):  # systemd's watchdog has restarted the unit.
+                        switch.write_text("0")
+
+    def test_partition_with_a_slow_unit(self):
+        with self.slow_unit():
+            self.holder.partition()
+            try:
+                self.expect_move()
+            finally:
+                self.holder.heal()
+
+    def test_power_cut(self):
+        self.holder.power_cut()
+        wait_moved(self.hosts, self.holder)
+        self.holder.boot()
+
+    def test_reboot_hands_over_the_group(self):
+        self.holder.reboot()
+        self.expect_move()
+        journal = self.holder.journal("--boot=-1")
+        self.assertRegex(journal, r"(?s)Stopped nginx.*Unmounted srv-web.*singleton released.*shutting down")
+        self.assertNotRegex(journal, "Failed unmounting|Watchdog timeout|killing the units|ordering cycle")
+
+    def test_package_upgrade(self):
+        self.holder.install()
+        self.expect_move()
+
+    def test_unit_on_a_standby_is_reported_and_stopped_at_startup(self):
+        standby = self.hosts.others(self.holder)[0]
+        standby.sh(f"systemctl start '{MOUNT_UNIT}'; systemctl enable nginx.service")
+        self.wait_problem(standby, "ddata.mount is running on this node, which does not hold the service web")
+        self.wait_problem(standby, "nginx.service is enabled at boot")
+        standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
+        poll(lambda: not is_mounted(standby), "the leftover to be stopped")
+        self.assertIs(self.wait_ready(), self.holder)
+
+
+if __name__ == "__main__":
+    main()
