@@ -4,14 +4,14 @@ local mk = require "moonkeeper"
 local orders = require "worker.orders"
 local placement = require "worker.placement"
 
-local CALL_MS = 1000
+local CALL_MS, RECHECK_MS = 1000, 1000
 local START_MS = 120000 -- time for a worker to start, in addition to a grace period and a lease
 
 local trial = {}
 
 local topic
 local entries = {} -- by worker name: { worker }, and `tried_ms` once this node has tried these settings
-local waiting -- { version, since_ms } of the trial that is being extended
+local waiting -- { version, since_ms, reason, checked_ms } of the trial that is being extended
 
 function trial.add(worker) entries[worker.name] = { worker = worker } end
 
@@ -73,11 +73,7 @@ local function list_workers()
 end
 
 -- Returns why the version cannot be accepted yet, or nil.
-local function check(current)
-  if current.period_ms == 0 then return nil end
-  if not waiting or waiting.version ~= current.version then
-    waiting = { version = current.version, since_ms = mk.time.now_ms() }
-  end
+local function find_reason(current)
   local ages, nodes = survey(current.version)
   local reason
   for _, worker in ipairs(list_workers()) do
@@ -93,6 +89,18 @@ local function check(current)
     end
   end
   return reason
+end
+
+-- A node that runs release 0.2 cannot tell that it has started a worker.
+local function check(current)
+  if current.period_ms == 0 or orders.has_old_members() then return nil end
+  if not waiting or waiting.version ~= current.version then
+    waiting = { version = current.version, since_ms = mk.time.now_ms() }
+  end
+  if not waiting.reason or mk.time.now_ms() - waiting.checked_ms >= RECHECK_MS then
+    waiting.reason, waiting.checked_ms = find_reason(current), mk.time.now_ms()
+  end
+  return waiting.reason
 end
 
 function trial.start(prefix)

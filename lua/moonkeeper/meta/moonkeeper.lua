@@ -1427,7 +1427,7 @@ function mk.health.trial() end
 -- would reveal a defect has not started yet. Each node calls `fn` about four times per second once the trial
 -- period has elapsed, and logs the reason. A call must return within 5 seconds. There is no limit on the
 -- extension, so `fn` should call `trial:fail` when it gives up.
----@param fn async fun(trial: mk.Trial): string?
+---@param fn (async fun(trial: mk.Trial): string?)
 function mk.health.on_trial_end(fn) end
 
 ---@class mk.history
