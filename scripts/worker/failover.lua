@@ -43,12 +43,13 @@ local function store_entry(settings, state, entry)
   local key, last_version = given_up_key(settings, me), nil
   repeat
     local entries, version = fetch_entries(settings, me)
-    if not entries or version == last_version or version == 0 and not entry then return end
-    last_version = version
+    if not entries or version == last_version then return end
+    local has_changed = entry ~= nil or entries[state.name] ~= nil
     for name, other in pairs(entries) do
-      if not is_recent(settings, other) then entries[name] = nil end
+      if not is_recent(settings, other) then entries[name], has_changed = nil, true end
     end
-    entries[state.name] = entry
+    if not has_changed then return end
+    entries[state.name], last_version = entry, version
     local record = to_record(entries)
     local _, err = state.owner.write { op = record and "set" or "delete", key = key, value = record,
       if_version = version }
