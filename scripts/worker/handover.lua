@@ -11,6 +11,7 @@ local roster = require "worker.roster"
 local stored = require "moonkeeper.job.stored"
 
 local STABLE_MS = 2000 -- time for which the next process must run
+local FAILURES_MAX = 5 -- consecutive failures of a worker that does not work, even if it is never given up
 
 local handover = {}
 
@@ -20,7 +21,7 @@ local successors = {} -- { node, pid, since_ms } of the next process by worker n
 
 -- Returns false if the worker does not work on its recorded node either, so that a drain makes nothing worse.
 local function depends_on_node(record)
-  if record.state == "given_up" then return false end
+  if record.state == "given_up" or (math.tointeger(record.failures) or 0) > FAILURES_MAX then return false end
   return not stored.table(record.failed_on)[record.node]
 end
 
@@ -57,9 +58,11 @@ local function find_obstacle(name, record)
   local exits_before = stored.table(record.drained)[me]
   if not exits_before then return nil end
   -- The reason may describe an exit on this node.
-  if record.reason and record.exits_total > exits_before then
+  local failure = record.exits_total > exits_before and record.reason
+  if record.state == "given_up" then failure = "it is suspended" end
+  if failure then
     return ("has failed on %s: %s; to drain anyway, run %s")
-      :format(record.node, record.reason, orders.format_command("stop", name))
+      :format(record.node, failure, orders.format_command("stop", name))
   end
   if not record.pid then return "is not running on another node yet" end
   local successor = successors[name] or {}
