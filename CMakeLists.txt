@@ -148,7 +148,8 @@ endforeach()
 install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 # The units contain the path of the binary, which `cmake --install --prefix` can still change.
 foreach(unit moonkeeper.service moonkeeper-runner@.service)
-    install(CODE "cmake_path(APPEND CMAKE_INSTALL_PREFIX \"${CMAKE_INSTALL_BINDIR}\" OUTPUT_VARIABLE CMAKE_INSTALL_FULL_BINDIR)
+    install(CODE "get_filename_component(prefix \"\${CMAKE_INSTALL_PREFIX}/\" ABSOLUTE)
+                  get_filename_component(CMAKE_INSTALL_FULL_BINDIR \"${CMAKE_INSTALL_BINDIR}\" ABSOLUTE BASE_DIR \"\${prefix}\")
                   configure_file(\"${CMAKE_SOURCE_DIR}/conf/systemd/${unit}.in\" \"${CMAKE_BINARY_DIR}/${unit}\" @ONLY)")
 endforeach()
 install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service ${CMAKE_BINARY_DIR}/moonkeeper-runner@.service
