@@ -84,7 +84,7 @@ struct guardian_cleanup {
     int32_t pid;            /* Supervisor, which exits with status 0 if the command succeeded. */
     uint8_t secret[16];     /* Revealed after all commands with this secret have succeeded. */
     uint64_t deadline_us;   /* Time at which the command starts at the latest. */
-    uint64_t timeout_us;
+    uint64_t timeout_us;    /* Time limit of one attempt. */
 };
 
 struct guardian_page {

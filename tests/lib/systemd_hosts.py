@@ -137,15 +137,21 @@ class Host(Node):
                  SOURCE / "tests/systemd/boot.sh", self.root, self.cgroup],
                 stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True)
 
-        def find_init():
+        def find_systemd():
             assert self.process.poll() is None, f"{self.name} failed to boot: {pathlib.Path(self.log).read_text()}"
-            return self.cgroup.joinpath("init.scope").exists() and self.node_pid()
-        self.init_pid = wait_until(find_init, TIMEOUT, f"systemd to start on {self.name}")
+            return self.cgroup.joinpath("init.scope").exists() and self.find_init()
+        self.init_pid = wait_until(find_systemd, TIMEOUT, f"systemd to start on {self.name}")
         poll(lambda: self.run("systemctl is-system-running --wait").stdout.strip() in ("running", "degraded"),
              f"{self.name} to boot")
 
+    def find_init(self):
+        """Returns the host's PID 1, or None."""
+        with contextlib.suppress(OSError, ValueError):
+            return int(pathlib.Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text())
+        return None
+
     def is_up(self):
-        return self.init_pid is not None
+        return self.process is not None
 
     def power_off(self, seconds=TIMEOUT):
         """Shuts the host down gracefully."""
@@ -160,12 +166,13 @@ class Host(Node):
     def power_cut(self):
         """Stops the host without notifying its peers. Data that was not synced survives."""
         self.cut()
-        os.kill(self.init_pid, signal.SIGKILL)
+        if pid := self.find_init():  # A failed boot may have left no process.
+            os.kill(pid, signal.SIGKILL)
         self.wait_off(TIMEOUT)
 
     def wait_off(self, seconds):
         self.process.wait(seconds)
-        self.init_pid = None
+        self.process = self.init_pid = None
         ip("link", "delete", self.link)
         ip("netns", "delete", self.name)
         remove_cgroup(self.cgroup)
@@ -215,6 +222,7 @@ class Hosts(Cluster):
         try:
             self.each(Host.boot)
         except BaseException:
+            self.show_logs()
             self.__exit__()
             raise
         return self

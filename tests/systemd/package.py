@@ -55,7 +55,8 @@ class Package(HostsTest):
                          "2750 root moonkeeper\n700 moonkeeper moonkeeper")
         self.assertEqual(sh("systemctl show -P ActiveState -P UnitFileState moonkeeper"), "inactive\ndisabled")
         self.assertEqual(sh("systemd-analyze verify moonkeeper.service moonkeeper-runner@www-data.socket 2>&1"), "")
-        sh("systemd-analyze security --threshold=20 moonkeeper.service")
+        # The score counts the capabilities and packet sockets that only vip.conf makes usable.
+        sh("systemd-analyze security --threshold=22 moonkeeper.service")
 
     def start_by_hand(self):
         """Files that root creates must remain usable by the service."""
@@ -117,6 +118,9 @@ class Package(HostsTest):
 
     def remove(self):
         sh = self.host.sh
+        self.hosts.deploy("worker", "bundled:worker",
+                          'return { workers = { { name = "w", user = "www-data", argv = { "sleep", "infinity" } } } }')
+        self.host.eventually("pgrep -u www-data -x sleep")
         sh("dpkg --remove moonkeeper")
         self.assertEqual(self.host.run("pgrep -a -u moonkeeper,www-data").stdout, "")
         sh("test -e /var/lib/moonkeeper -a -e /etc/moonkeeper/node.lua")

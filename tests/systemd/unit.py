@@ -46,6 +46,7 @@ class Unit(HostsTest):
 
     def defer(self, command):
         self.host.sh("systemctl enable --now moonkeeper-runner@www-data.socket")
+        self.addCleanup(self.host.sh, "systemctl disable --now moonkeeper-runner@www-data.socket")
         self.deploy("cleanup", CLEANUP % command)
         for name in "own", "www-data":
             self.host.eventually(f"moonkeeper kv get deferred/{name} && moonkeeper kv del deferred/{name}")
@@ -69,7 +70,7 @@ class Unit(HostsTest):
         self.assertEqual(self.host.sh("systemctl show -P SubState moonkeeper"), "failed")
 
     def test_cleanup_extends_the_stop_timeout(self):
-        """The command outlasts stop_ms and the margin of 10 s that the guardian adds to it."""
+        # The command outlasts stop_ms and the margin of 10 s that the guardian adds to it.
         self.host.sh("sed -i 's/^return {/& stop_ms = 200,/' /etc/moonkeeper/node.lua; install -d -m 777 /srv/done")
         self.addCleanup(self.host.sh, "sed -i 's/ stop_ms = 200,//' /etc/moonkeeper/node.lua; systemctl restart moonkeeper")
         self.restart_with("TimeoutStopSec=1s\nReadWritePaths=/srv/done")
@@ -105,13 +106,15 @@ class Unit(HostsTest):
         # The second node process was idle for the whole timeout.
         self.assertEqual(self.host.journal("--unit=moonkeeper").count("within the watchdog timeout"), 1)
 
+    def commands_in(self, path, indent=3):
+        """Returns the indented lines in a file's comments."""
+        return re.findall(rf"^# {{{indent}}}(\S.*)", self.host.sh(["cat", path]), re.MULTILINE)
+
     def follow_comments(self, path):
-        """Runs the commands in a file's comments, which are indented by three spaces. The lines that are indented
-        by five spaces are entered into any editor."""
-        text = self.host.sh(["cat", path])
-        lines = re.findall(r"^#     (\S.*)", text, re.MULTILINE) or ["[Service]", "Environment=EDITED=yes"]
+        """Runs the commands in a file's comments. Lines that are indented further are entered into any editor."""
+        lines = self.commands_in(path, indent=5) or ["[Service]", "Environment=EDITED=yes"]
         self.host.write("/opt/editor", "#!/bin/sh\ncat >$1 <<END\n" + "\n".join(lines) + "\nEND\n", mode="755")
-        commands = re.findall(r"^#   (\S.*)", text, re.MULTILINE)
+        commands = self.commands_in(path)
         self.assertTrue(commands)
         for command in commands:
             self.host.sh(["env", "EDITOR=/opt/editor", "script", "--quiet", "--return", "--command", command, "/dev/null"])
@@ -135,8 +138,10 @@ class Unit(HostsTest):
     def test_commands_in_the_comments_of_the_runner_work(self):
         self.follow_comments(f"{UNITS}/moonkeeper-runner@.service")
         self.assertEqual(self.host.sh("systemctl show -P Environment moonkeeper-runner@www-data"), "EDITED=yes")
-        self.follow_comments(f"{UNITS}/moonkeeper-runner@.socket")
-        self.assertIn("Started moonkeeper-runner@www-data.service", self.host.journal())
+        allow, disallow = self.commands_in(f"{UNITS}/moonkeeper-runner@.socket")
+        self.host.sh(allow)
+        self.host.eventually("systemctl is-active moonkeeper-runner@www-data")
+        self.host.sh(disallow)
         self.assertEqual(self.host.sh("pgrep -u www-data || find /run/moonkeeper-runner -type s"), "")
 
     def test_addresses_work_in_the_sandbox_and_jobs_get_no_capabilities(self):
