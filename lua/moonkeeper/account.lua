@@ -6,10 +6,11 @@ local NAME_BYTES_MAX = 32
 
 local account = {}
 
--- Returns nil if programs can run as the user on this host, and otherwise a cause and a remedy.
-function account.find_problem(user)
-  local state = core.process_check_user(user)
-  if state == "not_allowed" then
+local function describe(user, state)
+  if state == "not_running" then
+    return ("the runner of the account %s is not running"):format(user),
+      ("See systemctl status moonkeeper-runner@%s on that host, and start the unit"):format(user)
+  elseif state == "not_allowed" then
     return ("the account %s is not allowed on this host"):format(user),
       ("Run as root on that host: systemctl enable --now moonkeeper-runner@%s.socket"):format(user)
   elseif state == "unsupported" then
@@ -17,6 +18,9 @@ function account.find_problem(user)
       "Remove the option, or run the node on a host with systemd"
   end
 end
+
+-- Returns nil if programs can run as the user on this host, and otherwise a cause and a remedy.
+function account.find_problem(user) return describe(user, core.process_check_user(user)) end
 
 -- Returns an error message if the name is invalid or this host cannot support it, as a schema check does.
 function account.check(user)
@@ -38,7 +42,9 @@ end
 -- Returns an error if the program cannot run as the user, who may be nil.
 function account.find_error(user, program)
   if not user then return nil end
-  local cause, remedy = account.find_problem(user)
+  local state = core.process_check_user(user)
+  if state == "not_running" then return nil end -- A connection starts the runner, or waits for its restart.
+  local cause, remedy = describe(user, state)
   return cause and core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))
 end
 

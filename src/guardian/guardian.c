@@ -27,6 +27,7 @@
 #include "net/peer/exit_notices.h"
 #include "os/alarm.h"
 #include "os/process/proc.h"
+#include "os/process/runner_status.h"
 #include "os/process/supervisor.h"
 #include "os/rlimits.h"
 
@@ -288,6 +289,10 @@ static void publish_orphan(struct guardian *g)
     struct orphan_search search = {.guardian = g};
     if (g->has_orphans) {
         process_each_child(getpid(), note_orphan, &search);
+    }
+    /* The programs of a runner can even outlive a guardian. */
+    if (search.found == 0 && runner_status_any(RUNNER_DIRECTORY, RUNNER_STUCK)) {
+        search.found = GUARDIAN_PID_OF_RUNNER;
     }
     g->page->orphan = search.found;
 }

@@ -64,6 +64,7 @@ enum { PROCESS_USER_MAX = 32 }; /* Maximum length of an account name. */
 /* Whether programs can run under an account on this host. */
 enum process_user_state {
     PROCESS_USER_ALLOWED,
+    PROCESS_USER_NOT_RUNNING, /* The account is allowed, but its runner is stopped or restarting. */
     PROCESS_USER_NOT_ALLOWED, /* The administrator has not enabled the account's runner. */
     PROCESS_USER_UNSUPPORTED, /* The host does not run systemd. */
 };
@@ -101,8 +102,8 @@ static inline uint64_t process_deadline_us(uint64_t lease_until_us, uint64_t hol
     return hold_until_us != 0 && hold_until_us < lease_until_us ? hold_until_us : lease_until_us;
 }
 
-/* Returns the time by which a cleanup command that is due now has ended. It may wait for one timeout
- * or until its deadline, and then make a full attempt. */
+/* Returns the time by which a cleanup command that is due now has ended. It may wait for one
+ * timeout or until its deadline, and then make a full attempt. */
 static inline uint64_t process_cleanup_end_us(uint64_t now_us, uint64_t deadline_us,
                                               uint64_t timeout_us)
 {

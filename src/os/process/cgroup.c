@@ -126,6 +126,19 @@ bool cgroup_is_empty(int witness_fd)
     return got < 0 ? errno == ENODEV : strstr(text, "populated 0") != NULL;
 }
 
+bool cgroup_is_populated(int fd)
+{
+    if (fd < 0) {
+        return false;
+    }
+    int witness_fd = cgroup_open_witness(fd);
+    bool is_empty = cgroup_is_empty(witness_fd);
+    if (witness_fd >= 0) {
+        close(witness_fd);
+    }
+    return !is_empty;
+}
+
 /* A program may have created cgroups of its own. */
 static void remove_tree(int parent_fd, const char *name, int depth)
 {
@@ -156,11 +169,7 @@ bool cgroup_destroy(int parent_fd, const char *name)
     if (fd < 0) {
         return errno == ENOENT;
     }
-    int witness_fd = cgroup_open_witness(fd);
-    bool was_empty = cgroup_is_empty(witness_fd);
-    if (witness_fd >= 0) {
-        close(witness_fd);
-    }
+    bool was_empty = !cgroup_is_populated(fd);
     if (was_empty) {
         remove_tree(parent_fd, name, 0);
     } else {

@@ -13,6 +13,8 @@ int cgroup_create(int parent_fd, const char *name);
 bool cgroup_join(int fd);
 /* Sends SIGKILL to all processes in the cgroup and its descendants. Ignores an fd of -1. */
 void cgroup_kill(int fd);
+/* Returns true unless the cgroup is known to have no processes. Returns false for an fd of -1. */
+bool cgroup_is_populated(int fd);
 /* Kills the processes of a child and tries to remove it. Returns true if none of them remain. */
 bool cgroup_destroy(int parent_fd, const char *name);
 

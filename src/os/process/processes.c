@@ -12,6 +12,7 @@
 
 #include "base/alloc.h"
 #include "os/process/processes_internal.h"
+#include "os/process/runner_status.h"
 
 /* ---- commands ------------------------------------------------------------------------------- */
 
@@ -202,10 +203,14 @@ void processes_reply(struct processes *all, uint64_t call, enum err err, const c
 
 /* ---- accounts ------------------------------------------------------------------------------- */
 
+static const char *runner_directory(const struct processes *all)
+{
+    return all->options.runner_dir != NULL ? all->options.runner_dir : RUNNER_DIRECTORY;
+}
+
 void processes_runner_path(const struct processes *all, const char *user, char out[PATH_MAX])
 {
-    const char *dir = all->options.runner_dir;
-    snprintf(out, PATH_MAX, "%s/%s.socket", dir != NULL ? dir : "/run/moonkeeper-runner", user);
+    snprintf(out, PATH_MAX, "%s/%s.socket", runner_directory(all), user);
 }
 
 static enum process_user_state port_check_user(void *ctx, const char *user)
@@ -214,7 +219,9 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
     char path[PATH_MAX];
     processes_runner_path(all, user, path);
     if (access(path, W_OK) == 0) {
-        return PROCESS_USER_ALLOWED;
+        return runner_status_has(runner_directory(all), user, RUNNER_READY)
+                   ? PROCESS_USER_ALLOWED
+                   : PROCESS_USER_NOT_RUNNING;
     }
     /* sd_booted(3) performs the same check. */
     bool has_systemd = all->options.runner_dir != NULL || access("/run/systemd/system", F_OK) == 0;

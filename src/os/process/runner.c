@@ -1,5 +1,6 @@
 #include "os/process/runner.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -21,24 +22,27 @@
 #include "os/process/packet.h"
 #include "os/process/runner_protocol.h"
 #include "os/process/runner_records.h"
+#include "os/process/runner_status.h"
 #include "os/process/waker.h"
 
 enum {
     JOBS_MAX = 2 * PROCESS_RUNNING_MAX, /* includes the cleanup commands of an exited node */
+    JOB_NAME_BYTES = 32,
     WATCHDOG_INTERVAL_US = 1000000,
     ENDING_INTERVAL_US = 5000,
     REPLACEMENT_DELAY_US = 20000,
     STUCK_US = 2000000,
+    ACCEPT_RETRY_US = 100000,
     FDS_FIXED = 3, /* waker, listener, SIGTERM */
 };
 
 /* One connection and its program. */
 struct job {
-    enum { JOB_GREETED, JOB_RUNNING, JOB_ENDING } state;
-    char name[32]; /* name of the cgroup and the record */
-    int client_fd;
-    int cgroup_fd; /* -1: none */
-    int record_fd; /* -1 unless the program is a cleanup command */
+    enum { JOB_GREETED, JOB_QUEUED, JOB_RUNNING, JOB_ENDING } state;
+    char name[JOB_NAME_BYTES]; /* name of the cgroup and the record */
+    int client_fd;             /* -1 if an earlier runner has started the program */
+    int cgroup_fd;             /* -1: none */
+    int record_fd;             /* -1 unless the program is a cleanup command */
     struct runner_request request;
     struct packet_fds fds; /* descriptors of the request */
     struct supervisor *supervisor;
@@ -55,6 +59,8 @@ struct runner {
     struct waker waker;
     int sigterm_fd;
     bool is_stopping;
+    bool has_stuck_job;     /* as shown by RUNNER_STUCK */
+    uint64_t accept_due_us; /* end of the pause after a lack of descriptors or memory */
     struct job *jobs[JOBS_MAX];
     size_t jobs_count;
     uint64_t last_name;
@@ -122,6 +128,10 @@ static void accept_job(struct runner *r)
 {
     int fd = accept4(r->options->listener_fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
     if (fd < 0) {
+        /* The connection stays pending, so the listener would be ready again at once. */
+        if (errno != EAGAIN && errno != ECONNABORTED) {
+            r->accept_due_us = now_us() + ACCEPT_RETRY_US;
+        }
         return;
     }
     if (!is_client(r, fd) || r->jobs_count == JOBS_MAX) {
@@ -143,6 +153,26 @@ static void accept_job(struct runner *r)
         shutdown(fd, SHUT_RDWR);
         j->state = JOB_ENDING;
     }
+}
+
+/* Continues to kill and report the processes that an earlier runner has left behind. */
+static void adopt_cgroups(struct runner *r)
+{
+    struct dirent **entries = NULL;
+    int count = runner_list_jobs(r->options->cgroup_fd, &entries);
+    for (int i = 0; i < count; i++) {
+        const char *name = entries[i]->d_name;
+        size_t size = strlen(name) + 1;
+        if (r->jobs_count < JOBS_MAX && size <= JOB_NAME_BYTES) {
+            struct job *j = NEW(struct job);
+            *j = (struct job){
+                .state = JOB_ENDING, .client_fd = -1, .cgroup_fd = -1, .record_fd = -1};
+            memcpy(j->name, name, size);
+            r->jobs[r->jobs_count++] = j;
+        }
+        free(entries[i]);
+    }
+    free(entries);
 }
 
 /* ---- starting -------------------------------------------------------------------------------- */
@@ -201,6 +231,60 @@ static void close_stdio(struct job *j)
     j->fds.count -= RUNNER_STDIO;
 }
 
+static bool is_deferred(const struct job *j)
+{
+    return j->request.spec.deferral.timeout_us != 0;
+}
+
+static void start_job(struct runner *r, struct job *j)
+{
+    if (is_deferred(j)) {
+        j->record_fd = runner_record_create(r->options->records_fd, j->name, &j->request.spec);
+    }
+    if (is_deferred(j) && j->record_fd < 0) {
+        fail_job(j, errno);
+    } else if (!start_supervisor(r, j)) {
+        fail_job(j, EAGAIN);
+    } else {
+        j->state = JOB_RUNNING;
+        if (!is_deferred(j)) { /* A cleanup command may need another supervisor. */
+            close_stdio(j);
+        }
+    }
+}
+
+/* Scope IDs are unique only within the scopes file of one node process. */
+static bool is_same_cleanup(const struct job *a, const struct job *b)
+{
+    const struct supervisor_deferral *x = &a->request.spec.deferral, *y = &b->request.spec.deferral;
+    struct stat a_scopes, b_scopes;
+    return x->scopes.ids[0] == y->scopes.ids[0] && x->position == y->position &&
+           fstat(a->fds.items[RUNNER_STDIO], &a_scopes) == 0 &&
+           fstat(b->fds.items[RUNNER_STDIO], &b_scopes) == 0 && a_scopes.st_ino == b_scopes.st_ino;
+}
+
+/* If the proxy of a cleanup command is killed, the command starts, and the node registers it again
+ * to obtain a result. The two copies must not run at the same time. */
+static bool has_running_copy(const struct runner *r, const struct job *j)
+{
+    for (size_t i = 0; is_deferred(j) && i < r->jobs_count; i++) {
+        if (r->jobs[i]->record_fd >= 0 && is_same_cleanup(r->jobs[i], j)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A second copy is pointless after the deadline, and could outlast the lease. */
+static void start_if_unblocked(struct runner *r, struct job *j)
+{
+    if (now_us() >= j->request.spec.deadline_us) {
+        fail_job(j, ETIME);
+    } else if (!has_running_copy(r, j)) {
+        start_job(r, j);
+    }
+}
+
 static void read_request(struct runner *r, struct job *j)
 {
     ssize_t got = packet_receive(j->client_fd, r->packet, sizeof r->packet, &j->fds);
@@ -210,22 +294,10 @@ static void read_request(struct runner *r, struct job *j)
     struct bytes request = bytes_of(r->packet, got > 0 ? (size_t)got : 0);
     if (runner_request_decode(request, &j->request) != ERR_OK || !has_valid_fds(j)) {
         fail_job(j, EPROTO);
-        return;
-    }
-    bool is_deferred = j->request.spec.deferral.timeout_us != 0;
-    if (is_deferred) {
-        j->record_fd = runner_record_create(r->options->records_fd, j->name,
-                                            j->request.spec.deadline_us, request);
-    }
-    if (is_deferred && j->record_fd < 0) {
-        fail_job(j, errno);
-    } else if (!start_supervisor(r, j)) {
-        fail_job(j, EAGAIN);
+    } else if (has_running_copy(r, j)) {
+        j->state = JOB_QUEUED;
     } else {
-        j->state = JOB_RUNNING;
-        if (!is_deferred) { /* A cleanup command may need another supervisor. */
-            close_stdio(j);
-        }
+        start_job(r, j);
     }
 }
 
@@ -263,7 +335,6 @@ static bool has_time_for_cleanup(const struct job *j)
     return j->record_fd >= 0 && now_us() < spec->deadline_us + spec->deferral.timeout_us;
 }
 
-/* The node may be gone, in which case only the journal shows the problem. */
 static void log_stuck(struct job *j)
 {
     if (!j->is_stuck) {
@@ -299,7 +370,7 @@ static bool replace_supervisor(struct runner *r, struct job *j)
         return false;
     }
     cgroup_kill(j->cgroup_fd);
-    if (!supervisor_has_survivors(j->supervisor) &&
+    if (!supervisor_has_survivors(j->supervisor) && !cgroup_is_populated(j->cgroup_fd) &&
         now_us() >= j->ended_us + REPLACEMENT_DELAY_US && start_supervisor(r, j)) {
         j->state = JOB_RUNNING;
     }
@@ -312,7 +383,7 @@ static bool try_finish_job(struct runner *r, struct job *j)
     if (replace_supervisor(r, j)) {
         return false;
     }
-    if ((j->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) ||
+    if ((r->options->cgroup_fd >= 0 && !cgroup_destroy(r->options->cgroup_fd, j->name)) ||
         (j->supervisor != NULL && supervisor_has_survivors(j->supervisor))) {
         if (now_us() > j->ended_us + STUCK_US) {
             log_stuck(j);
@@ -328,7 +399,7 @@ static bool try_finish_job(struct runner *r, struct job *j)
     runner_request_close(&j->request);
     close_if_open(j->record_fd);
     close_if_open(j->cgroup_fd);
-    close(j->client_fd);
+    close_if_open(j->client_fd);
     free(j);
     return true;
 }
@@ -338,18 +409,20 @@ static bool try_finish_job(struct runner *r, struct job *j)
 /* Fills in the two poll entries of a job and returns the time at which it needs attention. */
 static uint64_t prepare_job(const struct job *j, uint64_t now, struct pollfd out[2])
 {
-    bool is_reading = j->state != JOB_ENDING && !j->is_canceled;
+    bool is_reading = (j->state == JOB_GREETED || j->state == JOB_RUNNING) && !j->is_canceled;
     out[0] = (struct pollfd){.fd = is_reading ? j->client_fd : -1, .events = POLLIN};
     out[1] = (struct pollfd){.fd = j->state == JOB_RUNNING ? supervisor_fd(j->supervisor) : -1,
                              .events = POLLIN};
-    return j->state == JOB_ENDING && !j->is_stuck
+    return j->state == JOB_QUEUED || (j->state == JOB_ENDING && !j->is_stuck)
                ? now + ENDING_INTERVAL_US
                : runner_next_check_us(now, j->request.spec.deadline_us);
 }
 
 static void step_job(struct runner *r, struct job *j, const struct pollfd fds[2])
 {
-    if (fds[0].revents != 0 && j->state == JOB_GREETED) {
+    if (j->state == JOB_QUEUED) {
+        start_if_unblocked(r, j);
+    } else if (fds[0].revents != 0 && j->state == JOB_GREETED) {
         read_request(r, j);
     } else if (fds[0].revents != 0) {
         read_control(r, j);
@@ -387,36 +460,82 @@ static bool is_cleaning_up(const struct runner *r)
     return false;
 }
 
+/* The node that started a stuck program may be gone, so events are not sufficient. */
+static void publish_stuck(struct runner *r)
+{
+    bool has_stuck_job = false;
+    for (size_t i = 0; i < r->jobs_count; i++) {
+        has_stuck_job |= r->jobs[i]->is_stuck;
+    }
+    if (has_stuck_job != r->has_stuck_job &&
+        runner_status_set(r->options->records_fd, RUNNER_STUCK, has_stuck_job)) {
+        r->has_stuck_job = has_stuck_job;
+    }
+}
+
+static void finish_jobs(struct runner *r)
+{
+    size_t kept = 0;
+    for (size_t i = 0; i < r->jobs_count; i++) {
+        struct job *j = r->jobs[i];
+        if (j->state != JOB_ENDING || !try_finish_job(r, j)) {
+            r->jobs[kept++] = j;
+        }
+    }
+    r->jobs_count = kept;
+    publish_stuck(r);
+}
+
 static void run_once(struct runner *r)
 {
+    uint64_t now = now_us();
+    bool is_paused = now < r->accept_due_us;
     struct pollfd fds[FDS_FIXED + 2 * JOBS_MAX] = {
         {.fd = r->waker.fd, .events = POLLIN},
-        {.fd = r->is_stopping ? -1 : r->options->listener_fd, .events = POLLIN},
+        {.fd = r->is_stopping || is_paused ? -1 : r->options->listener_fd, .events = POLLIN},
         {.fd = r->is_stopping ? -1 : r->sigterm_fd, .events = POLLIN}};
-    uint64_t now = now_us();
     notify_if_due(r, now);
-    uint64_t until_us = r->watchdog_due_us;
+    uint64_t until_us = min_u64(r->watchdog_due_us, is_paused ? r->accept_due_us : UINT64_MAX);
     for (size_t i = 0; i < r->jobs_count; i++) {
         until_us = min_u64(until_us, prepare_job(r->jobs[i], now, &fds[FDS_FIXED + 2 * i]));
     }
     waker_arm(&r->waker, until_us);
     poll(fds, FDS_FIXED + 2 * r->jobs_count, -1);
     waker_clear(&r->waker);
-    size_t kept = 0;
     for (size_t i = 0; i < r->jobs_count; i++) {
-        struct job *j = r->jobs[i];
-        step_job(r, j, &fds[FDS_FIXED + 2 * i]);
-        if (j->state != JOB_ENDING || !try_finish_job(r, j)) {
-            r->jobs[kept++] = j;
-        }
+        step_job(r, r->jobs[i], &fds[FDS_FIXED + 2 * i]);
     }
-    r->jobs_count = kept;
+    finish_jobs(r);
     if (fds[2].revents != 0) {
         r->is_stopping = true;
         r->watchdog_due_us = 0;
     } else if (fds[1].revents != 0) {
         accept_job(r);
     }
+}
+
+/* A node must not become eligible for jobs that could never start, as on an old kernel. */
+static enum err announce_ready(const struct runner_options *o, struct errmsg *errmsg)
+{
+    static const char probe[] = RUNNER_JOB_PREFIX "probe";
+    if (o->cgroup_fd >= 0) {
+        int fd = cgroup_create(o->cgroup_fd, probe);
+        if (fd < 0) {
+            return err_format(errmsg, ERR_IO,
+                              "cannot create a cgroup: %s; the runner requires Linux 5.14",
+                              strerror(errno));
+        }
+        close(fd);
+        cgroup_destroy(o->cgroup_fd, probe);
+    }
+    if (!runner_status_set(o->records_fd, RUNNER_READY, true)) {
+        return err_format(errmsg, ERR_IO, "cannot write to the runtime directory: %s",
+                          strerror(errno));
+    }
+    if (o->notify != NULL) {
+        o->notify("READY=1");
+    }
+    return ERR_OK;
 }
 
 enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
@@ -435,8 +554,13 @@ enum err runner_run(const struct runner_options *options, struct errmsg *errmsg)
         return err_format(errmsg, ERR_IO, "cannot open the runner's event sources: %s",
                           strerror(errno));
     }
-    while (!r.is_stopping || is_cleaning_up(&r)) {
+    /* Adopted programs have already survived the previous runner's recovery, so they are reported
+     * before the node can start. */
+    adopt_cgroups(&r);
+    finish_jobs(&r);
+    enum err e = announce_ready(options, errmsg);
+    while (e == ERR_OK && (!r.is_stopping || is_cleaning_up(&r))) {
         run_once(&r);
     }
-    return ERR_OK;
+    return e;
 }

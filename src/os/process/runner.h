@@ -17,7 +17,7 @@
 struct runner_options {
     int listener_fd; /* listening SOCK_SEQPACKET socket */
     uid_t client;    /* the only user that may connect */
-    int records_fd;  /* directory for the records of pending cleanup commands */
+    int records_fd;  /* directory for runner_records.h and runner_status.h */
     /* Parent of the programs' cgroups. With -1, the end of a program cannot be confirmed after the
      * runner has exited, which is acceptable only in tests. */
     int cgroup_fd;

@@ -1,10 +1,10 @@
 /* Records of cleanup commands, and the recovery after a runner has exited. */
 #include "os/process/runner_records.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
+#include <limits.h>
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -17,17 +17,28 @@
 #include "os/process/cgroup.h"
 #include "os/process/runner.h"
 #include "os/process/runner_protocol.h"
+#include "os/process/runner_status.h"
 #include "os/process/scopes.h"
 
 enum { KILL_TIMEOUT_MS = 100, STOP_MARGIN_US = 5000000 };
+
+static int is_job(const struct dirent *entry)
+{
+    return strncmp(entry->d_name, RUNNER_JOB_PREFIX, strlen(RUNNER_JOB_PREFIX)) == 0;
+}
+
+int runner_list_jobs(int directory_fd, struct dirent ***out)
+{
+    *out = NULL;
+    return directory_fd >= 0 ? scandirat(directory_fd, ".", out, is_job, NULL) : 0;
+}
 
 bool runner_record_set_deadline(int fd, uint64_t deadline_us)
 {
     return pwrite(fd, &deadline_us, sizeof deadline_us, 0) == sizeof deadline_us;
 }
 
-int runner_record_create(int directory_fd, const char *name, uint64_t deadline_us,
-                         struct bytes request)
+int runner_record_create(int directory_fd, const char *name, const struct supervisor_spec *spec)
 {
     static const char draft[] = "draft"; /* Recovery must not find a partial record. */
     unlinkat(directory_fd, draft, 0);
@@ -35,16 +46,19 @@ int runner_record_create(int directory_fd, const char *name, uint64_t deadline_u
     if (fd < 0) {
         return -1;
     }
+    struct buffer record = {0};
+    buffer_add_bytes(&record, bytes_of(&spec->deadline_us, sizeof spec->deadline_us));
+    runner_request_encode(spec, &record);
     errno = ENOSPC; /* the cause of a short write */
-    if (runner_record_set_deadline(fd, deadline_us) &&
-        pwrite(fd, request.data, request.size, sizeof deadline_us) == (ssize_t)request.size &&
-        renameat(directory_fd, draft, directory_fd, name) == 0) {
-        return fd;
-    }
+    bool is_written = write(fd, record.data, record.size) == (ssize_t)record.size &&
+                      renameat(directory_fd, draft, directory_fd, name) == 0;
     int number = errno;
-    close(fd);
+    buffer_close(&record);
+    if (!is_written) {
+        close(fd);
+    }
     errno = number;
-    return -1;
+    return is_written ? fd : -1;
 }
 
 static bool read_record(int directory_fd, const char *name, struct runner_request *out)
@@ -70,19 +84,15 @@ static bool read_record(int directory_fd, const char *name, struct runner_reques
 struct command {
     struct runner_request request;
     int scopes_fd;                 /* -1 if the record is unusable */
+    int cgroup_fd;                 /* -1: none */
     struct supervisor *supervisor; /* NULL if it could not be started */
 };
-
-static int is_job(const struct dirent *entry)
-{
-    return strncmp(entry->d_name, RUNNER_JOB_PREFIX, strlen(RUNNER_JOB_PREFIX)) == 0;
-}
 
 /* The wait is limited, because an unkillable process must not prevent the cleanup. */
 static void destroy_cgroups(int parent_fd)
 {
-    struct dirent **entries = NULL;
-    int count = parent_fd >= 0 ? scandirat(parent_fd, ".", &entries, is_job, NULL) : 0;
+    struct dirent **entries;
+    int count = runner_list_jobs(parent_fd, &entries);
     bool are_gone = false;
     for (int ms = 0; !are_gone && ms < KILL_TIMEOUT_MS; ms++) {
         are_gone = true;
@@ -109,6 +119,14 @@ static void load_command(int directory_fd, const char *name, int *scopes_file_fd
     }
 }
 
+/* Returns the cgroup for a recovered command, or -1. The command is run even without one. */
+static int create_cgroup(int parent_fd, const char *record)
+{
+    char name[NAME_MAX + 2];
+    snprintf(name, sizeof name, "%sr", record); /* The original cgroup may have survivors. */
+    return parent_fd >= 0 ? cgroup_create(parent_fd, name) : -1;
+}
+
 static void start_command(struct supervisors *all, const int *stdio, struct command *c)
 {
     if (c->scopes_fd < 0) {
@@ -116,6 +134,7 @@ static void start_command(struct supervisors *all, const int *stdio, struct comm
     }
     c->request.spec.stdio = stdio;
     c->request.spec.scopes_fd = &c->scopes_fd;
+    c->request.spec.cgroup_fd = &c->cgroup_fd;
     if (supervisor_start(all, &c->request.spec, &c->supervisor, NULL) == ERR_OK) {
         supervisor_kill(c->supervisor); /* This makes the command due. */
     }
@@ -154,9 +173,10 @@ static void extend_stop_timeout(const struct runner_options *o, const struct com
 bool runner_recover(const struct runner_options *options)
 {
     extend_stop_timeout(options, NULL, 0);
+    runner_status_set(options->records_fd, RUNNER_READY, false);
     destroy_cgroups(options->cgroup_fd);
     struct dirent **entries;
-    int count = scandirat(options->records_fd, ".", &entries, is_job, NULL);
+    int count = runner_list_jobs(options->records_fd, &entries);
     if (count < 0) {
         return false;
     }
@@ -171,7 +191,9 @@ bool runner_recover(const struct runner_options *options)
     int output_fd = fcntl(STDERR_FILENO, F_DUPFD_CLOEXEC, RUNNER_STDIO);
     const int stdio[] = {input_fd, output_fd, output_fd};
     for (int i = 0; i < count; i++) {
+        commands[i].cgroup_fd = create_cgroup(options->cgroup_fd, entries[i]->d_name);
         start_command(&all, stdio, &commands[i]);
+        close(commands[i].cgroup_fd);
     }
     bool have_succeeded = true;
     for (int i = 0; i < count; i++) {
@@ -186,6 +208,7 @@ bool runner_recover(const struct runner_options *options)
         runner_request_close(&commands[i].request);
         free(entries[i]);
     }
+    destroy_cgroups(options->cgroup_fd);
     close(input_fd);
     close(output_fd);
     close(scopes_file_fd);

@@ -311,10 +311,12 @@ static const char *check_user(lua_State *L, int index)
     return name;
 }
 
-/* process_check_user(name) -> "allowed" | "not_allowed" | "unsupported" | nil without a process port */
+/* process_check_user(name) -> "allowed" | "not_running" | "not_allowed" | "unsupported", or nil
+ * without a process port */
 static int core_process_check_user(lua_State *L)
 {
     static const char *const states[] = {[PROCESS_USER_ALLOWED] = "allowed",
+                                         [PROCESS_USER_NOT_RUNNING] = "not_running",
                                          [PROCESS_USER_NOT_ALLOWED] = "not_allowed",
                                          [PROCESS_USER_UNSUPPORTED] = "unsupported"};
     const char *user = check_user(L, 1);

@@ -14,10 +14,12 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
 #include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -27,6 +29,7 @@
 #include "os/process/packet.h"
 #include "os/process/proc.h"
 #include "os/process/runner_protocol.h"
+#include "os/process/runner_status.h"
 #include "os/process/scopes.h"
 #include "os/process/spawn.h"
 
@@ -103,6 +106,7 @@ static int teardown(void **state)
     }
     unlinkat(f.options.records_fd, "socket", 0);
     unlinkat(f.options.records_fd, "log", 0);
+    runner_status_set(f.options.records_fd, RUNNER_READY, false);
     const int fds[] = {f.options.listener_fd, f.options.records_fd, f.options.cgroup_fd, f.unit_fd,
                        f.scopes_fd};
     for (size_t i = 0; i < sizeof fds / sizeof fds[0]; i++) {
@@ -391,6 +395,62 @@ static void recovery_runs_the_cleanup_commands_of_a_killed_runner(void **state)
     expect_log("second\nfirst\n");
 }
 
+static void copies_of_a_cleanup_command_run_one_at_a_time(void **state)
+{
+    (void)state;
+    start_runner(getuid());
+    const char *script = "echo begin >>log; sleep 0.2; echo end >>log";
+    struct spawned killed = defer(script, 0);
+    kill(supervisor_pid(killed.supervisor), SIGKILL);
+    expect_exit(&killed, SIGKILL);
+    struct spawned replacement = defer(script, 0);
+    supervisor_kill(replacement.supervisor);
+    expect_exit(&replacement, 0);
+    expect_log("begin\nend\nbegin\nend\n");
+}
+
+static void cgroups_of_an_earlier_runner_are_removed(void **state)
+{
+    (void)state;
+    require_cgroup();
+    close(cgroup_create(f.options.cgroup_fd, "job-1"));
+    start_runner(getuid());
+    struct spawned p = launch("true", (struct process_spec){0});
+    expect_start(&p);
+    expect_exit(&p, 0);
+    assert_int_not_equal(faccessat(f.options.cgroup_fd, "job-1", F_OK, 0), 0);
+}
+
+static uint64_t runner_cpu_ms(void)
+{
+    clockid_t clock;
+    struct timespec used;
+    assert_int_equal(clock_getcpuclockid(f.runner, &clock), 0);
+    assert_int_equal(clock_gettime(clock, &used), 0);
+    return (uint64_t)used.tv_sec * 1000 + (uint64_t)used.tv_nsec / 1000000;
+}
+
+static void runner_without_free_descriptors_waits_and_recovers(void **state)
+{
+    (void)state;
+    start_runner(getuid());
+    struct spawned first = launch("true", (struct process_spec){0});
+    expect_start(&first);
+    expect_exit(&first, 0);
+    struct rlimit normal;
+    assert_int_equal(prlimit(f.runner, RLIMIT_NOFILE, NULL, &normal), 0);
+    const struct rlimit low = {.rlim_cur = 3, .rlim_max = normal.rlim_max};
+    assert_int_equal(prlimit(f.runner, RLIMIT_NOFILE, &low, NULL), 0);
+    uint64_t before_ms = runner_cpu_ms();
+    struct spawned second = launch("true", (struct process_spec){0});
+    struct pollfd event = {.fd = supervisor_fd(second.supervisor), .events = POLLIN};
+    assert_int_equal(poll(&event, 1, 300), 0);
+    assert_in_range(runner_cpu_ms() - before_ms, 0, 50);
+    assert_int_equal(prlimit(f.runner, RLIMIT_NOFILE, &normal, NULL), 0);
+    expect_start(&second);
+    expect_exit(&second, 0);
+}
+
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup, teardown)
 
 int main(void)
@@ -407,6 +467,9 @@ int main(void)
         TEST(loss_of_the_runner_does_not_count_as_an_exit),
         TEST(cleanup_commands_run_in_reverse_order_when_due),
         TEST(recovery_runs_the_cleanup_commands_of_a_killed_runner),
+        TEST(copies_of_a_cleanup_command_run_one_at_a_time),
+        TEST(cgroups_of_an_earlier_runner_are_removed),
+        TEST(runner_without_free_descriptors_waits_and_recovers),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
