@@ -11,7 +11,7 @@ local roster = require "worker.roster"
 local stored = require "moonkeeper.job.stored"
 
 local STABLE_MS = 2000 -- time for which the next process must run
-local FAILURES_MAX = 5 -- consecutive failures of a worker that does not work, even if it is never given up
+local EXITS_MAX = 5 -- consecutive exits, on any nodes, after which a worker counts as broken
 
 local handover = {}
 
@@ -21,7 +21,7 @@ local successors = {} -- { node, pid, since_ms } of the next process by worker n
 
 -- Returns false if the worker does not work on its recorded node either, so that a drain makes nothing worse.
 local function depends_on_node(record)
-  if record.state == "given_up" or (math.tointeger(record.failures) or 0) > FAILURES_MAX then return false end
+  if record.state == "given_up" or stored.count(record.exits) > EXITS_MAX then return false end
   return not stored.table(record.failed_on)[record.node]
 end
 

@@ -242,12 +242,11 @@ t.it("a worker that becomes healthy on a node does not make another one return t
   local c <close> = start(workers, { a = { run_ms = 1, code = 1 }, b = {} })
   c:run_for(9000)
   local token = record(c, "a").token
-  local version = t.ok(c:query("kv", "get", { key = "worker/given_up/n1" })).version
+  local other = { key = record(c, "a").node == "n1" and "worker/given_up/n2" or "worker/given_up/n1" }
+  local version = t.ok(c:query("kv", "get", other)).version
   c:run_for(4000)
   t.eq(record(c, "a").token, token)
-  if record(c, "a").node ~= "n1" then
-    t.eq(t.ok(c:query("kv", "get", { key = "worker/given_up/n1" })).version, version, "nothing is rewritten")
-  end
+  t.eq(t.ok(c:query("kv", "get", other)).version, version, "nothing is rewritten")
   for id = 1, 3 do t.eq(t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id })).value.worker, "a") end
 end)
 
@@ -441,8 +440,13 @@ t.describe("a drain follows a worker to its next node", function()
 end)
 
 t.it("a worker that keeps failing everywhere does not block a drain, even if it is never given up", function()
-  local failing = worker("a", { restart_ms = 10, restart_max_ms = 100, give_up_after = 0 })
+  local failing = worker("a", { restart_ms = 10, restart_max_ms = 2000, give_up_after = 0 })
   local c <close> = start({ failing }, { a = { run_ms = 1, code = 1 } })
-  c:run_for(1000)
-  t.ok(c:drain(c:leader().id, 3000))
+  c:run_for(4000)
+  for _ = 1, 2 do
+    local node = c:leader().id
+    t.ok(c:drain(node, 3000))
+    c:run_for(2500)
+    c:undrain(node)
+  end
 end)
