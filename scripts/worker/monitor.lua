@@ -1,6 +1,7 @@
 -- Reports health problems and metrics for workers. Every node compares the replicated records with the
 -- workers that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
 local orders = require "worker.orders"
 local probe = require "worker.probe"
 local stored = require "moonkeeper.job.stored"
@@ -29,13 +30,13 @@ local function has_eligible_node(worker)
   return false
 end
 
-local function suggest_remedy(name, record)
+local function suggest_remedy(worker, record)
   if (mk.health.status() or {}).has_leader == false then
     return "Restore the quorum, or this node's connection to it. No worker can start without a leader"
   elseif is_ticket_held(record) then
     return ("Wait until the lease of %s expires; the worker then starts automatically"):format(record.node)
-  elseif not has_eligible_node(watched[name].worker) then
-    local user = watched[name].worker.user
+  elseif not has_eligible_node(worker) then
+    local user = worker.user
     if user then return ("No node is eligible. Allow the account %s, or undrain a node"):format(user) end
     return "No node is eligible. Compare its nodes and labels with moonkeeper labels list, or undrain a node"
   end
@@ -43,14 +44,16 @@ local function suggest_remedy(name, record)
 end
 
 -- A worker on an unreachable node may still be running, because it stops only when its lease ends.
-local function describe_absence(name, record, state)
+local function describe_absence(worker, record, state)
+  local name = worker.name
   local cause = state == "unknown"
     and ("worker %s may not be running; its last node, %s, does not respond"):format(name, record.node)
     or ("worker %s is not running"):format(name)
-  return { after_ms = ABSENT_MS, cause = cause, remedy = suggest_remedy(name, record) }
+  return { after_ms = ABSENT_MS, cause = cause, remedy = suggest_remedy(worker, record) }
 end
 
-local function find_problem(name, key, record, state)
+local function find_problem(worker, key, record, state)
+  local name = worker.name
   if orders.is_stopped(name) then
     return nil
   elseif record.state == "given_up" then
@@ -66,7 +69,7 @@ local function find_problem(name, key, record, state)
       cause = ("worker %s is waiting for a process slot on %s"):format(name, record.node),
       remedy = "Run fewer programs on that node. Sticky workers are spread over the nodes" }
   elseif state ~= "running" then
-    return describe_absence(name, record, state)
+    return describe_absence(worker, record, state)
   end
 end
 
@@ -105,12 +108,14 @@ local function check(prefix)
   local records, states = survey(prefix)
   if not records then return nil end
   local problems, suspended = {}, 0
-  for name, metrics in pairs(watched) do
-    local record = records[name] or {}
-    metrics.running:set(states[name] == "running" and 1 or 0)
-    metrics.exits:set(stored.count(record.exits_total))
-    problems[name] = find_problem(name, prefix .. name, record, states[name])
-    if record.state == "given_up" then suspended = suspended + 1 end
+  for _, name in ipairs(names.sorted_keys(watched)) do
+    local metrics, record = watched[name], records[name] or {}
+    if metrics then -- find_problem() can yield, and the configuration can change meanwhile.
+      metrics.running:set(states[name] == "running" and 1 or 0)
+      metrics.exits:set(stored.count(record.exits_total))
+      problems[name] = find_problem(metrics.worker, prefix .. name, record, states[name])
+      if record.state == "given_up" then suspended = suspended + 1 end
+    end
   end
   given_up:set(suspended)
   return next(problems) and is_lagging() and {} or problems
