@@ -38,19 +38,19 @@ local function save()
   if err then core.log("warn", "cannot save the leases to revoke", { err = tostring(err) }) end
 end
 
-local is_save_queued = false
+local is_dirty = false
 
 -- The request goes to the end of the hook's queue, so that one write covers a burst of changes. During a
 -- shutdown, the node waits for that hook.
 local function queue_save()
-  if is_save_queued then return end
-  is_save_queued = true
+  is_dirty = true
   core.emit(EVENT, { is_save = true })
 end
 
 local function on_submitted(ev)
   if ev.payload.is_save then
-    is_save_queued = false
+    if not is_dirty then return end
+    is_dirty = false
     return task.with_timeout(SAVE_MS, save)
   end
   pending[ev.payload.id] = ev.payload.key
@@ -60,7 +60,8 @@ end
 
 -- ---- revocation ----------------------------------------------------------------------------------
 
--- A client can choose the ID of a lease that has ended, so the key must still belong to the lease.
+-- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
+-- assumes that the lease does not end and get granted again between the two requests.
 local function revoke(lease)
   local item = core.request("query", "kv", "get", { key = lease.key }, {})
   if not item then return end

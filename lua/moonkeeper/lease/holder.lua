@@ -157,7 +157,8 @@ function holder.is_app_restarting() return ended ~= nil and ended.is_restart end
 -- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
   ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
-  for _, lease in pairs(claiming) do lease:ensure_revocation() end -- run() will refuse these.
+  -- No work can start under these, because a candidate checks is_app_stopping() after its claim.
+  for _, lease in pairs(claiming) do lease:ensure_revocation() end
   local leases = {}
   for _, lease in pairs(running) do leases[#leases + 1] = lease end
   for _, lease in ipairs(leases) do

@@ -335,6 +335,7 @@ local function campaign(self)
   if not claim then return end
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by
+  -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
   if not find_reason_to_release(self) then hold(self, lease, claim.index) end
 end
 
