@@ -29,9 +29,12 @@ foreach(source ${unit_tests})
     set_tests_properties(unit/${directory}/${name} PROPERTIES TIMEOUT ${unit_timeout})
 endforeach()
 
-# This test takes about 40 seconds of CPU time.
+# Failing every allocation in turn takes about 40 seconds of CPU time, so the default suite samples them.
+set_property(TEST unit/script/test_host_memory PROPERTY ENVIRONMENT MK_STRIDE=7)
+add_test(NAME unit/script/test_host_memory_exhaustive COMMAND unit_script_test_host_memory
+         WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 math(EXPR memory_timeout "3 * ${unit_timeout}")
-set_tests_properties(unit/script/test_host_memory PROPERTIES TIMEOUT ${memory_timeout})
+set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${memory_timeout} LABELS long)
 
 # Sanitizer builds run only a sample of the exhaustive fault-injection points.
 if(MK_SANITIZE)

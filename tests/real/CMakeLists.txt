@@ -26,8 +26,8 @@ if(MK_SANITIZE)
     set_property(TEST real/kill9 PROPERTY ENVIRONMENT MK_KILLS=30)
 endif()
 
-# Scenarios that support the "real" mode are mostly idle, so four run in parallel, with longer
+# Scenarios that support the "real" mode are mostly idle, so six run in parallel, with longer
 # timeouts to allow for the added load.
-add_test(NAME real/scenarios COMMAND moonkeeper test ${CMAKE_SOURCE_DIR}/tests/scenarios --real --jobs 4 --timeout-scale 4
+add_test(NAME real/scenarios COMMAND moonkeeper test ${CMAKE_SOURCE_DIR}/tests/scenarios --real --jobs 6 --timeout-scale 4
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR}) # Script paths are relative to it.
 set_tests_properties(real/scenarios PROPERTIES TIMEOUT 900 RUN_SERIAL TRUE LABELS real)

@@ -44,6 +44,7 @@ class Start(unittest.TestCase):
                        f' {{ id = "n2", peer = "127.0.0.1:1" }} }}',
             "client": f'"127.0.0.1:{client}"', "http": f'"127.0.0.1:{http}"',
             "data_dir": f'"{self.directory}/data"',
+            "stop_ms": "100",  # Without a quorum, a shutdown takes all of this time.
         }
         values.update(changes)
         path = os.path.join(self.directory, "node.lua")

@@ -76,11 +76,12 @@ static bool run_with_failed_allocation(uint64_t n)
 static void every_allocation_may_fail(void **state)
 {
     (void)state;
-    uint64_t n = 1;
+    const char *text = getenv("MK_STRIDE"); /* Only every n-th allocation fails. */
+    uint64_t stride = text != NULL ? strtoull(text, NULL, 10) : 1, n = 1;
     while (run_with_failed_allocation(n)) {
-        n++;
+        n += stride;
     }
-    printf("injected %llu allocation failures\n", (unsigned long long)n - 1);
+    printf("injected %llu allocation failures\n", (unsigned long long)(n / stride));
     assert_true(n > 1000);
 }
 
