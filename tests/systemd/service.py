@@ -160,9 +160,10 @@ class Service(HostsTest):
         self.holder.boot()
 
     def test_reboot_hands_over_the_group(self):
+        earlier_tests = self.holder.journal("--boot")
         self.holder.reboot()
         self.expect_move()
-        journal = self.holder.journal("--boot=-1")
+        journal = self.holder.journal("--boot=-1").removeprefix(earlier_tests)
         self.assertRegex(journal, r"(?s)Stopped nginx.*Unmounted srv-web.*singleton released.*shutting down")
         self.assertNotRegex(journal, "Failed unmounting|Watchdog timeout|killing the units|ordering cycle")
 
