@@ -70,11 +70,11 @@ class Unit(HostsTest):
         self.assertEqual(self.host.sh("systemctl show -P SubState moonkeeper"), "failed")
 
     def test_cleanup_extends_the_stop_timeout(self):
-        # The command outlasts stop_ms and the margin of 10 s that the guardian adds to it.
+        # The command outlasts the 4 s that the node waits, and the margin of 10 s that the guardian adds.
         self.host.sh("sed -i 's/^return {/& stop_ms = 200,/' /etc/moonkeeper/node.lua; install -d -m 777 /srv/done")
         self.addCleanup(self.host.sh, "sed -i 's/ stop_ms = 200,//' /etc/moonkeeper/node.lua; systemctl restart moonkeeper")
         self.restart_with("TimeoutStopSec=1s\nReadWritePaths=/srv/done")
-        self.defer("[ -e /srv/done/$USER ] || sleep 13; touch /srv/done/$USER")
+        self.defer("[ -e /srv/done/$USER ] || sleep 17; touch /srv/done/$USER")
         self.host.sh("systemctl stop moonkeeper")
         outcome = self.host.sh("systemctl show -P Result moonkeeper; ls /srv/done").split()
         self.host.sh("systemctl start moonkeeper")
