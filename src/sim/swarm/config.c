@@ -145,8 +145,8 @@ struct swarm_config swarm_config(struct rng *rng, uint64_t seed)
     return d;
 }
 
-void swarm_config_load_apps(const char *text, const char *settings, struct config *config,
-                            struct script_app *apps)
+void swarm_config_load_apps(const char *text, const char *settings, uint32_t apps_count,
+                            struct config *config, struct script_app *apps)
 {
     struct errmsg errmsg;
     config_defaults("swarm", config);
@@ -155,7 +155,8 @@ void swarm_config_load_apps(const char *text, const char *settings, struct confi
         err = config_overlay_text("settings", bytes_of_string(settings), config, &errmsg);
     }
     ASSERT(err == ERR_OK);
-    for (uint32_t i = 0; i < config->apps_count; i++) {
+    ASSERT(config->apps_count == apps_count);
+    for (uint32_t i = 0; i < apps_count; i++) {
         const struct config_app *app = &config->apps[i];
         apps[i] = (struct script_app){
             .name = app->name, .path = app->script, .config = buffer_bytes(&app->config)};

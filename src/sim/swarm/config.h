@@ -18,10 +18,10 @@ struct swarm_config {
 
 struct swarm_config swarm_config(struct rng *rng, uint64_t seed);
 
-/* Loads the text of a valid configuration file into config, followed by the optional text of further
- * settings. Fills one element of apps for each app in it. The elements borrow from config, which the
- * caller must close. */
-void swarm_config_load_apps(const char *text, const char *settings, struct config *config,
-                            struct script_app *apps);
+/* Loads the text of a valid configuration file into config, followed by the optional text of
+ * further settings. The texts must define exactly apps_count apps. The elements of apps borrow from
+ * config, which the caller must close. */
+void swarm_config_load_apps(const char *text, const char *settings, uint32_t apps_count,
+                            struct config *config, struct script_app *apps);
 
 #endif

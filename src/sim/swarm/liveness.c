@@ -87,7 +87,7 @@ struct run {
 
 static void load_config(struct run *r, const char *settings)
 {
-    swarm_config_load_apps(apps_config, settings, &r->config, r->apps);
+    swarm_config_load_apps(apps_config, settings, BUNDLED_APPS, &r->config, r->apps);
     r->apps[BUNDLED_APPS] = (struct script_app){
         .name = "singleton", .path = "singleton.lua", .source = singleton_source};
 }

@@ -314,7 +314,7 @@ void swarm_run_operations(const struct swarm_options *options, struct swarm_resu
 {
     struct run r = {0};
     rng_seed(&r.rng, options->seed ^ UINT64_C(0x4f505321));
-    swarm_config_load_apps(apps_config, NULL, &r.config, r.apps);
+    swarm_config_load_apps(apps_config, NULL, APPS, &r.config, r.apps);
     const struct cluster_options cluster_options = make_options(&r, options);
     const struct fault_plan plan = make_fault_plan(&r, &cluster_options);
     r.cluster = r.model.cluster = swarm_begin(options, &cluster_options, result);

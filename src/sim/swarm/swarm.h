@@ -45,7 +45,7 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
 struct cluster *swarm_begin(const struct swarm_options *options,
                             const struct cluster_options *cluster_options,
                             struct swarm_result *result);
-/* Advances all wall clocks by the same part of a minute, to vary the time of the first cron slot. */
+/* Advances all wall clocks by the same part of a minute, to vary the first cron slot. */
 void swarm_vary_first_slot(struct cluster *c, struct rng *rng);
 /* Restores healthy network and disk behavior, and starts all hosts and the clients. */
 void swarm_clear_faults(struct cluster *c);
