@@ -169,7 +169,9 @@ function Event:wait_until(condition, ms)
   repeat
     self:clear()
     if condition() then return true end
-  until not self:wait(until_ms and math.max(0, until_ms - core.now_ms()))
+    -- wait() ignores the time limit if the event was set while the condition yielded.
+    local left_ms = until_ms and math.max(0, until_ms - core.now_ms())
+  until not self:wait(left_ms) or left_ms == 0
   return false
 end
 

@@ -145,3 +145,17 @@ t.it("wait_until checks its condition whenever the event is set, within one time
     return { wait_for(0, 0), wait_for(2), count, wait_for(6, 250), count }
   ]], { true, true, 2, false, 4 })
 end)
+
+t.it("wait_until times out even if the event is set during every call of its condition", function()
+  local c <close> = start(1)
+  t.eq(c:node(1):eval [[
+    local changed, calls = mk.task.event(), 0
+    local is_met = changed:wait_until(function()
+      calls = calls + 1
+      mk.task.sleep(100)
+      changed:set()
+      return calls == 10
+    end, 250)
+    return { is_met, calls }
+  ]], { false, 3 })
+end)
