@@ -135,6 +135,26 @@ nil
 nil
 ]=])
 
+check("cron.outcome", "lets a late success change the job's last run only if it is the same run", [=[
+> function last_after_success(state, last_slot_ms)
+>>   local run = { id = "s", value = { slot = "s", slot_ms = 1, state = state, attempt = 1, lease = 7,
+>>     lost_lease = 7, ended_ms = 5 } }
+>>   local store = { state = { last = { slot_ms = last_slot_ms, state = state } }, options = {},
+>>     history = { newest = function() return "t" end }, running = function() end, count = function() end,
+>>     find_open = function() end, stored_runs = function() return next, { [run] = true } end }
+>>   m.apply_result(store, "7", { slot = "s", state = "ok" })
+>>   return run.value.state, store.state.last or false
+>> end
+> last_after_success("interrupted", 1)
+ok false
+> last_after_success("interrupted", 2)
+ok {slot_ms=2 state=interrupted}
+> last_after_success("skipped", 1)
+ok {slot_ms=1 state=ok}
+> last_after_success("skipped", 2)
+ok {slot_ms=2 state=skipped}
+]=])
+
 check("cron.records", "settles a write whose reply was lost, and retries only what may be retried", [=[
 > replies, node.history = {}, { record = function() end }
 >> function node.kv.txn(ops)

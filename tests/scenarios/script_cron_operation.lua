@@ -512,6 +512,27 @@ t.describe("operator commands", function()
     t.eq({ run.state, run.canceled_by, run.reason }, { "canceled", "ann", "canceled by ann" })
   end, OPTIONS)
 
+  t.it("cancel spares the run of another job in the same slot", function()
+    local jobs = { job("a", { schedule = "@hourly" }), job("b", { schedule = "@hourly" }) }
+    local c <close> = start({ jobs = jobs }, { a = {}, b = {} }, 1)
+    c:run_for(11000)
+    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "b")[1].slot })
+    t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 canceled" }, { "12:00 running" } })
+  end, OPTIONS)
+
+  t.it("pause applies to a job whose time of deployment is unknown, as in release 0.2", function()
+    local c <close> = start({ jobs = { job("a", { schedule = "@hourly" }) } }, { a = {} }, 1)
+    local state = cron.state(c, "a")
+    state.deployed = nil
+    t.ok(c:propose("kv", "set", { key = "cron/jobs/a", value = state }))
+    c:stop(1)
+    c:start(1)
+    c:wait_leader()
+    control(c, "cron/cron/a", { state = "paused" })
+    c:run_for(11000)
+    t.eq({ cron.states(c, "a"), cron.state(c, "a").deployed }, { { "12:00 skipped" } })
+  end, OPTIONS)
+
   t.it("cancel ends a run that is waiting for a retry, and clears its problem", function()
     local c <close> = start({ jobs = { job("a", { retries = 1, retry_ms = 5000 }) } },
       { a = { run_ms = 100, code = 1 } }, 1)
