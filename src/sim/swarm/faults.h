@@ -85,6 +85,9 @@ struct faults {
     uint32_t delegating_host;     /* recipient of the outstanding lease request */
     uint64_t delegating_since_us; /* time of that request, or 0 if there is none */
     uint32_t loops_left[SIM_NET_HOSTS_MAX];
+    /* Optional callback before each graceful shutdown. Set it after faults_init(). */
+    void (*stopping)(void *ctx, uint32_t host);
+    void *stopping_ctx;
 };
 
 void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *plan, uint64_t seed);

@@ -119,6 +119,9 @@ bool fault_restart_loop(struct faults *f, uint32_t host)
 bool fault_stop(struct faults *f, uint32_t host)
 {
     cluster_note(f->cluster, host, "fault: graceful shutdown");
+    if (f->stopping != NULL) {
+        f->stopping(f->stopping_ctx, host);
+    }
     sim_process_stop(cluster_host(f->cluster, host));
     faults_schedule(f, faults_random_duration(f) + 10 * f->plan.unit_us, faults_on_boot, host);
     return true;

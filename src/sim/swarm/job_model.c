@@ -10,6 +10,7 @@
 #include "wire/view.h"
 
 const char *const JOB_WORKER_NAMES[JOB_WORKERS] = {JOB_LEADER_WORKER, JOB_STICKY_WORKER};
+static const char *const APP_NAMES[JOB_APPS] = {[JOB_APP_TASKS] = "tasks", [JOB_APP_CRON] = "cron"};
 
 /* A committed write of one key. */
 struct write {
@@ -68,6 +69,25 @@ static uint32_t count_processes(const struct job_model *m, const char *name)
     return count;
 }
 
+static bool is_running_on(const struct job_model *m, const char *name, uint32_t host)
+{
+    const struct sim_programs *programs = cluster_programs(m->cluster);
+    for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
+        const struct sim_run *run = sim_programs_run(programs, i);
+        if (!run->ended && run->host == host && is_text(run->name, name)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The program must not be a worker. */
+static enum job_app get_app(const struct sim_run *run)
+{
+    bool is_cron = is_text(run->name, JOB_FLAKY_CRON) || is_text(run->name, JOB_HUNG_CRON);
+    return is_cron ? JOB_APP_CRON : JOB_APP_TASKS;
+}
+
 static bool has_succeeded(const struct job_model *m, const struct job_record *record)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
@@ -101,6 +121,15 @@ static void check_overlap(const struct job_model *m, uint64_t number)
     }
 }
 
+static void check_drain(const struct job_model *m, const struct sim_run *run)
+{
+    if (m->nodes[run->host].is_drained[get_app(run)]) {
+        safety_fail(cluster_safety(m->cluster), run->host, "a drained node runs no attempt",
+                    "%s %s is running, but the app has reported that it is drained", run->name,
+                    run->arguments);
+    }
+}
+
 static void check_attempt(struct job_model *m, const struct sim_run *run)
 {
     struct safety *safety = cluster_safety(m->cluster);
@@ -112,13 +141,16 @@ static void check_attempt(struct job_model *m, const struct sim_run *run)
     }
     /* An attempt that a graceful shutdown interrupts does not count. */
     bool is_limited = !is_text(run->name, JOB_EXCLUSIVE_TASK) && !is_text(run->name, JOB_HUNG_CRON);
-    if (is_limited && record->starts > 1 + JOB_RETRIES + *m->shutdowns) {
+    if (is_limited && record->starts > 1 + JOB_RETRIES + record->shutdowns) {
         safety_fail(safety, run->host, "work starts at most 1 + retries times",
                     "%s has started %" PRIu32 " times", record->name, record->starts);
     }
+    uint64_t incarnation = sim_process_incarnations(cluster_host(m->cluster, run->host));
+    record->shutdowns += m->nodes[run->host].stopped_incarnation == incarnation;
+    check_drain(m, run);
 }
 
-void job_model_check_runs(struct job_model *m)
+static void check_runs(struct job_model *m)
 {
     const struct sim_programs *programs = cluster_programs(m->cluster);
     for (; m->runs_checked < sim_programs_runs(programs); m->runs_checked++) {
@@ -130,6 +162,74 @@ void job_model_check_runs(struct job_model *m)
         } else if (worker->is_stopped && worker->confirmed == worker->order) {
             safety_fail(cluster_safety(m->cluster), run->host, "a stopped worker stays stopped",
                         "%s has started", run->name);
+        }
+    }
+}
+
+static bool is_attempt_on(struct job_model *m, const struct sim_run *run, uint32_t host)
+{
+    return !run->ended && run->host == host && find_worker(m, run->name) == NULL;
+}
+
+void job_model_on_stopping(void *ctx, uint32_t host)
+{
+    struct job_model *m = ctx;
+    const struct sim_programs *programs = cluster_programs(m->cluster);
+    check_runs(m);
+    m->nodes[host].stopped_incarnation = sim_process_incarnations(cluster_host(m->cluster, host));
+    for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
+        const struct sim_run *run = sim_programs_run(programs, i);
+        if (is_attempt_on(m, run, host)) {
+            get_record(m, run->arguments)->shutdowns++;
+        }
+    }
+}
+
+/* ---- drain reports --------------------------------------------------------------------------- */
+
+/* Applies the test of `moonkeeper drain` to an element of the `apps` in a node's status. */
+static void read_drain_report(struct job_model *m, struct job_node *node, struct bytes app)
+{
+    char name[JOB_TEXT_MAX];
+    view_text(app, "app", name, sizeof name);
+    struct bytes report = view_get(app, "drain");
+    if (view_bool(app, "is_stopping") || view_u64(report, "version") < node->drain ||
+        view_u64(report, "count") > 0) {
+        return;
+    }
+    for (uint32_t i = 0; i < JOB_APPS; i++) {
+        if (is_text(name, APP_NAMES[i]) && !node->is_drained[i]) {
+            node->is_drained[i] = true;
+            m->apps_drained++;
+        }
+    }
+}
+
+static void poll_drain(struct job_model *m, uint32_t host)
+{
+    struct buffer status = {0};
+    node_status(sim_process_node(cluster_host(m->cluster, host)), &status);
+    struct bytes apps = view_get(buffer_bytes(&status), "apps");
+    for (uint32_t i = 0; i < view_count(apps); i++) {
+        read_drain_report(m, &m->nodes[host], view_at(apps, i));
+    }
+    buffer_close(&status);
+    const struct sim_programs *programs = cluster_programs(m->cluster);
+    for (uint64_t i = 0; i < sim_programs_runs(programs); i++) {
+        const struct sim_run *run = sim_programs_run(programs, i);
+        if (is_attempt_on(m, run, host)) {
+            check_drain(m, run);
+        }
+    }
+}
+
+void job_model_poll(struct job_model *m)
+{
+    /* A report does not apply to the programs that started and ended before it. */
+    check_runs(m);
+    for (uint32_t host = 0; host < cluster_nodes(m->cluster); host++) {
+        if (m->nodes[host].drain != 0 && sim_process_running(cluster_host(m->cluster, host))) {
+            poll_drain(m, host);
         }
     }
 }
@@ -167,16 +267,66 @@ static void check_claim(struct job_model *m, const struct write *w)
 {
     bool is_requested = strchr(w->name, '+') != NULL;
     bool is_exempt = is_requested && view_bool(w->value, "ignores_pause");
-    if (m->is_paused && skip_prefix(w->name, JOB_FLAKY_CRON "/") != NULL && !is_exempt) {
+    if (skip_prefix(w->name, JOB_FLAKY_CRON "/") == NULL || is_exempt) {
+        return;
+    }
+    if (m->is_paused) {
         safety_fail(cluster_safety(m->cluster), w->host, "a paused job starts no run",
                     "%s was claimed in entry %" PRIu64, w->name, w->index);
     }
+    m->has_run_unpaused = true;
+}
+
+/* Returns the request for the run JOB/TIME+ID, or NULL. */
+static struct job_request *find_request(struct job_model *m, const char *run_name)
+{
+    char name[2 * JOB_TEXT_MAX];
+    snprintf(name, sizeof name, "%.*s/%s", (int)strcspn(run_name, "/"), run_name,
+             strchr(run_name, '+') + 1);
+    for (uint32_t i = 0; i < m->requests_count; i++) {
+        if (is_text(m->requests[i].name, name)) {
+            return &m->requests[i];
+        }
+    }
+    return NULL;
+}
+
+/* Returns true if the job of the run JOB/SLOT has a run that is queued or running. */
+static bool has_open_run(const struct job_model *m, const char *run_name)
+{
+    size_t prefix_size = strcspn(run_name, "/") + 1;
+    for (uint32_t i = 0; i < m->records_count; i++) {
+        if (m->records[i].is_open && strncmp(m->records[i].name, run_name, prefix_size) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* A request yields one run, which is skipped at once only if it would overlap another. */
+static void check_request(struct job_model *m, const struct write *w, const struct job_record *run)
+{
+    struct safety *safety = cluster_safety(m->cluster);
+    struct job_request *request = find_request(m, run->name);
+    if (request == NULL || (request->run != NULL && request->run != run)) {
+        safety_fail(safety, w->host, "a request yields one run", "%s has no request of its own",
+                    run->name);
+        return;
+    }
+    if (request->run == NULL && !is_text(w->state, "queued") && !has_open_run(m, run->name)) {
+        safety_fail(safety, w->host, "a request yields one run", "%s is %s, but its job was idle",
+                    run->name, w->state);
+    }
+    request->run = run;
 }
 
 static void on_cron_run(struct job_model *m, const struct write *w)
 {
     struct job_record *run = get_record(m, w->name);
     bool is_hung = skip_prefix(w->name, JOB_HUNG_CRON "/") != NULL;
+    if (strchr(w->name, '+') != NULL) {
+        check_request(m, w, run);
+    }
     bool has_ended = run->is_open && !is_open_state(w->state);
     run->is_open = is_open_state(w->state);
     /* A running record is also written to stop its attempt, or because of an earlier one. */
@@ -186,7 +336,7 @@ static void on_cron_run(struct job_model *m, const struct write *w)
         run->claims++;
         m->hung = is_hung ? run : m->hung;
     }
-    m->runs_paused += has_ended && is_text(w->state, "skipped");
+    m->runs_paused += m->is_paused && !is_hung && has_ended && is_text(w->state, "skipped");
     if (!is_hung || !has_ended) {
         return;
     }
@@ -225,6 +375,14 @@ static void on_order(struct job_model *m, const struct write *w)
 static void on_pause(struct job_model *m, const struct write *w)
 {
     m->is_paused = is_text(w->state, "paused");
+    m->has_run_unpaused &= !m->is_paused;
+}
+
+static void on_request(struct job_model *m, const struct write *w)
+{
+    ASSERT(m->requests_count < JOB_RECORDS_MAX);
+    struct job_request *request = &m->requests[m->requests_count++];
+    snprintf(request->name, sizeof request->name, "%s", w->name);
 }
 
 static void on_cancel(struct job_model *m, const struct write *w)
@@ -238,7 +396,13 @@ static void on_cancel(struct job_model *m, const struct write *w)
 
 static void on_drain(struct job_model *m, const struct write *w)
 {
-    m->is_draining[strtoul(w->name, NULL, 10) - 1] = is_text(w->state, "draining");
+    struct job_node *node = &m->nodes[strtoul(w->name, NULL, 10) - 1];
+    if (!is_text(w->state, "draining")) {
+        node->drain = 0;
+        memset(node->is_drained, 0, sizeof node->is_drained);
+    } else if (node->drain == 0) {
+        node->drain = w->index;
+    }
 }
 
 static const struct {
@@ -247,6 +411,7 @@ static const struct {
 } KEYS[] = {
     {"tasks/task/", on_task},
     {"cron/runs/", on_cron_run},
+    {"cron/requests/", on_request},
     {"worker/workers/", on_worker},
     {"mk.control/worker/worker/", on_order},
     {"mk.control/cron/cron/", on_pause},
@@ -254,12 +419,16 @@ static const struct {
     {"mk.control/node/n", on_drain},
 };
 
-/* `op` has the arguments of a set command, or is an operation of a transaction. */
+/* `op` has the arguments of a set or create command, or is an operation of a transaction. */
 static void observe(struct job_model *m, uint32_t host, raft_index index, struct bytes op)
 {
     char key[2 * JOB_TEXT_MAX], state[JOB_TEXT_MAX];
     struct write w = {.host = host, .index = index, .value = view_get(op, "value")};
-    view_text(op, "key", key, sizeof key);
+    if (view_text(op, "key", key, sizeof key)[0] == 0) {
+        char prefix[JOB_TEXT_MAX];
+        view_text(op, "prefix", prefix, sizeof prefix);
+        snprintf(key, sizeof key, "%s%016" PRIx64, prefix, index);
+    }
     w.state = view_text(w.value, "state", state, sizeof state);
     for (size_t i = 0; i < sizeof KEYS / sizeof KEYS[0] && w.value.size > 0; i++) {
         w.name = skip_prefix(key, KEYS[i].prefix);
@@ -278,7 +447,7 @@ void job_model_on_applied(void *ctx, uint32_t host, struct raft_pos pos, const s
     }
     m->applied = pos.index;
     /* No node has acted on this entry yet, so it must not excuse a program that has started. */
-    job_model_check_runs(m);
+    check_runs(m);
     if (entry->kind != ENTRY_COMMAND || outcome != ERR_OK || duplicate ||
         !bytes_is(entry->machine, "kv")) {
         return;
@@ -294,8 +463,40 @@ void job_model_on_applied(void *ctx, uint32_t host, struct raft_pos pos, const s
 
 /* ---- convergence ----------------------------------------------------------------------------- */
 
+/* Returns the name of an app or worker that has yet to leave a draining node, or NULL. */
+static const char *find_undrained(const struct job_model *m, uint32_t host)
+{
+    const struct job_node *node = &m->nodes[host];
+    if (!node->is_drained[JOB_APP_TASKS]) {
+        return APP_NAMES[JOB_APP_TASKS];
+    }
+    /* A drain waits for a cron run, even for one that never ends. */
+    if (!node->is_drained[JOB_APP_CRON] && !is_running_on(m, JOB_HUNG_CRON, host)) {
+        return APP_NAMES[JOB_APP_CRON];
+    }
+    return is_running_on(m, JOB_STICKY_WORKER, host) ? "the worker " JOB_STICKY_WORKER : NULL;
+}
+
+bool job_model_is_drained(const struct job_model *m, struct buffer *out)
+{
+    for (uint32_t host = 0; host < cluster_nodes(m->cluster); host++) {
+        const char *name = m->nodes[host].drain != 0 ? find_undrained(m, host) : NULL;
+        if (name != NULL) {
+            buffer_add_format(out, "the drain of n%" PRIu32 " waits for %s", host + 1, name);
+            return false;
+        }
+    }
+    return true;
+}
+
 bool job_model_is_settled(const struct job_model *m, struct buffer *out)
 {
+    for (uint32_t i = 0; i < m->requests_count; i++) {
+        if (m->requests[i].run == NULL) {
+            buffer_add_format(out, "the request %s has no run", m->requests[i].name);
+            return false;
+        }
+    }
     for (uint32_t i = 0; i < m->records_count; i++) {
         const struct job_record *record = &m->records[i];
         /* A hung run blocks the later runs of its job. */

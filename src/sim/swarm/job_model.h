@@ -17,6 +17,9 @@
 #define JOB_LEADER_WORKER  "leader"
 #define JOB_STICKY_WORKER  "sticky"
 
+/* The apps that must finish their work on a draining node. */
+enum job_app { JOB_APP_TASKS, JOB_APP_CRON, JOB_APPS };
+
 enum { JOB_RETRIES = 2, JOB_WORKERS = 2, JOB_RECORDS_MAX = 512, JOB_TEXT_MAX = 64 };
 
 extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
@@ -25,11 +28,24 @@ extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
 struct job_record {
     char name[JOB_TEXT_MAX]; /* task ID, or JOB/SLOT */
     bool is_task;
-    bool is_open;     /* queued, assigned or running */
-    bool is_canceled; /* named by a committed cancel command */
-    uint64_t lease;   /* of the latest attempt of a cron run */
-    uint32_t claims;  /* committed attempts */
-    uint32_t starts;  /* programs that were started */
+    bool is_open;       /* queued, assigned or running */
+    bool is_canceled;   /* named by a committed cancel command */
+    uint64_t lease;     /* of the latest attempt of a cron run */
+    uint32_t claims;    /* committed attempts */
+    uint32_t starts;    /* programs that were started */
+    uint32_t shutdowns; /* programs that ran during a graceful shutdown of their node */
+};
+
+/* A committed `cron run` command. */
+struct job_request {
+    char name[JOB_TEXT_MAX];      /* JOB/ID */
+    const struct job_record *run; /* NULL until the leader has handled the request */
+};
+
+struct job_node {
+    raft_index drain;             /* command that began the current drain, or 0 */
+    bool is_drained[JOB_APPS];    /* the app has reported that this drain need not wait for it */
+    uint64_t stopped_incarnation; /* latest process that was asked to shut down, or 0 */
 };
 
 struct job_worker {
@@ -38,27 +54,36 @@ struct job_worker {
     bool is_stopped;      /* the latest order is a stop */
 };
 
-/* Zero-initialize this structure, and set the first two fields before the simulation starts. */
+/* Zero-initialize this structure, and set the first field before the simulation starts. */
 struct job_model {
     struct cluster *cluster;
-    const uint64_t *shutdowns; /* number of graceful shutdowns so far */
-    raft_index applied;        /* highest index applied by any node */
+    raft_index applied; /* highest index applied by any node */
     uint64_t runs_checked;
     struct job_record records[JOB_RECORDS_MAX];
     uint32_t records_count;
+    struct job_request requests[JOB_RECORDS_MAX];
+    uint32_t requests_count;
     const struct job_record *hung;     /* latest run of that job to be claimed, or NULL */
     const struct job_record *canceled; /* subject of the latest cancel command, or NULL */
     struct job_worker workers[JOB_WORKERS];
     bool is_paused;
-    bool is_draining[SIM_NET_HOSTS_MAX];
-    uint64_t tasks_finished, runs_canceled, runs_paused, orders_confirmed;
+    bool has_run_unpaused; /* since the last pause, a run that obeys pauses has been claimed */
+    struct job_node nodes[SIM_NET_HOSTS_MAX];
+    uint64_t tasks_finished, runs_canceled, runs_paused, orders_confirmed, apps_drained;
 };
 
 /* Implements cluster_options.applied. */
 void job_model_on_applied(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
                           enum err outcome, bool duplicate);
-/* Checks the programs that have started since the last call or entry. */
-void job_model_check_runs(struct job_model *m);
+/* Implements faults.stopping. */
+void job_model_on_stopping(void *ctx, uint32_t host);
+/* Checks the programs that have started since the last call or entry, and reads the status of the
+ * draining nodes. */
+void job_model_poll(struct job_model *m);
+
+/* Returns true if the work that can move has left the draining nodes. Otherwise describes one
+ * exception in out. */
+bool job_model_is_drained(const struct job_model *m, struct buffer *out);
 /* Returns true if all work is in the state that the commands require. Otherwise describes one
  * exception in out. */
 bool job_model_is_settled(const struct job_model *m, struct buffer *out);

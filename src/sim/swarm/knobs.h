@@ -65,6 +65,8 @@
     X(RUNS_PAUSED, "cron runs dropped by a pause")                                                 \
     X(RUNS_CANCELED, "cron runs canceled")                                                         \
     X(ORDERS_CONFIRMED, "worker orders carried out")                                               \
+    X(RUNS_REQUESTED, "cron runs requested")                                                       \
+    X(APPS_DRAINED, "drains completed by cron or tasks")                                           \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -57,7 +57,7 @@ struct run {
     struct faults faults;
     struct job_model model;
     bool is_operating; /* commands are being issued */
-    uint64_t sent;     /* number of commands, which makes their keys unique */
+    bool awaits_slot; /* after the last resume, wait for the schedule instead of requesting a run */
 };
 
 /* ---- setup ----------------------------------------------------------------------------------- */
@@ -140,7 +140,8 @@ struct field {
     const char *name, *text;
 };
 
-/* Proposes a write of a record with one field through a random node. */
+/* Proposes a write of a record with one field through a random node. As in the subcommands, a key
+ * that ends with a slash is a prefix under which a new key is created. */
 __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct field field,
                                                           const char *key_format, ...)
 {
@@ -149,12 +150,13 @@ __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct 
     va_start(args, key_format);
     vsnprintf(key, sizeof key, key_format, args);
     va_end(args);
+    bool is_prefix = key[strlen(key) - 1] == '/';
     struct buffer params = {0};
     write_array(&params, 3);
     write_text(&params, "kv");
-    write_text(&params, "set");
+    write_text(&params, is_prefix ? "create" : "set");
     write_map(&params, 2);
-    write_text_field(&params, "key", key);
+    write_text_field(&params, is_prefix ? "prefix" : "key", key);
     write_text(&params, "value");
     write_map(&params, 1);
     write_text_field(&params, field.name, field.text);
@@ -163,7 +165,6 @@ __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct 
     sim_process_call(cluster_host(r->cluster, host), bytes_of_string("propose"),
                      buffer_bytes(&params), ignore_reply, NULL);
     buffer_close(&params);
-    r->sent++;
 }
 
 /* A control record without a state lifts the previous one. */
@@ -178,19 +179,28 @@ static void submit_tasks(struct run *r)
     uint32_t kind = pick(r, 3);
     /* A burst of short tasks is assigned before slots are free. */
     for (uint32_t count = kind == 0 ? 1 + pick(r, 8) : 1; count > 0; count--) {
-        set_key(r, (struct field){"kind", kinds[kind]}, "tasks/task/%016" PRIx64, r->sent);
+        set_key(r, (struct field){"kind", kinds[kind]}, "tasks/task/");
     }
+}
+
+static void request_run_of(struct run *r, const char *job)
+{
+    set_key(r, (struct field){"user", "operator"}, "cron/requests/%s/", job);
 }
 
 static void request_run(struct run *r)
 {
-    const char *job = rng_chance(&r->rng, 0.5) ? JOB_FLAKY_CRON : JOB_HUNG_CRON;
-    set_key(r, (struct field){"user", "operator"}, "cron/requests/%s/%016" PRIx64, job, r->sent);
+    request_run_of(r, rng_chance(&r->rng, 0.5) ? JOB_FLAKY_CRON : JOB_HUNG_CRON);
+}
+
+static void set_paused(struct run *r, bool is_paused)
+{
+    set_key(r, make_control("paused", is_paused), "mk.control/cron/cron/" JOB_FLAKY_CRON);
 }
 
 static void pause_or_resume(struct run *r)
 {
-    set_key(r, make_control("paused", !r->model.is_paused), "mk.control/cron/cron/" JOB_FLAKY_CRON);
+    set_paused(r, !r->model.is_paused);
 }
 
 static void cancel_run(struct run *r)
@@ -218,7 +228,7 @@ static void set_draining(struct run *r, uint32_t host, bool is_draining)
 static void drain_or_undrain(struct run *r)
 {
     uint32_t host = pick(r, cluster_nodes(r->cluster));
-    set_draining(r, host, !r->model.is_draining[host] && rng_chance(&r->rng, 0.5));
+    set_draining(r, host, r->model.nodes[host].drain == 0 && rng_chance(&r->rng, 0.5));
 }
 
 static void on_command(void *ctx, uint64_t unused)
@@ -256,13 +266,28 @@ static bool is_healthy(struct run *r, uint32_t host, struct buffer *out)
     return out->size == 0;
 }
 
-/* Undrains the nodes, and returns true if nothing remains to be done. Otherwise sets obstacle. */
-static bool poll_recovery(struct run *r, struct buffer *obstacle)
+/* A stage of the recovery issues its commands until they are committed. It returns true if its goal
+ * is reached, and otherwise sets obstacle. */
+typedef bool (*stage_fn)(struct run *r, struct buffer *obstacle);
+
+/* Lets the drains finish, which takes one node that is not draining. */
+static bool finish_drains(struct run *r, struct buffer *obstacle)
 {
-    buffer_close(obstacle);
-    job_model_check_runs(&r->model);
+    bool has_successor = false;
     for (uint32_t host = 0; host < cluster_nodes(r->cluster); host++) {
-        if (r->model.is_draining[host]) {
+        has_successor |= r->model.nodes[host].drain == 0;
+    }
+    if (!has_successor) {
+        set_draining(r, 0, false);
+    }
+    return job_model_is_drained(&r->model, obstacle);
+}
+
+/* Undrains the nodes and lets the work end. */
+static bool finish_work(struct run *r, struct buffer *obstacle)
+{
+    for (uint32_t host = 0; host < cluster_nodes(r->cluster); host++) {
+        if (r->model.nodes[host].drain != 0) {
             set_draining(r, host, false);
         }
     }
@@ -273,22 +298,58 @@ static bool poll_recovery(struct run *r, struct buffer *obstacle)
     return is_done;
 }
 
-static void await_recovery(struct run *r)
+/* Resumes the flaky job and lets it run. A request that the leader handles before it has seen the
+ * resume proves nothing, so it is repeated. */
+static bool resume_job(struct run *r, struct buffer *obstacle)
 {
-    struct buffer obstacle = {0};
-    swarm_clear_faults(r->cluster);
-    for (uint64_t waited_us = 0, settled_us = 0; settled_us < SETTLED_US; waited_us += POLL_US) {
+    bool is_idle = finish_work(r, obstacle);
+    if (r->model.has_run_unpaused) {
+        return is_idle;
+    }
+    if (r->model.is_paused) {
+        set_paused(r, false);
+    } else if (is_idle && !r->awaits_slot) {
+        request_run_of(r, JOB_FLAKY_CRON);
+    }
+    buffer_close(obstacle);
+    buffer_add_format(obstacle, "the job " JOB_FLAKY_CRON " has not run since it was resumed");
+    return false;
+}
+
+/* Advances the simulation by one polling interval. Returns false on a violation. */
+static bool advance(struct run *r)
+{
+    if (cluster_run(r->cluster, POLL_US)) {
+        job_model_poll(&r->model);
+    }
+    return safety_violation(cluster_safety(r->cluster)) == NULL;
+}
+
+/* Runs until the goal of a stage has held for hold_us. Returns false on a violation. */
+static bool run_stage(struct run *r, stage_fn stage, uint64_t hold_us)
+{
+    for (uint64_t waited_us = 0, held_us = 0; held_us < hold_us; waited_us += POLL_US) {
         cluster_boot_all(r->cluster); /* A node can exit because of a fault that has ended. */
-        if (!cluster_run(r->cluster, POLL_US)) {
-            break;
+        if (!advance(r)) {
+            return false;
         }
-        settled_us = poll_recovery(r, &obstacle) ? settled_us + POLL_US : 0;
-        if (settled_us == 0 && waited_us >= RECOVERY_US_MAX) {
+        struct buffer obstacle = {0};
+        held_us = stage(r, &obstacle) ? held_us + POLL_US : 0;
+        if (held_us == 0 && waited_us >= RECOVERY_US_MAX) {
             safety_fail(cluster_safety(r->cluster), 0, "commands take effect and work ends", "%s",
                         buffer_text(&obstacle));
         }
+        buffer_close(&obstacle);
     }
-    buffer_close(&obstacle);
+    return true;
+}
+
+static void await_recovery(struct run *r)
+{
+    swarm_clear_faults(r->cluster);
+    if (run_stage(r, finish_drains, POLL_US) && run_stage(r, finish_work, SETTLED_US)) {
+        run_stage(r, resume_job, POLL_US);
+    }
 }
 
 /* ---- entry point ----------------------------------------------------------------------------- */
@@ -301,7 +362,10 @@ static void run_phases(struct run *r)
     faults_start(&r->faults);
     r->is_operating = true;
     on_command(r, 0);
-    bool is_safe = cluster_run(r->cluster, FAULTS_US);
+    bool is_safe = true;
+    for (uint64_t elapsed_us = 0; elapsed_us < FAULTS_US && is_safe; elapsed_us += POLL_US) {
+        is_safe = advance(r);
+    }
     r->is_operating = false;
     faults_stop(&r->faults);
     if (is_safe) {
@@ -318,14 +382,18 @@ void swarm_run_operations(const struct swarm_options *options, struct swarm_resu
     const struct cluster_options cluster_options = make_options(&r, options);
     const struct fault_plan plan = make_fault_plan(&r, &cluster_options);
     r.cluster = r.model.cluster = swarm_begin(options, &cluster_options, result);
-    r.model.shutdowns = &r.faults.count[FAULT_STOP];
+    r.awaits_slot = rng_chance(&r.rng, 0.25); /* A slot can be a minute away. */
     faults_init(&r.faults, r.cluster, &plan, rng_next(&r.rng));
+    r.faults.stopping = job_model_on_stopping;
+    r.faults.stopping_ctx = &r.model;
     define_programs(&r);
     run_phases(&r);
     result->knobs[SWARM_TASKS_FINISHED] = r.model.tasks_finished;
     result->knobs[SWARM_RUNS_PAUSED] = r.model.runs_paused;
     result->knobs[SWARM_RUNS_CANCELED] = r.model.runs_canceled;
     result->knobs[SWARM_ORDERS_CONFIRMED] = r.model.orders_confirmed;
+    result->knobs[SWARM_RUNS_REQUESTED] = r.model.requests_count;
+    result->knobs[SWARM_APPS_DRAINED] = r.model.apps_drained;
     swarm_finish(options, r.cluster, &cluster_options, r.faults.count, result, out);
     config_close(&r.config);
 }
