@@ -370,10 +370,15 @@ def run_in_namespaces(downloads):
         remove_cgroup(cgroup)
 
 
-def main(downloads=()):
-    """Runs the test cases. `downloads` names additional packages that the hosts can install with apt-get."""
+def enter_namespaces(downloads):
+    """Returns only in a process that can create hosts. `downloads` names additional packages that the hosts can install with apt-get."""
     if INSIDE not in os.environ:
         sys.exit(run_in_namespaces(downloads))
     os.umask(0o022)
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
+
+
+def main(downloads=()):
+    """Runs the test cases."""
+    enter_namespaces(downloads)
     command.main()

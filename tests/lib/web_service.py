@@ -1,4 +1,5 @@
 """Runs nginx, a mount and an address as a group of bundled:service on systemd hosts, and observes them."""
+import contextlib
 import errno
 import pathlib
 import socket
@@ -35,6 +36,23 @@ def deploy(hosts, settings=""):
     hosts.deploy("service", "bundled:service", CONFIG.format(settings=settings))
 
 
+def parent(pid):
+    with contextlib.suppress(OSError):
+        return int(pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    return None
+
+
+def find_processes(host, kinds):
+    """Returns the PIDs of the selected kinds, parents first."""
+    ours, runners = host.processes("moonkeeper.service"), host.processes(RUNNER)
+    guardian = [pid for pid in ours if parent(pid) == host.init_pid]
+    node = [pid for pid in ours if parent(pid) in guardian]
+    runner = [pid for pid in runners if parent(pid) == host.init_pid]
+    by_kind = {"guardian": guardian, "node": node, "proxies": sorted(set(ours) - {*guardian, *node}),
+               "runner": runner, "supervisors": sorted(set(runners) - set(runner))}
+    return [pid for kind in kinds for pid in by_kind[kind]]
+
+
 def is_mounted(host):
     return host.is_up() and f" {MOUNT_POINT} " in pathlib.Path(f"/proc/{host.init_pid}/mounts").read_text()
 
@@ -46,6 +64,15 @@ def find_holder(hosts):
                 f"ip -o address show to {ADDRESS} | grep . && curl -sf -m 1 http://{ADDRESS}/"):
             return x
     return None
+
+
+def wait_ready(hosts):
+    """Waits until one node runs the service and the others could take over. Returns the first."""
+    def states():
+        return [singleton["state"] for x in hosts.nodes for app in (x.status() or {}).get("apps", [])
+                for singleton in app.get("singletons", [])]
+    poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")
+    return poll(lambda: find_holder(hosts), "nginx to serve requests")
 
 
 def wait_moved(hosts, previous):

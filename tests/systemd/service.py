@@ -6,7 +6,6 @@ That takes about ten minutes."""
 import contextlib
 import itertools
 import os
-import pathlib
 import signal
 import sys
 import time
@@ -15,7 +14,8 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import web_service  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
 from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
-from web_service import ADDRESS, MOUNT_UNIT, RUNNER, PortProber, find_holder, is_mounted, wait_moved  # noqa: E402
+from web_service import (ADDRESS, MOUNT_UNIT, RUNNER, PortProber, find_holder, find_processes, is_mounted,  # noqa: E402
+                         wait_moved, wait_ready)
 
 TTL_SECONDS = 7
 KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
@@ -24,23 +24,6 @@ SELECTION = [(signal.SIGKILL, ("node",)), (signal.SIGKILL, ("guardian",)), (sign
 DROP_IN = "/run/systemd/system/nginx.service.d/test.conf"
 # nginx reloads its configuration on SIGHUP, and keeps serving.
 IGNORES_STOP = "[Service]\nExecStop=\nKillSignal=SIGHUP\nTimeoutStopSec=60\nRestart=always\n"
-
-
-def parent(pid):
-    with contextlib.suppress(OSError):
-        return int(pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    return None
-
-
-def find_processes(host, kinds):
-    """Returns the PIDs of the selected kinds, parents first."""
-    ours, runners = host.processes("moonkeeper.service"), host.processes(RUNNER)
-    guardian = [pid for pid in ours if parent(pid) == host.init_pid]
-    node = [pid for pid in ours if parent(pid) in guardian]
-    runner = [pid for pid in runners if parent(pid) == host.init_pid]
-    by_kind = {"guardian": guardian, "node": node, "proxies": sorted(set(ours) - {*guardian, *node}),
-               "runner": runner, "supervisors": sorted(set(runners) - set(runner))}
-    return [pid for kind in kinds for pid in by_kind[kind]]
 
 
 class Service(HostsTest):
@@ -52,7 +35,7 @@ class Service(HostsTest):
         web_service.deploy(cls.hosts)
 
     def setUp(self):
-        self.holder = self.wait_ready()
+        self.holder = wait_ready(self.hosts)
         self.arp = self.enterContext(ArpProber(self.hosts, [ADDRESS]))
         self.ports = self.enterContext(PortProber([x.host for x in self.hosts.nodes]))
         poll(lambda: self.arp.responders(ADDRESS) and self.ports.responders(self.holder.host), "the probes")
@@ -64,14 +47,6 @@ class Service(HostsTest):
     def check_exclusive(self):
         self.assertEqual(self.arp.duplicated_seconds(ADDRESS), 0, "the address was on two hosts")
         self.assertEqual(self.ports.count_overlaps([x.host for x in self.hosts.nodes]), 0, "nginx ran on two hosts")
-
-    def wait_ready(self):
-        """Waits until one node runs the service and the others could take over. Returns the first."""
-        def states():
-            return [singleton["state"] for x in self.hosts.nodes for app in (x.status() or {}).get("apps", [])
-                    for singleton in app.get("singletons", [])]
-        poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")
-        return poll(lambda: find_holder(self.hosts), "nginx to serve requests")
 
     def wait_problem(self, host, text):
         poll(lambda: text in str((host.status() or {}).get("problems")), f"{host.name} to report: {text}")
@@ -112,7 +87,7 @@ class Service(HostsTest):
         for number, kinds in cases:
             with self.subTest(signal=number.name, kinds=kinds):
                 self.signal_holder(number, kinds)
-                self.holder = self.wait_ready()
+                self.holder = wait_ready(self.hosts)
                 self.check_exclusive()
 
     def signal_holder(self, number, kinds):
@@ -178,7 +153,7 @@ class Service(HostsTest):
         self.wait_problem(standby, "nginx.service is enabled at boot")
         standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
-        self.assertIs(self.wait_ready(), self.holder)
+        self.assertIs(wait_ready(self.hosts), self.holder)
 
 
 if __name__ == "__main__":
