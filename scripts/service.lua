@@ -4,21 +4,26 @@
 --   service.group       shared settings, and the singleton of a group
 --   service.holder      starting, keeping and stopping a group on the node that holds it
 --   service.check       whether this node can hold a group
+--   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.interface   commands that change and announce addresses
 --   service.address     parsing of IPv4 and IPv6 addresses
 --   service.monitor     health problems and metrics
 local mk = require "moonkeeper"
 local groups = require "service.group"
-local monitor = require "service.monitor"
 local systemd = require "service.systemd"
 
 local KIND = { name = "service", label = "service" }
+local UNITS_TTL_MIN_MS = 6000
 
 local check_account = mk.job.fields({}, { "user" }).user.check
 
 local function check_parts(entry)
   if not entry.addresses and not entry.units then return "must have addresses, units or both" end
+  if entry.units and entry.ttl_ms and entry.ttl_ms < UNITS_TTL_MIN_MS then
+    return ("ttl_ms must be at least %d with units, which would otherwise stop during an election")
+      :format(UNITS_TTL_MIN_MS)
+  end
 end
 
 mk.config.declare {
@@ -37,5 +42,5 @@ mk.config.declare {
 
 local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
 
-monitor.start()
+groups.open()
 mk.config.reconcile("services", { start = start, stop = groups.stop })

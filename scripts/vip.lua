@@ -5,7 +5,6 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 local groups = require "service.group"
-local monitor = require "service.monitor"
 
 local KIND = { name = "vip", label = "address" }
 
@@ -26,5 +25,5 @@ local function start(entry)
   return groups.start(KIND, entry.name, entry)
 end
 
-monitor.start()
+groups.open()
 mk.config.reconcile("addresses", { key = "address", start = start, stop = groups.stop })

@@ -3,6 +3,7 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 local interface = require "service.interface"
+local parts = require "service.parts"
 local run = require "service.command"
 local systemd = require "service.systemd"
 
@@ -59,14 +60,6 @@ local function choose_account(vip, group)
   return true
 end
 
-local function remove_stale(vip, group)
-  local is_stale, err = interface.has_address(vip)
-  if not is_stale then return is_stale == false, err end
-  mk.log.warn(group.kind.name .. ": removing a stale address",
-    { address = vip.ip, interface = vip.interface })
-  return interface.remove(vip)
-end
-
 -- ---- units ---------------------------------------------------------------------------------------
 
 --- Returns the reason why the group cannot manage its units as they are installed on this host, or nil.
@@ -87,28 +80,18 @@ function check.find_unit_error(group, states)
   end
 end
 
-local function stop_leftovers(group)
-  local states, err = systemd.observe(group)
-  if not states then return nil, err end
-  local has_leftovers = systemd.is_running(states.lease)
-  for _, state in ipairs(states) do has_leftovers = has_leftovers or systemd.is_running(state) end
-  if not has_leftovers then return true end
-  mk.log.warn("service: stopping leftover units", { service = group.name })
-  return systemd.stop(group)
-end
-
 -- ---- the node ------------------------------------------------------------------------------------
 
 --- Runs the steps that must succeed once before this node is eligible: it may configure the interfaces, and
 --- no part of the group is active on it. Otherwise, a preferred node that cannot start the group would
 --- repeatedly take it from a healthy holder.
 function check.prepare(group)
-  if group.user then
-    local stopped, reason = stop_leftovers(group)
-    if not stopped then return nil, reason end
+  for _, step in ipairs(group.user and { parts.stop_leftover_units, systemd.check_watchdogs } or {}) do
+    local ok, reason = step(group)
+    if not ok then return nil, reason end
   end
   for _, vip in ipairs(group.addresses) do
-    for _, step in ipairs { check_members, choose_account, remove_stale } do
+    for _, step in ipairs { check_members, choose_account, parts.remove_stale_address } do
       local ok, reason = step(vip, group)
       if not ok then return nil, reason end
     end
@@ -120,7 +103,6 @@ end
 --- runs only on the holder, so service.holder checks it instead.
 function check.node(group)
   if group.obstacle then return nil, group.obstacle end
-  if group.user and not group.states then return nil, "its units have not been inspected yet" end
   local checked = {}
   for _, vip in ipairs(group.addresses) do
     if not checked[vip.interface] then

@@ -6,12 +6,13 @@ local check = require "service.check"
 local core = require "moonkeeper.core"
 local holder = require "service.holder"
 local monitor = require "service.monitor"
+local names = require "moonkeeper.names"
+local parts = require "service.parts"
 local systemd = require "service.systemd"
 
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
-local KILL_MS = 2000 -- time to kill the units after stop_ms
 local RETRY_MS, OBSERVE_MS = 1000, 3000
 
 ---@class service.Kind How a script names its groups.
@@ -24,11 +25,16 @@ local RETRY_MS, OBSERVE_MS = 1000, 3000
 ---@field addresses table[] Parsed addresses; see service.interface.
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
+---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
+---@field failure string? Why the latest check on the holder failed.
 
 local groups = {}
+
+local by_name = {}
+local has_labels = mk.task.event() -- set when the labels of the nodes are known
 
 groups.ADDRESS_FIELDS = {
   address = { type = "string", required = true, check = address.find_error },
@@ -54,12 +60,12 @@ end
 function groups.find_duplicate(entries)
   local first = {}
   for i, entry in ipairs(entries) do
-    local parts = {}
+    local listed = {}
     for _, vip in ipairs(entry.addresses or {}) do
-      table.insert(parts, "the address " .. address.parse(vip.address).ip)
+      table.insert(listed, "the address " .. address.parse(vip.address).ip)
     end
-    for _, unit in ipairs(entry.units or {}) do table.insert(parts, "the unit " .. unit) end
-    for _, part in ipairs(parts) do
+    for _, unit in ipairs(entry.units or {}) do table.insert(listed, "the unit " .. unit) end
+    for _, part in ipairs(listed) do
       if first[part] == i then return ("element %d has %s twice"):format(i, part) end
       if first[part] then return ("elements %d and %d both have %s"):format(first[part], i, part) end
       first[part] = i
@@ -80,33 +86,46 @@ local function find_stray_unit(group, states)
   end
 end
 
+-- Returns the reason why the units cannot be managed, or nil.
 local function observe_units(group)
-  local was_held = group.singleton:held()
+  local was_held = group.singleton:held() or parts.find_locked_unit(group)
   local states, err = systemd.observe(group)
-  if not states then
-    if not group.states then group.obstacle = err end -- Otherwise, the previous observation stays in effect.
-    return
+  if not states and not group.states then return err end
+  if states then
+    local is_held = was_held or group.singleton:held() or parts.find_locked_unit(group)
+    group.states, group.stray_unit = states, not is_held and find_stray_unit(group, states) or nil
   end
-  group.states, group.obstacle = states, check.find_unit_error(group, states)
-  group.stray_unit = not was_held and not group.singleton:held() and find_stray_unit(group, states) or nil
-  local trial = group.obstacle and mk.health.trial()
-  if trial then trial:fail(("cannot run %s: %s"):format(group.title, group.obstacle)) end
+  local reason = check.find_unit_error(group, group.states)
+  local trial = reason and mk.health.trial()
+  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
+  return reason
 end
 
 -- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
+  if group.user and group.labels then has_labels:wait() end
   local is_prepared = false
   while not is_prepared or group.user do
-    if not may_touch(group) then
-      group.states, group.stray_unit = nil, nil
-      group.obstacle = "the nodes or labels setting excludes the node"
+    local reason
+    if may_touch(group) then
+      if not is_prepared then is_prepared, reason = check.prepare(group) end
+      local unit_error = group.user and observe_units(group)
+      reason = reason or unit_error
     else
-      if not is_prepared then is_prepared, group.obstacle = check.prepare(group) end
-      if is_prepared and group.user then observe_units(group) end
+      reason, group.stray_unit = "the nodes or labels setting excludes the node", nil
     end
+    group.obstacle = reason
     group.inspected:set()
-    mk.task.sleep(group.obstacle and RETRY_MS or OBSERVE_MS)
+    mk.task.sleep(reason and RETRY_MS or OBSERVE_MS)
+  end
+end
+
+-- A version must not pass its trial before its services have had the chance to fail.
+local function find_starting()
+  for _, name in ipairs(names.sorted_keys(by_name)) do
+    local group = by_name[name]
+    if group.singleton:held() and group.phase == "starting" then return group.title .. " is starting" end
   end
 end
 
@@ -118,6 +137,7 @@ function groups.start(kind, title, group)
   group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
   group.user = #group.units > 0 and systemd.USER or nil
   group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
+  group.created_ms = mk.time.now_ms()
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
@@ -126,15 +146,16 @@ function groups.start(kind, title, group)
   group.addresses = addresses
   group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
     check = function()
-      group.inspected:wait(group.interval_ms // 2)
+      group.inspected:wait(group.interval_ms * 9 // 10)
       return check.node(group)
     end,
     interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
     prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
     ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
-    grace_ms = group.user and group.stop_ms + KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
+    grace_ms = group.user and group.stop_ms + holder.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
   })
   group.watcher = core.spawn_shared(watch_host, group)
+  by_name[group.name] = group
   monitor.add(group)
   return group
 end
@@ -144,6 +165,15 @@ function groups.stop(group, is_removed)
   group.watcher:cancel()
   group.singleton:stop { will_restart = not is_removed }
   monitor.remove(group)
+  by_name[group.name] = nil
+end
+
+--- Starts the tasks that all groups share. Must be called by the main chunk.
+function groups.open()
+  mk.job.watch_nodes(function() has_labels:set() end)
+  mk.health.on_trial_end(find_starting)
+  parts.listen(function(name) return by_name[name] end)
+  monitor.start()
 end
 
 return groups

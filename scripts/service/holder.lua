@@ -1,6 +1,6 @@
 -- Runs a group on the node that holds its singleton:
 --
---   claim the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
+--   lock the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
 --
 -- An error in any step releases the singleton, so that another node takes over. Three mechanisms stop a
 -- group, and each covers a failure of the previous one:
@@ -14,6 +14,7 @@ local check = require "service.check"
 local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local monitor = require "service.monitor"
+local parts = require "service.parts"
 local systemd = require "service.systemd"
 
 -- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd
@@ -24,37 +25,13 @@ local LAST_SECOND_MS = 1100
 local NOTIFY_DELAY_MAX_MS = 300 -- part of LATENESS_MS that a slow command may use
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
-local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
 
-local holder = {}
+local holder = { KILL_MS = 2000 } -- time to kill the units after stop_ms
 
 -- Like assert(), but without a source location, because these errors describe the host and not the script.
 local function must(result, reason)
   if not result then error(reason, 0) end
   return result
-end
-
--- ---- claims --------------------------------------------------------------------------------------
-
--- While a new configuration is rolled out, a part can belong to different groups on different nodes. The
--- holder therefore locks each part. The key of an address is that of its singleton in bundled:vip.
-local function claim_parts(group, held)
-  local ops, compare = {}, {}
-  local function add(key)
-    if key == held.key then return end
-    table.insert(compare, { key = key, version = 0 })
-    table.insert(ops, { op = "set", key = key, value = mk.info().id, lease = held.lease.id })
-  end
-  for _, vip in ipairs(group.addresses) do add(("lock/singleton/vip/%s/holder"):format(vip.ip)) end
-  for _, unit in ipairs(group.units) do add(("lock/singleton/unit/%s/owner"):format(unit)) end
-  if #ops == 0 then return true end
-  for failures = 1, math.maxinteger do
-    local claimed, err = mk.kv.txn(ops, { compare = compare, reserve = true })
-    -- After any other error, the keys may or may not exist, and only a new lease starts without them.
-    if claimed or err.code ~= "conflict" then return claimed end
-    group.phase = "waiting"
-    mk.task.sleep(mk.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
-  end
 end
 
 -- ---- lifetimes -----------------------------------------------------------------------------------
@@ -108,6 +85,7 @@ end
 -- systemd measures the lifetime from the moment at which it gets the request, so a late request is repeated.
 local function extend_units(group, held)
   repeat
+    if not group.lease_pid then return end
     local sent_ms, lifetime_ms = mk.time.now_ms(), usable_ms(held)
     must(systemd.extend_lease(group.lease_pid, math.max(1, lifetime_ms)))
   until mk.time.now_ms() - sent_ms <= NOTIFY_DELAY_MAX_MS
@@ -120,6 +98,8 @@ end
 local function stop_units(group, held)
   group.phase = "stopping"
   if not held:valid() then return end
+  -- Without the lease unit, nothing would end a slow stop in time.
+  if not group.lease_pid then return systemd.kill(group, holder.KILL_MS) end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(pcall, keep, extend, group, held)
@@ -127,7 +107,7 @@ local function stop_units(group, held)
   local stopped, reason = systemd.stop(group, group.stop_ms)
   if not stopped then
     mk.log.warn("service: killing the units", { service = group.name, reason = reason })
-    systemd.kill(group)
+    systemd.kill(group, holder.KILL_MS)
   end
   for _, keeper in ipairs(keepers) do keeper:cancel() end
 end
@@ -137,10 +117,16 @@ local function start_units(group)
   return true
 end
 
--- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails.
+-- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Raises an
+-- error if the lease unit has ended, because extend_units() may not notice that.
 local function find_failed_unit(group)
   local states = systemd.observe(group)
-  for i, state in ipairs(states or {}) do
+  if not states then return nil end
+  if states.lease.MainPID ~= group.lease_pid then
+    group.lease_pid = nil
+    must(nil, states.lease.Id .. " has expired or was stopped")
+  end
+  for i, state in ipairs(states) do
     if not systemd.is_active(state) then
       local result = state.ActiveState == "failed" and state.Result
       return ("%s is %s%s"):format(group.units[i], state.ActiveState, result and " (" .. result .. ")" or "")
@@ -156,13 +142,15 @@ end
 
 -- Raises an error after `fall` consecutive failures. Until the check has passed once, or the time is
 -- ready_ms, only the states of the units count.
-local function watch_units(group, ready_ms)
+local function watch_units(group, held, ready_ms)
   local failures = 0
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
     local failed_unit = find_failed_unit(group)
     local failure = failed_unit or find_failed_check(group)
+    group.failure = failure
     if not failure then
+      if group.phase ~= "running" then held.working_since_ms = mk.time.now_ms() end
       failures, group.phase = 0, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
       failures = failures + 1
@@ -183,7 +171,7 @@ local function run_units(group, held)
   must(mk.task.with_timeout(group.start_ms, start_units, group),
     ("the units did not start within %d ms"):format(group.start_ms))
   mk.log.info("service: units started", { service = group.name })
-  watch_units(group, ready_ms)
+  watch_units(group, held, ready_ms)
 end
 
 -- ---- the singleton's function --------------------------------------------------------------------
@@ -192,10 +180,14 @@ end
 --- held, to "waiting", "starting", "running" or "stopping".
 function holder.run(group, held)
   core.set_urgent(core.current(), true)
-  group.phase = "starting"
+  group.phase, group.failure = "starting", nil
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
-  if not claim_parts(group, held) then return held:resign() end
+  if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"
+  if group.user then
+    held.working_since_ms = nil -- A start that fails slowly must count as a consecutive failure.
+    parts.wait_for_leftovers(group)
+  end
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
   for _, vip in ipairs(group.addresses) do
     interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))

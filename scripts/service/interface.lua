@@ -20,11 +20,9 @@ function interface.defer_removal(vip, timeout_ms)
   mk.exec.defer(removal(vip), { timeout_ms = timeout_ms, user = vip.user })
 end
 
--- Returns true if the address is configured, and false if it is not.
-function interface.has_address(vip)
-  local found, err = run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
-  if not found then return nil, err end
-  return found ~= ""
+-- Returns the address's line in `ip address`, which is empty if the address is not configured.
+function interface.describe_address(vip)
+  return run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
 end
 
 function interface.remove(vip) return run_ip(removal(vip), vip.user) end

@@ -4,7 +4,7 @@ local mk = require "moonkeeper"
 
 local INTERVAL_MS = 1000
 local STRAY_MS = 4000 -- covers two observations, because the first may have seen a cleanup in progress
-local WAITING_MS = 3000
+local WAITING_MS, STARTING_MS = 3000, 10000
 
 local monitor = {}
 
@@ -21,6 +21,11 @@ local function find_holder_problem(group)
     return { after_ms = WAITING_MS,
       cause = ("%s cannot start, because one of its parts is in use elsewhere"):format(group.title),
       remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip" }
+  elseif group.phase == "starting" or group.phase == "stopping" then
+    local detail = group.failure and "; " .. group.failure or ""
+    return { severity = "warning", after_ms = STARTING_MS,
+      cause = ("%s is still %s%s"):format(group.title, group.phase, detail),
+      remedy = "Wait, or inspect its units with systemctl status on the hosts" }
   end
   for _, vip in ipairs(group.addresses) do
     if vip.announce_error then
@@ -55,7 +60,7 @@ local function add_unit_problems(group, problems)
         :format(unit) }
   end
   local enabled = {}
-  for i, state in ipairs(group.states or {}) do
+  for i, state in ipairs(mk.job.allows(group) and group.states or {}) do
     if state.UnitFileState:find "^enabled" then table.insert(enabled, group.units[i]) end
   end
   if #enabled > 0 then

@@ -10,19 +10,28 @@ local run = require "service.command"
 local USER = "root"
 local SHOW_TIMEOUT_MS, CLEANUP_TIMEOUT_MS = 5000, 1000
 local NAME_BYTES_MAX = 255
-local TYPES = { service = true, mount = true, socket = true, timer = true }
+local TYPES = { service = true, mount = true, socket = true }
 local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 
 -- Stops the units in its arguments gracefully and in order, and then the lease unit, which is $0.
 --
--- During a reboot, systemd has queued stop jobs that wait for the node to exit, so their order must be
--- ignored. systemctl reports success if it has given up on a process, so the last line verifies that the
--- units' cgroups are gone.
+-- During a shutdown, systemd has queued stop jobs that wait for the node to exit, so their order must be
+-- ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has given up on a
+-- process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
-[ "$(systemctl is-system-running)" = stopping ] && mode=ignore-dependencies || mode=replace
-for unit; do systemctl stop --job-mode=$mode "$unit" || ! systemctl -q is-active "$unit" || exit; done
+have_stopped() {
+  states=$(systemctl show --property=ActiveState,ControlGroup,Job "$0" "$@") || exit
+  left=$(echo "$states" | grep -Ev '^$|=(inactive|failed)?$')
+  [ -z "$left" ]
+}
+have_stopped "$@" && exit
+for unit; do
+  jobs=$(systemctl show -P Job "$0" basic.target) || exit
+  [ -z "$jobs" ] && mode=replace || mode=ignore-dependencies
+  systemctl stop --job-mode=$mode "$unit" || [ $? = 5 ] || exit
+done
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
-! systemctl show -P ControlGroup "$0" "$@" | sed -n 's/^\//processes remain in &/p' | grep .]]
+have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
 
 local systemd = { USER = USER }
 
@@ -30,7 +39,7 @@ local systemd = { USER = USER }
 function systemd.find_error(unit)
   local suffix = #unit <= NAME_BYTES_MAX and unit:match "^[%w_][%w:_.\\@-]*%.(%l+)$"
   if not TYPES[suffix] or unit:find "@%.%l+$" then
-    return 'must be the full name of a service, mount, socket or timer unit, such as "nginx.service"'
+    return 'must be the full name of a service, mount or socket unit, such as "nginx.service"'
   elseif unit:find "^moonkeeper[.-]" then
     return "must not be one of moonkeeper's own units"
   end
@@ -53,6 +62,7 @@ end
 ---@field UnitFileState string
 ---@field ControlGroup string Empty unless the unit is active or has processes.
 ---@field ConsistsOf string Names of the units that are `PartOf=` this one.
+---@field After string
 ---@field Type string?
 ---@field Result string?
 ---@field MainPID string?
@@ -60,7 +70,7 @@ end
 --- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
 function systemd.observe(group)
   local argv = { "systemctl", "show", "--all",
-    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,Type,Result,MainPID" }
+    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,After,Type,Result,MainPID" }
   table.insert(append(argv, group.units), lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
   if not output then return nil, err end
@@ -100,52 +110,72 @@ function systemd.stop(group, timeout_ms)
   return run("stopping the units", stop_command(group), { user = USER, timeout_ms = timeout_ms })
 end
 
---- Stops the lease unit, which kills the units.
-function systemd.kill(group)
-  return run("killing the units",
-    { "systemctl", "stop", "--job-mode=ignore-dependencies", lease_unit(group) }, { user = USER })
+-- Returns the shell script that kills the units. The stop jobs are queued first, so that systemd does not
+-- restart the killed processes. Mounts and oneshot services have effects that killing does not undo, so they
+-- are then stopped in order. An unmount fails until the killed processes have exited.
+local function write_kill_script(group)
+  local stop = "systemctl stop --job-mode=ignore-dependencies "
+  local killed, lines = {}, {}
+  for i = #group.units, 1, -1 do
+    local quoted = "'" .. group.units[i] .. "'"
+    if quoted:find "%.mount'$" or group.states[i].Type == "oneshot" then
+      table.insert(lines, ("until %s%s; do sleep 0.1; done"):format(stop, quoted))
+    else
+      table.insert(killed, quoted)
+    end
+  end
+  if #killed > 0 then
+    table.insert(lines, 1, stop .. "--no-block " .. table.concat(killed, " "))
+    table.insert(lines, 2, "systemctl kill --signal=KILL " .. table.concat(killed, " "))
+  end
+  return table.concat(lines, "\n")
+end
+
+--- Kills the units, whether or not the lease unit is still running.
+function systemd.kill(group, timeout_ms)
+  return run("killing the units", { "sh", "-c", group.kill_script }, { user = USER, timeout_ms = timeout_ms })
+end
+
+--- Verifies that systemd enforces watchdog timers.
+function systemd.check_watchdogs()
+  local value, err = run("`systemctl show`", { "systemctl", "show", "-P", "ServiceWatchdogs" },
+    { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  if not value or value:find "^yes" then return value, err end
+  return nil, "systemd ignores watchdog timers; run systemctl service-watchdogs yes"
 end
 
 function systemd.start(unit)
   return run("starting " .. unit, { "systemctl", "start", unit }, { user = USER })
 end
 
--- Returns the shell script that kills the units. The stop jobs are queued first, so that systemd does not
--- restart the killed processes. Mounts and oneshot services have effects that killing does not undo, so they
--- are then stopped in order. An unmount fails until the killed processes have exited.
-local function write_kill_script(group)
-  local stop = "systemctl stop --job-mode=ignore-dependencies "
-  local at_once, killed, lines = {}, {}, {}
-  for i = #group.units, 1, -1 do
-    local unit = group.units[i]
-    local quoted = "'" .. unit .. "'"
-    if unit:find "%.service$" then table.insert(killed, quoted) end
-    if unit:find "%.mount$" or group.states[i].Type == "oneshot" then
-      table.insert(lines, ("until %s%s; do sleep 0.1; done"):format(stop, quoted))
-    else
-      table.insert(at_once, quoted)
+-- Returns the units that a reboot can stop after the node without creating an ordering cycle.
+local function list_earlier_units(group)
+  local units = {}
+  for i, state in ipairs(group.states) do
+    local after = " " .. state.After .. " "
+    if not after:find(" moonkeeper.service ", 1, true) and not after:find(" multi-user.target ", 1, true) then
+      table.insert(units, group.units[i])
     end
   end
-  if #killed > 0 then table.insert(lines, 1, "systemctl kill --signal=KILL " .. table.concat(killed, " ")) end
-  if #at_once > 0 then table.insert(lines, 1, stop .. "--no-block " .. table.concat(at_once, " ")) end
-  return table.concat(lines, "\n")
+  return units
 end
 
 --- Starts the lease unit, which ends after lifetime_ms. Returns the ID of its main process.
 function systemd.start_lease(group, lifetime_ms)
-  local units = table.concat(group.units, " ")
+  group.kill_script = write_kill_script(group)
   local properties = {
     "Description=moonkeeper lease of " .. group.title,
     ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
-    "ExecStartPre=-systemctl reset-failed " .. units,
+    "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
     -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
-    "After=" .. units, "Before=moonkeeper.service",
+    "Before=moonkeeper.service",
     -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
     -- transient unit when it reloads its configuration.
     "ExecStopPost=-sh", "StandardInput=data",
-    "StandardInputData=" .. mk.base64.encode(write_kill_script(group)),
+    "StandardInputData=" .. mk.base64.encode(group.kill_script),
   }
+  for _, unit in ipairs(list_earlier_units(group)) do table.insert(properties, "After=" .. unit) end
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
   for _, property in ipairs(properties) do
     table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))

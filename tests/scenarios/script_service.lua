@@ -55,7 +55,7 @@ for _, fault in ipairs { "crash", "stop", "drain" } do
     t.eq(hosts.log, { "n1 starts srv.mount", "n1 starts nginx.service", "n1 stops nginx.service",
       "n1 stops srv.mount", "n2 starts srv.mount", "n2 starts nginx.service" })
     t.ok(address.from_ms <= mount.from_ms and mount.until_ms <= address.until_ms)
-    t.le(net:find(UNIT).from_ms - math.max(started_ms, address.until_ms - 20), 300)
+    t.le(net:find(UNIT).from_ms - (fault == "drain" and address.until_ms or started_ms), 300)
     t.eq(hosts:find_lease(1, "moonkeeper-lease-web.service"), nil)
   end)
 end
@@ -176,14 +176,80 @@ t.it("leftovers are stopped at startup without a quorum, except on an excluded n
   c:run_until(function() return not net:find(UNIT, 2) end, 1000, "the leftover is stopped")
 end)
 
-t.it("a node does not take a service while its leftovers are stopping", function()
+t.it("a first deployment waits until the units have stopped on all hosts", function()
+  local hosts <close> = Hosts.new {}
+  hosts.c:start()
+  hosts:start_unit(3, MOUNT)
+  hosts:start_unit(3, UNIT)
+  hosts.stop_ms[UNIT] = 5000
+  t.ok(hosts.c:deploy("service", "bundled:service", { config = { services = { web() } } }))
+  hosts:wait_running(1, PARTS, 10000)
+end, LONG)
+
+t.it("a leftover that cannot be stopped and ignored watchdog timers are reported", function()
   local hosts <close>, c, net = new(web())
-  hosts:start_unit(1, MOUNT)
-  hosts.stop_ms[MOUNT] = 6000
+  hosts:start_unit(2, MOUNT)
+  hosts.cannot_stop, hosts.ignores_watchdogs = 2, 1
   c:start()
-  c:run_for(5500)
-  t.ok(net:find(ADDRESS, 2))
-  t.eq(net:count_periods(ADDRESS), 1)
+  c:run_for(7000)
+  t.match(net:problems(2), "srv.mount is running on this node, which does not hold the service web")
+  t.match(net:problems(1), "cannot hold the service web: systemd ignores watchdog timers")
+  t.ok(net:find(UNIT, 3))
+end)
+
+t.it("a second app with the same parts does not stop them as leftovers", function()
+  local _ <close>, c, net = start()
+  local function app(name, script, config) return { name = name, script = script, config = config } end
+  t.ok(c:reload(1, { scripts = { app("service", "bundled:service", { services = { web() } }),
+    app("other", "bundled:service", { services = { web { name = "www" } } }),
+    app("vip", "bundled:vip", { addresses = web().addresses }) } }))
+  c:run_for(8000)
+  expect_undisturbed(net)
+  t.match(net:problems(1), "cannot hold the service www: srv.mount belongs to another service on this node")
+  t.ok(not net:problems(1):find "does not hold")
+end)
+
+t.it("the units are killed if their lease unit has ended", function()
+  local hosts <close>, c = start { fall = 100 }
+  c:allow_errors "moonkeeper%-lease%-web.service has expired or was stopped"
+  hosts:set_deadline(1, hosts:find_lease(1, "moonkeeper-lease-web.service"), c:now_ms())
+  hosts:start_unit(1, UNIT)
+  hosts.stop_ms[UNIT] = 60000
+  hosts:wait_running(2, { UNIT }, 1300)
+end)
+
+t.it("a preferred node on which the check never passes stops taking the service back", function()
+  local hosts <close>, c, net = new(web { check = { http = "http://service/" }, prefer = { "n1" },
+    start_ms = 61000, interval_ms = 5000, ttl_ms = 60000, fall = 1, rise = 1 })
+  c:allow_errors "status 503"
+  hosts.sick = 1
+  c:start()
+  c:run_for(20000)
+  t.eq(net:problems(1), "the service web is still starting; the HTTP check returned status 503")
+  c:run_for(200000)
+  t.ok(not net:find(UNIT, 1))
+  t.le(net:count_periods(UNIT), 7)
+end, LONG)
+
+t.it("a deployment whose check never passes is rolled back", function()
+  local hosts <close> = Hosts.new {}
+  local c = hosts.c
+  c:allow_errors "HTTP check"
+  c:start()
+  local entry = web { check = { http = "http://nowhere/" }, start_ms = 20000 }
+  local _, err = c:deploy("service", "bundled:service",
+    { config = { services = { entry } }, trial_ms = 4000 })
+  t.match(tostring(err), "the HTTP check failed")
+end, LONG)
+
+t.it("a service with labels stays on its node when the app restarts", function()
+  local hosts <close>, c, net = new(web { labels = { "web" }, prefer = {} })
+  c:start()
+  for id = 1, 3 do t.ok(c:set_labels(id, { "web" })) end
+  local node = c:run_until(function() return net:find(UNIT) end, 10000, "the start").node
+  c:run_for(3000)
+  t.ok(c:reload(node, { force = true }))
+  hosts:wait_running(node, PARTS, 1000)
 end)
 
 t.it("a unit that is enabled or was started by hand is reported until that ends", function()
@@ -270,6 +336,7 @@ t.it("invalid settings are rejected, and the service keeps running", function()
   for _, unit in ipairs { "nginx", "web.target", "-.mount", "a b.service", "*.service", "getty@.service" } do
     expect_error("units%[1%]: must be the full name of a service", web { units = { unit } })
   end
+  expect_error("ttl_ms must be at least 6000 with units", web { ttl_ms = 5000 })
   expect_error("moonkeeper's own units", web { units = { "moonkeeper.service" } })
   expect_error("element 1 has the unit nginx.service twice", web { units = { UNIT, UNIT } })
   expect_error("1 and 2 both have the unit nginx.service", web(), { name = "other", units = { UNIT } })
@@ -279,7 +346,7 @@ end)
 
 t.it("the largest groups fit into the shortest lease, and services are spread", function()
   local services = {}
-  for i = 1, 32 do services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 4000 } end
+  for i = 1, 32 do services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 6000 } end
   services[1].addresses = {}
   for i = 1, 8 do services[1].addresses[i] = { address = ("10.0.1.%d/24"):format(i), interface = "eth0" } end
   for i = 2, 32 do services[1].units[i] = ("a%d.service"):format(i) end

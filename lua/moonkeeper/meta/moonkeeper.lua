@@ -778,6 +778,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field token integer Fencing token, greater than that of every previous holder.
 ---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
 ---@field key string Key that identifies the holder. The key's creation index is the fencing token.
+---@field working_since_ms integer? Time of the acquisition. An error within a minute of this time counts as a consecutive failure. Work that starts slowly can set it to nil, and then to `mk.time.now_ms()`.
 local Held = {}
 -- Returns true if this node is guaranteed to still hold the singleton, including during the grace period.
 ---@return boolean

@@ -256,7 +256,8 @@ end
 
 local function hold(self, lease, token)
   local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
-  local where, started_ms = "singleton " .. self.name, core.now_ms()
+  local where = "singleton " .. self.name
+  held.working_since_ms = core.now_ms()
   lease:set_holder(held)
   lease.is_standby, lease.before_release = false, function() before_release(self, held) end
   report.acquisition(self, token)
@@ -271,7 +272,7 @@ local function hold(self, lease, token)
   local stop_error = run_function(self, held, where)
   mover:cancel "the singleton was released"
   self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
-  if core.now_ms() - started_ms >= BACKOFF_MAX_MS then self.failures = 0 end
+  if core.now_ms() - (held.working_since_ms or math.huge) >= BACKOFF_MAX_MS then self.failures = 0 end
   local reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
   if not held.is_recorded then report.release(self, token, reason) end
   if held.failure ~= nil then

@@ -50,7 +50,7 @@ function Hosts:describe(node, unit)
   local is_running = lease or self.net:find(unit, node)
   local state = { Id = unit, LoadState = "loaded", ActiveState = is_running and "active" or "inactive",
     UnitFileState = "disabled", ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
-    Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
+    After = "", Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
   for name, value in pairs(self.properties[node][unit] or {}) do state[name] = value end
   local lines = {}
   for name, value in pairs(state) do lines[#lines + 1] = ("%s=%s\n"):format(name, value) end
@@ -60,13 +60,12 @@ end
 
 function Hosts:run_systemctl(node, argv)
   local unit = argv[#argv]
-  if argv[2] == "show" then
+  if unit == "ServiceWatchdogs" then
+    return { stdout = self.ignores_watchdogs == node and "no\n" or "yes\n" }
+  elseif argv[2] == "show" then
     local paragraphs = {}
     for i = 5, #argv do paragraphs[i - 4] = self:describe(node, argv[i]) end
     return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
-  elseif argv[2] == "stop" then
-    local lease = self:find_lease(node, unit)
-    if lease then self:set_deadline(node, lease, self.c:now_ms()) end
   elseif self.is_broken[node] then
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
   else
@@ -82,7 +81,7 @@ function Hosts:run_systemd_run(node, argv)
   local command, units = table.concat(argv, "\n"), {}
   local name = command:match "%-%-unit=(%S+)"
   if self:find_lease(node, name) then return { code = 1, stderr = "the unit already exists" } end
-  for unit in command:match "=After=([^\n]*)":gmatch "%S+" do units[#units + 1] = unit end
+  for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do units[#units + 1] = unit end
   self.last_pid = self.last_pid + 1
   self.leases[node .. name] = { name = name, pid = self.last_pid, units = units,
     until_ms = self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS }
@@ -98,6 +97,7 @@ end
 
 -- Like a real stop job, the stop of a unit continues if the script is killed.
 function Hosts:run_stop_script(node, argv)
+  if self.cannot_stop == node then return { code = 1, stderr = "Job failed" } end
   for i = 5, #argv do
     if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
       local period = self.net:find(argv[i], node)
@@ -125,6 +125,8 @@ end
 --
 --   properties   by node and unit, properties that override the model's
 --   is_broken    by node, true if no unit can start
+--   cannot_stop  a node on which stopping fails
+--   ignores_watchdogs   a node with ServiceWatchdogs=no
 --   stop_ms      by unit, the time that it needs to stop
 --   start_ms     the time that `systemctl start` takes
 --   show_ms      the time that `systemctl show` takes
@@ -138,7 +140,8 @@ function Hosts.new(settings)
   c:program("systemd-notify", function(node, argv) return self:run_systemd_notify(node.id, argv) end)
   c:program("sh", function(node, argv)
     if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
-    return self:run_stop_script(node.id, argv)
+    if argv[4] then return self:run_stop_script(node.id, argv) end
+    for unit in argv[3]:gmatch "'(.-)'" do self:stop_unit(node.id, unit, 0) end -- the kill script
   end)
   return self
 end

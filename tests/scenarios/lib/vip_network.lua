@@ -32,7 +32,8 @@ function Network:run_ip(node, argv)
     local is_down = self.link_down[node] == true or self.link_down[node] == argv[#argv]
     result.stdout = is_down and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
   elseif command:find "address show" then
-    result.stdout = period and "2: eth0 " .. address or ""
+    local flags = period and period.until_ms < math.huge and " dynamic " or ""
+    result.stdout = period and "2: eth0 " .. address .. flags or ""
   elseif command:find "address flush" and period then
     period.until_ms = self.c:now_ms()
   elseif command:find "address replace" then
