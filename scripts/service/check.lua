@@ -71,6 +71,13 @@ function check.find_unit_error(group, states)
     if state.LoadState ~= "loaded" then
       return ("the unit %s has the load state %s"):format(group.units[i], state.LoadState)
     end
+    if state.Id ~= group.units[i] then -- Another group could list the unit by its other name.
+      return ("%s is an alias; list %s instead"):format(group.units[i], state.Id)
+    end
+    if state.CanStop == "no" then return ("%s has RefuseManualStop=yes"):format(state.Id) end
+    if state.Accept == "yes" then
+      return ("%s has Accept=yes, so its connections would outlive the service"):format(state.Id)
+    end
     -- Killing a unit such as Debian's postgresql.service would have no effect on the server.
     for part in (state.Type == "oneshot" and state.ConsistsOf or ""):gmatch "%S+" do
       if not listed[part] then

@@ -29,6 +29,8 @@ local RETRY_MS, OBSERVE_MS = 1000, 3000
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
+---@field timer table? The holder's view of the lease unit: { pid, expires_ms, late_ms }; nil if it has ended.
+---@field kill_script string? The script that the lease unit runs when it ends.
 ---@field failure string? Why the latest check on the holder failed.
 
 local groups = {}

@@ -22,7 +22,8 @@ local systemd = require "service.systemd"
 local LATENESS_MS = 1200
 -- A lifetime is extended for the last time when this much usable lease time remains.
 local LAST_SECOND_MS = 1100
-local NOTIFY_DELAY_MAX_MS = 300 -- part of LATENESS_MS that a slow command may use
+local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
+local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a process.
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
@@ -82,13 +83,15 @@ local function extend_addresses(group, held)
   for _, vip in ipairs(group.addresses) do extend_address(group, held, vip) end
 end
 
--- systemd measures the lifetime from the moment at which it gets the request, so a late request is repeated.
+-- systemd measures the lifetime from the moment at which it gets the request. If the previous request was
+-- late, this one is expected to be as well.
 local function extend_units(group, held)
-  repeat
-    if not group.lease_pid then return end
-    local sent_ms, lifetime_ms = mk.time.now_ms(), usable_ms(held)
-    must(systemd.extend_lease(group.lease_pid, math.max(1, lifetime_ms)))
-  until mk.time.now_ms() - sent_ms <= NOTIFY_DELAY_MAX_MS
+  local timer, sent_ms, lifetime_ms = group.timer, mk.time.now_ms(), usable_ms(held)
+  local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
+  if not timer or not is_last and sent_ms + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
+  must(systemd.extend_lease(timer.pid, math.max(1, lifetime_ms - timer.late_ms)))
+  timer.expires_ms = sent_ms + lifetime_ms - timer.late_ms
+  timer.late_ms = math.max(0, math.floor(mk.time.now_ms() - sent_ms) - NOTIFY_DELAY_MS)
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
@@ -99,7 +102,7 @@ local function stop_units(group, held)
   group.phase = "stopping"
   if not held:valid() then return end
   -- Without the lease unit, nothing would end a slow stop in time.
-  if not group.lease_pid then return systemd.kill(group, holder.KILL_MS) end
+  if not group.timer then return systemd.kill(group, holder.KILL_MS) end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(pcall, keep, extend, group, held)
@@ -122,8 +125,8 @@ end
 local function find_failed_unit(group)
   local states = systemd.observe(group)
   if not states then return nil end
-  if states.lease.MainPID ~= group.lease_pid then
-    group.lease_pid = nil
+  if states.lease.MainPID ~= group.timer.pid then
+    group.timer = nil
     must(nil, states.lease.Id .. " has expired or was stopped")
   end
   for i, state in ipairs(states) do
@@ -162,7 +165,8 @@ end
 
 local function run_units(group, held)
   local ready_ms = mk.time.now_ms() + group.start_ms
-  group.lease_pid = must(systemd.start_lease(group, math.max(1, usable_ms(held))))
+  local pid = must(systemd.start_lease(group, math.max(1, usable_ms(held))))
+  group.timer = { pid = pid, expires_ms = 0, late_ms = 0 }
   -- The scope shields the tasks of the stop from any further cancellation.
   mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
   local extended = mk.task.event()

@@ -19,6 +19,7 @@ local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 -- ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has given up on a
 -- process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
+# Stop the units
 have_stopped() {
   states=$(systemctl show --property=ActiveState,ControlGroup,Job "$0" "$@") || exit
   left=$(echo "$states" | grep -Ev '^$|=(inactive|failed)?$')
@@ -63,6 +64,8 @@ end
 ---@field ControlGroup string Empty unless the unit is active or has processes.
 ---@field ConsistsOf string Names of the units that are `PartOf=` this one.
 ---@field After string
+---@field CanStop string
+---@field Accept string?
 ---@field Type string?
 ---@field Result string?
 ---@field MainPID string?
@@ -70,7 +73,8 @@ end
 --- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
 function systemd.observe(group)
   local argv = { "systemctl", "show", "--all",
-    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,After,Type,Result,MainPID" }
+    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
+    .. "Result,MainPID" }
   table.insert(append(argv, group.units), lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
   if not output then return nil, err end
@@ -110,25 +114,34 @@ function systemd.stop(group, timeout_ms)
   return run("stopping the units", stop_command(group), { user = USER, timeout_ms = timeout_ms })
 end
 
--- Returns the shell script that kills the units. The stop jobs are queued first, so that systemd does not
--- restart the killed processes. Mounts and oneshot services have effects that killing does not undo, so they
--- are then stopped in order. An unmount fails until the killed processes have exited.
+-- The stop jobs are queued first, so that systemd does not restart the killed processes. Each further signal
+-- is for the next of a unit's own stop commands.
+local KILL_LINES = [[
+systemctl stop --job-mode=ignore-dependencies --no-block UNITS
+for i in $(seq 20); do
+  systemctl kill --signal=KILL UNITS
+  [ -n "$(systemctl show -P ControlGroup UNITS)" ] || break
+  sleep 0.05
+done
+]]
+-- A failed unmount is retried, but a slow stop continues in the background and must not delay the next one.
+local STOP_LINE =
+  "while timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS; [ $? = 1 ]; do sleep 0.1; done\n"
+
+-- Returns the shell script that kills the units. Mounts and oneshot services have effects that killing does
+-- not undo, so they are stopped in order afterward.
 local function write_kill_script(group)
-  local stop = "systemctl stop --job-mode=ignore-dependencies "
   local killed, lines = {}, {}
   for i = #group.units, 1, -1 do
     local quoted = "'" .. group.units[i] .. "'"
     if quoted:find "%.mount'$" or group.states[i].Type == "oneshot" then
-      table.insert(lines, ("until %s%s; do sleep 0.1; done"):format(stop, quoted))
+      table.insert(lines, (STOP_LINE:gsub("UNITS", quoted)))
     else
       table.insert(killed, quoted)
     end
   end
-  if #killed > 0 then
-    table.insert(lines, 1, stop .. "--no-block " .. table.concat(killed, " "))
-    table.insert(lines, 2, "systemctl kill --signal=KILL " .. table.concat(killed, " "))
-  end
-  return table.concat(lines, "\n")
+  if #killed > 0 then table.insert(lines, 1, (KILL_LINES:gsub("UNITS", table.concat(killed, " ")))) end
+  return table.concat(lines)
 end
 
 --- Kills the units, whether or not the lease unit is still running.

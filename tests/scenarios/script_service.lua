@@ -71,6 +71,20 @@ for _, fault in ipairs { "crash", "pause", "isolate" } do
   end)
 end
 
+t.it("a slow systemd-notify neither prevents the start nor delays the kill", function()
+  local hosts <close>, c, net = new(web())
+  hosts.notify_ms, hosts.stop_ms[UNIT] = 900, 60000
+  c:start()
+  hosts:wait_running(1, PARTS, 6000)
+  t.ok(c:transfer(3))
+  c:run_for(math.random(5000, 6000))
+  expect_undisturbed(net)
+  local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + 7000 * 9 // 11
+  c:pause(1)
+  hosts:wait_running(2, PARTS, 10000)
+  t.le(unit.until_ms, guaranteed_ms - 600)
+end)
+
 t.it("a service runs elsewhere within 10 s after the leader loses power", function()
   local hosts <close>, c = start()
   t.ok(c:transfer(1))
@@ -276,9 +290,16 @@ t.it("a node is not eligible without the units or the account root", function()
   c:run_for(4000)
   t.eq(net:problems(1), "jobs cannot run on this node: the account root is not allowed on this host")
   t.eq(net:problems(2), "this node cannot hold the service web: the unit nginx.service does not exist")
-  hosts.properties[2][UNIT] = { Type = "oneshot", ConsistsOf = "srv.mount nginx@a.service" }
-  c:run_for(3000)
-  t.match(net:problems(2), "nginx.service only controls other units; list nginx@a.service instead")
+  for cause, properties in pairs {
+    ["only controls other units; list a.service"] = { Type = "oneshot", ConsistsOf = "srv.mount a.service" },
+    ["is an alias; list a.service"] = { Id = "a.service" },
+    ["has RefuseManualStop=yes"] = { CanStop = "no" },
+    ["has Accept=yes"] = { Accept = "yes" },
+  } do
+    hosts.properties[2][UNIT] = properties
+    c:run_for(3000)
+    t.match(net:problems(2), "nginx.service " .. cause)
+  end
   c:allow_user("root", { node = 1 })
   hosts:wait_running(1, PARTS, 5000)
 end)

@@ -23,7 +23,7 @@ SELECTION = [(signal.SIGKILL, ("node",)), (signal.SIGKILL, ("guardian",)), (sign
              (signal.SIGKILL, KINDS), (signal.SIGSTOP, KINDS)]
 DROP_IN = "/run/systemd/system/nginx.service.d/test.conf"
 # nginx reloads its configuration on SIGHUP, and keeps serving.
-IGNORES_STOP = "[Service]\nExecStop=\nKillSignal=SIGHUP\nTimeoutStopSec=60\nRestart=always\n"
+IGNORES_STOP = "[Service]\nExecStop=\nKillSignal=SIGHUP\nExecStopPost=sleep 60\nTimeoutStopSec=60\nRestart=always\n"
 
 
 class Service(HostsTest):

@@ -10,7 +10,10 @@ local cleanup = {}
 
 -- Health problems are visible to observers, and arguments may be secret.
 local function describe(command)
-  return core.has_secrets() and command.argv[1] or table.concat(command.argv, " ")
+  if core.has_secrets() then return command.argv[1] end
+  local words = {}
+  for i, word in ipairs(command.argv) do words[i] = tostring(word):gsub("\n.+", " ...") end -- a whole script
+  return table.concat(words, " ")
 end
 
 local function problem_key(command) return ("cleanup/" .. describe(command)):sub(1, 255) end

@@ -88,6 +88,7 @@ function Hosts:run_systemd_run(node, argv)
 end
 
 function Hosts:run_systemd_notify(node, argv)
+  if self.notify_ms then self.c:run_for(self.notify_ms) end
   for _, lease in pairs(self.leases) do
     if self:find_lease(node, lease.name) == lease and argv[2] == "--pid=" .. lease.pid then
       self:set_deadline(node, lease, self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS)
@@ -129,6 +130,7 @@ end
 --   ignores_watchdogs   a node with ServiceWatchdogs=no
 --   stop_ms      by unit, the time that it needs to stop
 --   start_ms     the time that `systemctl start` takes
+--   notify_ms    the delay before `systemd-notify` takes effect
 --   show_ms      the time that `systemctl show` takes
 function Hosts.new(settings)
   local c = t.cluster(settings)
