@@ -1,6 +1,7 @@
 -- Runs the health check of a singleton and maintains these fields of the singleton:
 --
 --   healthy         the result after `rise` and `fall` have been applied
+--   was_healthy     true once `healthy` has been true; the first checks often fail while an app starts
 --   has_passed      the result of the latest check; nil before the first result
 --   check_failure   why a check last failed
 local core = require "moonkeeper.core"
@@ -32,7 +33,7 @@ local function run_check(self)
 end
 
 function health.set(self, healthy)
-  self.healthy = healthy
+  self.healthy, self.was_healthy = healthy, self.was_healthy or healthy
   core.log(healthy and "info" or "warn", "singleton health changed",
     { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil })
 end
