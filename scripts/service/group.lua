@@ -13,7 +13,7 @@ local systemd = require "service.systemd"
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
-local RETRY_MS, OBSERVE_MS = 1000, 3000
+local RETRY_MS, OBSERVE_MS = 1000, 10000
 
 ---@class service.Kind How a script names its groups.
 ---@field name string Prefix of singletons, metrics and log messages.
@@ -119,7 +119,7 @@ local function watch_host(group)
     end
     group.obstacle = reason
     group.inspected:set()
-    mk.task.sleep(reason and RETRY_MS or OBSERVE_MS)
+    mk.task.sleep((reason or group.stray_unit) and RETRY_MS or OBSERVE_MS)
   end
 end
 

@@ -123,6 +123,7 @@ end
 -- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Raises an
 -- error if the lease unit has ended, because extend_units() may not notice that.
 local function find_failed_unit(group)
+  if systemd.are_all_active(group) then return nil end
   local states = systemd.observe(group)
   if not states then return nil end
   if states.lease.MainPID ~= group.timer.pid then

@@ -3,7 +3,7 @@
 local mk = require "moonkeeper"
 
 local INTERVAL_MS = 1000
-local STRAY_MS = 4000 -- covers two observations, because the first may have seen a cleanup in progress
+local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
 local WAITING_MS, STARTING_MS = 3000, 10000
 
 local monitor = {}

@@ -89,6 +89,13 @@ function systemd.observe(group)
   return states
 end
 
+--- Returns true if the group's units and the lease unit are all active. This costs far less than observe().
+function systemd.are_all_active(group)
+  local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
+  local output = run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  return output == ("active\n"):rep(#group.units + 1)
+end
+
 --- Returns true unless the unit has stopped completely.
 function systemd.is_running(state)
   return state.ActiveState ~= "inactive" and state.ActiveState ~= "failed" or state.ControlGroup ~= ""

@@ -271,13 +271,13 @@ t.it("a unit that is enabled or was started by hand is reported until that ends"
   hosts.properties[1][UNIT] = { UnitFileState = "enabled" }
   hosts:start_unit(2, UNIT)
   hosts.properties[3][UNIT] = { ActiveState = "failed", ControlGroup = "/system.slice/nginx.service" }
-  c:run_for(9000)
+  c:run_for(15000)
   t.eq(net:problems(1), "nginx.service is enabled at boot, so the service web could run on two hosts")
   t.eq(net:problems(2), "nginx.service is running on this node, which does not hold the service web")
   t.eq(net:problems(3), net:problems(2))
   hosts.properties = { {}, {}, {} }
   hosts:stop_unit(2, UNIT, 0)
-  c:run_for(4500)
+  c:run_for(11500)
   t.eq(net:problems(1) .. net:problems(2) .. net:problems(3), "")
 end)
 
@@ -371,13 +371,14 @@ t.it("the largest groups fit into the shortest lease, and services are spread", 
   services[1].addresses = {}
   for i = 1, 8 do services[1].addresses[i] = { address = ("10.0.1.%d/24"):format(i), interface = "eth0" } end
   for i = 2, 32 do services[1].units[i] = ("a%d.service"):format(i) end
-  local _ <close>, c, net = new(table.unpack(services))
+  local hosts <close>, c, net = new(table.unpack(services))
+  hosts.slow_node = 2 -- It fails its first checks, but still gets its share.
   c:start()
   local loads = { 0, 0, 0 }
   for i = 1, 32 do
     local node = c:run_until(function() return net:find(i .. ".service") end, 10000, "its start").node
     loads[node] = loads[node] + 1
   end
-  t.le(5, math.min(table.unpack(loads)))
+  t.le(9, math.min(table.unpack(loads)))
   c:run_until(function() return net:find "a32.service" end, 1000, "the start of the last unit")
 end)

@@ -61,11 +61,16 @@ end
 function Hosts:run_systemctl(node, argv)
   local unit = argv[#argv]
   if unit == "ServiceWatchdogs" then
-    return { stdout = self.ignores_watchdogs == node and "no\n" or "yes\n" }
+    return { stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
+      run_ms = self.slow_node == node and 1200 or 1 }
   elseif argv[2] == "show" then
     local paragraphs = {}
     for i = 5, #argv do paragraphs[i - 4] = self:describe(node, argv[i]) end
     return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
+  elseif argv[2] == "is-active" then
+    local lines = {}
+    for i = 3, #argv do lines[i - 2] = self:describe(node, argv[i]):match "ActiveState=(%l+\n)" end
+    return { run_ms = self.show_ms, stdout = table.concat(lines) }
   elseif self.is_broken[node] then
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
   else
@@ -128,10 +133,11 @@ end
 --   is_broken    by node, true if no unit can start
 --   cannot_stop  a node on which stopping fails
 --   ignores_watchdogs   a node with ServiceWatchdogs=no
+--   slow_node    a node that needs over a second to inspect its units
 --   stop_ms      by unit, the time that it needs to stop
 --   start_ms     the time that `systemctl start` takes
 --   notify_ms    the delay before `systemd-notify` takes effect
---   show_ms      the time that `systemctl show` takes
+--   show_ms      the time that `systemctl show` and `is-active` take
 function Hosts.new(settings)
   local c = t.cluster(settings)
   local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
