@@ -77,12 +77,12 @@ local function ask_all(self, list)
 end
 
 --- Returns the other eligible nodes, least loaded first. Offline members count until the singleton has had a
---- holder, because the whole cluster may be starting.
+--- holder, because the whole cluster may be starting. So do those that have yet to publish its account.
 function rivals.list(self)
-  local list = {}
+  local list, spec = {}, self.last_holder and self or { nodes = self.nodes, labels = self.labels }
   for _, member in ipairs(core.members()) do
     local is_present = not member.is_self and (member.online or not self.last_holder)
-    if is_present and nodes.is_eligible(self, member.id) then list[#list + 1] = member.id end
+    if is_present and nodes.is_eligible(spec, member.id) then list[#list + 1] = member.id end
   end
   table.sort(list, function(a, b)
     if keys.load(a) ~= keys.load(b) then return keys.load(a) < keys.load(b) end
