@@ -29,8 +29,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
----@field timer table? The holder's view of the lease unit: { pid, expires_ms, late_ms }; nil if it has ended.
----@field kill_script string? The script that the lease unit runs when it ends.
+---@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
 ---@field failure string? Why the latest check on the holder failed.
 
 local groups = {}
@@ -154,7 +153,7 @@ function groups.start(kind, title, group)
     interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
     prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
     ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
-    grace_ms = group.user and group.stop_ms + holder.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
+    grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
   })
   group.watcher = core.spawn_shared(watch_host, group)
   by_name[group.name] = group

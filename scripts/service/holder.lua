@@ -27,7 +27,7 @@ local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
-local holder = { KILL_MS = 2000 } -- time to kill the units after stop_ms
+local holder = {}
 
 -- Like assert(), but without a source location, because these errors describe the host and not the script.
 local function must(result, reason)
@@ -83,15 +83,22 @@ local function extend_addresses(group, held)
   for _, vip in ipairs(group.addresses) do extend_address(group, held, vip) end
 end
 
--- systemd measures the lifetime from the moment at which it gets the request. If the previous request was
--- late, this one is expected to be as well.
+-- systemd measures the lifetime from the moment at which it gets the request. A request is expected to be as
+-- late as the previous one. Returns false if it was much later, so that the timer is set too late.
+local function reset_timer(timer, held)
+  local sent_ms, expected_ms = mk.time.now_ms(), timer.delay_ms
+  local lifetime_ms = usable_ms(held) - math.max(0, expected_ms - NOTIFY_DELAY_MS)
+  must(systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
+  timer.expires_ms, timer.delay_ms = sent_ms + lifetime_ms, math.floor(mk.time.now_ms() - sent_ms)
+  return timer.delay_ms <= math.max(NOTIFY_DELAY_MS, expected_ms + NOTIFY_DELAY_MS // 2)
+end
+
 local function extend_units(group, held)
-  local timer, sent_ms, lifetime_ms = group.timer, mk.time.now_ms(), usable_ms(held)
+  local timer, lifetime_ms = group.timer, usable_ms(held)
   local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
-  if not timer or not is_last and sent_ms + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
-  must(systemd.extend_lease(timer.pid, math.max(1, lifetime_ms - timer.late_ms)))
-  timer.expires_ms = sent_ms + lifetime_ms - timer.late_ms
-  timer.late_ms = math.max(0, math.floor(mk.time.now_ms() - sent_ms) - NOTIFY_DELAY_MS)
+  if not timer then return end
+  if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
+  if not reset_timer(timer, held) then reset_timer(timer, held) end
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
@@ -102,7 +109,7 @@ local function stop_units(group, held)
   group.phase = "stopping"
   if not held:valid() then return end
   -- Without the lease unit, nothing would end a slow stop in time.
-  if not group.timer then return systemd.kill(group, holder.KILL_MS) end
+  if not group.timer then return systemd.kill(group, group.states) end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(pcall, keep, extend, group, held)
@@ -110,7 +117,7 @@ local function stop_units(group, held)
   local stopped, reason = systemd.stop(group, group.stop_ms)
   if not stopped then
     mk.log.warn("service: killing the units", { service = group.name, reason = reason })
-    systemd.kill(group, holder.KILL_MS)
+    systemd.kill(group, group.states)
   end
   for _, keeper in ipairs(keepers) do keeper:cancel() end
 end
@@ -167,7 +174,7 @@ end
 local function run_units(group, held)
   local ready_ms = mk.time.now_ms() + group.start_ms
   local pid = must(systemd.start_lease(group, math.max(1, usable_ms(held))))
-  group.timer = { pid = pid, expires_ms = 0, late_ms = 0 }
+  group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
   -- The scope shields the tasks of the stop from any further cancellation.
   mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
   local extended = mk.task.event()

@@ -7,7 +7,7 @@ local systemd = require "service.systemd"
 
 local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
 local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
-local NEW_MS = 60000 -- age of a group after which all nodes are assumed to have seen it
+local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
 local parts = {}
@@ -21,8 +21,16 @@ local function address_key(vip) return ("lock/singleton/vip/%s/holder"):format(v
 
 local function unit_key(unit) return ("lock/singleton/unit/%s/owner"):format(unit) end
 
--- A node that has never had a quorum cannot answer even a local read. It holds no lock either.
-local function read_owner(key) return mk.kv.get(key, { read = "local", timeout_ms = READ_MS }) end
+local has_read = false
+
+-- Returns true if the key may have this value. A node that has never had a quorum cannot answer even a local
+-- read, but it holds no lock either.
+local function may_be_owner(key, owner)
+  local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
+  if value == nil and err then return has_read end
+  has_read = true
+  return value == owner
+end
 
 --- Locks all parts under the singleton's lease, and calls on_wait() whenever one is in use. Returns false if
 --- the outcome is unknown, in which case the lease must be given up.
@@ -47,9 +55,7 @@ end
 --- Returns a unit of the group that is locked by this node process, or nil.
 function parts.find_locked_unit(group)
   for _, unit in ipairs(group.units) do
-    local owner, err = read_owner(unit_key(unit))
-    if not owner and err then return nil end
-    if owner == mk.job.process_id() then return unit end
+    if may_be_owner(unit_key(unit), mk.job.process_id()) then return unit end
   end
 end
 
@@ -60,7 +66,7 @@ function parts.remove_stale_address(vip, group)
   local description, err = interface.describe_address(vip)
   if not description or description == "" then return description, err end
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
-  if description:find " dynamic " and read_owner(address_key(vip)) == me then return true end
+  if description:find " dynamic " and may_be_owner(address_key(vip), me) then return true end
   mk.log.warn(group.kind.name .. ": removing a stale address",
     { address = vip.ip, interface = vip.interface })
   return interface.remove(vip)
@@ -76,7 +82,9 @@ function parts.stop_leftover_units(group)
   for _, state in ipairs(states) do has_leftovers = has_leftovers or systemd.is_running(state) end
   if not has_leftovers then return true end
   mk.log.warn("service: stopping leftover units", { service = group.name })
-  return systemd.stop(group)
+  if systemd.stop(group, group.stop_ms) then return true end
+  systemd.kill(group, states)
+  return systemd.stop(group, systemd.KILL_MS)
 end
 
 --- Answers other nodes. find_group(name) returns one of this node's groups, or nil.
@@ -88,22 +96,33 @@ function parts.listen(find_group)
   end)
 end
 
-local function must_wait_for(node, group)
-  local answer, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
-  local age_ms = mk.time.now_ms() - group.created_ms
-  if answer == "unknown" or err and err.code == "not_found" then
-    return age_ms < ROLLOUT_MS and mk.health.trial() ~= nil
+local function age_ms(group) return mk.time.now_ms() - group.created_ms end
+
+-- After this time, every node has seen the group and has stopped or killed its leftovers.
+local function is_new(group) return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS end
+
+local function wait_for_node(node, group)
+  local is_stopping, timeouts = false, 0
+  while is_new(group) do
+    local answer, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
+    if answer == "stopping" then
+      is_stopping = true
+    elseif answer == "unknown" or err and err.code == "not_found" then
+      if age_ms(group) >= ROLLOUT_MS or not mk.health.trial() then return end
+    elseif err and err.code == "timeout" then
+      timeouts = timeouts + 1
+      if not is_stopping and timeouts >= TIMEOUTS_MAX then return end
+    else
+      return
+    end
+    mk.task.sleep(ASK_INTERVAL_MS)
   end
-  return answer == "stopping" and age_ms < group.stop_ms
 end
 
 --- Waits until the other reachable nodes have tried to stop their leftover units, if the group is new.
 function parts.wait_for_leftovers(group)
-  if mk.time.now_ms() - group.created_ms > NEW_MS then return end
-  local members = mk.cluster.members() or {}
-  mk.task.map(members, math.max(1, #members), function(member)
-    if member.id == me or not member.online then return end
-    while must_wait_for(member.id, group) do mk.task.sleep(ASK_INTERVAL_MS) end
+  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
+    if member.id ~= me and member.online then wait_for_node(member.id, group) end
   end)
 end
 

@@ -34,7 +34,7 @@ done
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
 have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
 
-local systemd = { USER = USER }
+local systemd = { USER = USER, KILL_MS = 2000 } -- KILL_MS is the time limit of kill().
 
 --- Returns the reason why a unit cannot be part of a group, or nil.
 function systemd.find_error(unit)
@@ -131,18 +131,23 @@ for i in $(seq 20); do
   sleep 0.05
 done
 ]]
--- A failed unmount is retried, but a slow stop continues in the background and must not delay the next one.
-local STOP_LINE =
-  "while timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS; [ $? = 1 ]; do sleep 0.1; done\n"
+local UNMOUNT_LINE = "until systemctl stop --job-mode=ignore-dependencies UNITS; do sleep 0.1; done\n"
+-- A slow stop command continues in the background, so that it does not delay an unmount.
+local ONESHOT_LINES = [[
+systemctl stop --job-mode=ignore-dependencies --no-block UNITS
+timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS
+]]
 
 -- Returns the shell script that kills the units. Mounts and oneshot services have effects that killing does
 -- not undo, so they are stopped in order afterward.
-local function write_kill_script(group)
+local function write_kill_script(group, states)
   local killed, lines = {}, {}
   for i = #group.units, 1, -1 do
     local quoted = "'" .. group.units[i] .. "'"
-    if quoted:find "%.mount'$" or group.states[i].Type == "oneshot" then
-      table.insert(lines, (STOP_LINE:gsub("UNITS", quoted)))
+    if quoted:find "%.mount'$" then
+      table.insert(lines, (UNMOUNT_LINE:gsub("UNITS", quoted)))
+    elseif states[i].Type == "oneshot" then
+      table.insert(lines, (ONESHOT_LINES:gsub("UNITS", quoted)))
     else
       table.insert(killed, quoted)
     end
@@ -151,9 +156,10 @@ local function write_kill_script(group)
   return table.concat(lines)
 end
 
---- Kills the units, whether or not the lease unit is still running.
-function systemd.kill(group, timeout_ms)
-  return run("killing the units", { "sh", "-c", group.kill_script }, { user = USER, timeout_ms = timeout_ms })
+--- Kills the units, whether or not the lease unit is running. `states` is a result of observe().
+function systemd.kill(group, states)
+  return run("killing the units", { "sh", "-c", write_kill_script(group, states) },
+    { user = USER, timeout_ms = systemd.KILL_MS })
 end
 
 --- Verifies that systemd enforces watchdog timers.
@@ -182,7 +188,6 @@ end
 
 --- Starts the lease unit, which ends after lifetime_ms. Returns the ID of its main process.
 function systemd.start_lease(group, lifetime_ms)
-  group.kill_script = write_kill_script(group)
   local properties = {
     "Description=moonkeeper lease of " .. group.title,
     ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
@@ -193,7 +198,7 @@ function systemd.start_lease(group, lifetime_ms)
     -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
     -- transient unit when it reloads its configuration.
     "ExecStopPost=-sh", "StandardInput=data",
-    "StandardInputData=" .. mk.base64.encode(group.kill_script),
+    "StandardInputData=" .. mk.base64.encode(write_kill_script(group, group.states)),
   }
   for _, unit in ipairs(list_earlier_units(group)) do table.insert(properties, "After=" .. unit) end
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }

@@ -190,15 +190,18 @@ t.it("leftovers are stopped at startup without a quorum, except on an excluded n
   c:run_until(function() return not net:find(UNIT, 2) end, 1000, "the leftover is stopped")
 end)
 
-t.it("a first deployment waits until the units have stopped on all hosts", function()
-  local hosts <close> = Hosts.new {}
-  hosts.c:start()
-  hosts:start_unit(3, MOUNT)
-  hosts:start_unit(3, UNIT)
-  hosts.stop_ms[UNIT] = 5000
-  t.ok(hosts.c:deploy("service", "bundled:service", { config = { services = { web() } } }))
-  hosts:wait_running(1, PARTS, 10000)
-end, LONG)
+for _, stop_ms in ipairs { 2000, 120000 } do
+  t.it("a first deployment waits until the units have stopped on all hosts; stop_ms = " .. stop_ms, function()
+    local hosts <close> = Hosts.new {}
+    hosts.c:start()
+    hosts:start_unit(3, MOUNT)
+    hosts:start_unit(3, UNIT)
+    hosts.stop_ms[UNIT] = 20000
+    local config = { services = { web { stop_ms = stop_ms } } }
+    t.ok(hosts.c:deploy("service", "bundled:service", { config = config }))
+    hosts:wait_running(1, PARTS, 25000)
+  end, LONG)
+end
 
 t.it("a leftover that cannot be stopped and ignored watchdog timers are reported", function()
   local hosts <close>, c, net = new(web())

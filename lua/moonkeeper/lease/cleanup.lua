@@ -12,7 +12,10 @@ local cleanup = {}
 local function describe(command)
   if core.has_secrets() then return command.argv[1] end
   local words = {}
-  for i, word in ipairs(command.argv) do words[i] = tostring(word):gsub("\n.+", " ...") end -- a whole script
+  for i, word in ipairs(command.argv) do
+    -- A script is abbreviated. Its length keeps the problems of two scripts with the same first line apart.
+    words[i] = tostring(word):gsub("\n.+", (" ... (%d bytes)"):format(#tostring(word)))
+  end
   return table.concat(words, " ")
 end
 

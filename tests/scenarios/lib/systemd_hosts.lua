@@ -149,7 +149,9 @@ function Hosts.new(settings)
   c:program("sh", function(node, argv)
     if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
     if argv[4] then return self:run_stop_script(node.id, argv) end
-    for unit in argv[3]:gmatch "'(.-)'" do self:stop_unit(node.id, unit, 0) end -- the kill script
+    for unit in argv[3]:gmatch "'(.-)'" do -- the kill script
+      if self.cannot_stop ~= node.id then self:stop_unit(node.id, unit, 0) end
+    end
   end)
   return self
 end
