@@ -71,8 +71,9 @@ class Host(Node):
                            ("systemd/system/network.service", NETWORK_UNIT.format(address=self.host))):
             (self.root / "etc" / path).write_text(text + "\n")
         (self.root / "opt/moonkeeper.deb").write_bytes(pathlib.Path(os.environ["MK_PACKAGE"]).read_bytes())
-        subprocess.run(["chroot", self.root, "sh", "-ec", "rm -rf /etc/systemd/system/*.wants; systemctl -q enable network; "
-                        "systemctl -q mask getty.target"], env=ENVIRONMENT, check=True)
+        # Nothing but the network starts at boot.
+        subprocess.run("rm -r *.wants; mkdir multi-user.target.wants; ln -s ../network.service multi-user.target.wants; "
+                       "ln -s /dev/null getty.target", shell=True, cwd=self.root / "etc/systemd/system", check=True)
 
     # ---- Commands and files
 

@@ -76,8 +76,8 @@ class Patroni(HostsTest):
 
     def run_interop_tests(self):
         self.apt_install(ETCD)
-        for name in "lib", "interop":
-            shutil.copytree(SOURCE / "tests" / name, self.host.root / "srv/tests" / name)
+        for name in "tests/lib", "tests/interop", "src/script/protobuf":
+            shutil.copytree(SOURCE / name, self.host.root / "srv" / name)
         self.host.sh("ln -s /usr/share/doc/moonkeeper/conf /srv/conf")
         for name in "etcd", "patroni", "patroni_hosts":
             self.host.sh(f"python3 /srv/tests/interop/{name}.py /usr/bin/moonkeeper", timeout=600)
