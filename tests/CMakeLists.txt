@@ -30,6 +30,7 @@ foreach(source ${unit_tests})
 endforeach()
 
 # Failing every allocation in turn takes about 40 seconds of CPU time, so the default suite samples them.
+# To check all of them for leaks, run: ./do test --preset asan --long host_memory
 set_property(TEST unit/script/test_host_memory PROPERTY ENVIRONMENT MK_STRIDE=7)
 add_test(NAME unit/script/test_host_memory_exhaustive COMMAND unit_script_test_host_memory
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})

@@ -4,5 +4,6 @@ list(FILTER systemd_tests EXCLUDE REGEX "/patroni\\.py$") # Takes several minute
 foreach(source ${systemd_tests})
     get_filename_component(name ${source} NAME_WE)
     add_test(NAME systemd/${name} COMMAND python3 ${source} $<TARGET_FILE:moonkeeper>)
-    set_tests_properties(systemd/${name} PROPERTIES TIMEOUT 900 SKIP_RETURN_CODE 77 LABELS systemd)
+    set_tests_properties(systemd/${name} PROPERTIES TIMEOUT 900 SKIP_RETURN_CODE 77 LABELS systemd PROCESSORS 2)
 endforeach()
+set_tests_properties(systemd/runner systemd/service PROPERTIES COST 100) # The longest tests start first.

@@ -222,6 +222,9 @@ class Runner(HostsTest):
             self.wait_for_problem(host, "a program of another account cannot be killed")
         self.wait_healthy()
         self.assertFalse(os.path.exists(f"/proc/{survivor}"))
+        stuck = "/run/moonkeeper-runner/app/stuck"
+        host.sh(f"runuser -u app touch {stuck}")
+        host.eventually(f"test ! -e {stuck}")
 
     def test_node_is_not_eligible_while_its_runner_cannot_start(self):
         first, second, third = self.hosts.nodes

@@ -467,7 +467,8 @@ static void publish_stuck(struct runner *r)
     for (size_t i = 0; i < r->jobs_count; i++) {
         has_stuck_job |= r->jobs[i]->is_stuck;
     }
-    if (has_stuck_job != r->has_stuck_job &&
+    /* The periodic update also removes a file that another process of the account has created. */
+    if ((has_stuck_job != r->has_stuck_job || now_us() >= r->watchdog_due_us) &&
         runner_status_set(r->options->records_fd, RUNNER_STUCK, has_stuck_job)) {
         r->has_stuck_job = has_stuck_job;
     }
