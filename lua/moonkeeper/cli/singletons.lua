@@ -8,6 +8,8 @@ local POLL_MS = 100
 local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
 local CAN_TAKE = { standby = true, failing = true }
 
+local IS_CHANGING = { starting = true, stopping = true }
+
 local singletons = {
   synopsis = "singletons list|move ...",
   about = "Inspect and move the singletons of all apps, including sticky workers and virtual IP addresses.",
@@ -40,7 +42,7 @@ end
 local function format_holder(entry)
   if not entry.holder then return { "none", "bad" } end
   local state = entry.states[entry.holder]
-  if state == "stopping" then return { entry.holder .. " (stopping)", "warn" } end
+  if IS_CHANGING[state] then return { ("%s (%s)"):format(entry.holder, state), "warn" } end
   if state ~= "running" then
     return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
   end
@@ -84,7 +86,8 @@ local function refuse(name, format, ...)
 end
 
 local function check_movable(entry, target)
-  if entry.states[entry.holder] ~= "running" then refuse(entry.name, "it is not running") end
+  local current = entry.states[entry.holder]
+  if current ~= "running" and current ~= "starting" then refuse(entry.name, "it is not running") end
   if target then
     if CAN_TAKE[entry.states[target]] then return end
     refuse(entry.name, "its state on %s is %s", target, entry.states[target] or "unknown")
@@ -102,6 +105,7 @@ local function wait_for_move(old)
     local cluster = survey.try_collect()
     local entry = cluster and find(cluster, old.name) or { states = {} }
     if (entry.token or 0) > old.token and entry.states[entry.holder] == "running" then return entry end
+    if entry.states[entry.holder] == "starting" then return nil, true end
     if entry.states[old.holder] ~= "stopping" then return nil end
     if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
     has_stopped = true

@@ -94,7 +94,7 @@ end
 local function check_singleton(reasons, singleton, successor, now_ms)
   local name, state = singleton.name, singleton.state
   if singleton.is_idle then return end
-  if state == "running" then
+  if state == "running" or state == "starting" then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
   elseif state == "stopping" then
     add(reasons, "singleton %s is stopping", name)

@@ -117,6 +117,8 @@ return {
   ["mk.Held:valid"] = {},
   ["mk.Held:remaining_ms"] = {},
   ["mk.Held:resign"] = {},
+  ["mk.Held:fail"] = {},
+  ["mk.Held:set_starting"] = {},
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
   ["mk.Singleton:set_idle"] = {},

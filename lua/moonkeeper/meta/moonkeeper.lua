@@ -778,7 +778,6 @@ function mk.lock.with(name, opts, fn) end
 ---@field token integer Fencing token, greater than that of every previous holder.
 ---@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
 ---@field key string Key that identifies the holder. The key's creation index is the fencing token.
----@field working_since_ms integer? Time of the acquisition. An error within a minute of this time counts as a consecutive failure. Work that starts slowly can set it to nil, and then to `mk.time.now_ms()`.
 local Held = {}
 -- Returns true if this node is guaranteed to still hold the singleton, including during the grace period.
 ---@return boolean
@@ -792,6 +791,14 @@ function Held:remaining_ms() end
 ---@param pause_ms integer? time before this node competes again; defaults to 1000
 ---@param node string? successor, for which the other nodes wait up to 5 s
 function Held:resign(pause_ms, node) end
+-- Releases the singleton gracefully because its work has failed on this node. The node backs off as it does
+-- after an error, but no script error is reported. Has no effect if the work is already being stopped.
+---@param reason string shown by `moonkeeper status` and `events`; must not contain secrets
+function Held:fail(reason) end
+-- Declares whether the work is still starting. `singletons move` and `drain` wait until it has started, and
+-- the time until then does not reset the count of consecutive failures.
+---@param is_starting boolean
+function Held:set_starting(is_starting) end
 
 ---@class mk.Singleton
 local Singleton = {}

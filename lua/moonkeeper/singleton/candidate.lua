@@ -2,6 +2,7 @@
 -- can, and starts over. The state, as `moonkeeper status` shows it, is the first of these that applies:
 --
 --   stopping    holds the singleton and is stopping its work
+--   starting    holds the singleton, whose function has declared that it is not working yet
 --   running     holds the singleton
 --   excluded    `nodes` or `labels` does not permit this node
 --   unhealthy   the health check fails, or has not passed `rise` times yet
@@ -55,7 +56,9 @@ local function find_obstacle(self)
 end
 
 function candidate.state(self)
-  if self.current then return self.current.lease.stop_error and "stopping" or "running" end
+  local held = self.current
+  if held and held.lease.stop_error then return "stopping" end
+  if held then return held.working_since_ms and "running" or "starting" end
   local obstacle = find_obstacle(self)
   if obstacle then return obstacle end
   return self.failures >= FAILURES_MAX and "failing" or "standby"
@@ -165,6 +168,19 @@ function Held:resign(pause_ms, node)
   holder.stop(self.lease, core.error("canceled", "the holder resigned"))
 end
 
+-- Releases the singleton as an error would, for a cause that is not a defect of the script.
+function Held:fail(reason)
+  if type(reason) ~= "string" then error("fail(reason): reason must be a string", 2) end
+  if self.lease.stop_error then return end
+  self.failure, self.failure_reason = reason, reason
+  holder.stop(self.lease, core.error("canceled", reason))
+end
+
+function Held:set_starting(is_starting)
+  self.working_since_ms = not is_starting and (self.working_since_ms or core.now_ms()) or nil
+  self.on_state()
+end
+
 -- Carries out `moonkeeper singletons move`. A request is tried only once, because the operator is waiting for
 -- the outcome and must not be surprised by a move at some later time.
 local function move(self, held, request)
@@ -227,14 +243,14 @@ local function pause(self, reason, ms)
   self.backoff_reason = nil
 end
 
-local function back_off(self, err, reason)
-  local key = "singleton_error/" .. self.name
+local function back_off(self, held, reason)
+  local key, err = "singleton_error/" .. self.name, held.failure
+  local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
   local delay_ms = math.min(BACKOFF_MIN_MS << math.min(self.failures, 10), BACKOFF_MAX_MS)
   self.failures = self.failures + 1
   core.log("error", "singleton failed", { singleton = self.name, err = err, retry_in_ms = delay_ms })
-  core.health.report(key, { severity = "warning",
-    cause = ("singleton %s raised an error: %s"):format(self.name, reason) })
-  pause(self, "it raised an error: " .. reason, delay_ms)
+  core.health.report(key, { severity = "warning", cause = ("singleton %s %s"):format(self.name, what) })
+  pause(self, "it " .. what, delay_ms)
   core.health.clear(key)
 end
 
@@ -257,7 +273,7 @@ end
 local function hold(self, lease, token)
   local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
   local where = "singleton " .. self.name
-  held.working_since_ms = core.now_ms()
+  held.working_since_ms, held.on_state = core.now_ms(), self.on_state
   lease:set_holder(held)
   lease.is_standby, lease.before_release = false, function() before_release(self, held) end
   report.acquisition(self, token)
@@ -273,10 +289,13 @@ local function hold(self, lease, token)
   mover:cancel "the singleton was released"
   self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
   if core.now_ms() - (held.working_since_ms or math.huge) >= BACKOFF_MAX_MS then self.failures = 0 end
-  local reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
+  local reason = held.failure_reason
+  if not reason then
+    reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
+  end
   if not held.is_recorded then report.release(self, token, reason) end
   if held.failure ~= nil then
-    back_off(self, held.failure, reason)
+    back_off(self, held, reason)
   else
     core.log("info", "singleton released", { singleton = self.name, reason = reason })
   end

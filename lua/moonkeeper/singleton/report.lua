@@ -1,6 +1,7 @@
 -- Makes a singleton visible: health problems and the event history.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
+local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
 local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
@@ -33,7 +34,9 @@ local function find_missing_holder(self, find_obstacle)
   end
   local state, reason = find_obstacle(self)
   local remedy = NO_HOLDER_REMEDY
-  if state == "excluded" or state == "draining" then
+  if self.user and not nodes.has_account(me, self.user) then
+    remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(self.user)
+  elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
   elseif not state and record.value then
     reason, remedy = "the lease of a previous process has not expired yet", "Wait until the lease expires"

@@ -52,6 +52,7 @@ function rivals.listen(describe)
   core.handle(TOPIC, function(request)
     local self, state = describe(request.name)
     if not self then return { state = "absent" } end
+    if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
     if state == "standby" and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
