@@ -8,6 +8,9 @@ local OUTPUT_BYTES, TAIL_BYTES = 65536, 200
 return function(label, argv, opts)
   local result, err = mk.exec.run(argv, { timeout_ms = opts.timeout_ms, user = opts.user, env = opts.env,
     stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
+  if not result and err.code == "denied" and opts.user then
+    return nil, ("the account %s is not available"):format(opts.user) -- mk.singleton reports the remedy.
+  end
   if not result then return nil, ("%s failed: %s"):format(label, core.public_error("service", err)) end
   -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
   if result.code == 0 then return result.stdout end

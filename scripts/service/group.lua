@@ -30,6 +30,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
 ---@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
+---@field last_failure table? Why and when the group last failed on this node: { reason, at_ms }.
 ---@field failure string? Why the latest check on the holder failed.
 
 local groups = {}
@@ -87,6 +88,12 @@ local function find_stray_unit(group, states)
   end
 end
 
+-- A deployment stops the units, so it must be undone if a misspelled name prevents their start.
+local function reject_version(group, reason)
+  local trial = mk.health.trial()
+  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
+end
+
 -- Returns the reason why the units cannot be managed, or nil.
 local function observe_units(group)
   local was_held = group.singleton:held() or parts.find_locked_unit(group)
@@ -97,8 +104,7 @@ local function observe_units(group)
     group.states, group.stray_unit = states, not is_held and find_stray_unit(group, states) or nil
   end
   local reason = check.find_unit_error(group, group.states)
-  local trial = reason and mk.health.trial()
-  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
+  if reason then reject_version(group, reason) end
   return reason
 end
 
@@ -111,6 +117,7 @@ local function watch_host(group)
     local reason
     if may_touch(group) then
       if not is_prepared then is_prepared, reason = check.prepare(group) end
+      if group.user and reason and reason:find "Cannot find device" then reject_version(group, reason) end
       local unit_error = group.user and observe_units(group)
       reason = reason or unit_error
     else

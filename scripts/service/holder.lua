@@ -2,7 +2,7 @@
 --
 --   lock the parts -> register the cleanup -> add the addresses -> start the units -> monitor them
 --
--- An error in any step releases the singleton, so that another node takes over. Three mechanisms stop a
+-- A failure of any step releases the singleton, so that another node takes over. Three mechanisms stop a
 -- group, and each covers a failure of the previous one:
 --
 --   1. The node stops the units while it keeps renewing the lease, for up to stop_ms.
@@ -29,10 +29,17 @@ local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
 local holder = {}
 
--- Like assert(), but without a source location, because these errors describe the host and not the script.
-local function must(result, reason)
-  if not result then error(reason, 0) end
-  return result
+-- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
+local function must(group, result, reason)
+  if result then return result end
+  local held = group.singleton:held()
+  if held and group.phase ~= "stopping" then
+    group.last_failure = { reason = reason, at_ms = mk.time.now_ms() }
+    local trial = mk.health.trial()
+    if trial then trial:fail(("%s failed: %s"):format(group.title, reason)) end
+    held:fail(reason)
+  end
+  mk.task.event():wait() -- until the task is canceled
 end
 
 -- ---- lifetimes -----------------------------------------------------------------------------------
@@ -67,7 +74,7 @@ end
 local function extend_address(group, held, vip)
   local now_ms, seconds = mk.time.now_ms(), usable_ms(held) // 1000
   if seconds <= 0 then return end
-  must(interface.assign(vip, seconds))
+  must(group, interface.assign(vip, seconds))
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
     if vip.announcer then
       vip.announcer:cancel()
@@ -85,10 +92,10 @@ end
 
 -- systemd measures the lifetime from the moment at which it gets the request. A request is expected to be as
 -- late as the previous one. Returns false if it was much later, so that the timer is set too late.
-local function reset_timer(timer, held)
+local function reset_timer(group, timer, held)
   local sent_ms, expected_ms = mk.time.now_ms(), timer.delay_ms
   local lifetime_ms = usable_ms(held) - math.max(0, expected_ms - NOTIFY_DELAY_MS)
-  must(systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
+  must(group, systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
   timer.expires_ms, timer.delay_ms = sent_ms + lifetime_ms, math.floor(mk.time.now_ms() - sent_ms)
   return timer.delay_ms <= math.max(NOTIFY_DELAY_MS, expected_ms + NOTIFY_DELAY_MS // 2)
 end
@@ -98,7 +105,7 @@ local function extend_units(group, held)
   local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
   if not timer then return end
   if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
-  if not reset_timer(timer, held) then reset_timer(timer, held) end
+  if not reset_timer(group, timer, held) then reset_timer(group, timer, held) end
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
@@ -112,7 +119,7 @@ local function stop_units(group, held)
   if not group.timer then return systemd.kill(group, group.states) end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
-    keepers[i] = mk.task.spawn(pcall, keep, extend, group, held)
+    keepers[i] = mk.task.spawn(keep, extend, group, held)
   end
   local stopped, reason = systemd.stop(group, group.stop_ms)
   if not stopped then
@@ -123,19 +130,19 @@ local function stop_units(group, held)
 end
 
 local function start_units(group)
-  for _, unit in ipairs(group.units) do must(systemd.start(unit)) end
+  for _, unit in ipairs(group.units) do must(group, systemd.start(unit)) end
   return true
 end
 
--- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Raises an
--- error if the lease unit has ended, because extend_units() may not notice that.
+-- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Gives up
+-- at once if the lease unit has ended, because extend_units() may not notice that.
 local function find_failed_unit(group)
   if systemd.are_all_active(group) then return nil end
   local states = systemd.observe(group)
   if not states then return nil end
   if states.lease.MainPID ~= group.timer.pid then
     group.timer = nil
-    must(nil, states.lease.Id .. " has expired or was stopped")
+    must(group, nil, states.lease.Id .. " has expired or was stopped")
   end
   for i, state in ipairs(states) do
     if not systemd.is_active(state) then
@@ -151,7 +158,7 @@ local function find_failed_check(group)
   return type(reason) == "string" and reason or "the health check timed out"
 end
 
--- Raises an error after `fall` consecutive failures. Until the check has passed once, or the time is
+-- Gives up after `fall` consecutive failures. Until the check has passed once, or the time is
 -- ready_ms, only the states of the units count.
 local function watch_units(group, held, ready_ms)
   local failures = 0
@@ -161,11 +168,11 @@ local function watch_units(group, held, ready_ms)
     local failure = failed_unit or find_failed_check(group)
     group.failure = failure
     if not failure then
-      if group.phase ~= "running" then held.working_since_ms = mk.time.now_ms() end
+      if group.phase ~= "running" then held:set_starting(false) end
       failures, group.phase = 0, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
       failures = failures + 1
-      must(failures < group.fall, failure)
+      must(group, failures < group.fall, failure)
     end
     mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
   end
@@ -173,14 +180,14 @@ end
 
 local function run_units(group, held)
   local ready_ms = mk.time.now_ms() + group.start_ms
-  local pid = must(systemd.start_lease(group, math.max(1, usable_ms(held))))
+  local pid = must(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
   group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
   -- The scope shields the tasks of the stop from any further cancellation.
   mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
   local extended = mk.task.event()
   mk.task.spawn(keep, extend_units, group, held, extended)
   extended:wait()
-  must(mk.task.with_timeout(group.start_ms, start_units, group),
+  must(group, mk.task.with_timeout(group.start_ms, start_units, group),
     ("the units did not start within %d ms"):format(group.start_ms))
   mk.log.info("service: units started", { service = group.name })
   watch_units(group, held, ready_ms)
@@ -192,14 +199,12 @@ end
 --- held, to "waiting", "starting", "running" or "stopping".
 function holder.run(group, held)
   core.set_urgent(core.current(), true)
+  held:set_starting(true)
   group.phase, group.failure = "starting", nil
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"
-  if group.user then
-    held.working_since_ms = nil -- A start that fails slowly must count as a consecutive failure.
-    parts.wait_for_leftovers(group)
-  end
+  if group.user then parts.wait_for_leftovers(group) end
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
   for _, vip in ipairs(group.addresses) do
     interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
@@ -210,6 +215,7 @@ function holder.run(group, held)
   assigned:wait()
   monitor.count_assignment(group)
   if group.user then return run_units(group, held) end
+  held:set_starting(false)
   group.phase = "running"
 end
 

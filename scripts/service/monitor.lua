@@ -4,6 +4,7 @@ local mk = require "moonkeeper"
 
 local INTERVAL_MS = 1000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
+local FAILURE_MS = 60000 -- how long a failure remains visible after the group has moved
 local WAITING_MS, STARTING_MS = 3000, 10000
 
 local monitor = {}
@@ -45,6 +46,10 @@ local function find_problem(group, members)
       cause = ("this node cannot hold %s: %s"):format(group.title, reason),
       remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
         or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf" }
+  elseif group.last_failure and mk.time.now_ms() - group.last_failure.at_ms < FAILURE_MS then
+    return { severity = "warning",
+      cause = ("%s has failed on this node: %s"):format(group.title, group.last_failure.reason),
+      remedy = "See the journal of that host. This warning clears a minute after the last failure" }
   elseif unknown then
     return { severity = "warning", remedy = "Use the IDs from moonkeeper members in the prefer setting",
       cause = ("%s prefers %s, which is not a member"):format(group.title, unknown) }

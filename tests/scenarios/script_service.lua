@@ -135,7 +135,6 @@ for cause, fail in pairs {
 } do
   t.it("the whole group moves when " .. cause:gsub("%%", ""), function()
     local hosts <close>, c = start { check = { http = "http://service/" } }
-    c:allow_errors(cause)
     c:run_for(3000)
     t.eq(hosts.net:problems(2), "", "the check does not run on a standby")
     fail(hosts)
@@ -169,7 +168,6 @@ for cause, fail in pairs {
 } do
   t.it("another node starts the service when " .. cause, function()
     local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 2000 })
-    c:allow_errors(cause)
     fail(hosts)
     c:start()
     c:run_until(function() return net:problems(1):find(cause, 1, true) end, 10000, "the problem is reported")
@@ -228,7 +226,6 @@ end)
 
 t.it("the units are killed if their lease unit has ended", function()
   local hosts <close>, c = start { fall = 100 }
-  c:allow_errors "moonkeeper%-lease%-web.service has expired or was stopped"
   hosts:set_deadline(1, hosts:find_lease(1, "moonkeeper-lease-web.service"), c:now_ms())
   hosts:start_unit(1, UNIT)
   hosts.stop_ms[UNIT] = 60000
@@ -238,7 +235,6 @@ end)
 t.it("a preferred node on which the check never passes stops taking the service back", function()
   local hosts <close>, c, net = new(web { check = { http = "http://service/" }, prefer = { "n1" },
     start_ms = 61000, interval_ms = 5000, ttl_ms = 60000, fall = 1, rise = 1 })
-  c:allow_errors "status 503"
   hosts.sick = 1
   c:start()
   c:run_for(20000)
@@ -251,13 +247,21 @@ end, LONG)
 t.it("a deployment whose check never passes is rolled back", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
-  c:allow_errors "HTTP check"
   c:start()
   local entry = web { check = { http = "http://nowhere/" }, start_ms = 20000 }
   local _, err = c:deploy("service", "bundled:service",
     { config = { services = { entry } }, trial_ms = 4000 })
   t.match(tostring(err), "the HTTP check failed")
 end, LONG)
+
+t.it("a drain waits until the service has passed its check on the next node", function()
+  local hosts <close>, c = start { check = { http = "http://service/" } }
+  hosts.sick = 2
+  local _, err = c:drain(1, 5000)
+  t.match(tostring(err), "service/web is not running on another node yet")
+  hosts.sick = nil
+  t.ok(c:drain(1, 5000))
+end)
 
 t.it("a service with labels stays on its node when the app restarts", function()
   local hosts <close>, c, net = new(web { labels = { "web" }, prefer = {} })
