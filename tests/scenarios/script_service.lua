@@ -325,6 +325,14 @@ t.it("a deployment with a missing unit is rolled back", function()
   hosts:wait_running(1, PARTS, 10000)
 end, LONG)
 
+t.it("a deployment with a missing interface is rolled back", function()
+  local hosts <close> = Hosts.new {}
+  hosts.c:program("ip", { run_ms = 1, code = 1, stderr = 'Cannot find device "eth0"' })
+  hosts.c:start()
+  local _, err = hosts.c:deploy("service", "bundled:service", { config = { services = { web() } } })
+  t.match(tostring(err), "cannot run the service web: .*Cannot find device")
+end)
+
 t.it("a part that belongs to different groups on two nodes runs on only one", function()
   local hosts <close>, c, net = start()
   local renamed = web { name = "www", prefer = { "n2" } }
