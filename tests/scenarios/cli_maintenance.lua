@@ -262,6 +262,26 @@ web is running on n2
 ]]
 end)
 
+for last_state, ending in pairs { running = "web is running on n2", backoff = "failed to start on n2" } do
+  t.it("singletons move waits for a slow start and then reports: " .. ending, function()
+    local cli = new_cli()
+    local started_ms = cli.now_ms
+    local function reply(id, before, during, after)
+      return function()
+        if cli.now_ms == started_ms then return with_singleton(id, before, "n1", 5) end
+        if cli.now_ms < started_ms + 30000 then return with_singleton(id, during, "n2", 8) end
+        if last_state == "running" then return with_singleton(id, after, "n2", 8) end
+        return with_singleton(id, after)
+      end
+    end
+    cli.replies.status = reply("n1", "running", "standby", "standby")
+    cli.replies["status n2"] = reply("n2", "standby", "starting", last_state)
+    cli.replies["status n3"] = reply("n3", "standby", "standby", "standby")
+    cli:run "singletons move web n2"
+    t.match(table.concat(cli.out.parts), "waiting for web to start on n2.*" .. ending)
+  end)
+end
+
 t.it("status summarizes a long series of similar problems", function()
   local cli, problems = new_cli(), {}
   for i, name in ipairs { "backup", "report", "db.dump", "mail", "other", "last" } do

@@ -100,12 +100,18 @@ end
 
 -- Returns the entry of the next holder.
 local function wait_for_move(old)
-  local has_stopped = false
+  local has_stopped, starting = false, nil
   return control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
     local entry = cluster and find(cluster, old.name) or { states = {} }
     if (entry.token or 0) > old.token and entry.states[entry.holder] == "running" then return entry end
-    if entry.states[entry.holder] == "starting" then return nil, true end
+    if starting and entry.token ~= starting.token and cluster then
+      refuse(old.name, "it has failed to start on %s; see moonkeeper events", starting.holder)
+    elseif (entry.token or 0) > old.token and entry.states[entry.holder] == "starting" then
+      if not starting then cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder)) end
+      starting = entry
+      return nil, true
+    end
     if entry.states[old.holder] ~= "stopping" then return nil end
     if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
     has_stopped = true
@@ -129,7 +135,7 @@ local function move(args)
   end
   if target and entry.holder ~= target then refuse(name, "%s has taken it instead", entry.holder) end
   if cli.output == "json" then return cli.print(entry) end
-  cli.printf("%s is running on %s", name, entry.holder)
+  cli.printf("%s is %s on %s", name, entry.states[entry.holder] or "unconfirmed", entry.holder)
 end
 
 singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,

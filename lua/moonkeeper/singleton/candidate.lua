@@ -372,7 +372,10 @@ end
 -- which would then have to move again.
 local function decline(self)
   if nodes.allows(self) then return reservation.remove(self.name) end
-  local permitted = rivals.find_successor(self) or rivals.list(self)[1]
+  local permitted = rivals.find_successor(self)
+  for _, node in ipairs(rivals.list(self)) do
+    if not permitted and nodes.allows(self, node) then permitted = node end
+  end
   if permitted then reservation.make(self.name, permitted) else reservation.remove(self.name) end
 end
 

@@ -26,7 +26,8 @@ function isConfirmed(title, span, cluster) {
   if (!span.isOpen) return true;
   if (title === "Leader") return cluster.leader?.id === span.node;
   return cluster.statuses.some((status) => status.id === span.node && status.apps.some((app) =>
-    app.singletons.some(({ name, state }) => `Singleton ${name}` === title && state === "running")));
+    app.singletons.some(({ name, state }) => `Singleton ${name}` === title &&
+      ["starting", "running"].includes(state))));
 }
 
 /** Draws the period of `rangeMs` up to the present, or less if the history is shorter. */

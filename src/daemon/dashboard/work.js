@@ -80,11 +80,11 @@ function singletonPanel(cluster) {
   const rows = [...new Set(all.map((entry) => entry.name))].sort().map((name) => {
     const candidates = all.filter((entry) => entry.name === name);
     const [latest] = [...candidates].sort((a, b) => (b.token ?? 0) - (a.token ?? 0));
-    const isRunning = candidates.some((entry) => entry.state === "running");
-    const others = candidates.filter((entry) => entry.state !== "running");
+    const holding = candidates.find((entry) => ["starting", "running"].includes(entry.state));
+    const others = candidates.filter((entry) => entry !== holding && entry.state !== "running");
     return [
       name, link(latest.app, "app", { name: latest.app }),
-      badge(isRunning ? "running" : latest.holder ? "unconfirmed" : "vacant"), latest.holder,
+      badge(holding?.state ?? (latest.holder ? "unconfirmed" : "vacant")), latest.holder,
       others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token,
     ];
   });
