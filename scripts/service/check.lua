@@ -31,7 +31,7 @@ end
 function check.service(group)
   if not group.check then return true end
   if group.check.http then return check_http(group.check.http) end
-  return run(("`%s`"):format(group.check.argv[1]), group.check.argv, {})
+  return run(("`%s`"):format(group.check.argv[1]), group.check.argv, { is_private = true })
 end
 
 -- ---- addresses -----------------------------------------------------------------------------------

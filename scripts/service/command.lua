@@ -1,5 +1,6 @@
 -- Runs a short command. Returns its output, or nil and a message that starts with the label. `opts` may have
--- the fields `timeout_ms`, `user` and `env` of mk.exec.run.
+-- the fields `timeout_ms`, `user` and `env` of mk.exec.run, and `is_private` if the command may print a
+-- referenced secret, which must not reach `status` or the event history.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
@@ -17,5 +18,6 @@ return function(label, argv, opts)
   if result.timed_out then return nil, label .. " timed out" end
   local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)
   local output = (result.tail or ""):gsub("%s+", " "):gsub(" $", "")
+  if opts.is_private and core.has_secrets() then output = "" end
   return nil, ("%s failed with %s%s"):format(label, status, output ~= "" and ": " .. output or "")
 end

@@ -29,14 +29,18 @@ local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 
 local holder = {}
 
+local function fail_trial(reason)
+  local trial = mk.health.trial()
+  if trial then trial:fail(reason) end
+end
+
 -- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
 local function must(group, result, reason)
   if result then return result end
   local held = group.singleton:held()
   if held and group.phase ~= "stopping" then
     group.last_failure = { reason = reason, at_ms = mk.time.now_ms() }
-    local trial = mk.health.trial()
-    if trial then trial:fail(("%s failed: %s"):format(group.title, reason)) end
+    core.spawn_shared(fail_trial, ("%s failed: %s"):format(group.title, reason)) -- The failover cannot wait.
     held:fail(reason)
   end
   mk.task.event():wait() -- until the task is canceled

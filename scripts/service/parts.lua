@@ -26,10 +26,14 @@ local has_read = false
 -- Returns true if the key may have this value. A node that has never had a quorum cannot answer even a local
 -- read, but it holds no lock either.
 local function may_be_owner(key, owner)
-  local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
-  if value == nil and err then return has_read end
-  has_read = true
-  return value == owner
+  repeat
+    local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
+    if value ~= nil or not err then
+      has_read = true
+      return value == owner
+    end
+  until err.code ~= "timeout" or not mk.raft.status().leader_id
+  return has_read
 end
 
 --- Locks all parts under the singleton's lease, and calls on_wait() whenever one is in use. Returns false if

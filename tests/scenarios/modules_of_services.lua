@@ -228,6 +228,18 @@ nil `ip -oneline link show dev eth0` failed with SIGKILL
 must have exactly one of http and argv false must be a URL such as http://127.0.0.1:8080/health
 ]=])
 
+t.it("service.check omits the output of a check if the configuration has references", function()
+  local node, core = modules.new_node(), fakes.extend("moonkeeper.core", {})
+  node.exec = { run = function() return { code = 1, tail = "wrong password hunter2" } end }
+  local run = fakes.require("service.command", { moonkeeper = node, ["moonkeeper.core"] = core })
+  local m = fakes.require("service.check", { moonkeeper = node, ["service.command"] = run })
+  for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
+    function core.has_secrets() return has_secrets end
+    local _, reason = m.service { check = { argv = { "probe" } } }
+    t.eq(reason, "`probe` failed with exit status 1" .. ending)
+  end
+end)
+
 check("worker.attempts", "counts only the node failures that it cannot rule out", [=[
 > node.job = setmetatable({ process_id = function() return "process" end }, { __index = mk.job })
 > owner = { token = 1, write = function(op)
