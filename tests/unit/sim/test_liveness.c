@@ -9,15 +9,24 @@
 
 #include "sim/swarm/liveness.h"
 
-static void check_failure(uint64_t seed, const char *settings, const char *rule)
+/* Every seed of the condition must fail. The seed determines which symptom is detected first, so
+ * several are tried until one violates the given rule. */
+static void check_failure(uint64_t condition, const char *settings, const char *rule)
 {
-    struct swarm_result result;
-    struct buffer report = {0};
-    swarm_run_liveness(&(struct swarm_options){.seed = seed}, settings, &result, &report);
-    if (result.ok || strstr(buffer_text(&report), rule) == NULL) {
-        fail_msg("seed %d does not violate \"%s\"\n%s", (int)seed, rule, buffer_text(&report));
+    enum { SEEDS_MAX = 4 };
+    for (uint64_t i = 0; i < SEEDS_MAX; i++) {
+        const struct swarm_options options = {.seed = condition + i * SWARM_LIVENESS_CONDITIONS};
+        struct swarm_result result;
+        struct buffer report = {0};
+        swarm_run_liveness(&options, settings, &result, &report);
+        bool is_violated = strstr(buffer_text(&report), rule) != NULL;
+        buffer_close(&report);
+        assert_false(result.ok);
+        if (is_violated) {
+            return;
+        }
     }
-    buffer_close(&report);
+    fail_msg("no seed of condition %d violates \"%s\"", (int)condition, rule);
 }
 
 static void short_timeouts_fail_under_each_tolerated_condition(void **state)
@@ -26,8 +35,8 @@ static void short_timeouts_fail_under_each_tolerated_condition(void **state)
     static const char settings[] =
         "return { election_ms = { 150, 300 }, heartbeat_ms = 50, disk_timeout_ms = 300 }";
     check_failure(0, settings, "violated: work runs");
-    for (uint64_t seed = 1; seed < SWARM_LIVENESS_TOLERATED_CONDITIONS; seed++) {
-        check_failure(seed, settings, "violated: delays do not");
+    for (uint64_t condition = 1; condition < SWARM_LIVENESS_TOLERATED_CONDITIONS; condition++) {
+        check_failure(condition, settings, "violated: delays do not");
     }
 }
 
