@@ -10,12 +10,18 @@ local DEADLINE = "1h"
 local PROGRESS_MS, REMINDER_MS = 1000, 30000 -- intervals for changed and for unchanged progress
 local REASONS_SHOWN = 10
 
--- The state machine does not exist before the first deployment.
+local has_noted_denial = false
+
+-- The state machine does not exist before the first deployment. Only administrators may read it, but other
+-- operators must still be able to drain a node.
 local function list_apps()
   local apps, err = cli.request_machine("query", "mk.apps", "list")
   if apps then return cli.decode(apps) end
   if err.reason == "unknown_machine" then return {} end
-  return nil, err
+  if err.code ~= "denied" then return nil, err end
+  if not has_noted_denial then cli.note 'not waiting for rollouts: that requires the permission "admin"' end
+  has_noted_denial = true
+  return {}
 end
 
 -- Returns the reasons to wait. A failed request is one of them, because the leadership is expected to move.
