@@ -25,13 +25,20 @@ GROWTH_MAX_MIB = BUDGET_MIB + SCRIPT_MIB + 64
 SEND_QUEUE_BYTES_MAX = 256 << 10  # 32 KiB and the segments in transit. The default is several MiB.
 MEGABYTE = "x" * 1000000
 DELETED_KEYS = 4
-OK, RESOURCE_EXHAUSTED = 0, 8
+OK = 0
+
+
+def with_large_budget(test):
+    """For a test of the script's heap, whose client would be disconnected if it fell behind in reading."""
+    test.limits = f"limits = {{ client_bytes = 1 << 30, script_memory_bytes = {SCRIPT_MIB} << 20 }},"
+    return test
 
 
 class ClientMemory(unittest.TestCase):
     def setUp(self):
         raise_file_limit()
-        self.node = self.enterContext(secured_cluster(LIMITS, n=1)).wait_leader()
+        limits = getattr(getattr(self, self._testMethodName), "limits", LIMITS)
+        self.node = self.enterContext(secured_cluster(limits, n=1)).wait_leader()
         self.token = users(self.node, "add", "greedy", "--write", "app/")
         self.other_token = users(self.node, "add", "other", "--write", "svc/")
         self.observer = users(self.node, "add", "observer", "--observe")
@@ -127,14 +134,14 @@ class ClientMemory(unittest.TestCase):
             pass
         self.assert_other_user_is_served()
 
+    @with_large_budget
     def test_concurrent_etcd_calls_fit_in_the_heap_of_the_script(self):
         self.client.call("propose", "kv", "set", {"key": "app/table", "value": ["\1" * 900000]})
         self.client.call("propose", "kv", "set", {"key": "app/text", "value": "x" * 900000})
         table, text = ({"request_range": {"key": key}} for key in (b"app/table", b"app/text"))
         count = {"request_range": {"key": b"app/a", "range_end": b"app/b", "count_only": True}}
         # The first waits during a conversion to JSON. The second waits for a cursor while it holds a value.
-        # The converted tables are much larger than the budget, so some of those calls may be refused.
-        self.assertEqual(self.run_transactions([[table]] * 24) - {RESOURCE_EXHAUSTED}, {OK})
+        self.assertEqual(self.run_transactions([[table]] * 24), {OK})
         self.assertEqual(self.run_transactions([[text, count]] * 24), {OK})
         self.assertNotIn("not enough memory", pathlib.Path(self.node.log).read_text())
 
