@@ -146,9 +146,13 @@ class Apps(unittest.TestCase):
         self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")
         wait_until(lambda: "@daily" in self.cli("kv", "list", "cron/jobs/", "-o", "json").stdout, TIMEOUT, "the job")
         self.write("app/init.lua", """local mk = require "moonkeeper"
-            local function fail() error(mk.config.get("name"):upper()) end
+            local function fail()
+              -- An earlier failure could roll the deployment back, even with a trial of zero.
+              repeat mk.task.sleep(20) until mk.kv.get "go"
+              error(mk.config.get("name"):upper())
+            end
             mk.singleton("one", fail)
-            mk.task.spawn(function() repeat mk.task.sleep(20) until mk.kv.get "go" fail() end)""")
+            mk.task.spawn(fail)""")
         self.deploy(self.script, "--config", config)
         self.cli("kv", "put", "go", "1")
 
