@@ -104,7 +104,8 @@ mk_library(net mk_auth mk_os mk_wire mk_port mk_raft mk_base PkgConfig::EVENT Pk
 target_include_directories(mk_net SYSTEM PRIVATE ${CURL_INCLUDE_DIRS})
 mk_library(lua mk_wire mk_base PkgConfig::LUA m)
 mk_library(machine mk_lua mk_auth mk_state mk_wire mk_base PkgConfig::LUA m)
-mk_library(script mk_machine mk_lua mk_calendar mk_wire mk_port mk_base PkgConfig::LUA PkgConfig::PROTOBUF m)
+mk_library(script mk_machine mk_lua mk_calendar mk_wire mk_port mk_base PkgConfig::LUA PkgConfig::PROTOBUF
+                  PkgConfig::OPENSSL m)
 include(src/lua/embed.cmake)
 include(src/script/protobuf/generate.cmake)
 mk_library(config mk_script mk_wire mk_base)

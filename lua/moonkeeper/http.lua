@@ -2,6 +2,7 @@
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.json"
 local names = require "moonkeeper.names"
+local encode_query = require("moonkeeper.url").encode_query
 
 local http = {}
 
@@ -21,29 +22,11 @@ local function check_options(opts, level)
   if opts.body and opts.json ~= nil then error("body and json are mutually exclusive", level + 1) end
 end
 
-local function url_encode(text)
-  return (text:gsub("[^%w._~-]", function(byte) return ("%%%02X"):format(byte:byte()) end))
-end
-
--- Appends parameters to a URL, sorted by name. A list value produces one parameter per element.
 local function add_query(url, query)
-  local given, parameters = {}, {}
-  for name in pairs(query) do
-    if type(name) ~= "string" then core.usage_error "query: names must be strings" end
-    given[#given + 1] = name
-  end
-  table.sort(given)
-  for _, name in ipairs(given) do
-    for _, value in ipairs(type(query[name]) == "table" and query[name] or { query[name] }) do
-      if type(value) ~= "string" and type(value) ~= "number" and type(value) ~= "boolean" then
-        core.usage_error(("query: the value of %s must be a string, got %s"):format(name, type(value)))
-      end
-      parameters[#parameters + 1] = url_encode(name) .. "=" .. url_encode(tostring(value))
-    end
-  end
-  if #parameters == 0 then return url end
+  local parameters = encode_query(query)
+  if parameters == "" then return url end
   local base, fragment = url:match "^([^#]*)(.*)$"
-  return base .. (base:find("?", 1, true) and "&" or "?") .. table.concat(parameters, "&") .. fragment
+  return base .. (base:find("?", 1, true) and "&" or "?") .. parameters .. fragment
 end
 
 -- Flattens a header table into a list of alternating names and values. A list value produces one

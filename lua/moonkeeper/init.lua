@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local cluster = require "moonkeeper.cluster"
 local config = require "moonkeeper.config"
 local cron = require "moonkeeper.cron"
+local crypto = require "moonkeeper.crypto"
 local exec = require "moonkeeper.exec"
 local health = require "moonkeeper.health"
 local history = require "moonkeeper.history"
@@ -18,6 +19,7 @@ local raft = require "moonkeeper.raft"
 local sm = require "moonkeeper.sm"
 local task = require "moonkeeper.task"
 local timer = require "moonkeeper.timer"
+local url = require "moonkeeper.url"
 require "moonkeeper.lead"
 
 local mk = {
@@ -34,6 +36,9 @@ local mk = {
   metrics = core.metrics,
   msgpack = core.msgpack,
   base64 = core.base64,
+  hex = core.hex,
+  url = url,
+  crypto = crypto,
   null = core.null,
   array = core.array,
   cluster = cluster,

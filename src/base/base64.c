@@ -24,6 +24,17 @@ void base64_add(struct buffer *out, struct bytes data)
     }
 }
 
+void base64_add_url(struct buffer *out, struct bytes data)
+{
+    size_t start = out->size;
+    base64_add(out, data);
+    out->size = start + (data.size * 4 + 2) / 3; /* Drops the padding. */
+    for (size_t i = start; i < out->size; i++) {
+        uint8_t c = out->data[i];
+        out->data[i] = c == '+' ? '-' : c == '/' ? '_' : c;
+    }
+}
+
 bool base64_read(struct bytes text, struct buffer *out)
 {
     enum { INVALID = 0xff };

@@ -7,6 +7,8 @@
 #include "base/bytes.h"
 
 void base64_add(struct buffer *out, struct bytes data);
+/* Uses the URL alphabet (RFC 4648 §5) and no padding. */
+void base64_add_url(struct buffer *out, struct bytes data);
 /* Decodes text and appends the result to out. Returns false and leaves out unchanged if the input
  * is invalid. */
 bool base64_read(struct bytes text, struct buffer *out);

@@ -3,6 +3,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/hex.h"
+
 enum { HTTP_PORT = 80, HTTPS_PORT = 443 };
 
 static bool is_digit(char c)
@@ -94,12 +96,34 @@ static enum err parse_target(const char *text, struct url *out, struct errmsg *e
     return ERR_OK;
 }
 
+/* Returns the length of the prefix that an error may quote. The rest could contain a secret, and
+ * text with an @ sign could begin with a password. */
+static int quotable_size(const char *text)
+{
+    enum { QUOTED_BYTES_MAX = 100 };
+    const char *separator = strstr(text, "://");
+    size_t size = strcspn(text, "/?#");
+    if (separator != NULL && separator + 1 == text + size) {
+        size += 2 + strcspn(separator + 3, "/?#");
+    }
+    if (strchr(text, '@') != NULL) {
+        size = strcspn(text, ":@/?#");
+    }
+    return size < QUOTED_BYTES_MAX ? (int)size : QUOTED_BYTES_MAX;
+}
+
+static enum err reject_url(const char *text, const char *reason, struct errmsg *errmsg)
+{
+    int size = quotable_size(text);
+    return err_format(errmsg, ERR_INVALID, "invalid URL \"%.*s%s\": %s", size, text,
+                      text[size] != 0 ? "..." : "", reason);
+}
+
 enum err url_parse(const char *text, struct url *out, struct errmsg *errmsg)
 {
     const char *authority = parse_scheme(text, &out->tls);
     if (authority == NULL) {
-        return err_format(errmsg, ERR_INVALID,
-                          "invalid URL \"%.100s\": must start with http:// or https://", text);
+        return reject_url(text, "must start with http:// or https://", errmsg);
     }
     const char *end = authority + strcspn(authority, "/?#");
     if (memchr(authority, '@', (size_t)(end - authority)) != NULL) {
@@ -109,8 +133,7 @@ enum err url_parse(const char *text, struct url *out, struct errmsg *errmsg)
     }
     const char *port = parse_host(authority, end, out);
     if (port == NULL || !parse_port(port, end, out)) {
-        return err_format(errmsg, ERR_INVALID,
-                          "invalid URL \"%.100s\": expected host or host:port after ://", text);
+        return reject_url(text, "expected host or host:port after ://", errmsg);
     }
     return parse_target(end, out, errmsg);
 }
@@ -135,25 +158,56 @@ const char *url_text(const struct url *u, char out[URL_TEXT_MAX])
     return out;
 }
 
-static int hex_value(uint8_t c)
+void url_encode(struct buffer *out, struct bytes data)
 {
-    char l = lower((char)c);
-    return is_digit(l) ? l - '0' : l >= 'a' && l <= 'f' ? l - 'a' + 10 : -1;
+    static const uint8_t digits[] = "0123456789ABCDEF";
+    if (data.size == 0) {
+        return;
+    }
+    uint8_t *text = buffer_reserve(out, 3 * data.size);
+    size_t size = 0;
+    for (size_t i = 0; i < data.size; i++) {
+        uint8_t c = data.data[i];
+        if (is_name_char(lower((char)c)) || c == '~') {
+            text[size++] = c;
+        } else {
+            text[size++] = '%';
+            text[size++] = digits[c >> 4];
+            text[size++] = digits[c & 15];
+        }
+    }
+    out->size += size;
+}
+
+bool url_decode(struct bytes text, struct buffer *out)
+{
+    if (text.size == 0) {
+        return true;
+    }
+    uint8_t *to = buffer_reserve(out, text.size);
+    size_t size = 0;
+    bool is_valid = true;
+    for (size_t i = 0; i < text.size; i++) {
+        uint8_t c = text.data[i];
+        int byte = c == '%' && i + 2 < text.size ? hex_byte(text.data + i + 1) : -1;
+        if (byte >= 0) {
+            c = (uint8_t)byte;
+            i += 2;
+        } else if (c == '%') {
+            is_valid = false;
+        }
+        to[size++] = c;
+    }
+    out->size += size;
+    return is_valid;
 }
 
 bool url_decode_path(struct bytes path, struct buffer *out)
 {
-    for (size_t i = 0; i < path.size; i++) {
-        uint8_t c = path.data[i];
-        if (c == '%' && i + 2 < path.size && hex_value(path.data[i + 1]) >= 0 &&
-            hex_value(path.data[i + 2]) >= 0) {
-            c = (uint8_t)(hex_value(path.data[i + 1]) * 16 + hex_value(path.data[i + 2]));
-            i += 2;
-        }
-        if (c == 0) {
-            return false;
-        }
-        buffer_add_u8(out, c);
+    if (path.size == 0 || path.data[0] != '/') {
+        return false;
     }
-    return path.size > 0 && path.data[0] == '/';
+    size_t start = out->size;
+    url_decode(path, out);
+    return memchr(out->data + start, 0, out->size - start) == NULL;
 }

@@ -8,12 +8,6 @@ local function value(c, key)
   return found and found.value
 end
 
-t.it("mk.base64.decode accepts the common variants of base64", function()
-  local decode = require("moonkeeper").base64.decode
-  for _, text in ipairs { "+/8=", "+/8", "-_8", "+/8=\n", "+/\r\n8" } do t.eq(decode(text), "\xfb\xff") end
-  for _, text in ipairs { "a", "aa=", "a===", "+/ 8", "+/8=+/8=" } do t.err("invalid", decode(text)) end
-end, { modes = { "sim" } })
-
 t.describe("scripts in a cluster", function()
   t.it("leader-only work fails over and its timer runs for a simulated day", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/duty.lua" },

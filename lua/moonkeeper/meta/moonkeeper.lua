@@ -1513,10 +1513,40 @@ mk.base64 = {}
 ---@param bytes string
 ---@return string
 function mk.base64.encode(bytes) end
+-- Encodes bytes as base64 in the URL alphabet and without padding, as in a JSON Web Token.
+---@param bytes string
+---@return string
+function mk.base64.encode_url(bytes) end
 -- Decodes base64 text in the standard or URL alphabet. Padding is optional, and line breaks are ignored.
 ---@param text string
 ---@return string? bytes, mk.Error? err
 function mk.base64.decode(text) end
+
+---@class mk.hex
+mk.hex = {}
+-- Encodes bytes as lowercase hexadecimal digits.
+---@param bytes string
+---@return string
+function mk.hex.encode(bytes) end
+-- Decodes pairs of hexadecimal digits of either case.
+---@param text string
+---@return string? bytes, mk.Error? err
+function mk.hex.decode(text) end
+
+---@class mk.url
+mk.url = {}
+-- Percent-encodes a path segment or a query value. Only letters, digits and `-._~` remain unchanged.
+---@param bytes string
+---@return string
+function mk.url.encode(bytes) end
+-- Decodes percent-encoded text. A plus sign remains unchanged.
+---@param text string
+---@return string? bytes, mk.Error? err
+function mk.url.decode(text) end
+-- Encodes a query string or a form body, sorted by name. A list value repeats the parameter.
+---@param query table<string, string|number|boolean|(string|number)[]>
+---@return string
+function mk.url.encode_query(query) end
 
 -- Represents JSON null and MessagePack nil inside tables.
 mk.null = {}
@@ -1525,5 +1555,31 @@ mk.null = {}
 ---@param t table?
 ---@return table
 function mk.array(t) end
+
+-- Cryptography ------------------------------------------------------------------------------------
+
+---@class mk.crypto
+mk.crypto = {}
+-- Returns the binary digest of data. The algorithm is "sha1", "sha224", "sha256", "sha384" or "sha512".
+---@param algorithm "sha1"|"sha224"|"sha256"|"sha384"|"sha512"
+---@param data string
+---@return string
+function mk.crypto.hash(algorithm, data) end
+-- Returns the binary HMAC (RFC 2104) of data. The algorithms are those of `mk.crypto.hash`.
+---@param algorithm "sha1"|"sha224"|"sha256"|"sha384"|"sha512"
+---@param key string at most 64 KiB
+---@param data string
+---@return string
+function mk.crypto.hmac(algorithm, key, data) end
+-- Returns up to 65,536 random bytes that are suitable for secrets. In simulation, they depend only on
+-- the seed.
+---@param count integer
+---@return string
+function mk.crypto.random_bytes(count) end
+-- Compares two strings in a time that depends only on their lengths. Use it to verify a signature or a token.
+---@param a string
+---@param b string
+---@return boolean
+function mk.crypto.equal(a, b) end
 
 return mk

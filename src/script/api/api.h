@@ -38,6 +38,8 @@ bool api_push_on_end(lua_State *L);
 void api_changes_add(lua_State *L);
 void api_cluster_add(lua_State *L);
 void api_cron_add(lua_State *L);
+void api_crypto_add(lua_State *L);
+void api_encoding_add(lua_State *L);
 void api_exec_add(lua_State *L);
 void api_fs_add(lua_State *L);
 void api_http_add(lua_State *L);
@@ -58,11 +60,10 @@ void api_http_prepare(lua_State *L);
 void api_lead_prepare(lua_State *L);
 void api_metrics_prepare(lua_State *L);
 
-/* Open mk.health, mk.json, mk.msgpack and mk.base64. Stack: [-0, +1]. */
+/* Open mk.health, mk.json and mk.msgpack. Stack: [-0, +1]. */
 int api_health_open(lua_State *L);
 int api_json_open(lua_State *L);
 int api_msgpack_open(lua_State *L);
-int api_base64_open(lua_State *L);
 
 /* decode_records(bytes) -> value | nil, err. Like mk.msgpack.decode, but see
  * value_limits.keeps_values_encoded. Stack: [-1, +1 or +2]. */

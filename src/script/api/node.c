@@ -594,6 +594,8 @@ int api_core_open(lua_State *L)
     api_node_add(L);
     api_cluster_add(L);
     api_cron_add(L);
+    api_crypto_add(L);
+    api_encoding_add(L);
     api_exec_add(L);
     api_fs_add(L);
     api_http_add(L);
@@ -603,7 +605,5 @@ int api_core_open(lua_State *L)
     lua_setfield(L, -2, "json");
     api_msgpack_open(L);
     lua_setfield(L, -2, "msgpack");
-    api_base64_open(L);
-    lua_setfield(L, -2, "base64");
     return 1;
 }

@@ -1,0 +1,34 @@
+-- mk.crypto. A digest is computed in short steps, between which the task can be preempted.
+local core = require "moonkeeper.core"
+
+local crypto = { random_bytes = core.crypto.random_bytes, equal = core.crypto.equal }
+
+local ALGORITHMS = { sha1 = true, sha224 = true, sha256 = true, sha384 = true, sha512 = true }
+
+-- The messages never quote an argument, because swapped arguments would reveal a key.
+local function check_arguments(algorithm, data)
+  if not ALGORITHMS[algorithm] then
+    error('algorithm must be "sha1", "sha224", "sha256", "sha384" or "sha512"', 3)
+  end
+  if type(data) ~= "string" then error("data must be a string, got " .. type(data), 3) end
+end
+
+local function compute(algorithm, data, key)
+  local step = core.crypto.digester(algorithm, data, key)
+  local digest
+  repeat digest = step() until digest
+  return digest
+end
+
+function crypto.hash(algorithm, data)
+  check_arguments(algorithm, data)
+  return compute(algorithm, data)
+end
+
+function crypto.hmac(algorithm, key, data)
+  check_arguments(algorithm, data)
+  if type(key) ~= "string" then error("key must be a string, got " .. type(key), 2) end
+  return compute(algorithm, data, key)
+end
+
+return crypto
