@@ -28,7 +28,9 @@ local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user
 --- while holding fewer units than remain free.
 ---@param user string? nil for clients that need no token.
 function capacity.check(user)
-  if (totals_by_user[user] or 0) >= UNITS_MAX - total then messages.raise { code = "busy" } end
+  if (totals_by_user[user] or 0) >= UNITS_MAX - total then
+    messages.fail(8, "etcdserver: too many requests")
+  end
 end
 
 --- Reserves capacity for a user. The result must be assigned to a <close> variable.

@@ -8,7 +8,8 @@ local json = {}
 
 local HEADERS = { ["content-type"] = "application/json" }
 -- HTTP status for each gRPC code.
-local STATUS = { [3] = 400, [5] = 404, [7] = 403, [8] = 429, [9] = 412, [11] = 400, [12] = 501, [14] = 503 }
+local STATUS = { [3] = 400, [5] = 404, [7] = 403, [8] = 429, [9] = 412, [11] = 400, [12] = 501, [13] = 500,
+  [14] = 503 }
 
 -- These limits keep the conversion of a request well within the CPU budget of its task.
 local LIST_ELEMENTS_MAX = 4096 -- in all lists of a request

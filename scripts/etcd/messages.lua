@@ -21,23 +21,48 @@ function messages.try(fn, ...)
   return nil, result
 end
 
+local INTERNAL, UNAVAILABLE = 13, 14
+
+-- The gRPC code and message for each error code in src/base/err.h. Without a message, ours is used. Every
+-- condition that a retry or another member can resolve is UNAVAILABLE. The Go client derives the code from
+-- the messages of etcd, so an entry must not combine such a message with another code than etcd does.
 local ERRORS_BY_CODE = {
-  not_leader = { 14, "etcdserver: no leader" },
-  timeout = { 14, "etcdserver: request timed out" },
-  outcome_unknown = { 14, "etcdserver: request timed out" },
-  unreachable = { 14, "etcdserver: request timed out" },
-  shutdown = { 14, "etcdserver: server stopped" },
-  busy = { 8, "etcdserver: too many requests" },
-  no_space = { 8, "etcdserver: mvcc: database space exceeded" },
-  quota_exceeded = { 8, "etcdserver: mvcc: database space exceeded" },
+  not_leader = { UNAVAILABLE, "etcdserver: no leader" },
+  timeout = { UNAVAILABLE, "etcdserver: request timed out" },
+  outcome_unknown = { UNAVAILABLE, "etcdserver: request timed out" },
+  unreachable = { UNAVAILABLE, "etcdserver: request timed out" },
+  shutdown = { UNAVAILABLE, "etcdserver: server stopped" },
+  busy = { UNAVAILABLE },
+  canceled = { UNAVAILABLE },
+  expired = { UNAVAILABLE },
+  -- These errors concern only one node.
+  corrupt = { UNAVAILABLE },
+  io = { UNAVAILABLE },
+  locked = { UNAVAILABLE },
+  no_cluster = { UNAVAILABLE },
+  no_space = { UNAVAILABLE },
+  stuck = { UNAVAILABLE },
+  version = { UNAVAILABLE },
+  wrong_cluster = { UNAVAILABLE },
+  wrong_node = { UNAVAILABLE },
+  -- Every node would reject the request.
+  invalid = { 3 },
+  rejected = { 3 },
+  truncated = { 3 },
   too_large = { 3, "etcdserver: request is too large" },
-  exists = { 9, "etcdserver: lease already exists" },
+  not_found = { 5 },
   denied = { 7, "etcdserver: permission denied" },
+  quota_exceeded = { 8, "etcdserver: mvcc: database space exceeded" },
+  conflict = { 9 },
+  fenced = { 9 },
+  exists = { 9, "etcdserver: lease already exists" },
 }
+-- A reason takes precedence over the code.
 local ERRORS_BY_REASON = {
   compacted = { 11, "etcdserver: mvcc: required revision has been compacted" },
   future_revision = { 11, "etcdserver: mvcc: required revision is a future revision" },
-  cursor_closed = { 14, "etcdserver: request timed out" },
+  cursor_closed = { UNAVAILABLE, "etcdserver: request timed out" },
+  unknown_machine = { UNAVAILABLE }, -- A new cluster has not installed kv yet.
   lease_not_found = { 5, "etcdserver: requested lease not found" },
   key_not_found = { 3, "etcdserver: key not found" },
   duplicate_key = { 3, "etcdserver: duplicate key given in txn request" },
@@ -46,9 +71,8 @@ local ERRORS_BY_REASON = {
 
 -- Raises the etcd equivalent of a moonkeeper error.
 function messages.raise(err)
-  local mapped = ERRORS_BY_CODE[err.code] or ERRORS_BY_REASON[err.reason]
-  if mapped then messages.fail(mapped[1], mapped[2]) end
-  messages.fail(3, err.message)
+  local mapped = ERRORS_BY_REASON[err.reason] or ERRORS_BY_CODE[err.code] or { INTERNAL }
+  messages.fail(mapped[1], mapped[2] or err.message or err.code)
 end
 
 -- Returns the result of a request to the node, or raises its error.
@@ -71,7 +95,7 @@ end
 function messages.user_of(token)
   local name, err = mk.http.user_of(token)
   local is_bad_token = err and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
-  if err and not is_bad_token then messages.fail(14, err.message) end
+  if err and not is_bad_token then messages.fail(UNAVAILABLE, err.message) end
   return name
 end
 

@@ -527,6 +527,18 @@ static bool is_starting(const struct script_host *host)
     return manager_is_catching_up(host);
 }
 
+/* Returns true if an app has lost its routes until the manager restarts it. */
+static bool has_failed_app(const struct script_host *host)
+{
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        if (app->state == APP_FAILED) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* All users share the heap of an app, where a failed allocation could hit any of them. A large
  * request therefore stays outside the heap until its user's earlier requests have finished. */
 static bool claim_heap(struct script_host *host, struct served *s)
@@ -571,6 +583,9 @@ static void dispatch_request(struct script_host *host, struct served *s)
         send_error(s, 405, "invalid", "method not allowed");
     } else if (s->route == NULL && is_starting(host)) {
         send_error(s, 503, err_name(ERR_BUSY), "path not found; a script is still starting");
+    } else if (s->route == NULL && s->receive != NULL && has_failed_app(host)) {
+        /* gRPC clients try another node after a 503, but not after a 404. */
+        send_error(s, 503, err_name(ERR_BUSY), "method not found; a script has failed");
     } else if (s->route == NULL) {
         const char *message = host->options.no_route_message;
         send_error(s, 404, "not_found", message != NULL ? message : "no such path");

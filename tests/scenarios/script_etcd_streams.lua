@@ -164,8 +164,8 @@ check("responses are estimated from their records and bytes", [=[
 620 332
 > messages.try(messages.check_buffered, nil, { code = "too_large" })
 nil {grpc_code=8 message=cannot send the response: it exceeds 128 MiB; request fewer keys}
-> messages.try(messages.check_buffered, nil, { code = "busy" })
-nil {grpc_code=8 message=etcdserver: too many requests}
+> messages.try(messages.check_buffered, nil, { code = "busy", message = "try later" })
+nil {grpc_code=14 message=try later}
 > messages.try(error, "other", 0)
 raises other
 > messages.id_of "a"
@@ -192,6 +192,22 @@ local function failure_of(fn, ...)
   local _, err = require("etcd.messages").try(fn, ...)
   return err and err.grpc_code .. " " .. err.message
 end
+
+-- tests/unit/script/test_etcd_errors.c covers the list of error codes.
+t.it("the JSON gateway reports a condition that another member can resolve with status 503", function()
+  package.path = package.path .. ";scripts/?.lua"
+  local messages = require "etcd.messages"
+  local json = fakes.require("etcd.json", { ["etcd.transport"] = new_transport() })
+  local function answer(err)
+    local method = { input = "EmptyRequest", unary = function() messages.raise(err) end }
+    local response = json.serve(method, { authenticated = true, headers = {} })
+    local body = mk.json.decode(response.body)
+    return { response.status, body.code, body.message }
+  end
+  t.eq(answer { code = "stuck", message = "cannot apply" }, { 503, 14, "cannot apply" })
+  t.eq(answer { code = "not_found", reason = "unknown_machine", message = "no kv" }, { 503, 14, "no kv" })
+  t.eq(answer { code = "added_later", message = "unexpected" }, { 500, 13, "unexpected" })
+end)
 
 t.describe("the transport", function()
   t.it("tells clients whether a token is invalid or cannot be checked yet", function()
@@ -291,5 +307,5 @@ t.it("the end of a claim frees the text of a conversion that failed", function()
     local _ <close> = capacity.claim_heap()
     messages.record { value = { "encoded" } }
   end)
-  t.eq({ err.grpc_code, is_freed }, { 8, true })
+  t.eq({ err.grpc_code, is_freed }, { 14, true })
 end)

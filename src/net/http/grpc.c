@@ -318,9 +318,8 @@ enum grpc_status grpc_status_from_http(int status)
     case 404:
         return GRPC_UNIMPLEMENTED;
     case 503:
+    case 504: /* DEADLINE_EXCEEDED would refer to the client's deadline, and is not retried. */
         return GRPC_UNAVAILABLE;
-    case 504:
-        return GRPC_DEADLINE_EXCEEDED;
     default:
         return GRPC_INTERNAL;
     }

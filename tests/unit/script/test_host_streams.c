@@ -2,6 +2,7 @@
 #include "script/serve.h"
 
 #include "host_fixture.h"
+#include "wire/http_reply.h"
 
 #define MK                                                                     \
     "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n" \
@@ -11,6 +12,7 @@ struct stream_reader {
     uint32_t chunks;
     size_t bytes; /* body bytes received */
     bool done, is_whole;
+    int status; /* of a response that is not streamed */
 };
 
 static void on_chunk(void *ctx, struct bytes chunk)
@@ -25,6 +27,8 @@ static void on_done(void *ctx, struct bytes reply)
     assert_false(r->done);
     r->done = true;
     r->is_whole = reply.size == 0;
+    struct http_reply decoded;
+    r->status = read_http_reply(reply, &decoded) == ERR_OK ? decoded.status : 0;
 }
 
 static uint64_t open_stream(struct fixture *f, struct stream_reader *reader)
@@ -47,7 +51,8 @@ static void ignore_receive(void *ctx)
     (void)ctx;
 }
 
-static void request_as(struct fixture *f, const struct user *user, const char *path, bool is_grpc)
+/* Returns the status of the response. */
+static int request_as(struct fixture *f, const struct user *user, const char *path, bool is_grpc)
 {
     struct stream_reader reader = {0};
     const struct script_http_request request = {.method = is_grpc ? "GRPC" : "GET",
@@ -62,6 +67,7 @@ static void request_as(struct fixture *f, const struct user *user, const char *p
     assert_true(script_host_http(f->host, &request) > 0);
     run_for(f, 500);
     assert_true(reader.done);
+    return reader.status;
 }
 
 /* Returns true if the app has an error that would fail a trial or appear in the status. */
@@ -172,6 +178,19 @@ static void shutdown_marks_response_incomplete(void **state)
     script_host_http_ack(f.host, number, 1024);
     fixture_close(&f);
     assert_true(r.done && !r.is_whole);
+}
+
+static void grpc_calls_are_retryable_while_an_app_has_failed(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load_named(&f, "healthy", "return");
+    settle(&f);
+    assert_int_equal(request_as(&f, NULL, "/service/method", true), 404);
+    load(&f, "error 'broken'");
+    assert_int_equal(request_as(&f, NULL, "/service/method", true), 503);
+    fixture_close(&f);
 }
 
 /* Submits a request for /b from an ordinary user. reader must outlive the host. */
@@ -328,6 +347,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(errors_of_requests_without_a_token_are_only_logged),
+        cmocka_unit_test(grpc_calls_are_retryable_while_an_app_has_failed),
         cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),
         cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
         cmocka_unit_test(body_that_waits_longer_than_the_route_timeout_is_rejected),
