@@ -1,5 +1,6 @@
 #include "os/script_files.h"
 
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <ftw.h>
@@ -18,6 +19,7 @@
 #include "base/queue.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
+#include "wire/file_reply.h"
 #include "wire/writer.h"
 
 enum { QUEUED_MAX = 1 << 16, FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
@@ -27,7 +29,7 @@ static const char temp_prefix[] = ".mk-new-";
 
 struct job {
     uint64_t call;
-    bool writes;
+    enum files_operation operation;
     char path[FILES_PATH_MAX + 1];
     struct slice data;
     int mode;
@@ -46,17 +48,18 @@ struct script_files {
 
 /* ---- on the thread --------------------------------------------------------------------------- */
 
-/* Builds the full path, following symlinks if the file exists. Returns false if the path is too
+/* Builds the full path. If the file exists, follows symlinks, except for a removal. Returns false if the path is too
  * long. */
-static bool resolve_path(const struct script_files *f, const char *path, char out[PATH_MAX])
+static bool resolve_path(const struct script_files *f, const struct job *job, char out[PATH_MAX])
 {
+    const char *path = job->path;
     char named[PATH_MAX];
     int size = path[0] == '/' ? snprintf(named, sizeof named, "%s", path)
                               : snprintf(named, sizeof named, "%s/%s", f->dir, path);
     if (size < 0 || (size_t)size >= sizeof named) {
         return false;
     }
-    if (realpath(named, out) == NULL) {
+    if (job->operation == FILES_REMOVE || realpath(named, out) == NULL) {
         memcpy(out, named, (size_t)size + 1);
     }
     return true;
@@ -85,9 +88,10 @@ static enum err read_all(int descriptor, size_t size, struct buffer *out)
 }
 
 /* Reads regular files only, because a pipe or device could block forever. */
-static enum err read_file(const char *full_path, struct buffer *out, struct errmsg *errmsg)
+static enum err read_file(const char *full_path, struct buffer *result, struct errmsg *errmsg)
 {
     struct stat info;
+    struct buffer content = {0};
     int descriptor = open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
     if (descriptor < 0) {
         return err_from_errno(errno);
@@ -99,11 +103,15 @@ static enum err read_file(const char *full_path, struct buffer *out, struct errm
         e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
     /* Files in /proc report a size of 0. */
-    e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, out);
-    if (e == ERR_OK && out->size > FILES_BYTES_MAX) {
+    e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, &content);
+    if (e == ERR_OK && content.size > FILES_BYTES_MAX) {
         e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
     close(descriptor);
+    if (e == ERR_OK) {
+        write_bin(result, buffer_bytes(&content));
+    }
+    buffer_close(&content);
     return e;
 }
 
@@ -196,6 +204,66 @@ static enum err write_file(const struct script_files *f, const char *path, char 
     return sync_dir(full_path, strrchr(full_path, '/'));
 }
 
+static enum err stat_file(const char *full_path, struct buffer *result)
+{
+    struct stat info;
+    if (stat(full_path, &info) != 0) {
+        return err_from_errno(errno);
+    }
+    bool is_file = S_ISREG(info.st_mode);
+    write_file_info(result, &(struct file_info){.type = is_file                 ? "file"
+                                                        : S_ISDIR(info.st_mode) ? "directory"
+                                                                                : "other",
+                                                .size_bytes = is_file ? (uint64_t)info.st_size : 0,
+                                                .mode = info.st_mode,
+                                                .modified_ms = (int64_t)info.st_mtim.tv_sec * 1000 +
+                                                               info.st_mtim.tv_nsec / 1000000});
+    return ERR_OK;
+}
+
+static enum err read_names(const char *full_path, struct file_names *out, struct errmsg *errmsg)
+{
+    DIR *dir = opendir(full_path);
+    if (dir == NULL) {
+        return err_from_errno(errno);
+    }
+    enum err e = ERR_OK;
+    while (e == ERR_OK) {
+        errno = 0; /* Only errno distinguishes an error from the end of the directory. */
+        const struct dirent *entry = readdir(dir);
+        if (entry == NULL) {
+            e = errno != 0 ? err_from_errno(errno) : ERR_OK;
+            break;
+        }
+        e = file_names_add(out, entry->d_name, errmsg);
+    }
+    closedir(dir);
+    return e;
+}
+
+static enum err list_dir(const char *path, const char *full_path, struct buffer *result,
+                         struct errmsg *errmsg)
+{
+    struct file_names names = {0};
+    enum err e = read_names(full_path, &names, errmsg);
+    if (e == ERR_NOT_FOUND && path[0] == 0) {
+        e = ERR_OK; /* The first write creates the base directory. */
+    }
+    if (e == ERR_OK) {
+        write_file_names(result, &names);
+    }
+    file_names_close(&names);
+    return e;
+}
+
+static enum err remove_file(char full_path[PATH_MAX])
+{
+    if (remove(full_path) != 0) {
+        return err_from_errno(errno);
+    }
+    return sync_dir(full_path, strrchr(full_path, '/'));
+}
+
 static int remove_if_temp(const char *path, const struct stat *info, int type, struct FTW *at)
 {
     (void)info;
@@ -213,21 +281,18 @@ static void remove_temp_files(const struct script_files *f)
 }
 
 static void send_reply(const struct script_files *f, const struct job *job, enum err e,
-                       const struct errmsg *errmsg, struct buffer *content)
+                       const struct errmsg *errmsg, struct bytes result)
 {
-    struct buffer text = {0}, result = {0};
+    struct buffer text = {0};
     if (e != ERR_OK) {
-        buffer_add_format(&text, "%s: %s", job->path,
+        buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir,
                           errmsg->text[0] != 0 ? errmsg->text : err_message(e));
-    } else if (!job->writes) {
-        write_bin(&result, buffer_bytes(content));
     }
     if (!atomic_load(&f->silent)) {
         f->options.reply(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,
-                         slice_copy(buffer_bytes(&result)));
+                         slice_copy(result));
     }
     buffer_close(&text);
-    buffer_close(&result);
 }
 
 static void job_free(struct job *job)
@@ -236,26 +301,41 @@ static void job_free(struct job *job)
     free(job);
 }
 
-static void execute_job(const struct script_files *f, struct job *job)
+static enum err run_operation(const struct script_files *f, const struct job *job,
+                              struct buffer *result, struct errmsg *errmsg)
 {
     char full_path[PATH_MAX];
-    struct errmsg errmsg = {""};
-    struct buffer content = {0};
-    enum err e;
-    if (!resolve_path(f, job->path, full_path)) {
-        e = err_format(&errmsg, ERR_TOO_LARGE, "the path is too long");
-    } else if (job->writes) {
-        e = write_file(f, job->path, full_path, slice_bytes(job->data), job->mode);
-    } else {
-        e = read_file(full_path, &content, &errmsg);
+    if (!resolve_path(f, job, full_path)) {
+        return err_format(errmsg, ERR_TOO_LARGE, "the path is too long");
     }
+    switch (job->operation) {
+    case FILES_READ:
+        return read_file(full_path, result, errmsg);
+    case FILES_WRITE:
+        return write_file(f, job->path, full_path, slice_bytes(job->data), job->mode);
+    case FILES_STAT:
+        return stat_file(full_path, result);
+    case FILES_LIST:
+        return list_dir(job->path, full_path, result, errmsg);
+    case FILES_REMOVE:
+        return remove_file(full_path);
+    }
+    return ERR_INVALID;
+}
+
+static void execute_job(const struct script_files *f, struct job *job)
+{
+    struct errmsg errmsg = {""};
+    struct buffer result = {0};
+    enum err e = run_operation(f, job, &result, &errmsg);
     if (e == ERR_NOT_FOUND) {
-        err_format(&errmsg, e, job->writes ? "no such directory" : "no such file");
+        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_LIST;
+        err_format(&errmsg, e, needs_dir ? "no such directory" : "no such file");
     } else if (e == ERR_IO && errmsg.text[0] == 0) {
         err_format(&errmsg, e, "%s", strerror(errno));
     }
-    send_reply(f, job, e, &errmsg, &content);
-    buffer_close(&content);
+    send_reply(f, job, e, &errmsg, buffer_bytes(&result));
+    buffer_close(&result);
     job_free(job);
 }
 
@@ -285,15 +365,15 @@ static bool start(struct script_files *f)
     return f->started;
 }
 
-static void submit(struct script_files *f, uint64_t call, const char *path, bool writes,
-                   struct bytes data, int mode)
+static void submit(void *ctx, uint64_t call, const struct files_request *request)
 {
+    struct script_files *f = ctx;
     struct job *job = NEW(struct job);
     job->call = call;
-    job->writes = writes;
-    job->mode = mode;
-    snprintf(job->path, sizeof job->path, "%s", path);
-    job->data = slice_copy(data);
+    job->operation = request->operation;
+    job->mode = request->mode;
+    snprintf(job->path, sizeof job->path, "%s", request->path);
+    job->data = slice_copy(request->data);
     pthread_mutex_lock(&f->lock);
     bool is_stopped = f->stopped;
     bool is_queued = !is_stopped && start(f) && queue_push(&f->jobs, job);
@@ -308,16 +388,6 @@ static void submit(struct script_files *f, uint64_t call, const char *path, bool
     }
 }
 
-static void read_call(void *ctx, uint64_t call, const char *path)
-{
-    submit(ctx, call, path, false, (struct bytes){0}, FILES_MODE_DEFAULT);
-}
-
-static void write_call(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
-{
-    submit(ctx, call, path, true, data, mode);
-}
-
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct script_files *script_files_new(const struct script_files_options *options)
@@ -325,7 +395,7 @@ struct script_files *script_files_new(const struct script_files_options *options
     struct script_files *f = NEW(struct script_files);
     f->options = *options;
     f->dir = alloc_string(options->dir);
-    f->port = (struct files_port){.ctx = f, .read = read_call, .write = write_call};
+    f->port = (struct files_port){.ctx = f, .submit = submit};
     queue_init(&f->jobs, QUEUED_MAX, NULL, NULL);
     pthread_mutex_init(&f->lock, NULL);
     return f;

@@ -1,12 +1,12 @@
-/* Whole-file reads and writes for scripts (mk.fs).
+/* File operations for scripts (mk.fs).
  *
  * Relative paths resolve under a per-node directory, where parent directories are created on
  * demand. Absolute paths refer to the host file system. The caller must reject empty, "." and ".."
- * components.
+ * components, but may list "/" and "", the per-node directory.
  *
  * The caller assigns call IDs. Calls run in order, and each completes exactly once, on any thread,
- * through the implementation's completion callback. Neither function blocks or invokes the callback
- * directly. */
+ * through the implementation's completion callback. The port neither blocks nor invokes the
+ * callback directly. */
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 
@@ -17,16 +17,32 @@
 
 enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024, FILES_MODE_DEFAULT = -1 };
 
-struct files_port {
-    void *ctx;
+enum files_operation {
     /* Replies with the file contents (bin). Errors: NOT_FOUND, TOO_LARGE (over FILES_BYTES_MAX),
      * IO. */
-    void (*read)(void *ctx, uint64_t call, const char *path);
-    /* Atomically replaces the file and replies with nil once it is durable. data is borrowed. Names
-     * starting with ".mk-new-" are reserved. mode is the exact permission bits;
-     * FILES_MODE_DEFAULT preserves those of an existing file. Errors: NOT_FOUND (parent of an absolute path),
-     * NO_SPACE, IO. */
-    void (*write)(void *ctx, uint64_t call, const char *path, struct bytes data, int mode);
+    FILES_READ,
+    /* Atomically replaces the file and replies with nil once it is durable. Errors: NOT_FOUND (parent of an absolute path), NO_SPACE, IO. */
+    FILES_WRITE,
+    /* Follows symbolic links and replies with write_file_info() of wire/file_reply.h. Errors: NOT_FOUND, IO. */
+    FILES_STAT,
+    /* Replies with write_file_names(). Errors: NOT_FOUND, TOO_LARGE, IO. */
+    FILES_LIST,
+    /* Removes a file, a symbolic link or an empty directory, and replies with nil once the removal is durable. Errors: NOT_FOUND, IO. */
+    FILES_REMOVE,
+};
+
+/* All pointers are borrowed for the duration of the call. */
+struct files_request {
+    enum files_operation operation;
+    const char *path;
+    struct bytes data; /* FILES_WRITE only */
+    /* FILES_WRITE only. The exact permission bits, or FILES_MODE_DEFAULT to preserve those of an existing file. */
+    int mode;
+};
+
+struct files_port {
+    void *ctx;
+    void (*submit)(void *ctx, uint64_t call, const struct files_request *request);
 };
 
 #endif

@@ -78,27 +78,18 @@ static void stub_http_cancel(void *ctx, uint64_t call)
     (void)call;
 }
 
-static void read_file(void *ctx, uint64_t call, const char *path)
+static void stub_files_submit(void *ctx, uint64_t call, const struct files_request *request)
 {
     (void)ctx;
     (void)call;
-    (void)path;
-}
-
-static void write_file(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
-{
-    (void)ctx;
-    (void)call;
-    (void)path;
-    (void)data;
-    (void)mode;
+    (void)request;
 }
 
 /* Processes never start, so the read, write and wait operations are not needed. */
 static const struct process_port no_processes = {
     .start = stub_process_start, .release = stub_process_release, .check_user = stub_check_user};
 static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
-static const struct files_port no_files = {.read = read_file, .write = write_file};
+static const struct files_port no_files = {.submit = stub_files_submit};
 
 /* ---- main chunk ------------------------------------------------------------------------------ */
 

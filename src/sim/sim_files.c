@@ -8,20 +8,34 @@
 #include <xxhash.h>
 
 #include "base/alloc.h"
+#include "base/hash_table.h"
 #include "script/script.h"
 #include "sim/process/internal.h"
+#include "wire/file_reply.h"
 #include "wire/writer.h"
 
-enum { NAME_BYTES = 32 + 1 };
+enum { NAME_BYTES = 32 + 1, FILE_MODE = 0644, DIR_MODE = 0755 };
+
+/* What the simulated disk cannot store about a path. Only the disk decides whether a file exists,
+ * because a crash can undo a write or a removal. */
+struct path_entry {
+    char *path;
+    bool is_dir;
+    int mode;
+    int64_t modified_ms;
+    UT_hash_handle hh;
+};
 
 struct job {
     struct executor_job job;
     struct sim_files *files;
     uint64_t call;
-    bool writes;
+    enum files_operation operation;
     char *path;
     struct slice data;
+    int mode;
     enum err err;
+    struct errmsg errmsg;
     struct buffer result;
     LIST_ENTRY(job) link;
 };
@@ -33,6 +47,7 @@ struct sim_files {
     struct sim_executor executor;
     struct files_port port;
     LIST_HEAD(, job) jobs;
+    struct path_entry *entries; /* by path */
 };
 
 /* ---- disk jobs ------------------------------------------------------------------------------- */
@@ -65,7 +80,7 @@ static enum err read_file(const struct fs_port *fs, const char *name, struct buf
     return e;
 }
 
-static enum err write_file(const struct fs_port *fs, const char *name, struct bytes data)
+static enum err replace_file(const struct fs_port *fs, const char *name, struct bytes data)
 {
     char temp_name[NAME_BYTES + sizeof ".new"];
     struct fs_file *file;
@@ -84,17 +99,175 @@ static enum err write_file(const struct fs_port *fs, const char *name, struct by
     if (e != ERR_OK) {
         fs->v->remove(fs->ctx, temp_name);
     }
-    return e != ERR_OK ? e : fs->v->sync_dir(fs->ctx, ".");
+    return e;
+}
+
+static struct path_entry *find_entry(const struct sim_files *f, struct bytes path)
+{
+    struct path_entry *entry;
+    HASH_FIND(hh, f->entries, path.data, (unsigned)path.size, entry);
+    return entry;
+}
+
+/* Records a change of a path, and returns its entry. */
+static struct path_entry *touch_entry(struct sim_files *f, struct bytes path)
+{
+    struct path_entry *entry = find_entry(f, path);
+    if (entry == NULL) {
+        entry = NEW(struct path_entry);
+        entry->path = alloc_zeroed(path.size + 1, 1);
+        memcpy(entry->path, path.data, path.size);
+        entry->mode = FILE_MODE;
+        HASH_ADD_KEYPTR(hh, f->entries, entry->path, (unsigned)path.size, entry);
+    }
+    entry->modified_ms = clock_wall_ms(sim_clock_port(&f->process->clock));
+    return entry;
+}
+
+static bool is_dir(const struct sim_files *f, const char *path)
+{
+    const struct path_entry *entry = find_entry(f, bytes_of_string(path));
+    return entry != NULL ? entry->is_dir : path[0] == 0 || strcmp(path, "/") == 0;
+}
+
+/* Errors: NOT_FOUND, IO. */
+static enum err get_file_size(const struct sim_files *f, const char *path, uint64_t *out_bytes)
+{
+    const struct fs_port *fs = sim_fs_port(f->fs);
+    struct fs_file *file;
+    char name[NAME_BYTES];
+    hash_path(path, name);
+    enum err e = fs->v->open(fs->ctx, name, FS_READ, &file);
+    if (e == ERR_OK) {
+        e = fs->v->size(file, out_bytes);
+        fs->v->close(file);
+    }
+    return e;
+}
+
+/* A simulated host starts without directories, so a write creates those of an absolute path too. */
+static enum err write_file(const struct job *job, const char *name)
+{
+    struct sim_files *f = job->files;
+    const struct fs_port *fs = sim_fs_port(f->fs);
+    enum err e = replace_file(fs, name, slice_bytes(job->data));
+    if (e != ERR_OK) {
+        return e;
+    }
+    for (const char *slash = job->path; (slash = strchr(slash + 1, '/')) != NULL;) {
+        touch_entry(f, bytes_of(job->path, (size_t)(slash - job->path)))->is_dir = true;
+    }
+    struct path_entry *entry = touch_entry(f, bytes_of_string(job->path));
+    if (job->mode != FILES_MODE_DEFAULT) {
+        entry->mode = job->mode;
+    }
+    return fs->v->sync_dir(fs->ctx, ".");
+}
+
+static enum err stat_file(struct job *job)
+{
+    const struct path_entry *entry = find_entry(job->files, bytes_of_string(job->path));
+    if (entry == NULL) {
+        return ERR_NOT_FOUND;
+    }
+    struct file_info info = {.type = entry->is_dir ? "directory" : "file",
+                             .mode = (unsigned)(entry->is_dir ? DIR_MODE : entry->mode),
+                             .modified_ms = entry->modified_ms};
+    enum err e = entry->is_dir ? ERR_OK : get_file_size(job->files, job->path, &info.size_bytes);
+    if (e == ERR_OK) {
+        write_file_info(&job->result, &info);
+    }
+    return e;
+}
+
+/* Returns the last component of an entry's path if the entry exists and is in dir, or else NULL. */
+static const char *name_in_dir(const struct sim_files *f, const struct path_entry *entry,
+                               const char *dir)
+{
+    const char *slash = strrchr(entry->path, '/');
+    /* The parent of "a" is "", and the parent of "/a" is "/". */
+    size_t parent_size = slash == NULL          ? 0
+                         : slash == entry->path ? 1
+                                                : (size_t)(slash - entry->path);
+    uint64_t size_bytes;
+    if (!bytes_is(bytes_of(entry->path, parent_size), dir) ||
+        (!entry->is_dir && get_file_size(f, entry->path, &size_bytes) == ERR_NOT_FOUND)) {
+        return NULL;
+    }
+    return slash != NULL ? slash + 1 : entry->path;
+}
+
+static enum err list_dir(struct job *job)
+{
+    const struct sim_files *f = job->files;
+    if (!is_dir(f, job->path)) {
+        uint64_t size_bytes;
+        enum err e = get_file_size(f, job->path, &size_bytes);
+        return e != ERR_OK ? e : err_format(&job->errmsg, ERR_IO, "Not a directory");
+    }
+    struct file_names names = {0};
+    enum err e = ERR_OK;
+    for (const struct path_entry *entry = f->entries; entry != NULL && e == ERR_OK;
+         entry = entry->hh.next) {
+        const char *name = name_in_dir(f, entry, job->path);
+        e = name != NULL ? file_names_add(&names, name, &job->errmsg) : ERR_OK;
+    }
+    if (e == ERR_OK) {
+        write_file_names(&job->result, &names);
+    }
+    file_names_close(&names);
+    return e;
+}
+
+static enum err remove_file(struct job *job, const char *name)
+{
+    struct sim_files *f = job->files;
+    const struct fs_port *fs = sim_fs_port(f->fs);
+    struct path_entry *removed = find_entry(f, bytes_of_string(job->path));
+    if (removed == NULL) {
+        return ERR_NOT_FOUND;
+    }
+    if (!removed->is_dir) {
+        removed->mode = FILE_MODE; /* A later file of this name does not inherit the mode. */
+        enum err e = fs->v->remove(fs->ctx, name);
+        return e != ERR_OK ? e : fs->v->sync_dir(fs->ctx, ".");
+    }
+    for (const struct path_entry *entry = f->entries; entry != NULL; entry = entry->hh.next) {
+        if (name_in_dir(f, entry, job->path) != NULL) {
+            return err_format(&job->errmsg, ERR_IO, "Directory not empty");
+        }
+    }
+    removed->is_dir = false;
+    return ERR_OK;
+}
+
+static enum err run_operation(struct job *job)
+{
+    char name[NAME_BYTES];
+    hash_path(job->path, name);
+    bool needs_file = job->operation == FILES_READ || job->operation == FILES_WRITE;
+    if (needs_file && is_dir(job->files, job->path)) {
+        return err_format(&job->errmsg, ERR_IO, "not a regular file");
+    }
+    switch (job->operation) {
+    case FILES_READ:
+        return read_file(sim_fs_port(job->files->fs), name, &job->result);
+    case FILES_WRITE:
+        return write_file(job, name);
+    case FILES_STAT:
+        return stat_file(job);
+    case FILES_LIST:
+        return list_dir(job);
+    case FILES_REMOVE:
+        return remove_file(job, name);
+    }
+    return ERR_INVALID;
 }
 
 static void run(struct executor_job *executor_job)
 {
     struct job *job = (struct job *)executor_job;
-    const struct fs_port *fs = sim_fs_port(job->files->fs);
-    char name[NAME_BYTES];
-    hash_path(job->path, name);
-    job->err = job->writes ? write_file(fs, name, slice_bytes(job->data))
-                           : read_file(fs, name, &job->result);
+    job->err = run_operation(job);
 }
 
 static void job_free(struct job *job)
@@ -106,6 +279,17 @@ static void job_free(struct job *job)
     free(job);
 }
 
+static const char *describe_error(const struct job *job)
+{
+    if (job->errmsg.text[0] != 0) {
+        return job->errmsg.text;
+    }
+    if (job->err == ERR_NOT_FOUND) {
+        return job->operation == FILES_LIST ? "no such directory" : "no such file";
+    }
+    return err_message(job->err);
+}
+
 static void on_finished(void *ctx, struct executor_job *executor_job, uint64_t ordinal, bool synced)
 {
     (void)ordinal, (void)synced;
@@ -114,8 +298,7 @@ static void on_finished(void *ctx, struct executor_job *executor_job, uint64_t o
     struct buffer message = {0};
     world_mix(f->process->world, job->call, (uint64_t)job->err);
     if (job->err != ERR_OK) {
-        buffer_add_format(&message, "%s: %s", job->path,
-                          job->err == ERR_NOT_FOUND ? "no such file" : err_message(job->err));
+        buffer_add_format(&message, "%s: %s", job->path, describe_error(job));
     }
     script_host_reply(f->host, job->call, job->err,
                       job->err != ERR_OK ? buffer_text(&message) : NULL,
@@ -159,31 +342,19 @@ struct sim_executor *sim_files_executor(struct sim_files *f)
     return &f->executor;
 }
 
-static struct job *add_job(struct sim_files *f, uint64_t call, const char *path)
+static void port_submit(void *ctx, uint64_t call, const struct files_request *request)
 {
+    struct sim_files *f = ctx;
     ensure_disk(f);
     struct job *job = NEW(struct job);
     job->files = f;
     job->job.run = run;
     job->call = call;
-    job->path = alloc_string(path);
+    job->operation = request->operation;
+    job->path = alloc_string(request->path);
+    job->data = slice_copy(request->data);
+    job->mode = request->mode;
     LIST_INSERT_HEAD(&f->jobs, job, link);
-    return job;
-}
-
-static void port_read(void *ctx, uint64_t call, const char *path)
-{
-    struct sim_files *f = ctx;
-    executor_submit(&f->executor.port, &add_job(f, call, path)->job);
-}
-
-static void port_write(void *ctx, uint64_t call, const char *path, struct bytes data, int mode)
-{
-    (void)mode; /* The simulated disk has no permissions. */
-    struct sim_files *f = ctx;
-    struct job *job = add_job(f, call, path);
-    job->writes = true;
-    job->data = slice_copy(data);
     executor_submit(&f->executor.port, &job->job);
 }
 
@@ -193,7 +364,7 @@ struct sim_files *sim_files_new(struct sim_process *p)
 {
     struct sim_files *f = NEW(struct sim_files);
     f->process = p;
-    f->port = (struct files_port){.ctx = f, .read = port_read, .write = port_write};
+    f->port = (struct files_port){.ctx = f, .submit = port_submit};
     LIST_INIT(&f->jobs);
     return f;
 }
@@ -230,6 +401,13 @@ void sim_files_wipe(struct sim_files *f)
     sim_files_crash(f, true);
     sim_fs_free(f->fs);
     f->fs = NULL;
+    struct path_entry *entry = f->entries;
+    HASH_CLEAR(hh, f->entries);
+    for (struct path_entry *next; entry != NULL; entry = next) {
+        next = entry->hh.next;
+        free(entry->path);
+        free(entry);
+    }
 }
 
 void sim_files_free(struct sim_files *f)

@@ -1,6 +1,6 @@
 /* Simulated file port for scripts (port/files.h), backed by a separate disk with the crash
  * semantics of fs.h. Each call is one disk job. A crash during a write leaves either the old or
- * the new file. */
+ * the new file. Directories, modes and modification times are kept in memory and never roll back. */
 #ifndef MK_SIM_SIM_FILES_H
 #define MK_SIM_SIM_FILES_H
 

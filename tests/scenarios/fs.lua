@@ -20,6 +20,34 @@ t.describe("mk.fs", function()
     end
   end, { modes = { "sim", "real" }, seeds = 3 })
 
+  t.it("files can be inspected, listed and removed", function(mode)
+    local c <close> = t.cluster { n = 1, mode = mode }
+    c:start()
+    local function call(name, ...)
+      return t.ok(c:node(1):eval("local r, e = mk.fs." .. name .. "(...) return r or e.code", ...))
+    end
+    t.eq(call "list", {})
+    local before_ms = c:node(1):eval "return mk.time.wall_ms()"
+    for _, path in ipairs { "d/b", "d/a", "d/sub/c", "dd" } do
+      call("write", path, path, { mode = "0640" })
+    end
+    t.eq({ call "list", call("list", "d") }, { { "d", "dd" }, { "a", "b", "sub" } })
+    local info = call("stat", "d/sub/c")
+    t.eq({ info.type, info.size, info.mode }, { "file", 7, "0640" })
+    t.ge(info.modified_ms, before_ms - 2000) -- File systems use a coarse clock.
+    t.ge(c:node(1):eval "return mk.time.wall_ms()", info.modified_ms)
+    t.eq(call("stat", "d/sub").type, "directory")
+    t.eq({ call("remove", "d/sub"), call("list", "dd"), call("read", "d") }, { "io", "io", "io" })
+    t.eq({ call("remove", "d/sub/c"), call("list", "d/sub"), call("remove", "d/sub") }, { true, {}, true })
+    t.eq(call("remove", "d/a"), true)
+    c:crash(1, { host = true })
+    c:restart(1)
+    t.eq(call("list", "d"), { "b" })
+    for _, name in ipairs { "stat", "list", "remove", "read" } do
+      t.eq({ call(name, "d/a"), call(name, "d/sub") }, { "not_found", "not_found" })
+    end
+  end, { modes = { "sim", "real" } })
+
   t.it("a power loss during a write leaves either the old or the new content", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
@@ -88,6 +116,7 @@ t.describe("mk.fs", function()
     c:wait_leader()
     for _, path in ipairs { "", "..", "a/../b", "./a", "a//b", "a/", "/", ("a"):rep(1025), "a\0b" } do
       t.err("rejected", c:node(1):eval("return mk.fs.read(...)", path))
+      t.err("rejected", c:node(1):eval("return mk.fs.remove(...)", path))
     end
     local _, code = c:node(1):eval("local d, e = mk.fs.write('a', ('x'):rep((4 << 20) + 1)) return d, e.code")
     t.eq(code, "too_large")

@@ -1294,6 +1294,29 @@ function mk.fs.read(path) end
 ---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
 function mk.fs.write(path, data, opts) end
 
+---@class mk.FileInfo
+---@field type "file"|"directory"|"other" File type.
+---@field size integer Size of a file in bytes, or 0 for the other types.
+---@field mode string Permissions in octal, such as "0644".
+---@field modified_ms integer Unix time of the last modification in milliseconds.
+
+-- Returns information about a file or directory. Follows symbolic links.
+---@async
+---@param path string
+---@return mk.FileInfo? info, mk.Error? err not_found, io
+function mk.fs.stat(path) end
+-- Returns the sorted names in a directory, which defaults to `files/`. Omits the node's own files, whose
+-- names start with `.mk-`. Fails with `too_large` if there are more than 10,000 names.
+---@async
+---@param path string?
+---@return string[]? names, mk.Error? err not_found, too_large, io
+function mk.fs.list(path) end
+-- Removes a file, a symbolic link or an empty directory. Fails with `not_found` if it does not exist.
+---@async
+---@param path string
+---@return true? done, mk.Error? err not_found, io
+function mk.fs.remove(path) end
+
 -- Logging and metrics -----------------------------------------------------------------------------
 
 -- Writes to the node's log. Messages are tagged with the application name.

@@ -60,14 +60,14 @@ static int check_mode(lua_State *L, int index)
     return (int)strtol(text, NULL, 8);
 }
 
-static int on_read(lua_State *L, int status, lua_KContext ctx)
+static int on_result(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     return request_result(L);
 }
 
-static int on_written(lua_State *L, int status, lua_KContext ctx)
+static int on_done(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -78,45 +78,76 @@ static int on_written(lua_State *L, int status, lua_KContext ctx)
     return 1;
 }
 
-/* fs.read(path) -> data | nil, err */
-static int fs_read(lua_State *L)
+/* Starts an operation and waits for its reply. */
+static int submit(lua_State *L, const struct files_request *request, lua_KFunction on_reply)
 {
-    const char *path = check_path(L, 1);
-    luaL_argcheck(L, lua_gettop(L) == 1, 2, "too many arguments");
     const struct files_port *port = get_files_port(L);
     task_require_waitable(L);
-    uint64_t call = request_begin(L);
-    if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many pending requests");
-    }
-    port->read(port->ctx, call, path);
-    return request_await(L, UINT64_MAX, on_read);
-}
-
-/* fs.write(path, data, {mode}?) -> true | nil, err */
-static int fs_write(lua_State *L)
-{
-    size_t size;
-    const char *path = check_path(L, 1);
-    const char *data = luaL_checklstring(L, 2, &size);
-    luaL_argcheck(L, lua_gettop(L) <= 3, 4, "too many arguments");
-    int mode = check_mode(L, 3);
-    const struct files_port *port = get_files_port(L);
-    task_require_waitable(L);
-    if (size > FILES_BYTES_MAX) {
+    if (request->data.size > FILES_BYTES_MAX) {
         return report_fail(L, ERR_TOO_LARGE, "file exceeds 4 MiB");
     }
     uint64_t call = request_begin(L);
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    port->write(port->ctx, call, path, bytes_of(data, size), mode);
-    return request_await(L, UINT64_MAX, on_written);
+    port->submit(port->ctx, call, request);
+    return request_await(L, UINT64_MAX, on_reply);
+}
+
+/* Submits an operation whose only argument is the path. */
+static int submit_path(lua_State *L, enum files_operation operation, const char *path,
+                       lua_KFunction on_reply)
+{
+    luaL_argcheck(L, lua_gettop(L) <= 1, 2, "too many arguments");
+    return submit(L, &(struct files_request){.operation = operation, .path = path}, on_reply);
+}
+
+/* fs.read(path) -> data | nil, err */
+static int fs_read(lua_State *L)
+{
+    return submit_path(L, FILES_READ, check_path(L, 1), on_result);
+}
+
+/* fs.write(path, data, {mode}?) -> true | nil, err */
+static int fs_write(lua_State *L)
+{
+    size_t size;
+    struct files_request request = {.operation = FILES_WRITE, .path = check_path(L, 1)};
+    const char *data = luaL_checklstring(L, 2, &size);
+    luaL_argcheck(L, lua_gettop(L) <= 3, 4, "too many arguments");
+    request.data = bytes_of(data, size);
+    request.mode = check_mode(L, 3);
+    return submit(L, &request, on_done);
+}
+
+/* fs.stat(path) -> {type, size, mode, modified_ms} | nil, err */
+static int fs_stat(lua_State *L)
+{
+    return submit_path(L, FILES_STAT, check_path(L, 1), on_result);
+}
+
+/* fs.list(path?) -> {name, ...} | nil, err */
+static int fs_list(lua_State *L)
+{
+    const char *path = "";
+    if (!lua_isnoneornil(L, 1)) {
+        bool is_root = luaL_checkstring(L, 1)[0] == '/' && lua_rawlen(L, 1) == 1;
+        path = is_root ? "/" : check_path(L, 1);
+    }
+    return submit_path(L, FILES_LIST, path, on_result);
+}
+
+/* fs.remove(path) -> true | nil, err */
+static int fs_remove(lua_State *L)
+{
+    return submit_path(L, FILES_REMOVE, check_path(L, 1), on_done);
 }
 
 void api_fs_add(lua_State *L)
 {
-    static const luaL_Reg functions[] = {{"read", fs_read}, {"write", fs_write}, {NULL, NULL}};
+    static const luaL_Reg functions[] = {{"read", fs_read},     {"write", fs_write},
+                                         {"stat", fs_stat},     {"list", fs_list},
+                                         {"remove", fs_remove}, {NULL, NULL}};
     luaL_newlib(L, functions);
     lua_setfield(L, -2, "fs");
 }

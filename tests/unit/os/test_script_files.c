@@ -1,5 +1,6 @@
 /* Tests that script file operations on the real file system are atomic, ordered and never block
  * indefinitely. */
+#include <fcntl.h>
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -15,6 +16,7 @@
 #include "base/alloc.h"
 #include "base/queue.h"
 #include "os/script_files.h"
+#include "wire/file_reply.h"
 #include "wire/reader.h"
 
 struct reply {
@@ -68,9 +70,20 @@ static int tear_down(void **state)
     return system(command);
 }
 
-static const struct files_port *port(struct fixture *f)
+static void submit(struct fixture *f, enum files_operation operation, const char *path)
 {
-    return script_files_port(f->files);
+    const struct files_port *port = script_files_port(f->files);
+    port->submit(port->ctx, ++f->calls,
+                 &(struct files_request){.operation = operation, .path = path});
+}
+
+static void submit_write(struct fixture *f, const char *path, const char *text, int mode)
+{
+    const struct files_port *port = script_files_port(f->files);
+    port->submit(
+        port->ctx, ++f->calls,
+        &(struct files_request){
+            .operation = FILES_WRITE, .path = path, .data = bytes_of_string(text), .mode = mode});
 }
 
 /* Asserts the next reply's status. `text` is the expected content, or part of the error message. */
@@ -97,14 +110,14 @@ static void expect(struct fixture *f, enum err err, const char *text)
 
 static void expect_read(struct fixture *f, const char *path, enum err err, const char *text)
 {
-    port(f)->read(port(f)->ctx, ++f->calls, path);
+    submit(f, FILES_READ, path);
     expect(f, err, text);
 }
 
 static void expect_write(struct fixture *f, const char *path, const char *text, enum err err,
                          const char *message)
 {
-    port(f)->write(port(f)->ctx, ++f->calls, path, bytes_of_string(text), FILES_MODE_DEFAULT);
+    submit_write(f, path, text, FILES_MODE_DEFAULT);
     expect(f, err, message);
 }
 
@@ -175,7 +188,7 @@ static void mode_applies_to_new_and_existing_files(void **state)
     struct fixture *f = *state;
     for (size_t i = 0; i < sizeof modes / sizeof modes[0]; i++) {
         struct stat info;
-        port(f)->write(port(f)->ctx, ++f->calls, temp_path(f, "a"), bytes_of_string("x"), modes[i]);
+        submit_write(f, temp_path(f, "a"), "x", modes[i]);
         expect(f, ERR_OK, NULL);
         assert_int_equal(stat(temp_path(f, "a"), &info), 0);
         assert_int_equal(info.st_mode & 07777, modes[i]);
@@ -219,8 +232,8 @@ static void calls_run_asynchronously_in_order(void **state)
     for (int i = 0; i < 20; i++) {
         char text[16];
         snprintf(text, sizeof text, "%d", i);
-        port(f)->write(port(f)->ctx, ++f->calls, "n", bytes_of_string(text), FILES_MODE_DEFAULT);
-        port(f)->read(port(f)->ctx, ++f->calls, "n");
+        submit_write(f, "n", text, FILES_MODE_DEFAULT);
+        submit(f, FILES_READ, "n");
     }
     for (int i = 0; i < 20; i++) {
         char text[16];
@@ -235,8 +248,34 @@ static void no_replies_are_sent_after_stop(void **state)
     struct fixture *f = *state;
     expect_write(f, "n", "x", ERR_OK, NULL);
     script_files_stop(f->files);
-    port(f)->read(port(f)->ctx, ++f->calls, "n");
+    submit(f, FILES_READ, "n");
     assert_null(queue_pop(&f->replies));
+}
+
+static void removing_a_symlink_preserves_its_target(void **state)
+{
+    struct fixture *f = *state;
+    expect_write(f, "target", "kept", ERR_OK, NULL);
+    assert_int_equal(symlink("target", temp_path(f, "own/link")), 0);
+    submit(f, FILES_REMOVE, "link");
+    expect(f, ERR_OK, NULL);
+    expect_read(f, "link", ERR_NOT_FOUND, "no such file");
+    expect_read(f, "target", ERR_OK, "kept");
+}
+
+static void oversized_directory_is_not_truncated(void **state)
+{
+    struct fixture *f = *state;
+    expect_write(f, "first", "", ERR_OK, NULL);
+    int dir = open(temp_path(f, "own"), O_RDONLY | O_DIRECTORY);
+    for (int i = 0; i < FILE_NAMES_MAX; i++) {
+        char name[16];
+        snprintf(name, sizeof name, "%d", i);
+        assert_int_equal(linkat(dir, "first", dir, name, 0), 0);
+    }
+    close(dir);
+    submit(f, FILES_LIST, "");
+    expect(f, ERR_TOO_LARGE, "more than 10000 entries");
 }
 
 static void discard_reply(void *ctx, uint64_t call, enum err err, const char *message,
@@ -249,7 +288,8 @@ static void discard_reply(void *ctx, uint64_t call, enum err err, const char *me
 static void *read_once(void *files)
 {
     const struct files_port *files_port = script_files_port(files);
-    files_port->read(files_port->ctx, 1, "n");
+    files_port->submit(files_port->ctx, 1,
+                       &(struct files_request){.operation = FILES_READ, .path = "n"});
     return NULL;
 }
 
@@ -281,6 +321,8 @@ int main(void)
         cmocka_unit_test_setup_teardown(temporary_files_of_other_nodes_are_preserved, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(stale_temporary_files_are_removed, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(removing_a_symlink_preserves_its_target, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(oversized_directory_is_not_truncated, set_up, tear_down),
         cmocka_unit_test_setup_teardown(calls_run_asynchronously_in_order, set_up, tear_down),
         cmocka_unit_test_setup_teardown(no_replies_are_sent_after_stop, set_up, tear_down),
         cmocka_unit_test_setup_teardown(stop_can_race_with_the_first_call, set_up, tear_down),
