@@ -13,13 +13,20 @@ local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true
   OPTIONS = true, PATCH = true, GRPC = true }
 
 local options = { method = "string", url = "string", headers = "table", body = "string",
-  json = true, query = "table", timeout_ms = "number", max_body = "number" }
+  json = true, query = "table", timeout_ms = "number", max_body = "number", aws = "table",
+  ca_file = "string", cert_file = "string", key_file = "string", unix_socket = "string" }
 
 local function check_options(opts, level)
   if type(opts) ~= "table" then error("options must be a table, got " .. type(opts), level + 1) end
   names.check_options(opts, options, level + 1)
   if not opts.url then error("url is missing", level + 1) end
   if opts.body and opts.json ~= nil then error("body and json are mutually exclusive", level + 1) end
+  if opts.key_file and not opts.cert_file then error("key_file requires cert_file", level + 1) end
+  for _, name in ipairs { "ca_file", "cert_file", "key_file", "unix_socket" } do
+    if opts[name] and not opts[name]:find "^/[^\0]*$" then
+      error(name .. " must be an absolute path", level + 1)
+    end
+  end
 end
 
 local function add_query(url, query)
@@ -103,8 +110,13 @@ local function request(opts, method)
       table.move({ "content-type", "application/json" }, 1, 2, #fields + 1, fields)
     end
   end
-  local res, err = core.http_request(method, url, fields, body,
-    math.ceil(opts.timeout_ms or TIMEOUT_MS), opts.max_body or BODY_MAX)
+  if opts.aws then
+    local signed = { method = method, url = url, fields = fields, body = body }
+    require("moonkeeper.http.aws").sign(signed, opts.aws, core.wall_ms())
+    url = signed.url
+  end
+  local res, err = core.http_request(method, url, fields, body, math.ceil(opts.timeout_ms or TIMEOUT_MS),
+    opts.max_body or BODY_MAX, opts.unix_socket, opts.ca_file, opts.cert_file, opts.key_file)
   if not res then return nil, err end
   local headers = index_headers(res[2])
   return { status = res[1], headers = headers, body = res[3], retry_after_ms = retry_after(headers) }

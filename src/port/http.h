@@ -8,6 +8,7 @@
  *   TIMEOUT      no complete response within the timeout
  *   TOO_LARGE    the response exceeds the size limit
  *   IO           malformed response
+ *   INVALID      unusable CA file, client certificate or key
  *   BUSY         too many requests in progress
  *
  * After UNREACHABLE or TIMEOUT, the server may still have received the request. Closing the port
@@ -29,6 +30,15 @@ struct http_field {
 
 enum { HTTP_FIELDS_MAX = 100, HTTP_FIELD_BYTES_MAX = 16 << 10, HTTP_BODY_BYTES_MAX = 16 << 20 };
 
+/* Optional paths that affect the connection. The simulator ignores them. */
+enum http_path {
+    HTTP_UNIX_SOCKET, /* replaces the URL's host and port, and any proxy */
+    HTTP_CA_FILE,     /* replaces the system's CA certificates */
+    HTTP_CERT_FILE,   /* client certificate chain */
+    HTTP_KEY_FILE,    /* its unencrypted key; defaults to HTTP_CERT_FILE */
+    HTTP_PATHS
+};
+
 /* Request parameters. All pointers are borrowed for the duration of the call. */
 struct http_spec {
     const char *method; /* GET, HEAD, POST, PUT, DELETE, OPTIONS or PATCH */
@@ -36,8 +46,9 @@ struct http_spec {
     const struct http_field *fields;
     size_t fields_count;
     struct bytes body;
-    uint64_t timeout_us;    /* Timeout for the entire request. */
-    size_t reply_bytes_max; /* Maximum response body size. */
+    uint64_t timeout_us;           /* Timeout for the entire request. */
+    size_t reply_bytes_max;        /* Maximum response body size. */
+    const char *paths[HTTP_PATHS]; /* NULL if unset. The files are in PEM format. */
 };
 
 struct http_port {

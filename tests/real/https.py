@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Tests certificate verification, host name checks and proxy variables in the mk.http client."""
+"""Tests certificates, host name checks, Unix sockets and proxy variables in the mk.http client."""
 import http.server
 import os
 import shutil
 import socket
+import socketserver
 import ssl
 import subprocess
 import sys
@@ -17,8 +18,10 @@ from command import BINARY, environment, main  # noqa: E402
 
 SCRIPT = """
 local mk = require "moonkeeper"
-for _, url in ipairs(mk.config.get "urls") do
-  local r, err = mk.http.get(url, { timeout_ms = 5000 })
+for _, request in ipairs(mk.config.get "requests") do
+  local url = request.url
+  request.timeout_ms = 20000
+  local r, err = mk.http.request(request)
   mk.log.info("asked", { url = url, got = r and r.status .. " " .. r.body or tostring(err) })
 end
 mk.log.info("all asked")
@@ -27,7 +30,7 @@ mk.log.info("all asked")
 CONFIG = """
 return { cluster = "https", id = "n1", members = { { id = "n1", peer = "127.0.0.1:%d" } },
   client = "127.0.0.1:%d", http = false, data_dir = "%s",
-  apps = { { name = "ask", script = "%s/ask.lua", config = { urls = { %s } } } } }
+  apps = { { name = "ask", script = "%s/ask.lua", config = { requests = { %s } } } } }
 """
 
 
@@ -80,31 +83,38 @@ class Https(unittest.TestCase):
     def setUp(self):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.addCleanup(shutil.rmtree, self.directory, True)
-        self.cert, key = os.path.join(self.directory, "cert.pem"), os.path.join(self.directory, "key.pem")
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2",
-                        "-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost",
-                        "-keyout", key, "-out", self.cert], check=True, capture_output=True)
+        self.cert, key = self.make_certificate("localhost")
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Hello)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context = context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.cert, key)
         self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
         self.server.handle_error = lambda *args: None  # Ignore failed handshakes.
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+        threading.Thread(target=self.server.serve_forever, args=(0.01,), daemon=True).start()
         self.addCleanup(self.server.server_close)
         self.addCleanup(self.server.shutdown)
 
-    def fetch(self, *hosts, **env):
-        """Fetches each host or URL from a script. Returns {host: log line with the result}."""
+    def make_certificate(self, name, protection=("-nodes",)):
+        cert, key = os.path.join(self.directory, name + ".pem"), os.path.join(self.directory, name + ".key")
+        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256",
+                        *protection, "-days", "2", "-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}",
+                        "-keyout", key, "-out", cert], check=True, capture_output=True)
+        return cert, key
+
+    def fetch(self, *hosts, options=None, **env):
+        """Fetches each host or URL from a script. Returns {host: log line with the result}.
+        `options` has further request options by host."""
         port = self.server.server_address[1]
         urls = {host if "/" in host else f"https://{host}:{port}/": host for host in hosts}
+        requests = ["{ %s }" % ", ".join(f'{name} = "{value}"'
+                                         for name, value in {"url": url, **(options or {}).get(host, {})}.items())
+                    for url, host in urls.items()]
         config = os.path.join(self.directory, "node.lua")
         with open(os.path.join(self.directory, "ask.lua"), "w") as f:
             f.write(SCRIPT)
         with open(config, "w") as f:
             # A node that reuses its data directory with a new peer port would be quarantined.
             data_dir = tempfile.mkdtemp(dir=self.directory)
-            f.write(CONFIG % (reserve_port(), reserve_port(), data_dir, self.directory,
-                              ", ".join(f'"{url}"' for url in urls)))
+            f.write(CONFIG % (reserve_port(), reserve_port(), data_dir, self.directory, ", ".join(requests)))
         log = os.path.join(self.directory, "log")
         with open(log, "wb") as f:
             node = subprocess.Popen([BINARY, "start", "-c", config], stderr=f,
@@ -130,6 +140,39 @@ class Https(unittest.TestCase):
         self.assertIn("200 hello", got["localhost"])
         self.assertRegex(got["127.0.0.1"], "cannot verify the certificate .* subject name")
 
+    def test_request_can_name_its_ca_and_client_certificate(self):
+        cert, key = self.make_certificate("client")
+        locked_cert, locked_key = self.make_certificate("locked", ("-passout", "pass:secret"))
+        self.context.verify_mode = ssl.CERT_REQUIRED
+        self.context.load_verify_locations(cert)
+        pipe = os.path.join(self.directory, "pipe")
+        os.mkfifo(pipe)
+        good = {"ca_file": self.cert, "cert_file": cert, "key_file": key}
+        cases = {"good": (good, "200 hello"),
+                 "anonymous": ({"ca_file": self.cert}, "unreachable"),
+                 "default_ca": ({"cert_file": cert, "key_file": key}, "cannot verify"),
+                 "other_ca": ({**good, "ca_file": cert}, "cannot verify"),
+                 "not_a_ca": ({**good, "ca_file": key}, "invalid: cannot set up TLS"),
+                 "missing": ({**good, "key_file": key + "x"}, "invalid: cannot read .*No such file"),
+                 "pipe": ({**good, "ca_file": pipe}, "invalid: cannot read .*not a regular file"),
+                 "locked": ({**good, "cert_file": locked_cert, "key_file": locked_key}, "invalid: cannot set up TLS")}
+        base = f"https://localhost:{self.server.server_address[1]}/"
+        options = {base + name: case[0] for name, case in cases.items()}
+        got = self.fetch(*options, "http://localhost/", options={**options, "http://localhost/": good})
+        for name, (_, expected) in cases.items():
+            self.assertRegex(got[base + name], expected)
+        self.assertIn("require an https:// URL", got["http://localhost/"])
+
+    def test_unix_socket_replaces_host_and_proxy(self):
+        path = os.path.join(self.directory, "socket")
+        server = socketserver.UnixStreamServer(path, Hello)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        self.addCleanup(server.server_close)
+        self.addCleanup(server.shutdown)
+        options = {"http://a.example/": {"unix_socket": path}, "http://b.example/": {"unix_socket": path + "x"}}
+        got = self.fetch(*options, options=options, http_proxy="http://127.0.0.1:9")
+        self.assertIn("200 hello", got["http://a.example/"])
+        self.assertIn(f"cannot connect to {path}x", got["http://b.example/"])
 
     def test_proxy_environment_variables(self):
         proxy = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy)

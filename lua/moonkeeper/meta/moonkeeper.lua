@@ -1055,6 +1055,18 @@ function mk.job.control_key(kind, name) end
 ---@field query table<string, string|number|boolean|(string|number)[]>? Parameters to encode and append to the URL.
 ---@field timeout_ms number? Time limit for the entire request. Default: 10000.
 ---@field max_body integer? Maximum response body size in bytes. Default: 1 MiB.
+---@field ca_file string? Absolute path of the PEM certificates to trust instead of the system's.
+---@field cert_file string? Absolute path of a PEM client certificate and its chain.
+---@field key_file string? Absolute path of the certificate's unencrypted key. Default: `cert_file`.
+---@field unix_socket string? Absolute path of a socket to connect to instead of the URL's host.
+---@field aws mk.AwsOptions? Signs the request with AWS Signature Version 4.
+
+---@class mk.AwsOptions: mk.Options
+---@field region string Region, such as "us-east-1".
+---@field service string Signing name of the service, such as "route53" or "s3".
+---@field access_key_id string Access key ID.
+---@field secret_access_key string Secret access key.
+---@field session_token string? Token of temporary credentials.
 
 ---@class mk.HttpRequestOptions: mk.HttpOptions
 ---@field url string HTTP or HTTPS URL, in ASCII.
@@ -1069,7 +1081,7 @@ function mk.job.control_key(kind, name) end
 ---@class mk.http
 mk.http = {}
 -- Sends an HTTP request and returns the response, regardless of its status. Errors: `unreachable`,
--- `timeout`, `too_large`, `invalid` (malformed URL), `io`, `busy`.
+-- `timeout`, `too_large`, `invalid` (malformed URL or unusable TLS file), `io`, `busy`.
 ---@async
 ---@param opts mk.HttpRequestOptions
 ---@return mk.HttpResponse? response, mk.Error? err

@@ -55,6 +55,9 @@ static void command_free(struct command *o)
         free((void *)(uintptr_t)o->fields[i].name);
         free((void *)(uintptr_t)o->fields[i].value);
     }
+    for (int i = 0; i < HTTP_PATHS; i++) {
+        free((void *)(uintptr_t)o->spec.paths[i]);
+    }
     free(o->fields);
     slice_close(&o->body);
     free(o);
@@ -73,6 +76,9 @@ static struct command *command_new(uint64_t call, const struct http_spec *spec)
         o->fields[i].value = alloc_string(spec->fields[i].value);
     }
     o->spec.fields = o->fields;
+    for (int i = 0; i < HTTP_PATHS; i++) {
+        o->spec.paths[i] = spec->paths[i] != NULL ? alloc_string(spec->paths[i]) : NULL;
+    }
     o->body = slice_copy(spec->body);
     o->spec.body = slice_bytes(o->body);
     return o;

@@ -1,9 +1,12 @@
 #include "net/http/client.h"
 
+#include <errno.h>
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
 #include <sys/queue.h>
+#include <sys/stat.h>
+#include <unistd.h>
 
 #include <event2/event.h>
 
@@ -16,8 +19,8 @@ enum { HEADER_BYTES_MAX = 64 << 10 };
 
 struct http_exchange {
     struct http_client *client;
-    char *host; /* Host and port, for error messages. */
-    CURL *easy; /* NULL if libcurl could not be loaded. */
+    char *host; /* Host and port, or socket path, for error messages. */
+    CURL *easy; /* NULL if the transfer could not start. */
     struct curl_slist *headers, *connect_to;
     /* Fires at the timeout, or immediately after completion. The callback always runs from this
      * timer, so that it can safely start or cancel other requests. */
@@ -116,6 +119,9 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
     case CURLE_PEER_FAILED_VERIFICATION:
         return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s",
                           x->host, detail);
+    case CURLE_SSL_CERTPROBLEM:
+    case CURLE_SSL_CACERT_BADFILE:
+        return err_format(&x->errmsg, ERR_INVALID, "cannot set up TLS for %s: %s", x->host, detail);
     default:
         /* libcurl quotes a malformed proxy URL in full, including its password. */
         if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
@@ -271,17 +277,22 @@ static void set_method_and_body(CURL *easy, const struct http_spec *spec)
     }
 }
 
-static void set_destination(struct http_exchange *x, const struct url *url)
+static void set_destination(struct http_exchange *x, const struct http_spec *spec)
 {
+    const struct url *url = spec->url;
+    const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
     struct http_client *c = x->client;
     char text[URL_TEXT_MAX];
     libcurl.easy_setopt(x->easy, CURLOPT_URL, url_text(url, text));
     libcurl.easy_setopt(x->easy, CURLOPT_PATH_AS_IS, 1L);
-    libcurl.easy_setopt(x->easy, CURLOPT_PROXY, http_proxy_select(&c->proxies, url));
+    libcurl.easy_setopt(x->easy, CURLOPT_PROXY,
+                        socket_path != NULL ? "" : http_proxy_select(&c->proxies, url));
     libcurl.easy_setopt(x->easy, CURLOPT_NOPROXY, "");
     if (c->connect_to.size > 0) {
         append_line(&x->connect_to, buffer_text(&c->connect_to));
         libcurl.easy_setopt(x->easy, CURLOPT_CONNECT_TO, x->connect_to);
+    } else if (socket_path != NULL) {
+        libcurl.easy_setopt(x->easy, CURLOPT_UNIX_SOCKET_PATH, socket_path);
     }
 }
 
@@ -311,6 +322,45 @@ static void set_connection_options(CURL *easy)
     }
 }
 
+/* libcurl opens the files on the event loop, where a pipe or device could block all requests. */
+static enum err check_tls_files(const char *const paths[HTTP_PATHS], struct errmsg *errmsg)
+{
+    static const enum http_path files[] = {HTTP_CA_FILE, HTTP_CERT_FILE, HTTP_KEY_FILE};
+    for (size_t i = 0; i < sizeof files / sizeof *files; i++) {
+        const char *path = paths[files[i]];
+        struct stat info;
+        if (path == NULL) {
+            continue;
+        }
+        if (stat(path, &info) != 0 || access(path, R_OK) != 0) {
+            return err_format(errmsg, ERR_INVALID, "cannot read %s: %s", path, strerror(errno));
+        }
+        if (!S_ISREG(info.st_mode)) {
+            return err_format(errmsg, ERR_INVALID, "cannot read %s: not a regular file", path);
+        }
+    }
+    return ERR_OK;
+}
+
+static void set_tls_files(CURL *easy, const char *const paths[HTTP_PATHS])
+{
+    if (paths[HTTP_CA_FILE] != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAINFO, paths[HTTP_CA_FILE]);
+        libcurl.easy_setopt(easy, CURLOPT_CAPATH, (const char *)NULL);
+        libcurl.easy_setopt(easy, CURLOPT_CA_CACHE_TIMEOUT, 0L); /* The file may be replaced. */
+    }
+    if (paths[HTTP_CERT_FILE] != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_SSLCERT, paths[HTTP_CERT_FILE]);
+        libcurl.easy_setopt(easy, CURLOPT_SSLKEY, paths[HTTP_KEY_FILE]);
+        /* Without a password, OpenSSL would prompt for that of an encrypted key. */
+        libcurl.easy_setopt(easy, CURLOPT_KEYPASSWD, "");
+    }
+    /* A resumed session would skip the files, whose contents may have changed. */
+    if (paths[HTTP_CA_FILE] != NULL || paths[HTTP_CERT_FILE] != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_SSL_SESSIONID_CACHE, 0L);
+    }
+}
+
 static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
 {
     x->easy = libcurl.easy_init();
@@ -322,7 +372,8 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     libcurl.easy_setopt(x->easy, CURLOPT_WRITEFUNCTION, on_body);
     libcurl.easy_setopt(x->easy, CURLOPT_WRITEDATA, x);
     set_connection_options(x->easy);
-    set_destination(x, spec->url);
+    set_tls_files(x->easy, spec->paths);
+    set_destination(x, spec);
     set_headers(x, spec);
     set_method_and_body(x->easy, spec);
     CURLMcode code = libcurl.multi_add_handle(x->client->multi, x->easy);
@@ -335,7 +386,8 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     char host[URL_TEXT_MAX];
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
-    x->host = alloc_string(url_host_text(spec->url, host));
+    const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
+    x->host = alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
     x->body_bytes_max = spec->reply_bytes_max;
     x->err = ERR_TIMEOUT;
     x->done = done;
@@ -343,6 +395,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
+    e = e != ERR_OK ? e : check_tls_files(spec->paths, &x->errmsg);
     if (e == ERR_OK) {
         loop_timer_set(x->timer, spec->timeout_us);
         start_transfer(x, spec);

@@ -2,7 +2,7 @@
  *
  * Each request uses a new connection, because libcurl may resend a POST when a reused connection
  * fails. Redirects are returned to the caller. HTTPS certificates are verified against the host
- * name and the system trust store, which SSL_CERT_FILE and SSL_CERT_DIR override. */
+ * name and the system trust store, which SSL_CERT_FILE, SSL_CERT_DIR and a request's CA file override. */
 #ifndef MK_NET_HTTP_CLIENT_H
 #define MK_NET_HTTP_CLIENT_H
 

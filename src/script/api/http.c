@@ -86,7 +86,8 @@ static const struct http_port *get_http_port(lua_State *L)
     return port;
 }
 
-/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_body)
+/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_body, unix_socket?,
+ *              ca_file?, cert_file?, key_file?)
  *   -> {status, {name, value, ...}, body} | nil, err */
 static int core_http_request(lua_State *L)
 {
@@ -97,6 +98,10 @@ static int core_http_request(lua_State *L)
     size_t body_size;
     struct http_spec spec = {.method = methods[luaL_checkoption(L, 1, NULL, methods)]};
     const char *text = luaL_checkstring(L, 2);
+    for (int i = 0; i < HTTP_PATHS;
+         i++) { /* Before a pushed value can occupy an absent argument. */
+        spec.paths[i] = luaL_optstring(L, 7 + i, NULL);
+    }
     spec.fields = api_push_fields(L, 3, &spec.fields_count);
     const char *body = luaL_checklstring(L, 4, &body_size);
     luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4, "body exceeds 16 MiB");
@@ -110,6 +115,9 @@ static int core_http_request(lua_State *L)
     api_lead_require(L, task);
     if (url_parse(text, &url, &errmsg) != ERR_OK) {
         return report_fail(L, ERR_INVALID, errmsg.text);
+    }
+    if (!url.tls && (spec.paths[HTTP_CA_FILE] != NULL || spec.paths[HTTP_CERT_FILE] != NULL)) {
+        return report_fail(L, ERR_INVALID, "ca_file and cert_file require an https:// URL");
     }
     spec.url = &url;
     spec.body = bytes_of(body, body_size);
