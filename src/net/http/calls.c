@@ -169,21 +169,12 @@ static void wake_loop(void *ctx)
 static bool start(struct http_calls *all)
 {
     sigset_t every, before;
-    all->loop = loop_new();
-    all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
-                                                                .agent = all->agent,
-                                                                .connect_to = all->options.override,
-                                                                .proxies = all->options.proxies});
-    loop_on_wake(all->loop, process_commands, all);
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
     all->started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (all->started) {
         pthread_setname_np(all->thread, "http");
-    } else {
-        http_client_free(all->client);
-        loop_free(all->loop);
     }
     return all->started;
 }
@@ -232,6 +223,13 @@ struct http_calls *http_calls_new(const struct http_calls_options *options)
         all->options.proxies.no_proxy = "*";
     }
     all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
+    /* The loop needs descriptors, which may be exhausted by the time of the first request. */
+    all->loop = loop_new();
+    all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
+                                                                .agent = all->agent,
+                                                                .connect_to = all->options.override,
+                                                                .proxies = all->options.proxies});
+    loop_on_wake(all->loop, process_commands, all);
     pthread_mutex_init(&all->lock, NULL);
     queue_init(&all->commands, COMMANDS_MAX, wake_loop, all);
     LIST_INIT(&all->calls);
@@ -257,8 +255,8 @@ void http_calls_stop(struct http_calls *all)
             next = LIST_NEXT(c, link);
             call_free(c);
         }
-        http_client_free(all->client);
     }
+    http_client_free(all->client);
     struct command *o;
     while ((o = queue_pop(&all->commands)) != NULL) {
         command_free(o);
@@ -271,9 +269,7 @@ void http_calls_free(struct http_calls *all)
         return;
     }
     http_calls_stop(all);
-    if (all->started) {
-        loop_free(all->loop);
-    }
+    loop_free(all->loop);
     queue_close(&all->commands);
     pthread_mutex_destroy(&all->lock);
     free(all->agent);
