@@ -14,6 +14,7 @@
 #include <openssl/x509v3.h>
 
 #include "net/tls/key.h"
+#include "port/sockets.h"
 
 struct tls_key {
     EVP_PKEY *pair;
@@ -26,6 +27,9 @@ struct tls_key {
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
 /* Hashes a certificate's public key. */
 bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
+/* See tls_new_web_client(). */
+enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *options,
+                                  struct errmsg *errmsg);
 /* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.
  * Call it after every failure; otherwise the next failure reports a stale error. */
 const char *tls_pop_error(void);

@@ -167,6 +167,29 @@ enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
     return err_format(errmsg, ERR_UNREACHABLE, "TLS: %s", tls_stream_error(s));
 }
 
+enum err tls_stream_expect_name(struct tls_stream *s, const char *name, struct errmsg *errmsg)
+{
+    X509_VERIFY_PARAM *expected = SSL_get0_param(s->ssl);
+    X509_VERIFY_PARAM_set_hostflags(expected, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
+    /* An IP address must not be announced (RFC 6066 §3). */
+    if (X509_VERIFY_PARAM_set1_ip_asc(expected, name) == 1 ||
+        (X509_VERIFY_PARAM_set1_host(expected, name, 0) == 1 &&
+         SSL_ctrl(s->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name,
+                  (void *)(uintptr_t)name) == 1)) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID, "invalid server name \"%s\": %s", name, tls_pop_error());
+}
+
+const char *tls_stream_verification_error(const struct tls_stream *s)
+{
+    long result = SSL_get_verify_result(s->ssl);
+    if (result == X509_V_OK || SSL_get_verify_mode(s->ssl) == SSL_VERIFY_NONE) {
+        return NULL;
+    }
+    return X509_verify_cert_error_string(result);
+}
+
 bool tls_stream_is_up(const struct tls_stream *s)
 {
     return SSL_is_init_finished(s->ssl) == 1;
@@ -426,20 +449,48 @@ static bool configure_context(struct tls *t, const struct tls_key *key)
            SSL_CTX_set_num_tickets(c, 0) == 1 && (key == NULL || tls_key_use(key, c));
 }
 
-enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg)
+static enum err fail_setup(struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
+    return err_format(errmsg, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
+}
+
+/* Returns an unconfigured context, or NULL on failure. */
+static struct tls *new_context(void)
+{
     struct tls *t = NEW(struct tls);
     t->context = SSL_CTX_new(TLS_method());
     t->descriptor = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
-    if (t->context == NULL || t->descriptor == NULL || !configure_context(t, key)) {
-        e = err_format(errmsg, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
+    if (t->context == NULL || t->descriptor == NULL) {
         tls_free(t);
-        return e;
+        return NULL;
     }
     BIO_meth_set_read(t->descriptor, descriptor_read);
     BIO_meth_set_write(t->descriptor, descriptor_write);
     BIO_meth_set_ctrl(t->descriptor, descriptor_control);
+    return t;
+}
+
+enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg)
+{
+    struct tls *t = new_context();
+    if (t == NULL || !configure_context(t, key)) {
+        tls_free(t);
+        return fail_setup(errmsg);
+    }
+    *out = t;
+    return ERR_OK;
+}
+
+enum err tls_new_web_client(const struct socket_tls *options, struct tls **out,
+                            struct errmsg *errmsg)
+{
+    struct tls *t = new_context();
+    enum err e =
+        t != NULL ? tls_configure_web_client(t->context, options, errmsg) : fail_setup(errmsg);
+    if (e != ERR_OK) {
+        tls_free(t);
+        return e;
+    }
     *out = t;
     return ERR_OK;
 }

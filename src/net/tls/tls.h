@@ -1,5 +1,5 @@
 /* TLS 1.3 for peer and CLI connections. Endpoints are identified only by their key hash
- * (key.h), which the caller must check.
+ * (key.h), which the caller must check. The exception is tls_new_web_client(), for scripts.
  *
  * A stream wraps a borrowed non-blocking socket. Reads and writes follow the conventions of
  * readv(2) and sendmsg(2). */
@@ -13,12 +13,17 @@
 
 #include "base/err.h"
 #include "net/tls/key.h"
+#include "port/sockets.h"
 
 struct tls;
 struct tls_stream;
 
 /* Creates a context that presents key, which may be NULL for clients. Errors: IO. */
 enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg);
+/* Creates a context for TLS 1.2 or later that verifies servers by certificate authority. Ignores
+ * server_name; see tls_stream_expect_name(). Reads files. Errors: INVALID (file), BUSY, IO. */
+enum err tls_new_web_client(const struct socket_tls *options, struct tls **out,
+                            struct errmsg *errmsg);
 /* Frees the context. Free its streams first. Accepts NULL. */
 void tls_free(struct tls *t);
 
@@ -31,6 +36,12 @@ enum tls_role {
 struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role);
 /* Sends close_notify if possible without blocking, and frees the stream. Accepts NULL. */
 void tls_stream_free(struct tls_stream *s);
+
+/* Sets the host name or IP address that the server's certificate must contain, and announces a host
+ * name to the server (SNI). Errors: INVALID. */
+enum err tls_stream_expect_name(struct tls_stream *s, const char *name, struct errmsg *errmsg);
+/* Returns the reason why the handshake rejected the server's certificate, or NULL. */
+const char *tls_stream_verification_error(const struct tls_stream *s);
 
 /* Breaks the connection if the peer sends more than size_bytes from now on, including handshake
  * messages and record overhead. SIZE_MAX, the default, removes the limit. */
