@@ -32,13 +32,30 @@ void socket_set_notsent_lowat(int fd, uint32_t size_bytes)
     setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &size_bytes, sizeof size_bytes);
 }
 
-int socket_connect(const struct socket_address *to)
+void socket_set_reset_on_close(int fd, bool resets)
 {
-    int fd = socket(to->storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+    const struct linger linger = {.l_onoff = resets};
+    setsockopt(fd, SOL_SOCKET, SO_LINGER, &linger, sizeof linger);
+}
+
+void socket_reset(int fd)
+{
+    /* This disconnects a TCP socket; see connect(2). A Unix socket has no data in transit. */
+    const struct sockaddr none = {.sa_family = AF_UNSPEC};
+    if (connect(fd, &none, sizeof none) != 0) {
+        shutdown(fd, SHUT_RDWR);
+    }
+}
+
+static int connect_new(const struct socket_address *to, int type)
+{
+    int fd = socket(to->storage.ss_family, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (fd < 0) {
         return -1;
     }
-    socket_set_no_delay(fd);
+    if (type == SOCK_STREAM) {
+        socket_set_no_delay(fd);
+    }
     if (connect(fd, (const struct sockaddr *)&to->storage, to->size) != 0 && errno != EINPROGRESS) {
         int errnum = errno;
         close(fd);
@@ -46,6 +63,16 @@ int socket_connect(const struct socket_address *to)
         return -1;
     }
     return fd;
+}
+
+int socket_connect(const struct socket_address *to)
+{
+    return connect_new(to, SOCK_STREAM);
+}
+
+int socket_connect_datagram(const struct socket_address *to)
+{
+    return connect_new(to, SOCK_DGRAM);
 }
 
 int socket_connect_next(struct address_list *list)

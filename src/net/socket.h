@@ -1,4 +1,4 @@
-/* Helpers for non-blocking TCP sockets. */
+/* Helpers for non-blocking sockets. */
 #ifndef MK_NET_SOCKET_H
 #define MK_NET_SOCKET_H
 
@@ -18,8 +18,15 @@ void socket_set_user_timeout(int fd, uint32_t timeout_ms);
 void socket_set_keepalive(int fd, int timeout_s);
 /* Makes the socket writable only when fewer than this many bytes are unsent (TCP_NOTSENT_LOWAT). */
 void socket_set_notsent_lowat(int fd, uint32_t size_bytes);
+/* Selects whether closing the socket, even by exiting, resets the connection and discards its data
+ * (SO_LINGER). */
+void socket_set_reset_on_close(int fd, bool resets);
+/* Resets a connection now and discards its data. The descriptor remains open. */
+void socket_reset(int fd);
 /* Starts connecting. Returns the socket, or -1 with errno set. */
 int socket_connect(const struct socket_address *to);
+/* Like socket_connect(), but for a datagram socket. */
+int socket_connect_datagram(const struct socket_address *to);
 /* Starts connecting to the next untried address, skipping addresses that fail immediately. Returns
  * -1 when the list is exhausted; errno then describes the last failed attempt, if there was one. */
 int socket_connect_next(struct address_list *list);

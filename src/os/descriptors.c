@@ -5,11 +5,13 @@
 enum {
     HTTP_MAX = 2048,
     ACCEPTED_MAX = 256,
+    SOCKETS_MAX = 1024,
     /* Descriptors for internal use: three per child process, one per script request. */
     OWN_MAX = 2048,
     CLIENTS_SHARE = 8, /* share in sixteenths; applies when the open file limit is too low */
     HTTP_SHARE = 3,
     ACCEPTED_SHARE = 2,
+    SOCKETS_SHARE = 1,
 };
 
 static uint32_t min_u32(uint32_t a, uint32_t b)
@@ -29,14 +31,18 @@ static uint32_t raise_limit(uint32_t wanted)
 
 struct descriptors descriptors_allocate(uint32_t clients_wanted)
 {
-    uint32_t wanted = clients_wanted + HTTP_MAX + ACCEPTED_MAX + OWN_MAX;
+    uint32_t wanted = clients_wanted + HTTP_MAX + ACCEPTED_MAX + SOCKETS_MAX + OWN_MAX;
     uint32_t limit = raise_limit(wanted);
-    struct descriptors d = {
-        .limit = limit, .clients = clients_wanted, .http = HTTP_MAX, .accepted = ACCEPTED_MAX};
+    struct descriptors d = {.limit = limit,
+                            .clients = clients_wanted,
+                            .http = HTTP_MAX,
+                            .accepted = ACCEPTED_MAX,
+                            .sockets = SOCKETS_MAX};
     if (limit < wanted) {
         d.clients = min_u32(d.clients, limit * CLIENTS_SHARE / 16);
         d.http = min_u32(d.http, limit * HTTP_SHARE / 16);
         d.accepted = min_u32(d.accepted, limit * ACCEPTED_SHARE / 16);
+        d.sockets = min_u32(d.sockets, limit * SOCKETS_SHARE / 16);
     }
     return d;
 }

@@ -10,6 +10,7 @@ struct descriptors {
     uint32_t clients;  /* client connections */
     uint32_t http;     /* HTTP connections */
     uint32_t accepted; /* inbound peer connections, including unauthenticated ones */
+    uint32_t sockets;  /* sockets of scripts */
 };
 
 /* Raises RLIMIT_NOFILE as needed and permitted, then divides it among the listeners. Call once at

@@ -1,0 +1,589 @@
+#include "net/script_sockets.h"
+
+#include <errno.h>
+#include <limits.h>
+#include <linux/sockios.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <sys/queue.h>
+
+#include <event2/event.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/min.h"
+#include "base/text.h"
+#include "net/resolver.h"
+#include "net/socket.h"
+#include "net/stream.h"
+
+enum {
+    LOOKUPS_MAX = 64, /* Each lookup occupies a thread, which cannot be interrupted. */
+    KEEPALIVE_S = 60,
+};
+
+/* The script thread uses the stream only while it is open. In the other states, the stream belongs
+ * to the socket thread, which therefore needs no lock during a handshake. */
+enum state { STATE_NEW, STATE_CONNECTING, STATE_OPEN, STATE_TLS_WANTED, STATE_HANDSHAKE };
+
+struct connection {
+    struct script_sockets *all;
+    struct address address;
+    bool is_datagram;
+    struct stream stream;
+    struct socket_tls tls_options; /* Owns its strings. */
+
+    /* Protected by the lock. */
+    enum state state;
+    bool is_closed;
+    uint64_t call; /* The pending connect() or start_tls(), or 0. */
+    uint64_t waiters[SOCKET_DIRECTIONS];
+    bool is_ready[SOCKET_DIRECTIONS]; /* An event has arrived that no waiter has consumed. */
+    bool is_queued;
+    TAILQ_ENTRY(connection) queue_link;
+
+    /* Used only by the socket thread. */
+    struct resolver *resolver;
+    struct address_list candidates;
+    struct event *event;
+    struct tls *own_tls; /* NULL unless the socket has custom TLS options. */
+    LIST_ENTRY(connection) lookup_link;
+};
+
+struct script_sockets {
+    struct script_sockets_options options;
+    struct sockets_port port;
+    struct loop *loop;
+    pthread_t thread;
+
+    pthread_mutex_t lock; /* Protects the next three lines. */
+    bool is_started, is_stopped;
+    uint32_t count;                 /* Sockets that the script thread has not closed. */
+    TAILQ_HEAD(, connection) queue; /* Sockets that have work for the socket thread. */
+
+    /* Used only by the socket thread. */
+    LIST_HEAD(, connection) lookups;
+    uint32_t lookups_count;
+    struct tls *default_tls; /* Kept because loading the system's authorities is slow. */
+};
+
+/* ---- shared by both threads ------------------------------------------------------------------ */
+
+/* Completes *call unless it is 0, and clears it. The caller holds the lock. */
+static void complete(struct connection *s, uint64_t *call, enum err err, const char *message)
+{
+    const struct script_sockets_options *o = &s->all->options;
+    if (*call != 0 && !s->all->is_stopped) {
+        o->reply(o->ctx, *call, err, message, (struct slice){0});
+    }
+    *call = 0;
+}
+
+static enum err describe_error(const struct connection *s, const char *operation, int errnum,
+                               struct errmsg *errmsg)
+{
+    char text[ADDRESS_TEXT_MAX];
+    enum err e = ERR_UNREACHABLE;
+    if (errnum == EMFILE || errnum == ENFILE) {
+        e = ERR_BUSY;
+    } else if (errnum == EMSGSIZE) {
+        e = ERR_TOO_LARGE;
+    }
+    bool is_tls_error = errnum == EPROTO && s->stream.tls != NULL;
+    return err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&s->address, text),
+                      is_tls_error ? tls_stream_error(s->stream.tls) : strerror(errnum));
+}
+
+/* ---- on the socket thread -------------------------------------------------------------------- */
+
+static void close_stream(struct connection *s)
+{
+    if (s->event != NULL) {
+        event_free(s->event);
+        s->event = NULL;
+    }
+    stream_close(&s->stream);
+}
+
+static void free_socket(struct connection *s)
+{
+    close_stream(s);
+    tls_free(s->own_tls);
+    free((void *)(uintptr_t)s->tls_options.server_name);
+    free((void *)(uintptr_t)s->tls_options.ca_file);
+    free((void *)(uintptr_t)s->tls_options.cert_file);
+    free((void *)(uintptr_t)s->tls_options.key_file);
+    free(s);
+}
+
+/* Ends a connection attempt or a handshake. On success, the stream passes to the script thread. */
+static void finish_call(struct connection *s, enum err err, const char *message)
+{
+    if (err != ERR_OK) {
+        close_stream(s);
+    }
+    pthread_mutex_lock(&s->all->lock);
+    if (err == ERR_OK) {
+        s->state = STATE_OPEN;
+    }
+    complete(s, &s->call, err, message);
+    pthread_mutex_unlock(&s->all->lock);
+}
+
+static enum state get_state(struct connection *s)
+{
+    pthread_mutex_lock(&s->all->lock);
+    enum state state = s->state;
+    pthread_mutex_unlock(&s->all->lock);
+    return state;
+}
+
+static void set_state(struct connection *s, enum state state)
+{
+    pthread_mutex_lock(&s->all->lock);
+    s->state = state;
+    pthread_mutex_unlock(&s->all->lock);
+}
+
+static void continue_handshake(struct connection *s)
+{
+    char text[ADDRESS_TEXT_MAX];
+    struct errmsg cause = {""}, errmsg = {""};
+    enum err e = tls_stream_handshake(s->stream.tls, &cause);
+    if (e == ERR_BUSY) {
+        return;
+    }
+    if (e != ERR_OK) {
+        const char *rejection = tls_stream_verification_error(s->stream.tls);
+        err_format(&errmsg, e, "cannot %s %s: %s",
+                   rejection != NULL ? "verify the certificate of" : "start TLS with",
+                   address_text(&s->address, text), rejection != NULL ? rejection : cause.text);
+    }
+    finish_call(s, e, errmsg.text);
+}
+
+static void begin_handshake(struct connection *s)
+{
+    const struct socket_tls *o = &s->tls_options;
+    bool is_default = o->ca_file == NULL && o->cert_file == NULL && !o->skips_verification;
+    struct tls **context = is_default ? &s->all->default_tls : &s->own_tls;
+    struct errmsg errmsg = {""};
+    set_state(s, STATE_HANDSHAKE);
+    enum err e = *context != NULL ? ERR_OK : tls_new_web_client(o, context, &errmsg);
+    if (e == ERR_OK) {
+        s->stream.tls = tls_stream_new(*context, s->stream.fd, TLS_ROLE_CLIENT);
+        e = tls_stream_expect_name(s->stream.tls, o->server_name, &errmsg);
+    }
+    if (e == ERR_OK) {
+        continue_handshake(s);
+    } else {
+        finish_call(s, e, errmsg.text);
+    }
+}
+
+static void on_event(evutil_socket_t fd, short what, void *ctx);
+
+/* Tries the remaining addresses. errnum is the error of the previous attempt, if there was one. */
+static void connect_next(struct connection *s, int errnum)
+{
+    close_stream(s);
+    while (s->stream.fd < 0 && address_list_remaining(&s->candidates) > 0) {
+        const struct socket_address *to = &s->candidates.at[s->candidates.tried++];
+        s->stream.fd = s->is_datagram ? socket_connect_datagram(to) : socket_connect(to);
+        errnum = errno;
+    }
+    if (s->stream.fd < 0) {
+        struct errmsg errmsg;
+        finish_call(s, describe_error(s, "connect to", errnum, &errmsg), errmsg.text);
+        return;
+    }
+    /* The event is edge-triggered and permanent, so that the script thread can wait for a socket
+     * without first waking this thread to register it. */
+    s->event = event_new(loop_base(s->all->loop), s->stream.fd,
+                         EV_READ | EV_WRITE | EV_ET | EV_PERSIST, on_event, s);
+    ASSERT(s->event != NULL);
+    if (event_add(s->event, NULL) != 0) {
+        finish_call(s, ERR_BUSY, "cannot monitor another socket");
+    }
+}
+
+static void on_connect_result(struct connection *s)
+{
+    int errnum = socket_connect_result(s->stream.fd);
+    if (errnum != 0) {
+        connect_next(s, errnum);
+        return;
+    }
+    if (!s->is_datagram) {
+        socket_set_keepalive(s->stream.fd, KEEPALIVE_S);
+        socket_set_notsent_lowat(s->stream.fd, SOCKET_CLIENT_UNSENT_BYTES);
+        /* If the node is killed, its leases are released at once. The kernel must not go on
+         * retransmitting its data after that. */
+        socket_set_reset_on_close(s->stream.fd, true);
+    }
+    finish_call(s, ERR_OK, NULL);
+}
+
+/* The caller holds the lock. */
+static void mark_ready(struct connection *s, enum socket_direction direction)
+{
+    s->is_ready[direction] = s->waiters[direction] == 0;
+    complete(s, &s->waiters[direction], ERR_OK, NULL);
+}
+
+static void on_event(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd;
+    struct connection *s = ctx;
+    pthread_mutex_lock(&s->all->lock);
+    enum state state = s->state;
+    if ((what & EV_READ) != 0) {
+        mark_ready(s, SOCKET_RECEIVE);
+    }
+    if ((what & EV_WRITE) != 0) {
+        mark_ready(s, SOCKET_SEND);
+    }
+    pthread_mutex_unlock(&s->all->lock);
+    if (state == STATE_CONNECTING) {
+        on_connect_result(s);
+    } else if (state == STATE_HANDSHAKE) {
+        continue_handshake(s);
+    }
+}
+
+/* Returns true if the socket is closed and will not be taken from the queue again. */
+static bool is_abandoned(struct connection *s)
+{
+    pthread_mutex_lock(&s->all->lock);
+    bool result = s->is_closed && !s->is_queued;
+    pthread_mutex_unlock(&s->all->lock);
+    return result;
+}
+
+static void end_lookup(struct connection *s)
+{
+    s->resolver = NULL;
+    LIST_REMOVE(s, lookup_link);
+    s->all->lookups_count--;
+}
+
+static void on_resolved(void *ctx, const struct address_list *found, const struct errmsg *errmsg)
+{
+    struct connection *s = ctx;
+    end_lookup(s);
+    if (is_abandoned(s)) {
+        free_socket(s);
+    } else if (found == NULL) {
+        finish_call(s, ERR_UNREACHABLE, errmsg->text);
+    } else {
+        s->candidates = *found;
+        connect_next(s, 0);
+    }
+}
+
+static void begin_connect(struct connection *s)
+{
+    struct script_sockets *all = s->all;
+    set_state(s, STATE_CONNECTING);
+    if (address_resolve_numeric(&s->address, &s->candidates.at[0]) == ERR_OK) {
+        s->candidates.count = 1;
+        connect_next(s, 0);
+    } else if (all->lookups_count == LOOKUPS_MAX) {
+        finish_call(s, ERR_BUSY,
+                    "too many host name lookups are in progress; check the DNS server");
+    } else {
+        s->resolver = resolver_start(all->loop, &s->address, on_resolved, s);
+        LIST_INSERT_HEAD(&all->lookups, s, lookup_link);
+        all->lookups_count++;
+    }
+}
+
+/* Returns NULL if the queue is empty. */
+static struct connection *dequeue(struct script_sockets *all, bool *is_closed)
+{
+    pthread_mutex_lock(&all->lock);
+    struct connection *s = TAILQ_FIRST(&all->queue);
+    if (s != NULL) {
+        TAILQ_REMOVE(&all->queue, s, queue_link);
+        s->is_queued = false;
+        *is_closed = s->is_closed;
+    }
+    pthread_mutex_unlock(&all->lock);
+    return s;
+}
+
+static void process_queue(void *ctx)
+{
+    /* Only one socket is handled per round, so that a script that connects in a loop does not delay
+     * the events of the others. */
+    struct script_sockets *all = ctx;
+    bool is_closed = false;
+    struct connection *s = dequeue(all, &is_closed);
+    if (s == NULL) {
+        return;
+    }
+    loop_wake(all->loop);
+    if (is_closed) {
+        /* A lookup keeps its socket until it ends, so that LOOKUPS_MAX counts its thread. */
+        if (s->resolver == NULL) {
+            free_socket(s);
+        }
+    } else if (get_state(s) == STATE_NEW) {
+        begin_connect(s);
+    } else {
+        begin_handshake(s);
+    }
+}
+
+static void *thread_main(void *ctx)
+{
+    struct script_sockets *all = ctx;
+    loop_run(all->loop);
+    return NULL;
+}
+
+/* ---- on the script thread -------------------------------------------------------------------- */
+
+/* The caller holds the lock. */
+static bool start_thread(struct script_sockets *all)
+{
+    if (!all->is_started && !all->is_stopped) {
+        sigset_t every, before;
+        sigfillset(&every);
+        pthread_sigmask(SIG_SETMASK, &every, &before);
+        all->is_started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
+        pthread_sigmask(SIG_SETMASK, &before, NULL);
+        if (all->is_started) {
+            pthread_setname_np(all->thread, "sockets");
+        }
+    }
+    return all->is_started;
+}
+
+/* The caller holds the lock. */
+static void enqueue(struct connection *s)
+{
+    if (!s->is_queued) {
+        s->is_queued = true;
+        TAILQ_INSERT_TAIL(&s->all->queue, s, queue_link);
+        loop_wake(s->all->loop);
+    }
+}
+
+static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *spec)
+{
+    struct script_sockets *all = ctx;
+    struct connection *s = NEW(struct connection);
+    *s = (struct connection){.all = all,
+                             .address.port = spec->port,
+                             .is_datagram = spec->is_datagram,
+                             .stream.fd = -1,
+                             .call = call};
+    text_copy(s->address.host, sizeof s->address.host, spec->host);
+    struct errmsg errmsg = {""};
+    enum err e = spec->port == 0 ? address_from_path(spec->host, &s->address, &errmsg) : ERR_OK;
+
+    pthread_mutex_lock(&all->lock);
+    if (++all->count > all->options.sockets_max) {
+        e = err_format(&errmsg, ERR_BUSY, "the scripts of this node already have %u open sockets",
+                       all->options.sockets_max);
+    } else if (!start_thread(all)) {
+        e = err_format(&errmsg, ERR_BUSY, "cannot start the thread for sockets");
+    }
+    if (e == ERR_OK) {
+        enqueue(s);
+    } else {
+        complete(s, &s->call, e, errmsg.text);
+    }
+    pthread_mutex_unlock(&all->lock);
+    return s;
+}
+
+static char *copy_optional(const char *text)
+{
+    return text != NULL ? alloc_string(text) : NULL;
+}
+
+static void port_start_tls(void *socket, uint64_t call, const struct socket_tls *tls)
+{
+    struct connection *s = socket;
+    ASSERT(s->stream.tls == NULL);
+    s->tls_options = (struct socket_tls){.server_name = alloc_string(tls->server_name),
+                                         .ca_file = copy_optional(tls->ca_file),
+                                         .cert_file = copy_optional(tls->cert_file),
+                                         .key_file = copy_optional(tls->key_file),
+                                         .skips_verification = tls->skips_verification};
+    pthread_mutex_lock(&s->all->lock);
+    ASSERT(s->state == STATE_OPEN);
+    s->state = STATE_TLS_WANTED;
+    s->call = call;
+    enqueue(s);
+    pthread_mutex_unlock(&s->all->lock);
+}
+
+/* Forgets earlier events. This must precede the system call: an event that arrives after the call
+ * has failed with EAGAIN is the only notice that the socket has become ready. */
+static void begin_transfer(struct connection *s, enum socket_direction direction)
+{
+    pthread_mutex_lock(&s->all->lock);
+    ASSERT(s->state == STATE_OPEN);
+    s->is_ready[direction] = false;
+    pthread_mutex_unlock(&s->all->lock);
+}
+
+static enum err end_transfer(const struct connection *s, const char *operation, ssize_t result,
+                             size_t *size, struct errmsg *errmsg)
+{
+    if (result < 0) {
+        return errno == EAGAIN ? ERR_BUSY : describe_error(s, operation, errno, errmsg);
+    }
+    *size = (size_t)result;
+    return ERR_OK;
+}
+
+static enum err port_send(void *socket, struct bytes data, size_t *sent, struct errmsg *errmsg)
+{
+    struct connection *s = socket;
+    begin_transfer(s, SOCKET_SEND);
+    return end_transfer(s, "send to", stream_write_some(&s->stream, data.data, data.size), sent,
+                        errmsg);
+}
+
+static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size_t *size,
+                             struct errmsg *errmsg)
+{
+    struct connection *s = socket;
+    begin_transfer(s, SOCKET_RECEIVE);
+    if (!s->is_datagram) {
+        return end_transfer(s, "receive from",
+                            stream_read_some(&s->stream, out, SOCKET_CHUNK_BYTES), size, errmsg);
+    }
+    ssize_t result = recv(s->stream.fd, out, SOCKET_CHUNK_BYTES, MSG_TRUNC);
+    if (result > SOCKET_CHUNK_BYTES) { /* Only a Unix socket carries such a datagram. */
+        return describe_error(s, "receive from", EMSGSIZE, errmsg);
+    }
+    return end_transfer(s, "receive from", result, size, errmsg);
+}
+
+static void port_wait(void *socket, uint64_t call, enum socket_direction direction)
+{
+    struct connection *s = socket;
+    pthread_mutex_lock(&s->all->lock);
+    s->waiters[direction] = call;
+    if (s->is_ready[direction]) {
+        mark_ready(s, direction);
+    }
+    pthread_mutex_unlock(&s->all->lock);
+}
+
+static void port_shutdown(void *socket)
+{
+    struct connection *s = socket;
+    stream_shutdown(&s->stream);
+}
+
+/* Decides the fate of unacknowledged data. The socket thread closes the descriptor later, which
+ * would be too late if a lease is about to be released. */
+static void end_stream(struct connection *s, uint64_t linger_us)
+{
+    int fd = s->stream.fd, unacknowledged = 0;
+    ioctl(fd, SIOCOUTQ, &unacknowledged);
+    /* Buffered ciphertext is the remainder of a send that the caller has given up. */
+    if (stream_wants_write(&s->stream) || (linger_us == 0 && unacknowledged > 0)) {
+        socket_reset(fd);
+        return;
+    }
+    socket_set_reset_on_close(fd, false);
+    if (linger_us != UINT64_MAX && unacknowledged > 0) {
+        socket_set_user_timeout(fd, (uint32_t)min_u64(linger_us / 1000 + 1, INT_MAX));
+    }
+}
+
+static void port_close(void *socket, uint64_t linger_us)
+{
+    struct connection *s = socket;
+    struct script_sockets *all = s->all;
+    pthread_mutex_lock(&all->lock);
+    if (s->state == STATE_OPEN && !s->is_datagram) {
+        end_stream(s, linger_us);
+    }
+    complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
+    mark_ready(s, SOCKET_RECEIVE);
+    mark_ready(s, SOCKET_SEND);
+    s->is_closed = true;
+    all->count--;
+    enqueue(s);
+    pthread_mutex_unlock(&all->lock);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct script_sockets *script_sockets_new(const struct script_sockets_options *options)
+{
+    struct script_sockets *all = NEW(struct script_sockets);
+    all->options = *options;
+    all->port = (struct sockets_port){
+        .ctx = all,
+        .per_app_max = (uint32_t)min_u64(options->sockets_max / 4, SOCKETS_PER_APP_MAX),
+        .connect = port_connect,
+        .start_tls = port_start_tls,
+        .send = port_send,
+        .receive = port_receive,
+        .wait = port_wait,
+        .shutdown = port_shutdown,
+        .close = port_close,
+    };
+    /* The loop needs descriptors, which may be exhausted by the time of the first call. */
+    all->loop = loop_new();
+    loop_on_wake(all->loop, process_queue, all);
+    pthread_mutex_init(&all->lock, NULL);
+    TAILQ_INIT(&all->queue);
+    LIST_INIT(&all->lookups);
+    return all;
+}
+
+void script_sockets_stop(struct script_sockets *all)
+{
+    if (all == NULL) {
+        return;
+    }
+    pthread_mutex_lock(&all->lock);
+    bool is_running = all->is_started && !all->is_stopped;
+    all->is_stopped = true;
+    pthread_mutex_unlock(&all->lock);
+    if (is_running) {
+        loop_stop(all->loop);
+        pthread_join(all->thread, NULL);
+    }
+}
+
+void script_sockets_free(struct script_sockets *all)
+{
+    if (all == NULL) {
+        return;
+    }
+    script_sockets_stop(all);
+    ASSERT(all->count == 0);
+    struct connection *s;
+    while ((s = LIST_FIRST(&all->lookups)) != NULL) {
+        resolver_cancel(s->resolver);
+        end_lookup(s);
+        enqueue(s);
+    }
+    bool is_closed;
+    while ((s = dequeue(all, &is_closed)) != NULL) {
+        free_socket(s);
+    }
+    tls_free(all->default_tls);
+    loop_free(all->loop);
+    pthread_mutex_destroy(&all->lock);
+    free(all);
+}
+
+const struct sockets_port *script_sockets_port(const struct script_sockets *all)
+{
+    return &all->port;
+}
