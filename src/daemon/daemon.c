@@ -619,6 +619,7 @@ static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
     const struct daemon_scripts_options options = {
         .config = d->config,
         .page = d->host->page,
+        .sockets_max = d->descriptors.sockets,
         .suspended = node_quarantine(d->node) != NULL,
         .clock = &d->clock,
         .loop = d->loop,

@@ -11,6 +11,7 @@
 #include "daemon/http.h"
 #include "net/address.h"
 #include "net/http/calls.h"
+#include "net/script_sockets.h"
 #include "node/options.h"
 #include "os/process/processes.h"
 #include "os/script_files.h"
@@ -40,6 +41,7 @@ struct daemon_scripts {
     const char *data_dir;
     struct processes *processes;
     struct http_calls *http;
+    struct script_sockets *sockets;
     struct script_files *files;
     struct worker *_Atomic worker; /* NULL until started */
     atomic_bool loaded;
@@ -240,6 +242,8 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
         .reply = on_reply,
         .ctx = s});
+    s->sockets = script_sockets_new(&(struct script_sockets_options){
+        .sockets_max = o->sockets_max, .reply = on_reply, .ctx = s});
     open_files(s);
     build_child_env(&s->child_env, config);
     daemon_http_list(add_builtin_path, &s->no_route_message);
@@ -250,6 +254,7 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .preempt = script_timer_port(s->timer),
         .processes = processes_port(s->processes),
         .http = http_calls_port(s->http),
+        .sockets = script_sockets_port(s->sockets),
         .files = script_files_port(s->files),
         .log = o->log,
         .no_route_message = buffer_text(&s->no_route_message),
@@ -314,6 +319,7 @@ void daemon_scripts_stop(struct daemon_scripts *s)
     if (s != NULL) {
         processes_stop(s->processes); /* Stop these first, because their replies wake the worker. */
         http_calls_stop(s->http);
+        script_sockets_stop(s->sockets);
         script_files_stop(s->files);
         worker_stop(atomic_exchange(&s->worker, NULL));
     }
@@ -331,6 +337,7 @@ void daemon_scripts_close(struct daemon_scripts *s)
     script_host_free(s->host);
     processes_close(s->processes);
     http_calls_free(s->http);
+    script_sockets_free(s->sockets);
     script_files_free(s->files);
     script_timer_free(s->timer);
     struct script_event *event;

@@ -16,6 +16,7 @@ struct daemon_scripts_options {
     struct loop *loop;
     struct log *log;
     struct guardian_page *page;
+    uint32_t sockets_max;                /* for mk.net */
     bool suspended;                      /* Load no applications until the next reload. */
     const struct address *http_override; /* for tests: daemon_test.http; NULL: none */
     /* For tests: receives the events that scripts cause, such as "error", on the loop. May be NULL. */

@@ -303,6 +303,7 @@ void app_free(struct app *app)
     if (app->main != NULL) {
         serve_drop_app(app);
         task_drop_all(app);
+        script_socket_close_by_app(app);
         process_detach_app(app);
         handlers_drop_all(app);
         hooks_drop_all(app);

@@ -78,6 +78,20 @@ static void stub_http_cancel(void *ctx, uint64_t call)
     (void)call;
 }
 
+static void *stub_connect(void *ctx, uint64_t call, const struct socket_spec *spec)
+{
+    (void)ctx;
+    (void)call;
+    (void)spec;
+    return NULL;
+}
+
+static void stub_close(void *socket, uint64_t linger_us)
+{
+    (void)socket;
+    (void)linger_us;
+}
+
 static void stub_files_submit(void *ctx, uint64_t call, const struct files_request *request)
 {
     (void)ctx;
@@ -89,6 +103,8 @@ static void stub_files_submit(void *ctx, uint64_t call, const struct files_reque
 static const struct process_port no_processes = {
     .start = stub_process_start, .release = stub_process_release, .check_user = stub_check_user};
 static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
+static const struct sockets_port no_sockets = {
+    .per_app_max = SOCKETS_PER_APP_MAX, .connect = stub_connect, .close = stub_close};
 static const struct files_port no_files = {.submit = stub_files_submit};
 
 /* ---- main chunk ------------------------------------------------------------------------------ */
@@ -171,6 +187,7 @@ enum err script_check_app(const struct script_check *check, struct script_check_
         .zones = check->zones,
         .processes = &no_processes,
         .http = &no_http,
+        .sockets = &no_sockets,
         .files = &no_files,
         .log = &log,
         .node = check->node,

@@ -31,6 +31,7 @@
 #include "script/tasks/process.h"
 #include "script/tasks/request_table.h"
 #include "script/tasks/run_queue.h"
+#include "script/tasks/socket.h"
 #include "wire/problem.h"
 
 struct eval;
@@ -105,6 +106,9 @@ struct app {
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
+    struct script_socket_list sockets; /* open sockets, newest first */
+    uint32_t sockets_count;
+    uint64_t socket_ids;
     struct task_list spare_tasks; /* finished hook tasks kept for reuse, with their threads */
     uint32_t spare_tasks_count;
     uint32_t pooled; /* idle threads kept for reuse */

@@ -34,6 +34,7 @@
 #include "port/http.h"
 #include "port/preempt.h"
 #include "port/process.h"
+#include "port/sockets.h"
 #include "port/zones.h"
 
 struct coverage;
@@ -130,6 +131,7 @@ struct script_options {
     const struct zones_port *zones;       /* NULL: UTC only */
     const struct process_port *processes; /* uses script_host_reply(); NULL disables mk.exec */
     const struct http_port *http;         /* NULL disables mk.http requests */
+    const struct sockets_port *sockets;   /* NULL disables mk.net */
     const struct files_port *files;       /* NULL disables mk.fs */
     struct log *log;                      /* The log_level method changes its level. */
     /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
@@ -254,8 +256,8 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
 /* Checks a script's syntax without a host. Errors: see script_host_load(). */
 enum err script_check(const char *path, struct errmsg *errmsg);
 /* Checks whether an app accepts its configuration. The main chunk runs without a node until it
- * first blocks. There are no side effects: cluster, process, HTTP and file requests are ignored,
- * logs are dropped, and hooks, tasks and timers never run. */
+ * first blocks. There are no side effects: cluster, process, network and file requests are
+ * ignored, logs are dropped, and hooks, tasks and timers never run. */
 struct script_check {
     struct script_app app;
     struct script_node node;

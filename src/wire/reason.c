@@ -28,6 +28,8 @@ const struct reason reasons[] = {
      "the fence belongs to an earlier leadership"},
     {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
      "the fence belongs to a former holder of a lock or singleton"},
+    {"closed", ERR_UNREACHABLE, "the socket is closed*",
+     "a socket is closed, or its peer has finished sending"},
     {NULL, ERR_OK, NULL, NULL},
 };
 

@@ -79,17 +79,18 @@ struct task {
     bool is_scope;   /* owns timers created by descendants */
     bool is_call;    /* serves a request; drained before the app stops */
     bool is_daemon;  /* background service; canceled after regular tasks */
-    bool fails_with_child; /* canceled when a child fails */
-    bool is_block;         /* its caller joins it and raises its error again (failure.h) */
-    bool is_owner;         /* fails when any descendant has an uncaught error (failure.h) */
-    bool awaits_children;  /* in an uncancelable wait for its children */
-    bool is_work;          /* the parent waits for this task */
-    bool awaits_work;      /* waits for work children before finishing */
-    bool has_returned;     /* function has returned; work children remain */
-    bool completes_early;  /* on_finish runs before waiting for children */
-    bool no_preempt;       /* inside a short critical section, which a kill must not interrupt */
-    bool exit_watched;     /* registered for exit notification */
-    bool exit_queued;      /* on app->exited_tasks */
+    bool fails_with_child;  /* canceled when a child fails */
+    bool is_block;          /* its caller joins it and raises its error again (failure.h) */
+    bool is_owner;          /* fails when any descendant has an uncaught error (failure.h) */
+    bool awaits_children;   /* in an uncancelable wait for its children */
+    bool is_work;           /* the parent waits for this task */
+    bool awaits_work;       /* waits for work children before finishing */
+    bool has_returned;      /* function has returned; work children remain */
+    bool completes_early;   /* on_finish runs before waiting for children */
+    bool no_preempt;        /* inside a short critical section, which a kill must not interrupt */
+    bool has_opened_socket; /* it may own sockets (socket.h) */
+    bool exit_watched;      /* registered for exit notification */
+    bool exit_queued;       /* on app->exited_tasks */
     TAILQ_ENTRY(task) exit_link;
     TAILQ_ENTRY(task) sibling;
     TAILQ_ENTRY(task) app_link;

@@ -257,6 +257,7 @@ static void finish(struct task *task, enum task_outcome outcome)
 {
     struct script_host *host = task->app->host;
     task->outcome = outcome;
+    script_socket_close_by_task(task);
     if (release_dependents(task)) {
         finalize_task(task);
         return;

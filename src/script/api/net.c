@@ -1,0 +1,307 @@
+/* moonkeeper.core: socket primitives for lua/moonkeeper/net.lua, which validates their arguments
+ * and keeps to the order of calls that port/sockets.h requires. See script/tasks/socket.h for
+ * ownership rules.
+ *
+ * Times are deadlines in ms on the clock of now_ms(). `lease_ms` is the deadline of the locks and
+ * singletons that govern the call, or nil. Leadership is checked here. */
+#include <lauxlib.h>
+
+#include "base/min.h"
+#include "script/api/api.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/tasks/request.h"
+#include "script/tasks/socket.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+enum { US_PER_MS = 1000 };
+
+static const struct sockets_port *get_port(lua_State *L)
+{
+    const struct sockets_port *port = thread_app(L)->host->options.sockets;
+    if (port == NULL) {
+        luaL_error(L, "sockets are not available in this context");
+    }
+    return port;
+}
+
+/* Returns the socket whose ID is the first argument, or NULL if it is closed. */
+static struct script_socket *find_socket(lua_State *L)
+{
+    return script_socket_find(thread_app(L), (uint64_t)luaL_checkinteger(L, 1));
+}
+
+static int fail_closed(lua_State *L)
+{
+    return report_fail(L, ERR_UNREACHABLE, "the socket is closed");
+}
+
+/* Converts an optional deadline to microseconds. */
+static uint64_t check_deadline_us(lua_State *L, int index)
+{
+    if (lua_isnoneornil(L, index)) {
+        return UINT64_MAX;
+    }
+    lua_Integer ms = luaL_checkinteger(L, index);
+    return ms > 0 ? (uint64_t)ms * US_PER_MS : 0;
+}
+
+/* Lowers *until_us to the end of the task's leadership. Returns the reason if that has ended. */
+static const char *limit_by_leadership(const struct task *task, uint64_t *until_us)
+{
+    if (task == NULL || task->lead == NULL) {
+        return NULL;
+    }
+    struct script_host *host = task->app->host;
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    *until_us = min_u64(*until_us, view.lease_until_us);
+    return lead_loss_reason(host, task->lead->lead.token);
+}
+
+/* Checks the leases of the current task and of a socket's owner. *until_us is the deadline of their
+ * locks, and becomes the deadline of all leases. Errors: NOT_LEADER, FENCED. */
+static enum err check_leases(struct script_host *host, const struct task *owner, uint64_t *until_us,
+                             struct errmsg *errmsg)
+{
+    const char *reason = limit_by_leadership(host->current, until_us);
+    reason = reason != NULL ? reason : limit_by_leadership(owner, until_us);
+    if (reason != NULL) {
+        return err_format(errmsg, ERR_NOT_LEADER, "%s", reason);
+    }
+    if (host_now_us(host) >= *until_us) {
+        return err_format(errmsg, ERR_FENCED, "the lease has ended");
+    }
+    return ERR_OK;
+}
+
+/* Returns true, or nil and an error. */
+static int on_completed(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    if (request_result(L) == 2) {
+        return 2;
+    }
+    lua_pushboolean(L, true);
+    return 1;
+}
+
+/* ---- connecting ------------------------------------------------------------------------------ */
+
+/* socket_connect(record, owner, host, port, is_datagram, until_ms, lease_ms) -> true | nil, err
+ * Sets record.id before it blocks, so that the socket can be closed if the task is canceled. */
+static int core_socket_connect(lua_State *L)
+{
+    const struct sockets_port *port = get_port(L);
+    struct app *app = thread_app(L);
+    luaL_checktype(L, 1, LUA_TTABLE);
+    struct task *owner = luaL_checkudata(L, 2, TASK_TYPE);
+    uint64_t until_us = check_deadline_us(L, 6), lease_us = check_deadline_us(L, 7);
+    uint64_t now_us = host_now_us(app->host) / US_PER_MS * US_PER_MS;
+    const struct socket_spec spec = {.host = luaL_checkstring(L, 3),
+                                     .port = (uint16_t)luaL_checkinteger(L, 4),
+                                     .is_datagram = lua_toboolean(L, 5),
+                                     .timeout_us = until_us > now_us ? until_us - now_us : 1};
+    task_require_waitable(L);
+    if (owner->kind == TASK_MAIN || owner->kind == TASK_EVAL) {
+        owner = NULL;
+    } else if (owner->state >= TASK_ENDING) {
+        return report_fail(L, ERR_CANCELED, "the task that created the socket has finished");
+    }
+    struct errmsg errmsg;
+    enum err e = check_leases(app->host, owner, &lease_us, &errmsg);
+    if (e == ERR_OK && app->sockets_count >= port->per_app_max) {
+        e = err_format(&errmsg, ERR_BUSY,
+                       "this app already has %u open sockets; close those that it no longer needs",
+                       port->per_app_max);
+    }
+    if (e != ERR_OK) {
+        return report_fail(L, e, errmsg.text);
+    }
+    lua_pushinteger(L, (lua_Integer)(app->socket_ids + 1));
+    lua_setfield(L, 1, "id"); /* This may raise an error, so it precedes the request. */
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        lua_pushnil(L);
+        lua_setfield(L, 1, "id");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
+    return request_await(L, until_us, on_completed);
+}
+
+/* socket_start_tls(id, server_name, ca_file?, cert_file?, key_file?, verifies, until_ms)
+ *   -> true | nil, err */
+static int core_socket_start_tls(lua_State *L)
+{
+    struct script_socket *s = find_socket(L);
+    const struct socket_tls tls = {.server_name = luaL_checkstring(L, 2),
+                                   .ca_file = luaL_optstring(L, 3, NULL),
+                                   .cert_file = luaL_optstring(L, 4, NULL),
+                                   .key_file = luaL_optstring(L, 5, NULL),
+                                   .skips_verification = !lua_toboolean(L, 6)};
+    uint64_t until_us = check_deadline_us(L, 7);
+    task_require_waitable(L);
+    if (s == NULL) {
+        return fail_closed(L);
+    }
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    get_port(L)->start_tls(s->handle, call, &tls);
+    return request_await(L, until_us, on_completed);
+}
+
+/* ---- transferring data ----------------------------------------------------------------------- */
+
+static int on_ready(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    task_wake_reason(L);
+    lua_pushboolean(L, false);
+    return 1;
+}
+
+/* Waits until the socket may be ready or the deadline at index 2 has passed, and returns false. The
+ * caller then retries from Lua, which provides the current deadline of the leases. */
+static int await_ready(lua_State *L, struct script_socket *s, enum socket_direction direction)
+{
+    uint64_t until_us = check_deadline_us(L, 2);
+    if (host_now_us(s->app->host) >= until_us) {
+        return report_fail(L, ERR_TIMEOUT, NULL);
+    }
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    get_port(L)->wait(s->handle, call, direction);
+    return request_await(L, until_us, on_ready);
+}
+
+/* Closes a socket that has failed, and returns nil and the error. */
+static int fail_socket(lua_State *L, struct script_socket *s, enum err err, const char *message)
+{
+    script_socket_close(s, SOCKET_END_ABORT);
+    return report_fail(L, err, message);
+}
+
+/* socket_send(id, until_ms, lease_ms, data, offset) -> number of bytes | false | nil, err
+ * Sends a part of the data after the offset. false means that the call must be repeated. */
+static int core_socket_send(lua_State *L)
+{
+    struct script_socket *s = find_socket(L);
+    uint64_t lease_us = check_deadline_us(L, 3);
+    size_t size, sent = 0, offset = (size_t)luaL_checkinteger(L, 5);
+    const char *data = luaL_checklstring(L, 4, &size);
+    luaL_argcheck(L, offset <= size, 5, "out of range");
+    struct task *task = task_require_waitable(L);
+    if (s == NULL) {
+        return fail_closed(L);
+    }
+    /* A peer that is always ready must not let the task exhaust its CPU budget. */
+    if (task_should_yield(task)) {
+        return task_yield(L, on_ready);
+    }
+    struct errmsg errmsg;
+    enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
+    if (e == ERR_OK) {
+        s->until_us = lease_us;
+        e = get_port(L)->send(s->handle, bytes_of(data + offset, size - offset), &sent, &errmsg);
+    }
+    if (e == ERR_BUSY) {
+        return await_ready(L, s, SOCKET_SEND);
+    }
+    if (e != ERR_OK) {
+        return fail_socket(L, s, e, errmsg.text);
+    }
+    lua_pushinteger(L, (lua_Integer)sent);
+    return 1;
+}
+
+/* socket_receive(id, until_ms, lease_ms) -> data | false | nil, err
+ * For a stream, an empty string marks the end. false means that the call must be repeated. */
+static int core_socket_receive(lua_State *L)
+{
+    struct script_socket *s = find_socket(L);
+    uint64_t lease_us = check_deadline_us(L, 3);
+    struct task *task = task_require_waitable(L);
+    if (s == NULL) {
+        return fail_closed(L);
+    }
+    if (task_should_yield(task)) {
+        return task_yield(L, on_ready);
+    }
+    uint8_t data[SOCKET_CHUNK_BYTES];
+    size_t size = 0;
+    struct errmsg errmsg;
+    enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
+    e = e != ERR_OK ? e : get_port(L)->receive(s->handle, data, &size, &errmsg);
+    if (e == ERR_BUSY) {
+        return await_ready(L, s, SOCKET_RECEIVE);
+    }
+    if (e != ERR_OK) {
+        return fail_socket(L, s, e, errmsg.text);
+    }
+    lua_pushlstring(L, (const char *)data, size);
+    return 1;
+}
+
+/* ---- closing --------------------------------------------------------------------------------- */
+
+/* socket_shutdown(id) -> true | nil, err */
+static int core_socket_shutdown(lua_State *L)
+{
+    struct script_socket *s = find_socket(L);
+    if (s == NULL) {
+        return fail_closed(L);
+    }
+    get_port(L)->shutdown(s->handle);
+    lua_pushboolean(L, true);
+    return 1;
+}
+
+/* socket_close(id, aborts): ignores a closed socket */
+static int core_socket_close(lua_State *L)
+{
+    struct script_socket *s = find_socket(L);
+    const struct task *task = thread_app(L)->host->current;
+    if (s != NULL) {
+        script_socket_close(s,
+                            lua_toboolean(L, 2) ? SOCKET_END_ABORT : script_socket_end_for(task));
+    }
+    return 0;
+}
+
+/* socket_is_open(id) -> boolean */
+static int core_socket_is_open(lua_State *L)
+{
+    lua_pushboolean(L, find_socket(L) != NULL);
+    return 1;
+}
+
+/* socket_abort_under(task): aborts the sockets of the task and its descendants */
+static int core_socket_abort_under(lua_State *L)
+{
+    script_socket_abort_under(luaL_checkudata(L, 1, TASK_TYPE));
+    return 0;
+}
+
+void api_net_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"socket_connect", core_socket_connect},
+        {"socket_start_tls", core_socket_start_tls},
+        {"socket_send", core_socket_send},
+        {"socket_receive", core_socket_receive},
+        {"socket_shutdown", core_socket_shutdown},
+        {"socket_close", core_socket_close},
+        {"socket_is_open", core_socket_is_open},
+        {"socket_abort_under", core_socket_abort_under},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}
