@@ -54,6 +54,8 @@ static const struct {
     {"cluster_trace", action_trace, CLUSTER},
     {"node_alive", action_alive, NODE},
     {"node_http", action_http, NODE},
+    {"node_serve_sockets", action_serve_sockets, NODE},
+    {"node_socket_input", action_socket_input, NODE},
     {"node_control", action_control, NODE},
     {"node_call", action_call, NODE},
 };

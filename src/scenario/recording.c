@@ -135,8 +135,6 @@ void recording_add_request(struct recording *r, uint64_t time_us, const char *me
 /* An array is much smaller than a map, and actions are the bulk of most recordings. */
 static void write_action(struct buffer *out, const struct script_action *a)
 {
-    static const char *const losses[] = {
-        [ACTION_LOSS_NONE] = "", [ACTION_LOSS_REQUEST] = "request", [ACTION_LOSS_REPLY] = "reply"};
     write_array(out, 12);
     write_u64(out, a->host + 1);
     write_text(out, script_action_kind_name(a->kind));
@@ -149,7 +147,7 @@ static void write_action(struct buffer *out, const struct script_action *a)
     write_u64(out, a->effect_us);
     write_u64(out, a->returned_us);
     write_text(out, a->returned_us != 0 && a->err != ERR_OK ? err_name(a->err) : "");
-    write_text(out, losses[a->loss]);
+    write_text(out, script_action_loss_name(a->loss));
 }
 
 /* Returns true for watches, lease renewals and the work of the app manager, which go on whatever

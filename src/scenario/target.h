@@ -25,6 +25,7 @@
 #include "sim/http_servers.h"
 #include "sim/node_marks.h"
 #include "sim/script_actions.h"
+#include "sim/sim_sockets.h"
 
 struct target;
 struct stage;
@@ -267,6 +268,10 @@ struct target_vtable {
     void (*programs)(struct target *t, uint64_t first, uint64_t count_max, struct buffer *out);
     /* Returns the record of script actions. It uses the stage's clock and 0-based host indexes. */
     struct script_actions *(*actions)(struct target *t);
+    /* See sim_sockets_serve() and sim_sockets_deliver(). */
+    void (*serve_sockets)(struct target *t, uint32_t node, const struct mock_handler *handler);
+    enum err (*socket_input)(struct target *t, uint32_t node, uint64_t connection,
+                             enum sim_socket_input input, struct bytes data);
 };
 
 struct target {

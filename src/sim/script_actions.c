@@ -31,9 +31,19 @@ const char *script_action_kind_name(enum script_action_kind kind)
     static const char *const names[] = {
         [ACTION_HTTP] = "http",       [ACTION_PROGRAM] = "program", [ACTION_READ] = "read",
         [ACTION_WRITE] = "write",     [ACTION_MESSAGE] = "message", [ACTION_ACQUIRE] = "acquire",
-        [ACTION_RELEASE] = "release",
+        [ACTION_RELEASE] = "release", [ACTION_SOCKET] = "socket",
     };
     return names[kind];
+}
+
+const char *script_action_loss_name(enum script_action_loss loss)
+{
+    static const char *const names[ACTION_LOSSES] = {
+        [ACTION_LOSS_NONE] = "",           [ACTION_LOSS_REQUEST] = "request",
+        [ACTION_LOSS_REPLY] = "reply",     [ACTION_LOSS_RESET] = "reset",
+        [ACTION_LOSS_PARTIAL] = "partial",
+    };
+    return names[loss];
 }
 
 struct script_actions *script_actions_new(struct world *w)
@@ -99,7 +109,7 @@ static void notify(const struct script_actions *all, uint64_t number, const char
     }
     const struct script_action *a = script_actions_at(all, number);
     struct buffer input = {0};
-    write_map(&input, 12);
+    write_map(&input, 13);
     write_text_field(&input, "point", point);
     write_text_field(&input, "kind", script_action_kind_name(a->kind));
     write_text_field(&input, "call", a->call);
@@ -110,6 +120,7 @@ static void notify(const struct script_actions *all, uint64_t number, const char
     write_text_field(&input, "callers", a->site.callers);
     write_bool_field(&input, "is_library", a->site.is_library);
     write_bool_field(&input, "is_blocking", a->is_blocking);
+    write_bool_field(&input, "is_stream", a->is_stream);
     write_u64_field(&input, "timeout_ms", a->timeout_us / US_PER_MS);
     write_u64_field(&input, "ttl_ms", a->ttl_ms);
     write_text_field(&input, "error",
@@ -219,6 +230,26 @@ uint64_t script_actions_begin_http(struct script_actions *all, struct script_act
     add_call(a, bytes_of_string(spec->method));
     add_subject(a, bytes_of_string(url_text(spec->url, url)));
     a->timeout_us = spec->timeout_us;
+    notify(all, all->count, "before");
+    return all->count;
+}
+
+uint64_t script_actions_begin_socket(struct script_actions *all, struct script_action_origin origin,
+                                     const struct script_socket_call *what)
+{
+    if (!is_recording(all)) {
+        return 0;
+    }
+    struct script_action *a = add_action(all, origin, ACTION_SOCKET);
+    add_call(a, bytes_of_string(what->call));
+    add_subject(a, bytes_of_string(what->address));
+    struct bytes text = what->data;
+    while (text.size > 0 && text.data[text.size - 1] <= ' ') {
+        text.size--;
+    }
+    add_subject(a, text);
+    a->is_stream = !what->is_datagram;
+    a->timeout_us = what->timeout_us;
     notify(all, all->count, "before");
     return all->count;
 }

@@ -26,6 +26,7 @@
 
 enum script_action_kind {
     ACTION_HTTP,
+    ACTION_SOCKET, /* connecting or sending; the reply is the next input from the server */
     ACTION_PROGRAM,
     ACTION_READ,
     ACTION_WRITE,
@@ -36,7 +37,16 @@ enum script_action_kind {
 /* Returns the name that tests use, such as "http". */
 const char *script_action_kind_name(enum script_action_kind kind);
 
-enum script_action_loss { ACTION_LOSS_NONE, ACTION_LOSS_REQUEST, ACTION_LOSS_REPLY };
+enum script_action_loss {
+    ACTION_LOSS_NONE,
+    ACTION_LOSS_REQUEST,
+    ACTION_LOSS_REPLY,
+    ACTION_LOSS_RESET,   /* The connection is reset when the request has arrived. */
+    ACTION_LOSS_PARTIAL, /* The connection is reset when half of the reply has arrived. */
+    ACTION_LOSSES,
+};
+/* Returns the name that tests use, such as "reply". That of ACTION_LOSS_NONE is empty. */
+const char *script_action_loss_name(enum script_action_loss loss);
 
 enum { ACTION_CALL_MAX = 64, ACTION_SUBJECT_MAX = 160 };
 
@@ -53,6 +63,7 @@ struct script_action {
     uint64_t timeout_us; /* time after which a lost call fails; 0 if the call cannot be lost */
     uint64_t ttl_ms;     /* TTL that the command requests for a lease, or 0 */
     bool is_blocking;    /* a read that waits for a change */
+    bool is_stream;      /* a call on a stream socket, which can be reset */
     enum script_action_loss loss;
     uint64_t called_us;
     uint64_t effect_us, returned_us; /* 0 until the point is reached */
@@ -65,7 +76,8 @@ struct script_actions *script_actions_new(struct world *w);
 void script_actions_free(struct script_actions *all);
 
 /* Replaces the observer, which may be zeroed. It receives the action's number and {point, kind,
- * call, subject, app, at, callers, is_library, is_blocking, timeout_ms, ttl_ms, error}. */
+ * call, subject, app, at, callers, is_library, is_blocking, is_stream, timeout_ms, ttl_ms,
+ * error}. */
 void script_actions_observe(struct script_actions *all, const struct mock_handler *observer);
 /* Records all further actions, with or without an observer. */
 void script_actions_record_all(struct script_actions *all);
@@ -85,10 +97,20 @@ struct script_action_origin {
     uint32_t host;
 };
 
+struct script_socket_call {
+    const char *call; /* "connect" or "send" */
+    const char *address;
+    struct bytes data;
+    bool is_datagram;
+    uint64_t timeout_us;
+};
+
 /* Each of these functions begins an action of the running task and returns its number. The result
  * is 0 if the action is not recorded. The functions further below accept 0 and ignore it. */
 uint64_t script_actions_begin_http(struct script_actions *all, struct script_action_origin origin,
                                    const struct http_spec *spec);
+uint64_t script_actions_begin_socket(struct script_actions *all, struct script_action_origin origin,
+                                     const struct script_socket_call *what);
 uint64_t script_actions_begin_program(struct script_actions *all,
                                       struct script_action_origin origin, const char *const *argv);
 /* Ignores the requests that only inspect the local node. */

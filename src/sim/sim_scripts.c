@@ -8,6 +8,7 @@
 #include "sim/process/internal.h"
 #include "sim/sim_exec.h"
 #include "sim/sim_http.h"
+#include "sim/sim_sockets.h"
 
 /* Queue capacity, well above the pending request limit, and the maximum thread wakeup latency. */
 enum { REQUESTS_QUEUED_MAX = 1 << 16, WAKE_US_MAX = 50 };
@@ -28,6 +29,7 @@ struct sim_scripts {
     struct script_host *host;
     struct sim_exec *exec;
     struct sim_http *http;
+    struct sim_sockets *sockets;
     struct queue requests; /* holds struct script_request */
     LIST_HEAD(, recorded_request) recorded;
     bool started;
@@ -111,6 +113,7 @@ void sim_scripts_resume(struct sim_scripts *s)
 {
     if (s != NULL) {
         sim_http_resume(s->http);
+        sim_sockets_resume(s->sockets);
         sim_exec_resume(s->exec);
         run_soon(s);
     }
@@ -335,6 +338,7 @@ static struct script_host *new_host(struct sim_scripts *s)
         .zones = o->zones,
         .processes = sim_exec_port(s->exec),
         .http = sim_http_port(s->http),
+        .sockets = sim_sockets_port(s->sockets),
         .files = sim_files_port(s->process->files),
         .log = &s->log,
         .simulated = true,
@@ -381,7 +385,9 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     queue_init(&s->requests, REQUESTS_QUEUED_MAX, on_queue_ready, s);
     s->exec = sim_exec_new(p, ~seed);
     s->http = sim_http_new(p, seed ^ UINT64_C(0x687474702e6c7561));
+    s->sockets = sim_sockets_new(p, seed ^ UINT64_C(0x6e65742e6c7561));
     s->host = new_host(s);
+    sim_sockets_set_host(s->sockets, s->host);
     sim_exec_set_host(s->exec, s->host);
     sim_http_set_host(s->http, s->host);
     sim_files_set_host(p->files, s->host);
@@ -415,6 +421,7 @@ void sim_scripts_close(struct sim_scripts *s, bool graceful)
     }
     sim_exec_free(s->exec);
     sim_http_free(s->http);
+    sim_sockets_free(s->sockets, graceful);
     struct script_request *left;
     while ((left = queue_pop(&s->requests)) != NULL) {
         script_request_free(left);
@@ -436,6 +443,11 @@ struct sim_exec *sim_scripts_exec(struct sim_scripts *s)
 struct sim_http *sim_scripts_http(struct sim_scripts *s)
 {
     return s != NULL ? s->http : NULL;
+}
+
+struct sim_sockets *sim_scripts_sockets(struct sim_scripts *s)
+{
+    return s != NULL ? s->sockets : NULL;
 }
 
 struct script_host *sim_scripts_host(struct sim_scripts *s)

@@ -24,6 +24,7 @@ void sim_scripts_close(struct sim_scripts *s, bool graceful);
 struct sim_exec *sim_scripts_exec(struct sim_scripts *s);
 /* Returns the simulated HTTP port. */
 struct sim_http *sim_scripts_http(struct sim_scripts *s);
+struct sim_sockets *sim_scripts_sockets(struct sim_scripts *s);
 /* s must not be NULL. */
 struct script_host *sim_scripts_host(struct sim_scripts *s);
 

@@ -64,6 +64,11 @@ void action_http_response(struct test_request *a);
 void action_http_requests(struct test_request *a);
 void action_http(struct test_request *a);
 
+/* ---- sockets.c ----------------------------------------------------------------------- */
+
+void action_serve_sockets(struct test_request *a);
+void action_socket_input(struct test_request *a);
+
 /* ---- nodes.c ------------------------------------------------------------------------- */
 
 void action_leader(struct test_request *a);

@@ -25,7 +25,7 @@ void action_observe_actions(struct test_request *a)
     }
 }
 
-/* cluster_lose [cluster, action, "request" or "reply"] */
+/* cluster_lose [cluster, action, script_action_loss_name()] */
 void action_lose(struct test_request *a)
 {
     struct script_actions *actions = require_actions(a);
@@ -33,8 +33,12 @@ void action_lose(struct test_request *a)
         return;
     }
     uint64_t number = read_u64(&a->params);
-    bool is_reply = bytes_is(read_str_or_bin(&a->params, TEST_REQUEST_NAME_MAX), "reply");
-    if (script_actions_lose(actions, number, is_reply ? ACTION_LOSS_REPLY : ACTION_LOSS_REQUEST)) {
+    struct bytes name = read_str_or_bin(&a->params, TEST_REQUEST_NAME_MAX);
+    enum script_action_loss loss = ACTION_LOSS_REQUEST;
+    while (loss < ACTION_LOSSES && !bytes_is(name, script_action_loss_name(loss))) {
+        loss++;
+    }
+    if (loss < ACTION_LOSSES && script_actions_lose(actions, number, loss)) {
         test_request_reply_nil(a);
     } else {
         test_request_fail(a, ERR_INVALID, "the action cannot be lost");

@@ -12,7 +12,7 @@
 //   isBackground Hidden by default.
 //   isBlamed     The failure message mentions its time.
 
-const ROWS = ["Raft", "Faults", "Leases", "Programs", "HTTP", "Messages", "Writes", "Reads", "Log"];
+const ROWS = ["Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Messages", "Writes", "Reads", "Log"];
 
 const formatTime = (us) => (us / 1e6).toFixed(6);
 
@@ -181,12 +181,13 @@ class Model {
   addCall(action, isBackground) {
     const [row, kind] = {
       http: ["HTTP", "http"], program: ["Programs", "program"], message: ["Messages", "http"],
-      write: ["Writes", "write"], read: ["Reads", "read"],
+      socket: ["Sockets", "http"], write: ["Writes", "write"], read: ["Reads", "read"],
     }[action.kind];
     const label = `${action.call} ${action.subject}`.trim();
     const end = action.returned || this.exitAfter(action.node, action.called);
     const isAbandoned = !action.returned && end < this.end;
-    const outcome = [action.loss && `${action.loss} lost`, action.error, isAbandoned && "no reply"]
+    const loss = { request: "request lost", reply: "reply lost", reset: "reset", partial: "reply cut off" };
+    const outcome = [loss[action.loss], action.error, isAbandoned && "no reply"]
       .filter(Boolean).join(", ");
     return this.add({
       node: action.node, row, kind, start: action.called, effect: action.effect || undefined, end, label,

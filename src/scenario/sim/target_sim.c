@@ -178,6 +178,19 @@ static struct script_actions *sim_actions(struct target *target)
     return cluster_actions(target_sim_of(target)->cluster);
 }
 
+static void sim_serve_sockets(struct target *target, uint32_t node,
+                              const struct mock_handler *handler)
+{
+    sim_sockets_serve(target_sim_process(target_sim_of(target), node), handler);
+}
+
+static enum err sim_socket_input(struct target *target, uint32_t node, uint64_t connection,
+                                 enum sim_socket_input input, struct bytes data)
+{
+    return sim_sockets_deliver(target_sim_process(target_sim_of(target), node), connection, input,
+                               data);
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void sim_close(struct target *target)
@@ -236,6 +249,8 @@ static const struct target_vtable sim_vtable = {
     .program_result = target_sim_program_result,
     .programs = target_sim_programs,
     .actions = sim_actions,
+    .serve_sockets = sim_serve_sockets,
+    .socket_input = sim_socket_input,
 };
 
 static struct cluster_options make_cluster_options(struct target_sim *t, uint64_t seed)

@@ -78,6 +78,7 @@ struct sim_process {
     struct node *node;
     struct sim_scripts *scripts;          /* NULL: none */
     LIST_HEAD(, sim_http_flight) flights; /* in-flight HTTP requests of all incarnations */
+    struct mock_handler socket_handler;   /* see sim_sockets_serve() */
     uint64_t incarnations;                /* also invalidates timers of earlier processes */
     struct entropy_port entropy;
     struct transport_port transport;

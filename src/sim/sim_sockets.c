@@ -1,0 +1,416 @@
+#include "sim/sim_sockets.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/queue.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "script/script.h"
+#include "sim/process/internal.h"
+#include "wire/writer.h"
+
+enum { DEPARTURE_US_MIN = 20, DEPARTURE_US_MAX = 200 };
+enum { LABEL_MAX = SOCKET_HOST_MAX + 16, UDP_BYTES_MAX = 65507 };
+
+/* Received data: a datagram, or what a server has sent in one call. */
+struct segment {
+    struct buffer data;
+    STAILQ_ENTRY(segment) link;
+};
+
+struct sim_socket {
+    struct sim_sockets *all;
+    uint64_t number;
+    char label[LABEL_MAX];
+    bool is_datagram, is_closed, has_ended;
+    uint64_t timeout_us;
+    uint64_t call, waiter; /* pending connect() or start_tls(), and wait(); 0 if none */
+    uint64_t action;       /* the last action that has left and has no reply yet, or 0 */
+    char *error;           /* reported after the unread data; may be NULL */
+    STAILQ_HEAD(, segment) unread;
+    size_t unread_bytes;
+    LIST_ENTRY(sim_socket) link;
+};
+
+/* Something that the script has done and that has not left the process yet. */
+struct departure {
+    struct sim_socket *socket;
+    const char *event; /* see sim_sockets_serve() */
+    struct slice data;
+    uint64_t action;
+    bool is_last; /* the socket is freed afterward */
+    STAILQ_ENTRY(departure) link;
+};
+
+struct sim_sockets {
+    struct sim_process *process;
+    uint64_t incarnation;
+    struct script_host *host;
+    struct rng rng;
+    struct sockets_port port;
+    uint32_t numbers;
+    LIST_HEAD(, sim_socket) sockets;
+    STAILQ_HEAD(, departure) departures;
+};
+
+static void complete(struct sim_socket *s, uint64_t *call, enum err err, const char *message)
+{
+    /* The scripts close their sockets while their host is being destroyed. */
+    if (*call != 0 && !s->all->process->terminating) {
+        script_host_reply(s->all->host, *call, err, message, (struct slice){0});
+    }
+    *call = 0;
+}
+
+static void finish_action(struct sim_socket *s, enum err err)
+{
+    script_actions_on_reply(s->all->process->options.actions, s->action, err);
+    s->action = 0;
+}
+
+static void drop_segment(struct sim_socket *s)
+{
+    struct segment *first = STAILQ_FIRST(&s->unread);
+    STAILQ_REMOVE_HEAD(&s->unread, link);
+    buffer_close(&first->data);
+    free(first);
+}
+
+static void free_socket(struct sim_socket *s)
+{
+    while (!STAILQ_EMPTY(&s->unread)) {
+        drop_segment(s);
+    }
+    LIST_REMOVE(s, link);
+    free(s->error);
+    free(s);
+}
+
+/* ---- from the scripts to the servers --------------------------------------------------------- */
+
+static void notify_server(const struct sim_socket *s, const char *event, struct bytes data,
+                          enum script_action_loss loss)
+{
+    struct sim_process *p = s->all->process;
+    const struct mock_handler *handler = &p->socket_handler;
+    if (handler->submit == NULL) {
+        return;
+    }
+    struct buffer input = {0};
+    write_map(&input, 4);
+    write_text_field(&input, "event", event);
+    write_text(&input, "data");
+    write_bin(&input, data);
+    write_bool_field(&input, "is_datagram", s->is_datagram);
+    write_text_field(&input, "loss", script_action_loss_name(loss));
+    world_mix_bytes(p->world, buffer_bytes(&input));
+    handler->submit(handler->ctx, &(struct mock_call){.handler_id = handler->id,
+                                                      .number = s->number,
+                                                      .host = p->options.host,
+                                                      .input = buffer_bytes(&input)});
+    buffer_close(&input);
+}
+
+static struct departure *take_departure(struct sim_sockets *all)
+{
+    struct departure *d = STAILQ_FIRST(&all->departures);
+    if (d != NULL) {
+        STAILQ_REMOVE_HEAD(&all->departures, link);
+    }
+    return d;
+}
+
+static void free_departure(struct departure *d)
+{
+    slice_close(&d->data);
+    free(d);
+}
+
+static void depart(struct departure *d)
+{
+    struct sim_socket *s = d->socket;
+    struct script_actions *actions = s->all->process->options.actions;
+    /* Not every send gets a reply, so the next step also ends the previous action. */
+    if (d->action != 0 || d->is_last) {
+        bool was_lost = script_actions_loss(actions, s->action) != ACTION_LOSS_NONE;
+        finish_action(s, was_lost ? ERR_TIMEOUT : ERR_OK);
+        s->action = d->action;
+    }
+    enum script_action_loss loss = script_actions_loss(actions, d->action);
+    notify_server(s, d->event, slice_bytes(d->data), loss);
+    if (loss != ACTION_LOSS_REQUEST) {
+        script_actions_on_effect(actions, d->action);
+    }
+    if (d->is_last) {
+        free_socket(s);
+    }
+    free_departure(d);
+}
+
+static void on_departure_due(void *ctx, uint64_t incarnation)
+{
+    struct sim_process *p = ctx;
+    if (sim_process_is_current(p, incarnation) && !p->paused) {
+        sim_sockets_resume(sim_scripts_sockets(p->scripts));
+    }
+}
+
+void sim_sockets_resume(struct sim_sockets *all)
+{
+    struct departure *d;
+    while ((d = take_departure(all)) != NULL) {
+        depart(d);
+    }
+}
+
+static struct departure *add_departure(struct sim_socket *s, const char *event, struct bytes data)
+{
+    struct sim_sockets *all = s->all;
+    struct departure *d = NEW(struct departure);
+    *d = (struct departure){.socket = s, .event = event, .data = slice_copy(data)};
+    if (STAILQ_EMPTY(&all->departures) && !all->process->terminating) {
+        world_after(all->process->world, rng_range(&all->rng, DEPARTURE_US_MIN, DEPARTURE_US_MAX),
+                    on_departure_due, all->process, all->incarnation);
+    }
+    STAILQ_INSERT_TAIL(&all->departures, d, link);
+    return d;
+}
+
+static uint64_t begin_action(const struct sim_socket *s, const char *call, struct bytes data)
+{
+    struct sim_process *p = s->all->process;
+    const struct script_socket_call what = {.call = call,
+                                            .address = s->label,
+                                            .data = data,
+                                            .is_datagram = s->is_datagram,
+                                            .timeout_us = s->timeout_us};
+    return script_actions_begin_socket(
+        p->options.actions, (struct script_action_origin){s->all->host, p->options.host}, &what);
+}
+
+/* ---- from the servers to the scripts --------------------------------------------------------- */
+
+static struct sim_socket *find_socket(struct sim_process *p, uint64_t number)
+{
+    struct sim_sockets *all = sim_scripts_sockets(p->scripts);
+    struct sim_socket *s = all != NULL ? LIST_FIRST(&all->sockets) : NULL;
+    while (s != NULL && s->number != number) {
+        s = LIST_NEXT(s, link);
+    }
+    return s != NULL && !s->is_closed ? s : NULL;
+}
+
+static void add_segment(struct sim_socket *s, struct bytes data)
+{
+    struct segment *segment = NEW(struct segment);
+    buffer_add_bytes(&segment->data, data);
+    STAILQ_INSERT_TAIL(&s->unread, segment, link);
+    s->unread_bytes += data.size;
+}
+
+static void fail_socket(struct sim_socket *s, struct bytes message)
+{
+    struct buffer text = {0};
+    buffer_add_bytes(&text, message);
+    free(s->error);
+    s->error = alloc_string(buffer_text(&text));
+    buffer_close(&text);
+    complete(s, &s->call, ERR_UNREACHABLE, s->error);
+}
+
+enum err sim_sockets_deliver(struct sim_process *p, uint64_t connection,
+                             enum sim_socket_input input, struct bytes data)
+{
+    struct sim_socket *s = find_socket(p, connection);
+    if (s == NULL) {
+        return ERR_NOT_FOUND;
+    }
+    if (input == SIM_SOCKET_DATA && s->unread_bytes >= SOCKET_CHUNK_BYTES) {
+        return ERR_BUSY;
+    }
+    world_mix(p->world, connection, input);
+    switch (input) {
+    case SIM_SOCKET_ACCEPT:
+        complete(s, &s->call, ERR_OK, NULL);
+        break;
+    case SIM_SOCKET_DATA:
+        add_segment(s, data);
+        break;
+    case SIM_SOCKET_END:
+        s->has_ended = true;
+        break;
+    case SIM_SOCKET_FAIL:
+        fail_socket(s, data);
+        break;
+    }
+    finish_action(s, input == SIM_SOCKET_FAIL ? ERR_UNREACHABLE : ERR_OK);
+    complete(s, &s->waiter, ERR_OK, NULL);
+    return ERR_OK;
+}
+
+void sim_sockets_serve(struct sim_process *p, const struct mock_handler *handler)
+{
+    p->socket_handler = *handler;
+}
+
+/* ---- port operations ------------------------------------------------------------------------- */
+
+static void *port_connect(void *ctx, uint64_t call, const struct socket_spec *spec)
+{
+    struct sim_sockets *all = ctx;
+    struct sim_socket *s = NEW(struct sim_socket);
+    *s = (struct sim_socket){.all = all,
+                             .number = all->incarnation << 32 | ++all->numbers,
+                             .is_datagram = spec->is_datagram,
+                             .timeout_us = spec->timeout_us,
+                             .call = call};
+    STAILQ_INIT(&s->unread);
+    LIST_INSERT_HEAD(&all->sockets, s, link);
+    if (spec->port == 0) {
+        snprintf(s->label, sizeof s->label, "unix:%s", spec->host);
+    } else if (strchr(spec->host, ':') != NULL) {
+        snprintf(s->label, sizeof s->label, "[%s]:%u", spec->host, spec->port);
+    } else {
+        snprintf(s->label, sizeof s->label, "%s:%u", spec->host, spec->port);
+    }
+    if (all->process->socket_handler.submit == NULL) {
+        struct errmsg errmsg;
+        err_format(&errmsg, ERR_UNREACHABLE,
+                   "cannot connect to %s: the scenario has no such server (c:%s_server)", s->label,
+                   s->is_datagram ? "udp" : "tcp");
+        complete(s, &s->call, ERR_UNREACHABLE, errmsg.text);
+        return s;
+    }
+    struct departure *d = add_departure(s, "connect", bytes_of_string(s->label));
+    if (!s->is_datagram) { /* Connecting a datagram socket sends nothing. */
+        d->action = begin_action(s, "connect", (struct bytes){0});
+    }
+    return s;
+}
+
+static void port_start_tls(void *socket, uint64_t call, const struct socket_tls *tls)
+{
+    struct sim_socket *s = socket;
+    s->call = call;
+    if (s->error != NULL || s->has_ended) {
+        complete(s, &s->call, ERR_UNREACHABLE,
+                 "the connection was closed before the TLS handshake");
+    } else {
+        add_departure(s, "tls", bytes_of_string(tls->server_name));
+    }
+}
+
+static enum err port_send(void *socket, struct bytes data, size_t *sent, struct errmsg *errmsg)
+{
+    struct sim_socket *s = socket;
+    if (s->error != NULL) {
+        return err_format(errmsg, ERR_UNREACHABLE, "%s", s->error);
+    }
+    if (s->is_datagram && data.size > UDP_BYTES_MAX) {
+        return err_format(errmsg, ERR_TOO_LARGE, "cannot send to %s: message too long", s->label);
+    }
+    add_departure(s, "data", data)->action = begin_action(s, "send", data);
+    *sent = data.size;
+    return ERR_OK;
+}
+
+static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size_t *size,
+                             struct errmsg *errmsg)
+{
+    struct sim_socket *s = socket;
+    struct segment *first = STAILQ_FIRST(&s->unread);
+    *size = 0;
+    if (first == NULL && s->error != NULL) {
+        return err_format(errmsg, ERR_UNREACHABLE, "%s", s->error);
+    }
+    if (first == NULL) {
+        return s->has_ended ? ERR_OK : ERR_BUSY;
+    }
+    *size = min_u64(first->data.size, SOCKET_CHUNK_BYTES);
+    /* A stream does not preserve the boundaries of sends, and a script must not rely on them. */
+    if (!s->is_datagram && *size > 1 && rng_range(&s->all->rng, 0, 4) == 0) {
+        *size = rng_range(&s->all->rng, 1, *size);
+    }
+    if (*size > 0) {
+        memcpy(out, first->data.data, *size);
+        buffer_consume(&first->data, *size);
+        s->unread_bytes -= *size;
+    }
+    if (first->data.size == 0) {
+        drop_segment(s);
+    }
+    return ERR_OK;
+}
+
+/* Sending is never BUSY, so the direction is always SOCKET_RECEIVE. */
+static void port_wait(void *socket, uint64_t call, enum socket_direction direction)
+{
+    (void)direction;
+    ((struct sim_socket *)socket)->waiter = call;
+}
+
+static void port_shutdown(void *socket)
+{
+    add_departure(socket, "shutdown", (struct bytes){0});
+}
+
+/* Even an abort does not recall earlier data, which a real kernel has usually transmitted. */
+static void port_close(void *socket, uint64_t linger_us)
+{
+    struct sim_socket *s = socket;
+    s->is_closed = true;
+    complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
+    complete(s, &s->waiter, ERR_OK, NULL);
+    add_departure(s, linger_us == 0 ? "reset" : "close", (struct bytes){0})->is_last = true;
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct sim_sockets *sim_sockets_new(struct sim_process *p, uint64_t seed)
+{
+    struct sim_sockets *all = NEW(struct sim_sockets);
+    all->process = p;
+    all->incarnation = p->incarnations;
+    rng_seed(&all->rng, seed);
+    LIST_INIT(&all->sockets);
+    STAILQ_INIT(&all->departures);
+    all->port = (struct sockets_port){.ctx = all,
+                                      .per_app_max = SOCKETS_PER_APP_MAX,
+                                      .connect = port_connect,
+                                      .start_tls = port_start_tls,
+                                      .send = port_send,
+                                      .receive = port_receive,
+                                      .wait = port_wait,
+                                      .shutdown = port_shutdown,
+                                      .close = port_close};
+    return all;
+}
+
+void sim_sockets_set_host(struct sim_sockets *all, struct script_host *host)
+{
+    all->host = host;
+}
+
+const struct sockets_port *sim_sockets_port(const struct sim_sockets *all)
+{
+    return &all->port;
+}
+
+void sim_sockets_free(struct sim_sockets *all, bool is_graceful)
+{
+    if (is_graceful) {
+        sim_sockets_resume(all);
+    }
+    struct departure *d;
+    while ((d = take_departure(all)) != NULL) {
+        free_departure(d);
+    }
+    for (struct sim_socket *s = LIST_FIRST(&all->sockets), *next; s != NULL; s = next) {
+        next = LIST_NEXT(s, link);
+        notify_server(s, "reset", (struct bytes){0}, ACTION_LOSS_NONE);
+        free_socket(s);
+    }
+    free(all);
+}
