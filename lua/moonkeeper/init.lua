@@ -15,6 +15,7 @@ local kv = require "moonkeeper.kv"
 local lease = require "moonkeeper.lease"
 local lock = require "moonkeeper.lock"
 local names = require "moonkeeper.names"
+local net = require "moonkeeper.net"
 local raft = require "moonkeeper.raft"
 local sm = require "moonkeeper.sm"
 local task = require "moonkeeper.task"
@@ -51,6 +52,7 @@ local mk = {
   kv = kv,
   lease = lease,
   lock = lock,
+  net = net,
   raft = raft,
   sm = sm,
   task = task,
@@ -75,14 +77,9 @@ for name, part in pairs(mk) do
   end
 end
 
-local planned = { net = true, service = true }
-
 return setmetatable(mk, {
   __index = function(_, name)
-    if planned[name] then
-      error("mk." .. name .. " is not part of moonkeeper " .. core.info().version .. " yet", 2)
-    elseif name ~= "saved" then -- mk.saved is nil until the first reload.
-      names.raise_unknown(mk, "mk", name, 2)
-    end
+    -- mk.saved is nil until the first reload.
+    if name ~= "saved" then names.raise_unknown(mk, "mk", name, 2) end
   end,
 })

@@ -14,8 +14,6 @@ local function check(name, text, prepare)
 end
 
 check("mk and option names", [=[
-> mk.net
-raises test:1: mk.net is not part of moonkeeper simulated yet
 > mk.kvv
 raises test:1: unknown field mk.kvv; did you mean 'mk.kv'?
 > mk.kv.lst

@@ -1144,6 +1144,135 @@ function mk.http.route(method, path, fn, opts) end
 ---@return string? name, mk.Error? err
 function mk.http.user_of(token) end
 
+-- Sockets -----------------------------------------------------------------------------------------
+
+---@class mk.TlsOptions: mk.Options
+---@field server_name string? Name or IP address that the certificate must contain. Default: the host that was connected to.
+---@field ca_file string? Absolute path of a PEM file with the trusted authorities. Default: those of the system.
+---@field cert_file string? Absolute path of a PEM file with a client certificate and its chain.
+---@field key_file string? Absolute path of the certificate's unencrypted key. Default: `cert_file`.
+---@field verify boolean? False accepts any certificate, which lets an attacker impersonate the server. Default: true.
+
+---@class mk.TcpOptions: mk.Options
+---@field timeout_ms number? Time limit for each call. Default: 10000.
+---@field max_bytes integer? Maximum result of one receive call, up to 16 MiB. Default: 1 MiB.
+
+---@class mk.ConnectOptions: mk.TcpOptions
+---@field tls boolean|mk.TlsOptions|nil Use TLS 1.2 or later. Default: false.
+
+---@class mk.net
+mk.net = {}
+--- Creates a stream socket and connects it. The address is a host and a port, "host:port" or
+--- "unix:/path". Errors: see `socket:connect`.
+---@async
+---@param host string
+---@param port integer?
+---@param opts mk.ConnectOptions?
+---@return mk.TcpSocket? socket, mk.Error? err
+---@overload fun(address: string, opts: mk.ConnectOptions): mk.TcpSocket?, mk.Error?
+function mk.net.connect(host, port, opts) end
+--- Creates an unconnected stream socket, which belongs to the calling task.
+---@param opts mk.TcpOptions?
+---@return mk.TcpSocket
+function mk.net.tcp(opts) end
+--- Creates an unconnected datagram socket, which belongs to the calling task.
+---@param opts {timeout_ms: number?}?
+---@return mk.UdpSocket
+function mk.net.udp(opts) end
+
+---@class mk.TcpSocket
+local Socket = {}
+--- Closes any previous connection, and connects to a host and a port, "host:port" or "unix:/path".
+--- Errors: `unreachable` (also for a rejected certificate), `timeout`, `invalid` (address or TLS
+--- file), `busy` (too many sockets).
+---@async
+---@param host string
+---@param port integer?
+---@param opts {tls: boolean|mk.TlsOptions|nil}?
+---@return true? ok, mk.Error? err
+---@overload fun(self: mk.TcpSocket, address: string, opts: {tls: boolean|mk.TlsOptions|nil}): true?, mk.Error?
+function Socket:connect(host, port, opts) end
+--- Starts TLS on a connection that began in plain text. Any error closes the socket.
+---@async
+---@param opts mk.TlsOptions?
+---@return true? ok, mk.Error? err
+function Socket:starttls(opts) end
+--- Sends a string, or the strings and numbers of a nested list. Returns the number of bytes once the
+--- kernel has accepted all of them. A timeout, an error or a cancellation closes the socket.
+---@async
+---@param data string|(string|number|table)[]
+---@return integer? size, mk.Error? err
+function Socket:send(data) end
+--- Receives a line without its LF or CRLF ("*l", the default), everything until the peer closes the
+--- connection ("*a"), or a number of bytes. On failure, `partial` holds the bytes that have arrived.
+--- Errors: `timeout`, `unreachable`, `too_large`.
+---@async
+---@param pattern ("*l"|"*a"|integer)?
+---@return string? data, mk.Error? err, string? partial
+function Socket:receive(pattern) end
+--- Receives at least one byte and at most `max_bytes`.
+---@async
+---@param max_bytes integer
+---@return string? data, mk.Error? err
+function Socket:receiveany(max_bytes) end
+--- Returns a function that receives up to the next delimiter. Its results are those of `receive`, and
+--- contain the delimiter only if `inclusive` is set.
+---@param delimiter string
+---@param opts {inclusive: boolean?}?
+---@return async fun(): string?, mk.Error?, string?
+function Socket:receiveuntil(delimiter, opts) end
+--- Sets the time limit for each later call, in milliseconds.
+---@param ms number
+---@return true
+function Socket:settimeout(ms) end
+--- Ends the stream to the peer. The socket can still receive.
+---@param direction "send"
+---@return true? ok, mk.Error? err
+function Socket:shutdown(direction) end
+--- Returns false if the socket is unconnected or closed. It does not test the peer.
+---@return boolean
+function Socket:is_connected() end
+--- Closes the connection, if there is one. A `<close>` variable does the same.
+---@return true
+function Socket:close() end
+
+---@class mk.UdpSocket
+local Udp = {}
+--- Selects the peer: a host and a port, "host:port" or "unix:/path". Datagrams from other senders
+--- are ignored. A Unix datagram socket cannot receive replies.
+---@async
+---@param host string
+---@param port integer?
+---@return true? ok, mk.Error? err
+function Udp:connect(host, port) end
+--- The name that LuaSocket and OpenResty use for `connect`.
+---@async
+---@param host string
+---@param port integer?
+---@return true? ok, mk.Error? err
+function Udp:setpeername(host, port) end
+--- Sends one datagram. An error closes the socket.
+---@async
+---@param data string|(string|number|table)[]
+---@return integer? size, mk.Error? err
+function Udp:send(data) end
+--- Receives one datagram. Errors: `timeout`, `too_large` (the datagram is dropped), `unreachable`
+--- (nothing listens on the port; the socket is closed).
+---@async
+---@param max_bytes integer?
+---@return string? datagram, mk.Error? err
+function Udp:receive(max_bytes) end
+--- Sets the time limit for each later call, in milliseconds.
+---@param ms number
+---@return true
+function Udp:settimeout(ms) end
+--- Returns false if the socket is unconnected or closed.
+---@return boolean
+function Udp:is_connected() end
+--- Closes the socket. A `<close>` variable does the same.
+---@return true
+function Udp:close() end
+
 -- Membership and messaging ------------------------------------------------------------------------
 
 ---@class mk.cluster
