@@ -345,6 +345,56 @@ function Cluster:http_server(url, behavior, opts) end
 ---@return t.ReceivedRequest[]
 function Cluster:http_requests(url) end
 
+---The server's end of a simulated TCP connection. Its calls have no timeouts.
+---@class t.Connection
+---@field server_name string? Set once the script has started TLS. The data is not encrypted.
+local Connection = {}
+---Receives like `mk.TcpSocket:receive`.
+---@async
+---@param pattern "*l"|"*a"|integer|nil
+---@return string? data, mk.Error? err, string? partial
+function Connection:receive(pattern) end
+---Receives at least one byte and at most max_bytes.
+---@async
+---@param max_bytes integer
+---@return string? data, mk.Error? err
+function Connection:receiveany(max_bytes) end
+---Waits for the server's latency, and sends. Also waits while the script has 64 KiB of unread data.
+---@async
+---@param data string
+---@return integer? size, mk.Error? err
+function Connection:send(data) end
+---Ends the stream to the script. The server can still receive.
+---@async
+function Connection:shutdown() end
+---Resets the connection.
+---@async
+function Connection:reset() end
+
+---@class t.Server
+local Server = {}
+---Resets the server's connections and refuses new ones. A stopped UDP server drops datagrams.
+---@async
+function Server:stop() end
+---Restarts a stopped server.
+function Server:start() end
+
+---@alias t.ServerOptions {latency_ms: number|[integer, integer]|nil, blocked_nodes: integer[]?}
+
+---Defines a mock server for `mk.net.tcp` and `mk.net.connect`. Simulation only. Partitions do not
+---affect mock servers.
+---@param address string "host:port" or "unix:/path", spelled as in the script.
+---@param fn async fun(node: t.Node, connection: t.Connection) Runs in a new task for each connection, which closes when it returns.
+---@param opts t.ServerOptions? The default latency is 1 ms. Blocked nodes are refused.
+---@return t.Server
+function Cluster:tcp_server(address, fn, opts) end
+---Defines a mock server for `mk.net.udp`. Simulation only.
+---@param address string "host:port" or "unix:/path", spelled as in the script.
+---@param fn async fun(node: t.Node, datagram: string): string? Runs in a new task for each datagram. Each result is sent as a reply.
+---@param opts t.ServerOptions? The default latency is 1 ms. Datagrams of blocked nodes are dropped.
+---@return t.Server
+function Cluster:udp_server(address, fn, opts) end
+
 ---@alias t.Effect t.Run|t.ReceivedRequest
 
 ---Selects the program runs or requests so far that a check examines. The check returns them in time order.
@@ -395,9 +445,11 @@ function Cluster:check_token_order(opts) end
 ---| "redeploy" # The node restarts its local apps, and each deployed app is deployed again.
 ---| "lose_request" # The call has no effect, and fails after its timeout.
 ---| "lose_reply" # The call takes effect, but fails after its timeout.
+---| "reset" # A connect or send of a TCP socket takes effect, but the connection is reset before the reply.
+---| "partial_reply" # Half of the reply to a send of a TCP socket arrives, and then the connection is reset.
 ---| "host_pause" # Like pause, but the clocks stop too. This violates the assumptions of leases.
 
----@alias t.ActionKind "http"|"program"|"read"|"write"|"message"|"acquire"|"release"
+---@alias t.ActionKind "http"|"socket"|"program"|"read"|"write"|"message"|"acquire"|"release"
 ---@alias t.ActionPoint
 ---| "before" # The script has made the call, but the request has not left the node.
 ---| "effect" # The call has taken effect, or the program has started, but the script does not know it.

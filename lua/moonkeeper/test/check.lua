@@ -24,6 +24,8 @@ local OPTIONS = {
   ["http_server with a function"] = { latency_ms = true, failure_rate = "number", down = "boolean",
     blocked_nodes = "table" },
   ["http_server result"] = { status = "number", body = "string", headers = "table" },
+  tcp_server = { latency_ms = true, blocked_nodes = "table" },
+  udp_server = { latency_ms = true, blocked_nodes = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },
   deploy = { config = "table", trial_ms = "number", wait = "boolean" },
   explore = { for_ms = "number", faults = "table", max_faults = "number", runs = "number" },

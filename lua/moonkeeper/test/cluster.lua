@@ -10,6 +10,7 @@ local inject = require "moonkeeper.test.inject"
 local maintenance = require "moonkeeper.test.maintenance"
 local mocks = require "moonkeeper.test.mocks"
 local script_errors = require "moonkeeper.test.script_errors"
+local servers = require "moonkeeper.test.servers"
 
 local LEADER_TIMEOUT_MS = 5000
 local PROPOSE_TIMEOUT_MS = 5000
@@ -348,6 +349,8 @@ function Cluster:http_requests(url)
   end
   return requests
 end
+
+Cluster.tcp_server, Cluster.udp_server = servers.tcp, servers.udp
 
 -- Time --------------------------------------------------------------------------------------------
 

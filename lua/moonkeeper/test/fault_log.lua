@@ -35,8 +35,8 @@ end
 local function describe_fault(entry)
   local fault, kind, action = entry.fault, faults.KINDS[entry.fault.fault], entry.action
   if kind.loses then
-    local format = kind.loses == "reply" and "%s lost the reply to %s%s" or "%s lost the request %s%s"
-    return format:format(entry.node, actions.describe(action), actions.describe_location(action))
+    return ("%s %s %s%s"):format(entry.node, kind.verb, actions.describe(action),
+      actions.describe_location(action))
   end
   local parts = { ("%s %s"):format(entry.node, entry.was_leader and kind.leader_verb or kind.verb) }
   if fault.by_ms then parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms)) end

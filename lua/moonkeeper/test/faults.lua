@@ -3,7 +3,9 @@
 -- Each kind has these fields:
 --   verb       What happened to the node, for reports. leader_verb replaces it if the node was the leader.
 --   layer      Two faults of one layer never affect a node at the same time.
---   loses      "request" or "reply" if the fault affects the action instead of a node.
+--   loses      The loss (src/sim/script_actions.h) if the fault affects the action instead of a node. `verb`
+--              then precedes the description of the action.
+--   can_hit    function(action) returns whether such a fault is possible.
 --   has_length Whether the fault lasts for_ms.
 --   is_unsafe  Whether the fault violates the documented assumptions, so that it must be requested by name.
 --   inject     function(c, node, fault, hold) causes the fault, waits in hold(), and heals it.
@@ -40,6 +42,8 @@ local function pause(c, node, _, hold)
   hold()
   if node:alive() then c:resume(node.id) end
 end
+
+local function can_be_lost(action) return action.timeout_ms > 0 end
 
 faults.KINDS = {
   crash = { verb = "crashed", layer = "process", has_length = true,
@@ -91,8 +95,14 @@ faults.KINDS = {
   redeploy = { verb = "had its apps redeployed", layer = "apps",
     inject = function(c, node) apps.redeploy(c, node) end },
 
-  lose_request = { loses = "request" },
-  lose_reply = { loses = "reply" },
+  lose_request = { verb = "lost the request", loses = "request", can_hit = can_be_lost },
+  lose_reply = { verb = "lost the reply to", loses = "reply", can_hit = can_be_lost },
+
+  reset = { verb = "had its connection reset after", loses = "reset",
+    can_hit = function(action) return action.is_stream end },
+
+  partial_reply = { verb = "received only a part of the reply to", loses = "partial",
+    can_hit = function(action) return action.is_stream and action.call == "send" end },
 }
 
 --- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.

@@ -19,7 +19,7 @@ local inject = {}
 
 local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth = "number",
   point = { "before", "effect", "after" },
-  kind = { "http", "program", "read", "write", "message", "acquire", "release" } }
+  kind = { "http", "socket", "program", "read", "write", "message", "acquire", "release" } }
 
 local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", for_ms = "number",
   by_ms = "number", heal_at = "table", interval = "number" } -- `interval` matters only in a schedule.
@@ -95,9 +95,9 @@ local function activate(self, node, action)
 end
 
 -- Returns false if the action cannot be lost.
-local function try_lose(self, what, action)
-  if action.timeout_ms == 0 then return false end
-  core.notify("cluster_lose", self.cluster.number, action.number, what)
+local function try_lose(self, kind, action)
+  if not kind.can_hit(action) then return false end
+  core.notify("cluster_lose", self.cluster.number, action.number, kind.loses)
   activate(self, self.cluster.members[action.node], action)
   core.sleep(action.timeout_ms + 1) -- The script has then received the error.
   return true
@@ -131,7 +131,7 @@ local function cause_fault(self, trigger, healer)
     local action = trigger and trigger:wait()
     if fault.delay_ms then core.sleep(fault.delay_ms) end
     if kind.loses then
-      has_hit = try_lose(self, kind.loses, action)
+      has_hit = try_lose(self, kind, action)
     else
       has_hit = try_hit(self, kind, action, healer)
     end

@@ -24,10 +24,12 @@ local FAULT_WEIGHTS = {
   redeploy = { before = 1, effect = 2, after = 2 },
   lose_request = { before = 4 },
   lose_reply = { before = 6 },
+  reset = { before = 4 },
+  partial_reply = { before = 3 },
   heal = { effect = 1, after = 2 },
 }
-local KIND_WEIGHTS = { http = 1.5, program = 1.5, write = 1, message = 1, read = 0.7, acquire = 0.7,
-  release = 0.5, time = 1 }
+local KIND_WEIGHTS = { http = 1.5, socket = 1.5, program = 1.5, write = 1, message = 1, read = 0.7,
+  acquire = 0.7, release = 0.5, time = 1 }
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
 -- has probably never been tested.
@@ -35,7 +37,8 @@ local RECOVERY_WEIGHT, ERROR_HANDLING_WEIGHT = 0.4, 1.5
 
 -- Successive tries of a move take these targets in turn.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
-local HAS_NO_LENGTH = { transfer = true, redeploy = true, lose_request = true, lose_reply = true }
+local HAS_NO_LENGTH = { transfer = true, redeploy = true }
+local IS_LOSS = { lose_request = true, lose_reply = true, reset = true, partial_reply = true }
 local DELAY_CHANCE, DELAY_MAX_MS = 0.2, 5000
 local SOURCES_MAX = 16 -- runs that are remembered for each site
 
@@ -68,12 +71,12 @@ local function add_moves(self, site, interval)
     local is_usual = ordinary and #ordinary.sources[1].run.faults == 0
     weight = weight * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
   end
-  local can_be_lost = survey.timeout_ms > 0 and survey.timeout_ms <= interval.fault_limit_ms
+  local can_be_lost = survey.timeout_ms <= interval.fault_limit_ms
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
   if survey.is_recovery then table.insert(names, "heal") end
   for _, name in ipairs(names) do
     local fault_weight = FAULT_WEIGHTS[name][survey.filter.point or "after"]
-    if fault_weight and (can_be_lost or not name:find "^lose_") then
+    if fault_weight and (not IS_LOSS[name] or can_be_lost and survey.losses[name]) then
       local move = { site = site, fault = name, weight = weight * fault_weight, tries = 0 }
       set_rank(move)
       table.insert(site.moves, move)
@@ -106,7 +109,7 @@ local function survey_time(interval)
     local delay_ms = math.random(0, math.max(0, interval.for_ms - 1))
     occurrences[i] = { delay_ms = delay_ms, time_ms = interval.start_ms + delay_ms }
   end
-  return { key = "time", filter = {}, kind = "time", role = "script", timeout_ms = 0,
+  return { key = "time", filter = {}, kind = "time", role = "script", timeout_ms = 0, losses = {},
     occurrences = occurrences }
 end
 
@@ -167,7 +170,7 @@ end
 local function make_fault(self, move, occurrence, interval)
   local fault = make_filter(move.site, occurrence)
   fault.fault, fault.interval = move.fault, move.site.interval > 1 and move.site.interval or nil
-  if move.fault:find "^lose_" then
+  if IS_LOSS[move.fault] then
     fault.point = nil
     return fault
   end

@@ -1,12 +1,14 @@
 -- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
 --
 -- A site is a point of the calls that one stack of source lines makes:
---   { key, filter, kind, timeout_ms, role, is_recovery, ordinary_key, occurrences }
+--   { key, filter, kind, timeout_ms, losses, role, is_recovery, ordinary_key, occurrences }
 -- `filter` selects it for c:inject, and `role` is "script", "library" or "background". The first occurrence
 -- after each fault belongs to a separate site with is_recovery, because it can find the state that the fault
 -- left behind. ordinary_key is then the key of the other site. An occurrence is { nth, time_ms, node }.
+-- `losses` is the set of the faults that can hit the call itself instead of a node.
 local actions = require "moonkeeper.test.actions"
 local fault_log = require "moonkeeper.test.fault_log"
+local faults = require "moonkeeper.test.faults"
 
 local OCCURRENCES_MAX = 8 -- per site
 
@@ -28,12 +30,20 @@ local function get_role(action)
   return "script"
 end
 
+local function list_losses(action)
+  local losses = {}
+  for name, kind in pairs(faults.KINDS) do
+    if kind.loses and kind.can_hit(action) then losses[name] = true end
+  end
+  return losses
+end
+
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, call = action.call, point = action.point }
   if action.at == "" then filter.at, filter.subject = nil, action.subject end -- leadership
   local site = { key = key, filter = filter, kind = action.kind, timeout_ms = action.timeout_ms,
-    role = get_role(action), is_recovery = key ~= ordinary_key, ordinary_key = ordinary_key,
-    occurrences = {}, count = 0, stride = 1 }
+    losses = list_losses(action), role = get_role(action), is_recovery = key ~= ordinary_key,
+    ordinary_key = ordinary_key, occurrences = {}, count = 0, stride = 1 }
   self.by_key[key] = site
   table.insert(self.sites, site)
   return site

@@ -1,0 +1,217 @@
+-- c:tcp_server and c:udp_server: the far end of the simulated sockets (src/sim/sim_sockets.h).
+--
+-- The faults that tests aim at sockets are applied here. An event that a fault has hit names the loss.
+local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
+local expect = require "moonkeeper.test.expect"
+local mocks = require "moonkeeper.test.mocks"
+local names = require "moonkeeper.names"
+local new_reader = require "moonkeeper.net.reader"
+local task = require "moonkeeper.task"
+
+local servers = {}
+
+local LATENCY_MS, CHUNK_BYTES, DATAGRAM_BYTES_MAX = 1, 64 << 10, 65507
+
+local function closed_error() return core.error("unreachable", "the socket is closed by the script") end
+
+-- ---- connections ---------------------------------------------------------------------------------
+
+-- A connection is the server's end of a socket. `ending` is the error that follows the unread chunks.
+-- is_deaf and is_mute mean that the network drops everything to and from the server.
+local Connection = { __name = "connection" }
+Connection.__index = Connection
+
+-- Returns false if the script has closed the socket.
+local function deliver(self, input, data)
+  local c = self.node.cluster
+  while not self.is_mute do
+    local _, err = core.request("node_socket_input", c.number, self.node.id, self.number, input, data or "")
+    if not err or err.code ~= "busy" then return err == nil end
+    core.sleep(LATENCY_MS)
+  end
+  return not self.is_gone
+end
+
+local function wait_for_network(self)
+  local latency_ms = self.server.latency_ms
+  if type(latency_ms) == "table" then latency_ms = math.random(latency_ms[1], latency_ms[2]) end
+  core.sleep(latency_ms)
+end
+
+local function end_input(self, err)
+  self.ending = self.ending or err
+  self.changed:set()
+end
+
+local function fetch(self)
+  self.changed:wait_until(function() return self.chunks[1] or self.ending end)
+  if self.chunks[1] then return table.remove(self.chunks, 1) end
+  return nil, self.ending
+end
+
+function Connection:receive(pattern) return self.reader:read(pattern, self) end
+
+function Connection:receiveany(max_bytes) return self.reader:read_some(max_bytes, self) end
+
+local function fail(self, cause)
+  self.is_gone = true
+  end_input(self, core.error("unreachable", "the connection was reset"))
+  deliver(self, "fail", ("connection to %s failed: %s"):format(self.address, cause))
+end
+
+function Connection:reset() fail(self, "connection reset by peer") end
+
+function Connection:send(data)
+  if type(data) ~= "string" then expect.usage_error "send(data): data must be a string" end
+  wait_for_network(self)
+  local size = self.cuts_reply and #data // 2 or #data
+  for from = 1, size, CHUNK_BYTES do
+    if self.is_gone or not deliver(self, "data", data:sub(from, math.min(size, from + CHUNK_BYTES - 1))) then
+      return nil, closed_error()
+    end
+  end
+  if self.cuts_reply then self:reset() end
+  return #data
+end
+
+function Connection:shutdown()
+  if not self.is_gone then deliver(self, "end") end
+end
+
+local function serve_stream(self)
+  local server = self.server
+  wait_for_network(self)
+  if server:refuses(self.node) or self.is_gone then return fail(self, "connection refused") end
+  deliver(self, "accept")
+  server.handle(self.node, self)
+  self:shutdown()
+  self.has_returned = true
+end
+
+-- ---- events from the scripts ---------------------------------------------------------------------
+
+local stream_events = {}
+
+stream_events.connect = serve_stream
+
+function stream_events.tls(self, server_name)
+  self.server_name = server_name
+  deliver(self, "accept")
+end
+
+function stream_events.data(self, data)
+  if self.has_returned then return self:reset() end
+  if not self.ending then table.insert(self.chunks, data) end
+  self.changed:set()
+end
+
+function stream_events.shutdown(self) end_input(self, closed_error()) end
+
+stream_events.close = stream_events.shutdown
+
+local function on_datagram(self, data, loss)
+  if loss == "request" or self.server:refuses(self.node) then return end
+  for _, reply in ipairs { self.server.handle(self.node, data) } do
+    if type(reply) ~= "string" or #reply > DATAGRAM_BYTES_MAX then
+      expect.usage_error("udp_server: a reply must be a string of at most " .. DATAGRAM_BYTES_MAX .. " bytes")
+    end
+    wait_for_network(self)
+    if loss ~= "reply" then deliver(self, "data", reply) end
+  end
+end
+
+-- TCP delivers in order, so everything that follows a lost segment is stuck behind it.
+local function on_stream_event(self, message)
+  self.is_deaf = self.is_deaf or message.loss == "request"
+  self.is_mute = self.is_mute or self.is_deaf or message.loss == "reply"
+  self.cuts_reply = self.cuts_reply or message.loss == "partial"
+  if message.event == "reset" or self.is_deaf and message.event == "close" then
+    self.is_gone = true
+    return end_input(self, core.error("unreachable", "the connection was reset"))
+  end
+  if self.is_deaf then return end
+  if message.loss ~= "reset" then return stream_events[message.event](self, message.data) end
+  if message.event == "data" then stream_events.data(self, message.data) end
+  self:reset()
+end
+
+local function on_event(network, node, message, number)
+  local key = ("%d/%d"):format(node.id, number)
+  local protocol = message.is_datagram and "udp" or "tcp"
+  if message.event == "connect" then
+    network.connections[key] = setmetatable({ node = node, number = number, address = message.data,
+      server = network[protocol][message.data], chunks = {}, changed = task.event(),
+      reader = new_reader(fetch, math.maxinteger // 2) }, Connection)
+  end
+  local self = network.connections[key]
+  if message.event == "close" or message.event == "reset" then network.connections[key] = nil end
+  if not self then return end
+  if not self.server then
+    return fail(self, ("the scenario has no such server (c:%s_server)"):format(protocol))
+  end
+  if not message.is_datagram then return on_stream_event(self, message) end
+  if message.event == "connect" then return deliver(self, "accept") end
+  if message.event == "data" then return on_datagram(self, message.data, message.loss) end
+end
+
+-- ---- servers -------------------------------------------------------------------------------------
+
+local Server = { __name = "server" }
+Server.__index = Server
+
+function Server:refuses(node) return self.is_stopped or names.is_one_of(node.id, self.blocked_nodes) end
+
+function Server:stop()
+  self.is_stopped = true
+  if self.protocol == "udp" then return end
+  for _, key in ipairs(names.sorted_keys(self.network.connections)) do
+    local connection = self.network.connections[key]
+    if connection and connection.server == self then connection:reset() end
+  end
+end
+
+function Server:start() self.is_stopped = false end
+
+local function get_network(c)
+  if c.network then return c.network end
+  local network = { tcp = {}, udp = {}, connections = {} }
+  local handler = mocks.register(c, function(...) on_event(network, ...) end)
+  for id = 1, c.hosts do
+    local _, err = core.request("node_serve_sockets", c.number, id, handler)
+    if err then expect.usage_error(err.message) end
+  end
+  c.network = network
+  return network
+end
+
+local function check_latency(method, latency_ms)
+  if type(latency_ms) ~= "table" then return check.ms(method, "latency_ms", latency_ms) end
+  local min_ms, max_ms = math.tointeger(latency_ms[1]), math.tointeger(latency_ms[2])
+  if not (min_ms and max_ms and 0 <= min_ms and min_ms <= max_ms) then
+    expect.usage_error(method .. ": latency_ms must be a duration or {min, max} in whole ms")
+  end
+  return latency_ms
+end
+
+local function define(c, protocol, address, handle, opts)
+  local method = protocol .. "_server"
+  if type(address) ~= "string" or not (address:find ".:%d+$" or address:find "^unix:/") then
+    expect.usage_error(method .. '(address, fn, opts): address must be "host:port" or "unix:/path"')
+  end
+  if type(handle) ~= "function" then
+    expect.usage_error(method .. "(address, fn, opts): fn must be a function")
+  end
+  opts = check.options(method, opts) or {}
+  local server = setmetatable({ network = get_network(c), protocol = protocol, handle = handle,
+    latency_ms = check_latency(method, opts.latency_ms or LATENCY_MS),
+    blocked_nodes = opts.blocked_nodes or {} }, Server)
+  server.network[protocol][address] = server
+  return server
+end
+
+function servers.tcp(c, address, handle, opts) return define(c, "tcp", address, handle, opts) end
+
+function servers.udp(c, address, handle, opts) return define(c, "udp", address, handle, opts) end
+
+return servers
