@@ -15,6 +15,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import reserve_port, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
+from self_signed import make_certificate  # noqa: E402
 
 SCRIPT = """
 local mk = require "moonkeeper"
@@ -83,7 +84,7 @@ class Https(unittest.TestCase):
     def setUp(self):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.addCleanup(shutil.rmtree, self.directory, True)
-        self.cert, key = self.make_certificate("localhost")
+        self.cert, key = make_certificate(self.directory, "localhost")
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Hello)
         self.context = context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.cert, key)
@@ -92,13 +93,6 @@ class Https(unittest.TestCase):
         threading.Thread(target=self.server.serve_forever, args=(0.01,), daemon=True).start()
         self.addCleanup(self.server.server_close)
         self.addCleanup(self.server.shutdown)
-
-    def make_certificate(self, name, protection=("-nodes",)):
-        cert, key = os.path.join(self.directory, name + ".pem"), os.path.join(self.directory, name + ".key")
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256",
-                        *protection, "-days", "2", "-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}",
-                        "-keyout", key, "-out", cert], check=True, capture_output=True)
-        return cert, key
 
     def fetch(self, *hosts, options=None, **env):
         """Fetches each host or URL from a script. Returns {host: log line with the result}.
@@ -141,8 +135,8 @@ class Https(unittest.TestCase):
         self.assertRegex(got["127.0.0.1"], "cannot verify the certificate .* subject name")
 
     def test_request_can_name_its_ca_and_client_certificate(self):
-        cert, key = self.make_certificate("client")
-        locked_cert, locked_key = self.make_certificate("locked", ("-passout", "pass:secret"))
+        cert, key = make_certificate(self.directory, "client")
+        locked_cert, locked_key = make_certificate(self.directory, "locked", ("-passout", "pass:secret"))
         self.context.verify_mode = ssl.CERT_REQUIRED
         self.context.load_verify_locations(cert)
         pipe = os.path.join(self.directory, "pipe")
