@@ -17,6 +17,7 @@
 
 #include <sys/queue.h>
 
+#include "store/snapshot/changes_file.h"
 #include "store/snapshot/reader.h"
 #include "store/snapshot/snapshot.h"
 #include "store/snapshot/writer.h"
@@ -96,11 +97,12 @@ struct save_job {
     struct executor_job job;
     struct store *store;
     struct store_save *request; /* NULL when idle. */
-    enum save_step { SAVE_WRITE, SAVE_PUBLISH, SAVE_DISCARD, SAVE_NOTHING } step;
+    enum save_step { SAVE_CHANGES, SAVE_WRITE, SAVE_PUBLISH, SAVE_DISCARD, SAVE_NOTHING } step;
+    struct changes_writer changes;
     struct snapshot_writer writer;
     bool canceled;
     enum err verdict; /* Result to report after SAVE_DISCARD or SAVE_NOTHING. */
-    bool complete;    /* Result of SAVE_WRITE. */
+    bool complete;    /* Result of SAVE_CHANGES and SAVE_WRITE. */
     bool published;   /* Result of SAVE_PUBLISH; false while waiting for the log. */
     struct outcome outcome;
 };

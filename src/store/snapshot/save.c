@@ -29,6 +29,12 @@ static void save_run(struct executor_job *job)
     struct save_job *j = (struct save_job *)job;
     j->outcome.err = ERR_OK;
     switch (j->step) {
+    case SAVE_CHANGES:
+        j->outcome.err = changes_writer_step(&j->changes, &j->complete, &j->outcome.errmsg);
+        if (j->outcome.err != ERR_OK) {
+            changes_writer_discard(&j->changes);
+        }
+        break;
     case SAVE_WRITE:
         j->outcome.err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
         break;
@@ -36,7 +42,11 @@ static void save_run(struct executor_job *job)
         publish(j);
         break;
     case SAVE_DISCARD:
-        snapshot_writer_discard(&j->writer);
+        if (j->changes.file != NULL) {
+            changes_writer_discard(&j->changes);
+        } else if (j->writer.fs != NULL) {
+            snapshot_writer_discard(&j->writer);
+        }
         break;
     case SAVE_NOTHING:
         break;
@@ -46,6 +56,7 @@ static void save_run(struct executor_job *job)
 static void finish_save(struct save_job *j, enum err err)
 {
     struct store_save *request = j->request;
+    changes_writer_close(&j->changes);
     snapshot_writer_close(&j->writer);
     j->request = NULL;
     request->err = err;
@@ -74,6 +85,23 @@ static void make_current(struct save_job *j)
     finish_save(j, ERR_EXISTS);
 }
 
+static bool is_superseded(const struct store *s, const struct store_save *save)
+{
+    return save->root != NULL && store_snapshot(s)->last.index >= save->last.index;
+}
+
+/* Moves on to the snapshot once the changes have been saved or have failed. */
+static void continue_after_changes(struct save_job *j)
+{
+    if (j->outcome.err != ERR_OK) {
+        log_warn(j->store->options.log, "cannot save the key history; a restart will shorten it",
+                 log_text("reason", j->outcome.errmsg.text));
+    }
+    j->outcome = (struct outcome){.err = ERR_OK};
+    j->complete = false;
+    j->step = j->request->root != NULL ? SAVE_WRITE : SAVE_NOTHING;
+}
+
 /* Returns the reason to abort the save, or ERR_OK to continue. */
 static enum err abort_reason(const struct save_job *j)
 {
@@ -84,7 +112,7 @@ static enum err abort_reason(const struct save_job *j)
     if (j->canceled) {
         return ERR_CANCELED;
     }
-    if (store_snapshot(s)->last.index >= j->writer.encoder.header.last.index) {
+    if (is_superseded(s, j->request)) {
         return ERR_EXISTS;
     }
     bool waits = j->step == SAVE_PUBLISH && !j->published;
@@ -110,6 +138,9 @@ static void save_done(struct executor_job *job)
         make_current(j);
         return;
     }
+    if (j->step == SAVE_CHANGES && (j->complete || j->outcome.err != ERR_OK)) {
+        continue_after_changes(j);
+    }
     j->verdict = abort_reason(j);
     if (j->verdict != ERR_OK) {
         j->step = SAVE_DISCARD;
@@ -129,11 +160,16 @@ void store_save(struct store *s, struct store_save *save)
     j->request = save;
     j->canceled = false;
     j->outcome = (struct outcome){.err = ERR_OK};
-    j->verdict = store_snapshot(s)->last.index >= save->last.index ? ERR_EXISTS : ERR_OK;
-    j->step = j->verdict == ERR_OK ? SAVE_WRITE : SAVE_NOTHING;
+    j->verdict = is_superseded(s, save) ? ERR_EXISTS : ERR_OK;
+    j->step = j->verdict == ERR_OK && save->root != NULL ? SAVE_WRITE : SAVE_NOTHING;
     if (j->step == SAVE_WRITE) {
         snapshot_writer_init(&j->writer, s->options.fs, s->identity.cluster_id, save->last,
                              save->meta, save->root);
+    }
+    /* The changes come first, because they remain valid for the previous snapshot. */
+    if (j->verdict == ERR_OK && save->changes.count > 0) {
+        j->step = SAVE_CHANGES;
+        changes_writer_init(&j->changes, s, save->last, &save->changes);
     }
     executor_submit(s->options.disk, &j->job);
 }
@@ -157,5 +193,6 @@ void snapshot_save_init(struct store *s)
 
 void snapshot_save_close(struct store *s)
 {
+    changes_writer_close(&s->snapshots.save.changes);
     snapshot_writer_close(&s->snapshots.save.writer);
 }

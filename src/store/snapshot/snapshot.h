@@ -40,10 +40,20 @@ const struct store_snapshot *store_snapshot(const struct store *s);
 
 /* ---- saving --------------------------------------------------------------------------------- */
 
+/* The node's recent changes. They differ between nodes, so they are kept in a separate file. */
+struct store_changes {
+    struct slice *pieces; /* Opaque; each is at most STORE_ENTRY_BYTES_MAX. */
+    size_t count;
+};
+
 struct store_save {
-    struct store_pos last;             /* Must be committed and already passed to store_write(). */
-    struct bytes meta;                 /* Copied; at most STORE_META_BYTES_MAX. */
-    const struct state_snapshot *root; /* Must remain valid until done(). */
+    struct store_pos last; /* Must be committed and already passed to store_write(). */
+    struct bytes meta;     /* Copied; at most STORE_META_BYTES_MAX. */
+    const struct state_snapshot
+        *root; /* Must remain valid until done(). NULL saves only changes. */
+    /* Optional changes up to `last`, which must remain valid until done(). They are saved before
+     * the snapshot. If there is no space for them, a warning is logged and the save continues. */
+    struct store_changes changes;
     void (*done)(struct store_save *save);
     void *ctx;
 
@@ -60,6 +70,12 @@ bool store_saving(const struct store *s);
 
 /* Cancels any save or verification at its next step. The current snapshot is unaffected. */
 void store_cancel(struct store *s);
+
+/* Passes each piece of the saved changes to a callback, and stops at the first error. The changes
+ * can extend beyond the current snapshot. Blocks, so call it before the event loop starts. Errors:
+ * ERR_NOT_FOUND (no changes reach the current snapshot), ERR_CORRUPT, ERR_VERSION, ERR_IO. */
+enum err store_read_changes(struct store *s, enum err (*piece)(void *ctx, struct bytes piece),
+                            void *ctx, struct errmsg *errmsg);
 
 /* ---- sending -------------------------------------------------------------------------------- */
 
