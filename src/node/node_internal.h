@@ -45,6 +45,7 @@
 #include "node/requests/disk_full.h"
 #include "node/requests/disk_stall.h"
 #include "node/requests/kv_history.h"
+#include "node/requests/kv_history_copy.h"
 #include "node/requests/kv_ranges.h"
 #include "node/requests/proposals.h"
 #include "node/requests/quota.h"
@@ -114,6 +115,7 @@ struct node {
     struct users users;
     struct evictions evictions;
     struct kv_history history;
+    struct kv_history_import history_import;
     struct kv_ranges ranges;
     struct snapshot_take snapshot_take;
     struct snapshot_install snapshot_install;

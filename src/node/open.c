@@ -52,7 +52,7 @@ static enum err on_snapshot_begin(void *ctx, const struct store_snapshot *snapsh
             n->ports.fs->v->path(n->ports.fs->ctx), err_message(e));
     }
     r->hash = snapshot->hash;
-    kv_history_load_last(n, r->meta.last_changes);
+    kv_history_import_begin(n, snapshot->last.index, r->meta.last_changes);
     state_restore_begin(n->state);
     hash_check_restore_begin(n);
     return ERR_OK;
@@ -245,6 +245,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     proposals_init(n);
     machine_timers_init(n);
     reads_init(n);
+    kv_history_init(&n->history, n->options.history_bytes_max);
     kv_ranges_init(n);
     peer_rpc_init(n);
     script_messages_init(n);
@@ -274,7 +275,9 @@ enum err node_open(const struct node_options *options, const struct node_ports *
         log_cache_reset(&n->log, recovered.base.index + 1);
     }
     n->apply.last_applied = recovered.snapshot.index;
-    kv_history_open(n);
+    kv_history_import_file(n);
+    kv_history_import_end(n);
+    kv_history_listen(n);
     n->commit_index = recovered.snapshot.index;
     n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
@@ -343,7 +346,9 @@ void node_free(struct node *n)
     apply_close(n);
     users_close(n);
     kv_ranges_close_all(n);
-    kv_history_close(n);
+    kv_history_import_close(n);
+    kv_history_close(&n->history);
+    kv_history_export_close(&n->snapshot_take.save.changes); /* The store no longer reads it. */
     machines_free(n->machines);
     state_free(n->state);
     raft_free(n->raft);

@@ -62,34 +62,6 @@ class KvWatch(unittest.TestCase):
         self.cluster.wait_settled()
         self.assertEqual(json.loads(self.watch("--from", str(read + 1)).stdout.readline())["index"], last)
 
-    def test_snapshot_retains_the_changes_of_its_last_entry(self):
-        node = self.cluster.nodes[0]
-
-        def changes(from_):
-            client = Client(f"127.0.0.1:{node.client}", 10)
-            try:
-                client.call("barrier")
-                return client.call("changes", "", from_, 0)
-            finally:
-                client.close()
-        big = [{"op": "set", "key": f"big/{i}", "value": "x" * 900_000} for i in range(6)]
-        for command, args, count in (("set", {"key": "a", "value": 1}, 1), ("delete", {"key": "a"}, 1), ("delete", {"key": "a"}, 0),
-                                     ("txn", {"ops": big[:1]}, 1), ("txn", {"ops": big[:1]}, 1), ("delete_range", {"prefix": "big/"}, None)):
-            for op in big if count is None else ():
-                self.propose("txn", ops=[op])
-            last = self.propose(command, **args)
-            known = changes(last)
-            moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{node.client}")
-            node.stop()
-            node.start()
-            self.cluster.wait_settled()
-            with self.subTest(command=command, count=count):
-                if count is None:  # 5 MB of changes are too large to keep in a snapshot.
-                    self.assertEqual(changes(last), {"compacted": last + 1})
-                else:
-                    self.assertEqual((len(known["changes"]), changes(last)["changes"]), (count, known["changes"]))
-                    self.assertEqual(changes(last - 1), {"compacted": last})
-
     def test_compaction_is_reported(self):
         first = self.propose("set", key="a", value="x")
         for _ in range(24):

@@ -243,6 +243,10 @@ static void submit_read(const struct call *c, const struct machine_request *q,
     }
     struct buffer query = {0};
     write_query(c, q, &query);
+    if (r.kind == READ_CHANGES) {
+        write_str(&query, r.first_key);
+        write_str(&query, r.end_key);
+    }
     r.query = buffer_bytes(&query);
     r.caller = *c->caller;
     reads_add(c->n, &r);
@@ -336,6 +340,8 @@ static void call_changes(const struct call *c, struct params *p)
     struct bytes prefix = has_prefix ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t from = params_next(p) ? read_u64(&p->r) : 0;
     uint64_t timeout_us = params_timeout_us(p);
+    struct bytes lo = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+    struct bytes hi = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
         reject_params(c, NULL);
         return;
@@ -352,6 +358,8 @@ static void call_changes(const struct call *c, struct params *p)
                                       .version = from,
                                       .long_poll = timeout_us > 0,
                                       .watched_only = !has_prefix,
+                                      .first_key = lo,
+                                      .end_key = hi,
                                       .timeout_us =
                                           timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000});
     buffer_close(&args);
@@ -801,11 +809,12 @@ const struct node_method node_methods[] = {
      call_range_next, 0},
     {"range_close", "any", "cursor", "nil", "close a cursor before its last page", call_range_close,
      0},
-    {"changes", "any", "prefix, from, [timeout_ms]",
+    {"changes", "any", "prefix, from, [timeout_ms], [first_key], [end_key]",
      "{changes = [{index, key, after, before}, ...], next}, or {compacted}",
      "list locally applied kv changes under a prefix, starting at index `from`. Waits for the "
-     "first change unless timeout_ms is 0. next is the index to resume at. If the range is no "
-     "longer available, compacted is the first available index",
+     "first change unless timeout_ms is 0. first_key and the exclusive end_key narrow the prefix. "
+     "next is the index to resume at. If changes to these keys may have been evicted, compacted is "
+     "the first available index",
      call_changes, 0},
     {"status", "observe", "[member id]", "a map",
      "return the status of this node or the given member", call_status, METHOD_DIAGNOSTIC},

@@ -164,6 +164,14 @@ static void receive_request(struct node *n, raft_id from, const struct rpc_messa
         buffer_close(&sums);
         return;
     }
+    if (bytes_is(m->method, "history_read")) {
+        struct buffer part = {0};
+        enum err e = kv_history_serve_request(n, m->params, &part);
+        node_reply_later(n, send_response, in,
+                         &(struct node_reply){.err = e, .result = buffer_bytes(&part)});
+        buffer_close(&part);
+        return;
+    }
     if (!node_is_leader(n) && is_leader_only(m->method)) {
         node_reply_later(n, send_response, in, &(struct node_reply){.err = ERR_NOT_LEADER});
         return;

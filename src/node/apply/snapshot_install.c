@@ -2,10 +2,11 @@
  *
  *   1. Store the chunks and verify the complete file.
  *   2. LOADING: build the new state while the old state serves reads.
- *   3. PUBLISHING: replace the previous snapshot and the log on disk.
- *   4. Switch all in-memory state in one step and notify the core.
+ *   3. FETCHING: copy the kv history from the leader, if that is possible.
+ *   4. PUBLISHING: replace the previous snapshot and the log on disk.
+ *   5. Switch all in-memory state in one step and notify the core.
  *
- * A crash before step 3 leaves the old data intact; afterward, recovery loads the new snapshot.
+ * A crash before step 4 leaves the old data intact; afterward, recovery loads the new snapshot.
  * During installation, the core accepts no entries but still handles votes and heartbeats, so
  * leadership may change. */
 #include <stdlib.h>
@@ -17,6 +18,10 @@
 enum {
     SLICE_US = 1000,
     PAIRS_PER_CLOCK_CHECK = 64,
+    /* The cluster may need this node for a quorum, which matters more than its kv history. */
+    FETCH_SILENCE_US_MAX = 1000000,
+    FETCH_US_MAX = 10000000,
+    FETCH_RETRY_US = 20000,
 };
 
 void snapshot_install_init(struct node *n)
@@ -62,6 +67,7 @@ static void abort_install(struct node *n, enum err err, const struct errmsg *err
     struct snapshot_install *in = &n->snapshot_install;
     log_failure(n, "cannot install snapshot", err, errmsg);
     state_restore_cancel(n->state);
+    kv_history_import_close(n);
     store_load_close(&in->load);
     if (!in->state_only || in->load.incoming) {
         store_drop_incoming(n->store);
@@ -88,6 +94,7 @@ static void finish_install(struct node *n)
     apply_on_state_replaced(n, in->last.index, &in->meta);
     n->snapshot_take.log_bytes = 0;
     n->snapshot_take.apply_us = 0;
+    n->snapshot_take.is_history_unsaved = true;
     n->compacted_index = in->last.index;
     log_cache_reset(&n->log, in->last.index + 1);
     skip_truncate(n, 0); /* The log is now empty. */
@@ -172,6 +179,73 @@ static void on_published(struct store_install *install)
     finish_install(n);
 }
 
+/* ---- Fetching the kv history ----------------------------------------------------------------- */
+
+static void publish(struct node *n)
+{
+    struct snapshot_install *in = &n->snapshot_install;
+    in->stage = INSTALL_PUBLISHING;
+    in->install = (struct store_install){.done = on_published, .ctx = n};
+    store_install(n->store, &in->install);
+}
+
+static void publish_without_history(struct node *n, enum err cause)
+{
+    log_info(n->ports.log, "cannot fetch the key history; it begins at the snapshot",
+             log_text("err", err_name(cause)));
+    kv_history_import_drop_copy(n);
+    publish(n);
+}
+
+static void fetch_history(struct node *n);
+
+static void on_history_reply(void *ctx, const struct node_reply *reply)
+{
+    struct node *n = ctx;
+    if (n->shutdown.stage == SHUTDOWN_DONE || n->failed) {
+        return; /* The store accepts no further work. */
+    }
+    bool is_end = false;
+    enum err e = reply->err;
+    e = e == ERR_OK ? kv_history_import_reply(n, reply->result, &is_end) : e;
+    if (e == ERR_TIMEOUT || e == ERR_UNREACHABLE) {
+        fetch_history(n);
+    } else if (e != ERR_OK) {
+        publish_without_history(n, e);
+    } else if (is_end) {
+        publish(n);
+    } else {
+        n->snapshot_install.fetch_reply_us = node_now(n);
+        fetch_history(n);
+    }
+}
+
+/* All members record the same changes, so a new leader can continue the transfer. */
+static void fetch_history(struct node *n)
+{
+    const struct snapshot_install *in = &n->snapshot_install;
+    const uint64_t now_us = node_now(n), silence_us = now_us - in->fetch_reply_us;
+    if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
+        publish_without_history(n, ERR_SHUTDOWN);
+        return;
+    }
+    if (silence_us >= FETCH_SILENCE_US_MAX || now_us - in->fetch_start_us >= FETCH_US_MAX) {
+        publish_without_history(n, ERR_TIMEOUT);
+        return;
+    }
+    const raft_id source = raft_leader(n->raft) != 0 ? raft_leader(n->raft) : in->sender;
+    /* After a partition, a snapshot can arrive before the link in the other direction is up. A
+     * request is lost until then. */
+    const struct peer_link *link = peers_find(n, source);
+    const uint64_t timeout_us =
+        link != NULL && link->up ? FETCH_SILENCE_US_MAX - silence_us : FETCH_RETRY_US;
+    struct buffer params = {0};
+    kv_history_write_request(n, &params);
+    peer_rpc_request(n, source, "history_read", buffer_bytes(&params), timeout_us, on_history_reply,
+                     n);
+    buffer_close(&params);
+}
+
 /* ---- building the state --------------------------------------------------------------------- */
 
 static void on_load_done(struct node *n)
@@ -191,9 +265,9 @@ static void on_load_done(struct node *n)
         finish_resync(n);
         return;
     }
-    in->stage = INSTALL_PUBLISHING;
-    in->install = (struct store_install){.done = on_published, .ctx = n};
-    store_install(n->store, &in->install);
+    in->stage = INSTALL_FETCHING;
+    in->fetch_start_us = in->fetch_reply_us = node_now(n);
+    fetch_history(n);
 }
 
 static void on_block_read(struct store_load *load)
@@ -246,7 +320,7 @@ static void load(struct node *n, bool incoming)
     in->hash = s->hash;
     in->bytes = s->bytes;
     enum err e = snapshot_meta_decode(s->meta, &in->meta);
-    kv_history_load_last(n, in->meta.last_changes);
+    kv_history_import_begin(n, s->last.index, in->meta.last_changes);
     in->stage = INSTALL_LOADING;
     state_restore_begin(n->state);
     hash_check_restore_begin(n);
@@ -272,7 +346,7 @@ void snapshot_install_state_only(struct node *n, bool incoming)
         return;
     }
     in->meta = (struct snapshot_meta){0};
-    kv_history_load_last(n, (struct bytes){0});
+    kv_history_import_begin(n, 0, (struct bytes){0});
     state_restore_begin(n->state); /* Without a snapshot, start from an empty state. */
     hash_check_restore_begin(n);
     finish_resync(n);
@@ -328,6 +402,7 @@ void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *
 {
     struct snapshot_install *in = &n->snapshot_install;
     resync_cancel(n);
+    in->sender = n->decoded.message.from;
     if (s->offset_bytes == 0 || s->last.index != in->receiving.index ||
         s->last.term != in->receiving.term) {
         in->receiving = s->last;

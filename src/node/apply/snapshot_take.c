@@ -92,11 +92,15 @@ bool snapshot_is_state_complete(const struct node *n)
            n->apply.last_applied >= n->snapshot_take.not_before_index;
 }
 
-static bool can_take_snapshot(const struct node *n)
+static bool can_save(const struct node *n)
 {
     return !n->snapshot_take.saving && snapshot_is_state_complete(n) && !n->failed &&
-           n->shutdown.stage < SHUTDOWN_DRAIN && store_probe_error(n->store) == NULL &&
-           n->apply.last_applied > store_snapshot(n->store)->last.index;
+           n->shutdown.stage < SHUTDOWN_DRAIN && store_probe_error(n->store) == NULL;
+}
+
+static bool can_take_snapshot(const struct node *n)
+{
+    return can_save(n) && n->apply.last_applied > store_snapshot(n->store)->last.index;
 }
 
 /* ---- Saving ---------------------------------------------------------------------------------- */
@@ -118,15 +122,22 @@ static void on_save_failed(struct node *n, const struct store_save *save)
                      &(struct node_reply){.err = save->err, .message = save->errmsg.text});
 }
 
+static void on_history_saved(struct store_save *save)
+{
+    struct node *n = save->ctx;
+    n->snapshot_take.saving = false;
+    kv_history_export_close(&save->changes);
+    node_request_round(n);
+}
+
 static void on_save_done(struct store_save *save)
 {
     struct node *n = save->ctx;
     struct snapshot_take *t = &n->snapshot_take;
-    t->saving = false;
+    on_history_saved(save);
     t->renew = false;
     state_snapshot_release(n->state, t->root);
     t->root = NULL;
-    node_request_round(n);
     if (save->err != ERR_OK && save->err != ERR_EXISTS) {
         on_save_failed(n, save);
         return;
@@ -159,6 +170,16 @@ void snapshot_encode_current_meta(struct node *n, struct buffer *out)
     buffer_close(&last_changes);
 }
 
+/* Adds the kv history to the prepared request and submits it. */
+static void start_save(struct node *n)
+{
+    struct snapshot_take *t = &n->snapshot_take;
+    t->saving = true;
+    t->is_history_unsaved = false;
+    kv_history_export(&n->history, &t->save.changes);
+    store_save(n->store, &t->save);
+}
+
 static void take_snapshot(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
@@ -167,7 +188,6 @@ static void take_snapshot(struct node *n)
     struct buffer encoded = {0};
     snapshot_encode_current_meta(n, &encoded);
     t->root = state_snapshot_take(n->state);
-    t->saving = true;
     t->start_us = node_now(n);
     t->root_log_bytes = t->log_bytes;
     t->root_apply_us = t->apply_us;
@@ -178,7 +198,7 @@ static void take_snapshot(struct node *n)
         .done = on_save_done,
         .ctx = n,
     };
-    store_save(n->store, &t->save);
+    start_save(n);
     buffer_close(&encoded);
 }
 
@@ -187,6 +207,11 @@ void snapshot_take_round(struct node *n)
     struct snapshot_take *t = &n->snapshot_take;
     store_reserve(n->store,
                   state_bytes(n->state) + state_count(n->state) * SNAPSHOT_PAIR_HEADER_BYTES);
+    if (t->is_history_unsaved && can_save(n)) {
+        t->save = (struct store_save){
+            .last = {.index = n->apply.last_applied}, .done = on_history_saved, .ctx = n};
+        start_save(n);
+    }
     bool requested = !STAILQ_EMPTY(&t->waiters) || t->renew;
     if ((!requested && !is_due(n)) || !can_take_snapshot(n)) {
         return;

@@ -48,7 +48,7 @@ struct snapshot_waiter {
 struct snapshot_take {
     bool saving;
     struct store_save save;
-    struct state_snapshot *root; /* while saving */
+    struct state_snapshot *root; /* While saving, unless only the kv history is saved. */
     uint64_t start_us;
     uint64_t log_bytes;      /* Bytes applied since the last snapshot. */
     uint64_t root_log_bytes; /* Portion covered by root. */
@@ -57,6 +57,7 @@ struct snapshot_take {
     uint64_t not_before_us;      /* Earliest time of the next automatic snapshot. */
     uint64_t retry_us;           /* Retry time after a failure, or 0. */
     uint32_t failures;           /* Consecutive failures. */
+    bool is_history_unsaved;     /* The kv history belongs to an installed snapshot. */
     bool renew;                  /* The current snapshot must be replaced. */
     raft_index not_before_index; /* No snapshots until replay reaches this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;
@@ -130,6 +131,7 @@ struct incoming_chunk {
 enum install_stage {
     INSTALL_NONE,       /* Idle or receiving chunks. */
     INSTALL_LOADING,    /* Building the state from the verified file. */
+    INSTALL_FETCHING,   /* Copying the kv history from the leader. */
     INSTALL_PUBLISHING, /* Replacing the snapshot and log on disk. */
 };
 
@@ -146,7 +148,10 @@ struct snapshot_install {
     struct raft_pos last;
     uint64_t bytes;
     uint64_t start_us; /* Time of the first chunk received. */
-    bool warned;       /* A failure has been logged. */
+    raft_id sender;    /* Sender of the most recent chunk. */
+    uint64_t fetch_start_us;
+    uint64_t fetch_reply_us; /* Time of the last reply, or fetch_start_us. */
+    bool warned;             /* A failure has been logged. */
 };
 
 void snapshot_install_init(struct node *n);

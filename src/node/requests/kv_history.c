@@ -4,47 +4,107 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "machine/kv.h"
 #include "node/node_internal.h"
-#include "wire/reader.h"
+#include "store/little_endian.h"
 #include "wire/writer.h"
 
 enum {
     BLOCK_BYTES = 64 << 10,
-    EVICT_BYTES_MAX = 4 << 20, /* Limit per eviction step, which takes about 1 ms. */
+    HEADER_BYTES = 20,
+    /* Limits per eviction step, which takes about 1 ms. */
+    EVICT_BYTES_MAX = 4 << 20,
+    EVICT_CHANGES_MAX = 4096,
+    RECENT_BLOCKS = 64, /* Blocks that are searched for an earlier version of a key. */
     /* Reply limits. An entry's changes are never split across replies. */
     REPLY_CHANGES_MAX = 1000,
     REPLY_BYTES_MAX = 256 << 10,
     VISITED_MAX = 50000,        /* Includes changes that do not match the query. */
-    LAST_BYTES_MAX = 4 << 20,   /* Limit on changes stored in a snapshot. */
     ENTRY_BYTES_MAX = 16 << 20, /* Limit on one entry's changes, unless the history is larger. */
     /* A long poll reports its progress after this many bytes of changes have been recorded. */
     PROGRESS_BYTES_MAX = 1 << 20,
 };
 
-/* Header of a stored change. */
-struct change_header {
-    raft_index index;
-    uint32_t key_bytes, before_bytes, after_bytes; /* The data follows in this order. */
-};
+/* ---- Encoding -------------------------------------------------------------------------------- */
 
-/* Block of consecutive changes, each preceded by its header. */
-struct history_block {
-    TAILQ_ENTRY(history_block) link;
-    raft_index last; /* log index of the last change in this block */
-    size_t used, size;
-    uint8_t bytes[];
-};
+size_t kv_change_size(const struct kv_change *change)
+{
+    return HEADER_BYTES + change->key.size + change->before.size + change->after.size;
+}
+
+static uint8_t *put_bytes(uint8_t *to, struct bytes from)
+{
+    if (from.size > 0) {
+        memcpy(to, from.data, from.size);
+    }
+    return to + from.size;
+}
+
+void kv_change_encode(const struct kv_change *change, uint8_t *out)
+{
+    out = put_u64(out, change->index);
+    out = put_u32(out, (uint32_t)change->key.size);
+    out = put_u32(out, (uint32_t)change->before.size);
+    out = put_u32(out, (uint32_t)change->after.size);
+    put_bytes(put_bytes(put_bytes(out, change->key), change->before), change->after);
+}
+
+bool kv_change_decode(struct bytes *encoded, struct kv_change *out)
+{
+    if (encoded->size < HEADER_BYTES) {
+        return false;
+    }
+    uint32_t key_bytes, before_bytes, after_bytes;
+    const uint8_t *from = get_u64(encoded->data, &out->index);
+    from = get_u32(get_u32(get_u32(from, &key_bytes), &before_bytes), &after_bytes);
+    const uint64_t size = (uint64_t)HEADER_BYTES + key_bytes + before_bytes + after_bytes;
+    if (size > encoded->size) {
+        return false;
+    }
+    out->key = bytes_of(from, key_bytes);
+    out->before = bytes_of(from + key_bytes, before_bytes);
+    out->after = bytes_of(out->before.data + before_bytes, after_bytes);
+    *encoded = bytes_of(encoded->data + size, encoded->size - size);
+    return true;
+}
 
 /* ---- Recording ------------------------------------------------------------------------------- */
 
-static void evict_oldest(struct kv_history *h)
+/* Returns the kv key of a change, which is valid until the next call. */
+static struct bytes key_of(struct kv_history *h, const struct kv_change *change)
+{
+    return machine_kv_key(change->key, h->prefix.size, &h->scratch);
+}
+
+static void free_oldest(struct kv_history *h)
 {
     struct history_block *block = TAILQ_FIRST(&h->blocks);
     TAILQ_REMOVE(&h->blocks, block, link);
-    h->first = block->last + 1;
-    h->bytes -= block->size;
+    h->blocks_count--;
+    h->bytes -= block->data->size;
+    blob_unref(block->data);
     free(block);
+}
+
+/* Returns the number of changes that were added to the summary. */
+static size_t evict_oldest(struct kv_history *h)
+{
+    const struct history_block *block = TAILQ_FIRST(&h->blocks);
+    struct kv_history_position at = {.block = block};
+    struct kv_change change;
+    size_t count = 0;
+    /* The block's last entry can continue in later blocks. All of it is summarized at once. */
+    while (block->last >= h->first && kv_history_next(&at, &change) &&
+           change.index <= block->last) {
+        if (change.index >= h->first) {
+            kv_summary_add(&h->evicted, key_of(h, &change), change.index);
+            count++;
+        }
+    }
+    h->first = max_u64(h->first, block->last + 1);
+    free_oldest(h);
+    return count;
 }
 
 bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from)
@@ -60,9 +120,10 @@ static bool can_evict(const struct kv_history *h)
 
 static void evict_excess(struct kv_history *h)
 {
-    size_t initial_bytes = h->bytes;
-    while (can_evict(h) && initial_bytes - h->bytes < EVICT_BYTES_MAX) {
-        evict_oldest(h);
+    size_t initial_bytes = h->bytes, changes = 0;
+    while (can_evict(h) && initial_bytes - h->bytes < EVICT_BYTES_MAX &&
+           changes < EVICT_CHANGES_MAX) {
+        changes += evict_oldest(h);
     }
 }
 
@@ -73,43 +134,33 @@ bool kv_history_pin(struct kv_history *h, raft_index from)
     return can_evict(h);
 }
 
-static struct history_block *reserve_block(struct kv_history *h, size_t size)
+static struct history_block *add_block(struct kv_history *h, size_t size)
 {
-    struct history_block *last = TAILQ_LAST(&h->blocks, history_blocks);
-    if (last != NULL && last->size - last->used >= size) {
-        return last;
-    }
-    size_t capacity = size > BLOCK_BYTES ? size : BLOCK_BYTES;
-    struct history_block *block = alloc_bytes(sizeof *block + capacity);
-    *block = (struct history_block){.size = capacity};
+    struct history_block *block = NEW(struct history_block);
+    block->data = blob_new(size > BLOCK_BYTES ? size : BLOCK_BYTES);
     TAILQ_INSERT_TAIL(&h->blocks, block, link);
-    h->bytes += capacity;
-    evict_excess(h);
+    h->blocks_count++;
+    h->bytes += block->data->size;
     return block;
 }
 
-static void block_append(struct history_block *block, const void *data, size_t size)
+void kv_history_record(struct kv_history *h, const struct kv_change *change)
 {
-    if (size > 0) {
-        memcpy(block->bytes + block->used, data, size);
-        block->used += size;
-    }
-}
-
-static void record_change(struct kv_history *h, const struct kv_change *change)
-{
-    const struct change_header header = {.index = change->index,
-                                         .key_bytes = (uint32_t)change->key.size,
-                                         .before_bytes = (uint32_t)change->before.size,
-                                         .after_bytes = (uint32_t)change->after.size};
-    size_t size = sizeof header + change->key.size + change->before.size + change->after.size;
-    struct history_block *block = reserve_block(h, size);
+    const size_t size = kv_change_size(change);
     h->recorded_bytes += size;
+    if (change->index < h->first) { /* The beginning of this entry has already been evicted. */
+        kv_summary_add(&h->evicted, key_of(h, change), change->index);
+        return;
+    }
+    struct history_block *block = TAILQ_LAST(&h->blocks, history_blocks);
+    const bool is_full = block == NULL || block->data->size - block->used < size;
+    block = is_full ? add_block(h, size) : block;
+    kv_change_encode(change, block->data->data + block->used);
+    block->used += size;
     block->last = change->index;
-    block_append(block, &header, sizeof header);
-    block_append(block, change->key.data, change->key.size);
-    block_append(block, change->before.data, change->before.size);
-    block_append(block, change->after.data, change->after.size);
+    if (is_full) {
+        evict_excess(h);
+    }
 }
 
 static void on_change(void *ctx, struct bytes key, struct bytes before, struct bytes after)
@@ -120,7 +171,7 @@ static void on_change(void *ctx, struct bytes key, struct bytes before, struct b
     }
     struct kv_history *h = &n->history;
     const raft_index index = n->apply.last_applied + 1; /* being applied */
-    record_change(
+    kv_history_record(
         h, &(struct kv_change){.index = index, .key = key, .before = before, .after = after});
     if (waiters_are_waiting(&h->polls)) {
         waiters_wake(&h->polls, machine_kv_key(key, h->prefix.size, &h->scratch), index);
@@ -137,15 +188,10 @@ bool kv_history_next(struct kv_history_position *at, struct kv_change *out)
     if (at->block == NULL) {
         return false;
     }
-    struct change_header header;
-    memcpy(&header, at->block->bytes + at->offset, sizeof header);
-    const uint8_t *from = at->block->bytes + at->offset + sizeof header;
-    out->index = header.index;
-    out->key = bytes_of(from, header.key_bytes);
-    out->before = bytes_of(from + header.key_bytes, header.before_bytes);
-    out->after = bytes_of(out->before.data + header.before_bytes, header.after_bytes);
-    at->offset += sizeof header + header.key_bytes + header.before_bytes + header.after_bytes;
-    return true;
+    struct bytes rest = bytes_of(at->block->data->data + at->offset, at->block->used - at->offset);
+    const bool is_valid = kv_change_decode(&rest, out);
+    at->offset = at->block->used - rest.size;
+    return is_valid;
 }
 
 struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from)
@@ -163,93 +209,107 @@ struct kv_history_position kv_history_seek(const struct kv_history *h, raft_inde
     return at;
 }
 
-/* ---- Snapshot support ------------------------------------------------------------------------ */
+/* ---- Lifetime -------------------------------------------------------------------------------- */
 
-void kv_history_write_last(const struct node *n, struct buffer *out)
+void kv_history_init(struct kv_history *h, uint64_t bytes_max)
 {
-    const struct kv_history *h = &n->history;
-    struct kv_history_position at = kv_history_seek(h, n->apply.last_applied);
-    struct kv_change change;
-    struct buffer fields = {0};
-    uint32_t count = 0;
-    while (fields.size <= LAST_BYTES_MAX && kv_history_next(&at, &change) &&
-           change.index == n->apply.last_applied) {
-        write_bin(&fields, change.key);
-        write_bin(&fields, change.before);
-        write_bin(&fields, change.after);
-        count += 3;
-    }
-    if (h->first <= n->apply.last_applied && fields.size <= LAST_BYTES_MAX) {
-        write_array(out, count);
-        buffer_add_bytes(out, buffer_bytes(&fields));
-    } else {
-        write_nil(out);
-    }
-    buffer_close(&fields);
-}
-
-void kv_history_load_last(struct node *n, struct bytes last_changes)
-{
-    buffer_clear(&n->history.last);
-    buffer_add_bytes(&n->history.last, last_changes);
-}
-
-static void init_from_snapshot(struct node *n)
-{
-    struct kv_history *h = &n->history;
-    struct reader r = reader_of(buffer_bytes(&h->last));
-    bool is_known = reader_peek(&r) == WIRE_ARRAY;
-    uint32_t count = is_known ? read_array(&r) : 0;
-    h->first = n->apply.last_applied + !is_known;
-    for (uint32_t i = 0; i + 2 < count && r.err == ERR_OK; i += 3) {
-        struct kv_change change = {.index = n->apply.last_applied};
-        change.key = read_bin(&r, SIZE_MAX);
-        change.before = read_bin(&r, SIZE_MAX);
-        change.after = read_bin(&r, SIZE_MAX);
-        if (r.err == ERR_OK && change.key.size > h->prefix.size) {
-            record_change(h, &change);
-        }
-    }
-    buffer_close(&h->last);
-}
-
-void kv_history_open(struct node *n)
-{
-    struct kv_history *h = &n->history;
+    *h = (struct kv_history){
+        .bytes_max = bytes_max, .pinned = KV_HISTORY_UNPINNED, .first = 1, .floor = 1};
     TAILQ_INIT(&h->blocks);
     waiters_init(&h->polls);
-    h->bytes_max = n->options.history_bytes_max;
-    h->pinned = KV_HISTORY_UNPINNED;
     machine_kv_prefix(&h->prefix);
-    init_from_snapshot(n);
-    state_set_listener(n->state, &(struct state_listener){.prefix = buffer_bytes(&h->prefix),
-                                                          .changed = on_change,
-                                                          .ctx = n});
+}
+
+void kv_history_listen(struct node *n)
+{
+    const struct state_listener listener = {
+        .prefix = buffer_bytes(&n->history.prefix), .changed = on_change, .ctx = n};
+    state_set_listener(n->state, &listener);
 }
 
 static void drop_all(struct kv_history *h)
 {
     while (!TAILQ_EMPTY(&h->blocks)) {
-        evict_oldest(h);
+        free_oldest(h);
     }
+    kv_summary_close(&h->evicted);
 }
 
-void kv_history_reset(struct node *n)
+void kv_history_replace(struct kv_history *h, struct kv_history *from)
 {
-    drop_all(&n->history);
-    init_from_snapshot(n);
-    waiters_wake_all(&n->history.polls, 0);
+    drop_all(h);
+    TAILQ_CONCAT(&h->blocks, &from->blocks, link);
+    h->blocks_count = from->blocks_count;
+    h->bytes = from->bytes;
+    h->first = from->first;
+    h->floor = from->floor;
+    h->evicted = from->evicted;
+    from->evicted = (struct kv_summary){0};
+    waiters_wake_all(&h->polls, 0);
 }
 
-void kv_history_close(struct node *n)
+void kv_history_close(struct kv_history *h)
 {
-    struct kv_history *h = &n->history;
-    if (h->prefix.size > 0) {
-        drop_all(h);
-    }
-    buffer_close(&h->last);
+    drop_all(h);
     buffer_close(&h->prefix);
     buffer_close(&h->scratch);
+}
+
+/* ---- Resuming from before the history -------------------------------------------------------- */
+
+static bool is_older(struct bytes stored, raft_index index)
+{
+    struct kv_record record;
+    return stored.size > 0 && machine_kv_read_record(stored, &record) && record.version < index;
+}
+
+/* Returns the first index from `from` on at which the key may have changed. A record that is older
+ * than `from` proves that the key did not change for as long as that record existed, however
+ * imprecise the summary is. This is the case of a client that waits for a lock. */
+static raft_index skip_unchanged_key(struct node *n, struct bytes key, raft_index from)
+{
+    struct kv_history *h = &n->history;
+    struct buffer *path = &h->scratch;
+    buffer_clear(path);
+    buffer_add_bytes(path, buffer_bytes(&h->prefix));
+    machine_kv_add_key(key, path);
+    struct bytes stored;
+    if (state_get(n->state, buffer_bytes(path), &stored) && is_older(stored, from)) {
+        return max_u64(from, n->apply.last_applied + 1);
+    }
+    if (from >= h->first) {
+        return from;
+    }
+    struct kv_history_position at = {.block = TAILQ_LAST(&h->blocks, history_blocks)};
+    for (size_t i = 1; i < min_u64(h->blocks_count, RECENT_BLOCKS); i++) {
+        at.block = TAILQ_PREV(at.block, history_blocks, link);
+    }
+    struct kv_change change;
+    while (kv_history_next(&at, &change)) {
+        if (change.index >= from && bytes_equal(change.key, buffer_bytes(path))) {
+            return is_older(change.before, from) ? change.index : from;
+        }
+    }
+    return from;
+}
+
+/* Returns an index such that the keys did not change from q->from until just before it. */
+static raft_index skip_unchanged(struct node *n, const struct kv_history_query *q)
+{
+    const struct kv_history *h = &n->history;
+    /* Not even an old record proves anything below the floor: the cluster may have been restored
+     * from a backup, which reverts keys without recording a change. */
+    if (q->from < h->floor) {
+        return q->from;
+    }
+    raft_index from = q->from;
+    if (kv_keys_are_single(&q->keys)) {
+        from = skip_unchanged_key(n, q->keys.lo, from);
+    }
+    if (from < h->first && kv_summary_last_change(&h->evicted, &q->keys) < from) {
+        return h->first;
+    }
+    return from;
 }
 
 /* ---- Queries --------------------------------------------------------------------------------- */
@@ -260,8 +320,10 @@ struct history_scan {
     struct buffer changes; /* encoded */
     uint32_t count;
     uint32_t visited;
-    raft_index last; /* Index of the last change visited. */
-    raft_index next; /* Resume index if the reply is full, otherwise 0. */
+    raft_index last;  /* Index of the last change visited. */
+    raft_index added; /* Index of the last change that matched. */
+    bool is_blocked;  /* The entry at `next` is oversized. */
+    raft_index next;  /* Resume index if the reply is full, otherwise 0. */
 };
 
 static void write_record(struct buffer *out, const char *name, struct bytes record)
@@ -272,15 +334,9 @@ static void write_record(struct buffer *out, const char *name, struct bytes reco
     }
 }
 
-static bool has_prefix(struct bytes key, struct bytes prefix)
-{
-    return prefix.size == 0 ||
-           (key.size >= prefix.size && memcmp(key.data, prefix.data, prefix.size) == 0);
-}
-
 /* Returns true if an entry would have been evicted at once had no cursor pinned it, as after the
  * deletion of many large values. Copying it into a reply would stall the node. `change` is the
- * entry's first change, and `rest` is the position after it. */
+ * entry's first matching change, and `rest` is the position after it. */
 static bool is_oversized(const struct kv_history *h, struct kv_change change,
                          struct kv_history_position rest)
 {
@@ -301,16 +357,22 @@ static bool scan_change(struct history_scan *r, const struct kv_change *change,
 {
     bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
                    ++r->visited > VISITED_MAX;
-    if (r->last != change->index && (is_full || is_oversized(r->history, *change, rest))) {
+    if (r->last != change->index && is_full) {
         r->next = change->index;
         return false;
     }
     r->last = change->index;
-    struct bytes key = machine_kv_key(change->key, r->history->prefix.size, &r->history->scratch);
-    if (!has_prefix(key, r->q->prefix) ||
+    struct bytes key = key_of(r->history, change);
+    if (!kv_keys_contain(&r->q->keys, key) ||
         (r->q->watcher != NULL && !script_host_wants_change(r->q->watcher, change->index, key))) {
         return true;
     }
+    if (r->added != change->index && is_oversized(r->history, *change, rest)) {
+        r->next = change->index;
+        r->is_blocked = true;
+        return false;
+    }
+    r->added = change->index;
     r->count++;
     write_map(&r->changes,
               2 + (uint32_t)(change->after.size > 0) + (uint32_t)(change->before.size > 0));
@@ -352,18 +414,19 @@ bool kv_history_read(struct node *n, const struct kv_history_query *q, struct bu
 {
     struct kv_history *h = &n->history;
     struct history_scan r = {.q = q, .history = h};
-    if (q->from < h->first) {
+    const raft_index from = skip_unchanged(n, q);
+    if (from < h->first) {
         write_compacted(h->first, out);
         return true;
     }
-    struct kv_history_position at = kv_history_seek(h, q->from);
+    struct kv_history_position at = kv_history_seek(h, from);
     struct kv_change change;
     bool has_room = true;
     while (has_room && r.changes.size <= q->bytes_max && kv_history_next(&at, &change)) {
         has_room = scan_change(&r, &change, at);
     }
     bool has_reply = r.count > 0 || !has_room;
-    if (!has_room && r.last == 0) { /* The first entry is oversized. */
+    if (r.is_blocked && r.count == 0) {
         write_compacted(r.next + 1, out);
     } else if (has_reply) {
         write_changes(out, r.count, buffer_bytes(&r.changes),

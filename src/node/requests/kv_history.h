@@ -1,8 +1,11 @@
 /* Bounded in-memory history of recent kv changes, with old and new values. Private to src/node.
  *
  * The log stores commands rather than their effects, so each node records the effects as it applies
- * them. Snapshot metadata includes the changes made by the snapshot's last entry, so the history is
- * complete from that entry on after a restart. */
+ * them. Evicted changes leave a trace in a summary, which lets a watch resume from before the
+ * history if its keys have not changed. kv_history_copy.h preserves both across restarts.
+ *
+ * Invariant: floor <= first. The blocks contain every change from `first` on, and the summary
+ * covers every change in [floor, first). */
 #ifndef MK_NODE_REQUESTS_KV_HISTORY_H
 #define MK_NODE_REQUESTS_KV_HISTORY_H
 
@@ -11,24 +14,33 @@
 
 #include "base/bytes.h"
 #include "base/waiters.h"
+#include "node/requests/kv_summary.h"
 #include "raft/raft.h"
 
 struct node;
 struct script_host;
 
-struct history_block;
+/* Block of consecutive changes; see kv_change_encode(). */
+struct history_block {
+    TAILQ_ENTRY(history_block) link;
+    raft_index last;   /* Log index of the last change in this block. */
+    struct blob *data; /* The used part is immutable, and may be shared with the disk thread. */
+    size_t used;
+};
 TAILQ_HEAD(history_blocks, history_block);
 
 struct kv_history {
     struct history_blocks blocks; /* Oldest first. */
+    size_t blocks_count;
     size_t bytes;
     uint64_t bytes_max; /* Only pinned changes or a single large change can exceed this limit. */
     uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
     raft_index pinned;       /* Changes from this index on are not evicted. */
     raft_index first;        /* The history is complete from this index on. */
-    struct buffer prefix;    /* State key prefix of kv records. */
+    raft_index floor;        /* Nothing is known about earlier entries. */
+    struct kv_summary evicted;
+    struct buffer prefix; /* State key prefix of kv records. */
     struct buffer scratch;
-    struct buffer last; /* Changes from the snapshot being loaded. */
     /* Long polls by prefix. The tag of a woken poll is the index of the first change that it may
      * have missed, or 0 if that is unknown. */
     struct waiters polls;
@@ -41,6 +53,13 @@ struct kv_change {
     struct bytes key, before, after; /* State key and records; an absent record is empty. */
 };
 
+/* A change is encoded as its index (64 bits), the sizes of key, before and after (32 bits each),
+ * and their data. Integers are little-endian. */
+size_t kv_change_size(const struct kv_change *change);
+void kv_change_encode(const struct kv_change *change, uint8_t *out);
+/* Consumes the first change in *encoded. Returns false if it is truncated. */
+bool kv_change_decode(struct bytes *encoded, struct kv_change *out);
+
 /* Iterator over the changes. The iterator and the changes that it returns remain valid until those
  * changes are evicted. */
 struct kv_history_position {
@@ -48,11 +67,15 @@ struct kv_history_position {
     size_t offset;
 };
 
-/* Starts recording changes. */
-void kv_history_open(struct node *n);
-void kv_history_close(struct node *n);
-/* Resets the history after the state is replaced. */
-void kv_history_reset(struct node *n);
+void kv_history_init(struct kv_history *h, uint64_t bytes_max);
+/* Accepts a zeroed object. */
+void kv_history_close(struct kv_history *h);
+/* Starts recording the changes that the node applies. */
+void kv_history_listen(struct node *n);
+/* Appends a change, whose index must not be lower than that of the previous one. */
+void kv_history_record(struct kv_history *h, const struct kv_change *change);
+/* Replaces the changes and the summary with those of `from`, which must be closed afterward. */
+void kv_history_replace(struct kv_history *h, struct kv_history *from);
 
 /* Returns the position of the first change at or after index `from`. */
 struct kv_history_position kv_history_seek(const struct kv_history *h, raft_index from);
@@ -65,21 +88,15 @@ bool kv_history_pin(struct kv_history *h, raft_index from);
 /* Returns true if pinning `from` prevents the eviction of the oldest changes. */
 bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
 
-/* Encodes the last applied entry's changes for a snapshot as [key, before, after, ...], or nil if
- * they are too large. */
-void kv_history_write_last(const struct node *n, struct buffer *out);
-/* Saves a snapshot's changes for the next kv_history_open() or kv_history_reset(). */
-void kv_history_load_last(struct node *n, struct bytes last_changes);
-
-/* kv_history_read() appends {changes = [{index, key, after, before}, ...], next} for keys with the
- * prefix, starting at index `from`. next is the index at which to resume. before or after is
- * omitted if the key did not exist at that point. If the range has been evicted, or begins with an
- * entry that is larger than the history, the function appends {compacted} with the first available
- * index. If there are no changes yet, it returns false and appends nothing. The list is empty if a
- * long run of changes had no match. */
+/* kv_history_read() appends {changes = [{index, key, after, before}, ...], next} for the keys,
+ * starting at index `from`. next is the index at which to resume. before or after is omitted if the
+ * key did not exist at that point. If an evicted change may concern the keys, or their first change
+ * belongs to an entry that is larger than the history, the function appends {compacted} with the
+ * first available index. If there are no changes yet, it returns false and appends nothing. The
+ * list is empty if a long run of changes had no match. */
 struct kv_history_query {
     raft_index from;
-    struct bytes prefix;
+    struct kv_keys keys;
     /* If not NULL, omit keys that the scripts in this script host are not watching. */
     struct script_host *watcher;
     /* The scan stops as soon as the reply exceeds this size. Such a reply may end in the middle of

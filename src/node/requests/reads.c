@@ -292,7 +292,7 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
     };
     struct bytes credential = read_str_or_bin(&r, SIZE_MAX);
     *out = query;
-    enum err err = reader_end(&r);
+    enum err err = x->kind == READ_CHANGES ? r.err : reader_end(&r);
     if (err == ERR_OK && credential.size > 0) {
         const struct machine_request request = {
             .machine = query.machine, .name = query.name, .args = query.args, .is_query = true};
@@ -336,6 +336,16 @@ static void complete_if_room(struct node *n, struct pending_read *x, size_t room
     }
 }
 
+static struct kv_keys read_watched_keys(const struct pending_read *x, struct bytes args)
+{
+    struct reader prefix = reader_of(view_get(args, "prefix")), r = reader_of(slice_bytes(x->query));
+    struct kv_keys keys = {.prefix = read_str_or_bin(&prefix, SIZE_MAX)};
+    read_raw(&r);
+    keys.lo = read_str_or_bin(&r, SIZE_MAX);
+    keys.hi = read_str_or_bin(&r, SIZE_MAX);
+    return keys;
+}
+
 static void serve_changes(struct node *n, struct pending_read *x)
 {
     struct errmsg errmsg = {""};
@@ -344,9 +354,8 @@ static void serve_changes(struct node *n, struct pending_read *x)
     enum err err = read_query(n, x, &query, &errmsg);
     const size_t room_bytes = room_for_result(x);
     if (err == ERR_OK) {
-        struct reader prefix = reader_of(view_get(query.args, "prefix"));
         const struct kv_history_query q = {.from = x->version,
-                                           .prefix = read_str_or_bin(&prefix, SIZE_MAX),
+                                           .keys = read_watched_keys(x, query.args),
                                            .watcher = x->watched_only ? n->scripts : NULL,
                                            .bytes_max = room_bytes};
         if (!kv_history_read(n, &q, &n->apply.result)) {
@@ -354,7 +363,7 @@ static void serve_changes(struct node *n, struct pending_read *x)
             bool reports_progress =
                 x->watched_only && kv_history_is_progress_due(&n->history, x->recorded_bytes);
             if (x->long_poll && !reports_progress && !shutdown_rejects_requests(n)) {
-                block_poll(n, x, q.prefix);
+                block_poll(n, x, q.keys.prefix);
                 return;
             }
             kv_history_write_empty(x->version, &n->apply.result);

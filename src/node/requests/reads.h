@@ -30,7 +30,8 @@ struct pending_read {
     TAILQ_ENTRY(pending_read) link; /* Link in the batch. */
     struct read_batch *batch;
     enum read_kind kind;
-    struct slice query; /* [machine, name, args, user, credential] */
+    /* [machine, name, args, user, credential], followed for READ_CHANGES by first_key and end_key. */
+    struct slice query;
     struct wheel_timer deadline;
     struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
     struct key_waiter poll;          /* In kv_history.polls while a long poll is blocked. */
@@ -87,6 +88,8 @@ struct read_request {
     uint64_t version;
     bool long_poll;    /* READ_CHANGES: block until there is a change at or after version. */
     bool watched_only; /* READ_CHANGES: only the keys that this node's scripts are watching. */
+    /* READ_CHANGES: bounds that narrow the prefix, and therefore need no permission. */
+    struct bytes first_key, end_key;
     struct kv_range_read range; /* READ_RANGE */
     uint64_t timeout_us;
     struct node_caller caller;

@@ -119,24 +119,36 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
     return 3;
 }
 
-/* changes(prefix, from, wait_ms) -> Batch, next index, compacted | nil, err. The caller closes the
- * batch. If compacted is true, the changes before the next index are lost. A nil prefix selects the
+/* Returns an optional string argument, whose data is NULL if it is absent. Stack: [-0, +0]. */
+static struct bytes opt_bytes(lua_State *L, int index)
+{
+    size_t size;
+    const char *text = luaL_optlstring(L, index, NULL, &size);
+    return bytes_of(text, size);
+}
+
+/* changes(prefix, from, wait_ms, [first_key], [end_key]) -> Batch, next index, compacted | nil, err.
+ * The caller closes the batch. If compacted is true, the changes before the next index are lost. A nil prefix selects the
  * prefixes that were passed to watch_prefix(). Stack: [-0, +2 or +3]. */
 static int core_changes(lua_State *L)
 {
-    size_t size;
-    const char *prefix = luaL_optlstring(L, 1, NULL, &size);
+    const struct bytes prefix = opt_bytes(L, 1), first_key = opt_bytes(L, 4),
+                       end_key = opt_bytes(L, 5);
     lua_Integer from = luaL_checkinteger(L, 2), wait_ms = luaL_checkinteger(L, 3);
     task_require_waitable(L);
     struct buffer params = {0};
-    write_array(&params, 3);
-    if (prefix != NULL) {
-        write_str(&params, bytes_of(prefix, size));
+    write_array(&params, first_key.data != NULL ? 5 : 3);
+    if (prefix.data != NULL) {
+        write_str(&params, prefix);
     } else {
         write_nil(&params);
     }
     write_i64(&params, from);
     write_i64(&params, wait_ms);
+    if (first_key.data != NULL) {
+        write_str(&params, first_key);
+        write_str(&params, end_key);
+    }
     return request_wait_then(L, "changes", &params, changes_received);
 }
 
