@@ -6,8 +6,8 @@
 -- failed watch is closed and reports the error to its reader.
 --
 -- The initial keys are listed from the local state. Changes made before the follower started are read from
--- the node's change history. A change that the listing already reflects is skipped. If changes are lost (a
--- snapshot was installed or the reader is too slow), the watch emits a "gap" and lists the keys again. All
+-- the node's change history. A change that the listing already reflects is skipped. If changes are lost (the
+-- node has evicted them or the reader is too slow), the watch emits a "gap" and lists the keys again. All
 -- changes made by one log entry become readable together.
 --
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
@@ -123,10 +123,25 @@ local function wants_entry(watch, index)
   return index >= watch.from and (watch.has_start or index > core.replay_index())
 end
 
--- Reports a gap to each watch that needs any of the lost log entries `first` through `last`.
+-- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
+-- so that evicted changes to other keys do not count as lost.
+local function read_changes(watch, from)
+  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key)
+end
+
+local function is_unchanged(watch, first, last)
+  local batch <close>, next_index, compacted = read_changes(watch, math.max(first, watch.from))
+  return batch and not compacted and (batch:next() or next_index) > last
+end
+
+-- Reports a gap to each watch that may need any of the lost log entries `first` through `last`.
 local function mark_gap_all(first, last)
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
-    if wants_entry(watch, last) then core.call_atomic(mark_gap, watch, first - 1) end
+    core.reset_budget()
+    local is_affected = not watch.closed and not watch.lost and wants_entry(watch, last)
+    if is_affected and not is_unchanged(watch, first, last) then
+      core.call_atomic(mark_gap, watch, first - 1)
+    end
   end
 end
 
@@ -310,7 +325,7 @@ end
 -- Reads changes that predate the follower and precede queued changes. Returns false to request a
 -- retry.
 function Watch:read_history()
-  local batch, next_or_err, compacted = core.changes(self.prefix, self.history_index, 0)
+  local batch, next_or_err, compacted = read_changes(self, self.history_index)
   if not batch then
     fail_if_permanent(self, next_or_err)
     return false
@@ -504,7 +519,7 @@ function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
   if not from then return nil end
   -- The follower's position does not advance past entries that do not change a watched key.
-  local batch <close>, next_index, compacted = core.changes(self.prefix, from, 0)
+  local batch <close>, next_index, compacted = read_changes(self, from)
   if not batch or compacted then return from - 1 end
   return (batch:next() or next_index) - 1
 end

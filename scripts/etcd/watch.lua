@@ -52,6 +52,12 @@ local function prefix_of(request)
   return first:sub(1, is_next and size + 1 or size) -- "a/" and "a0"
 end
 
+-- Returns the first key of a range and its exclusive end, or nil if the range is unbounded.
+local function bounds_of(request)
+  if range.is_single(request) then return request.key, request.key .. "\0" end
+  return request.key, request.range_end ~= "\0" and request.range_end or nil
+end
+
 local function matches(watcher, change)
   local request = watcher.request
   if watcher.excluded[EVENT_TYPES[change.type]] then return false end
@@ -163,6 +169,7 @@ local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
   watcher.changes, changes.keeps_values_encoded = changes, true
+  changes.first_key, changes.end_key = bounds_of(watcher.request)
   while true do
     changes:wait()
     local is_intact, err = send_available(session, watcher)
