@@ -316,7 +316,7 @@ bool node_log_entry(const struct node *n, raft_index index, raft_term *term, str
 bool node_may_diverge_at(const struct node *n, raft_index index);
 /* Queue sizes, checked by the simulator. */
 struct node_load {
-    uint64_t pending, pending_bytes;     /* Commands awaiting a reply. */
+    uint64_t pending, pending_bytes;     /* Commands awaiting a reply, except renewals. */
     uint64_t forwarded, forwarded_bytes; /* Forwarded commands awaiting the next batch. */
     uint64_t reads, reads_bytes;
     uint64_t held_appends; /* Largest number of appends waiting for disk reads for any one peer. */

@@ -84,6 +84,9 @@ void script_request_free(struct script_request *request);
 
 /* ---- options ------------------------------------------------------------------------------- */
 
+/* Number of requests beyond requests_max that tasks may have pending to maintain their leases. */
+enum { SCRIPT_URGENT_REQUESTS_MAX = 4096 };
+
 struct script_limits {
     uint64_t slice_us;        /* CPU time slice; default 2 ms */
     uint64_t warning_us;      /* CPU time without yielding that is logged; default 100 ms */

@@ -14,7 +14,7 @@ static uint64_t max_held_appends(const struct node *n)
 struct node_load node_load(const struct node *n)
 {
     return (struct node_load){
-        .pending = n->proposals.count,
+        .pending = n->proposals.count - n->proposals.renewals_count,
         .pending_bytes = n->proposals.bytes,
         .forwarded = n->proposals.forwarded_count,
         .forwarded_bytes = n->proposals.forwarded_bytes,

@@ -92,6 +92,7 @@ static const struct {
 } notifications[] = {
     {"append", on_forwarded_entries},            /* [entry, ...] */
     {"refused", on_command_rejected},            /* [session, seq, error] */
+    {"renewed", renewal_notices_receive},        /* [session, seq, result] */
     {"about", on_node_info},                     /* [client address, HTTP address, version] */
     {"acknowledged", rollback_receive_evidence}, /* [index, term] */
     {"members", roster_receive},                 /* See roster_write(). */

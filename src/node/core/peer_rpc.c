@@ -127,6 +127,13 @@ void peer_rpc_notify(struct node *n, raft_id to, const char *method, struct byte
     peers_send_frame(n, to, buffer_bytes(&n->scratch));
 }
 
+void peer_rpc_notify_urgently(struct node *n, raft_id to, const char *method, struct bytes params)
+{
+    buffer_clear(&n->scratch);
+    rpc_write_notify(&n->scratch, bytes_of_string(method), params);
+    peers_send_urgent(n, to, buffer_bytes(&n->scratch));
+}
+
 /* ---- receiving ------------------------------------------------------------------------------ */
 
 void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m)

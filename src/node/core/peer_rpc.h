@@ -47,6 +47,8 @@ void peer_rpc_request(struct node *n, raft_id to, const char *method, struct byt
 void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, struct bytes params,
                                uint64_t timeout_us, node_reply_fn reply, void *ctx);
 void peer_rpc_notify(struct node *n, raft_id to, const char *method, struct bytes params);
+/* Overtakes the frames that wait for the link, which must be congested. params must be small. */
+void peer_rpc_notify_urgently(struct node *n, raft_id to, const char *method, struct bytes params);
 /* Low-priority variants. Errors: BUSY (queue full). */
 enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_call *q,
                                        struct bytes params);

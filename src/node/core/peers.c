@@ -169,6 +169,13 @@ void peers_send_frame(struct node *n, raft_id to, struct bytes frame)
     slice_close(&copy);
 }
 
+void peers_send_urgent(struct node *n, raft_id to, struct bytes frame)
+{
+    struct slice copy = slice_copy(frame);
+    n->ports.transport->send_urgent(n->ports.transport->ctx, to, copy);
+    slice_close(&copy);
+}
+
 bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame)
 {
     struct slice copy = slice_copy(frame);
@@ -378,9 +385,7 @@ static void send_urgent(struct node *n, const struct raft_message *m)
 {
     buffer_clear(&n->scratch);
     raft_message_encode(m, NULL, (struct bytes){0}, &n->scratch);
-    struct slice frame = slice_copy(buffer_bytes(&n->scratch));
-    n->ports.transport->send_urgent(n->ports.transport->ctx, m->to, frame);
-    slice_close(&frame);
+    peers_send_urgent(n, m->to, buffer_bytes(&n->scratch));
 }
 
 /* Returns true for the small messages that leases and elections depend on. */

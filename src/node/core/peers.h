@@ -8,6 +8,7 @@
 #include "base/err.h"
 #include "node/apply/snapshots.h"
 #include "node/health/health.h"
+#include "node/requests/renewal_notices.h"
 #include "raft/raft.h"
 #include "store/store.h"
 #include "wire/membership.h"
@@ -40,6 +41,7 @@ struct peer_link {
     struct store_read read;
     struct snapshot_stream stream;
     struct peer_health health;
+    struct renewal_notices renewal_notices;
 };
 
 /* The members in the log and those in the roster can be disjoint. */
@@ -62,6 +64,8 @@ void peers_init(struct peers *s);
 void peers_close(struct node *n);
 void peers_send(struct node *n, const struct raft_message *m);
 void peers_send_frame(struct node *n, raft_id to, struct bytes frame);
+/* Sends a small frame ahead of those that wait for a congested link. */
+void peers_send_urgent(struct node *n, raft_id to, struct bytes frame);
 /* Sends a frame at low priority. Returns false if it was dropped. */
 bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame);
 struct peer_link *peers_find(struct node *n, raft_id id);

@@ -85,13 +85,14 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
     p->count--;
-    if (send_window_has_backlog(x)) {
+    p->renewals_count -= x->is_renewal;
+    send_window_leave(&p->windows, x, node_now(n));
+    if (p->windows.waiting_count > 0) {
         node_request_round(n);
     }
-    send_window_leave(&p->windows, x);
     share_release(&x->bytes_claim);
     share_release(&x->instructions_claim);
-    p->bytes -= x->content.size;
+    p->bytes -= x->is_renewal ? 0 : x->content.size;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;
     /* Unlike a read, a command cannot wait until there is room for its result. */

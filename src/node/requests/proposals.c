@@ -15,6 +15,7 @@ enum {
     PENDING_BYTES_MAX = 64 << 20,
     PENDING_INSTRUCTIONS_MAX = 20000000, /* Typically 0.4 s of work, and at most 2 s. */
     LONG_INSTRUCTIONS = 150000,
+    RENEWAL_BYTES_MAX = 512,
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
@@ -31,11 +32,12 @@ static uint64_t base_resend_timeout_us(const struct node *n)
 
 void proposals_init(struct node *n)
 {
-    TAILQ_INIT(&n->proposals.windows);
+    send_windows_init(&n->proposals.windows);
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
     STAILQ_INIT(&n->proposals.forwarded);
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
+    n->proposals.renewals_pool.capacity = n->options.pending_max;
     n->proposals.instructions_pool.capacity = 2 * (uint64_t)PENDING_INSTRUCTIONS_MAX;
     wheel_init(&n->proposals.deadlines, node_now(n));
     n->proposals.resend_timeout_us = base_resend_timeout_us(n);
@@ -109,6 +111,24 @@ static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
     return instructions > LONG_INSTRUCTIONS && p->instructions > PENDING_INSTRUCTIONS_MAX;
 }
 
+/* A larger command cannot be a valid renewal, and must not get around the limits on bytes. */
+static bool is_renewal(const struct proposal *q)
+{
+    return q->request != NULL && bytes_is(q->request->machine, "kv") &&
+           bytes_is(q->request->name, "lease_keep") && q->payload.size <= RENEWAL_BYTES_MAX;
+}
+
+/* Renewals have a capacity of their own, so other commands cannot exhaust it. */
+static bool has_capacity(const struct node *n, const struct proposal *q)
+{
+    const struct proposals *p = &n->proposals;
+    if (is_renewal(q)) {
+        return p->renewals_count < n->options.pending_max;
+    }
+    return p->count - p->renewals_count < n->options.pending_max &&
+           p->bytes + q->machine.size + q->payload.size <= PENDING_BYTES_MAX;
+}
+
 /* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
  * the number of commands and their total size. */
 static bool charge(struct node *n, const struct proposal *q, share_id user, uint64_t instructions,
@@ -122,7 +142,8 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, uint
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
     if (budget_admits(q->account, x->content.size) &&
-        share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
+        (x->is_renewal ? share_acquire(&p->renewals_pool, user, 1, &x->bytes_claim)
+                       : share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim)) &&
         (instructions <= LONG_INSTRUCTIONS ||
          share_acquire(&p->instructions_pool, user, instructions, &x->instructions_claim))) {
         budget_charge_set(&x->charge, q->account, sizeof *x + x->content.size);
@@ -149,6 +170,7 @@ static struct pending *pending_new(const struct proposal *q)
     x->kind = q->kind;
     x->content = slice_of_take(content);
     x->batchable = q->batchable;
+    x->is_renewal = is_renewal(q);
     x->machine_size = q->machine.size;
     x->reply = q->reply;
     x->ctx = q->ctx;
@@ -184,8 +206,7 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_proposal(n, q, ERR_TOO_LARGE);
         return;
     }
-    if (p->count >= n->options.pending_max ||
-        p->bytes + q->machine.size + q->payload.size > PENDING_BYTES_MAX) {
+    if (!has_capacity(n, q)) {
         reject_proposal(n, q, ERR_BUSY);
         return;
     }
@@ -224,19 +245,22 @@ void proposals_add(struct node *n, const struct proposal *q)
     }
     p->instructions += x->instructions;
     p->count++;
-    p->bytes += x->content.size;
-    wheel_set(&p->deadlines, &x->deadline, node_now(n) + q->timeout_us);
+    p->renewals_count += x->is_renewal;
+    p->bytes += x->is_renewal ? 0 : x->content.size;
+    const uint64_t now_us = node_now(n);
+    wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
     /* A retry joins the original command, so it adds nothing to the log. */
-    if (user == SHARE_EXEMPT || (x->keyed && pending_find(p, x->session, 0) != NULL) ||
-        send_window_enter(&p->windows, user, send_window_weigh(q->request, x->content.size), x)) {
+    if ((x->keyed && pending_find(p, x->session, 0) != NULL) ||
+        send_window_enter(&p->windows, user, q->request, x, now_us)) {
         queue_command(n, x);
     }
 }
 
 void proposals_admit_waiting(struct node *n)
 {
+    const uint64_t now_us = node_now(n);
     struct pending *x;
-    while ((x = send_windows_admit(&n->proposals.windows)) != NULL) {
+    while ((x = send_windows_admit(&n->proposals.windows, now_us)) != NULL) {
         queue_command(n, x);
     }
 }
@@ -250,6 +274,7 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
         (e.kind != ENTRY_COMMAND && e.kind != ENTRY_SESSION && e.kind != ENTRY_MACHINE)) {
         return; /* The sender will retransmit. */
     }
+    renewal_notices_on_forwarded(n, from, &e);
     struct forwarded *f = NEW(struct forwarded);
     f->from = from;
     f->body = slice_copy(body);
@@ -349,6 +374,9 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
     }
     struct pending *x = pending_find(p, e->session, e->seq);
     if (x == NULL) {
+        if (verdict == SESSION_FRESH && outcome->err == ERR_OK && e->kind == ENTRY_COMMAND) {
+            renewal_notices_on_applied(n, e, outcome->result);
+        }
         return;
     }
     p->resend_timeout_us = base_resend_timeout_us(n);
@@ -519,7 +547,7 @@ static void expire_command(struct node *n, struct pending *x, uint64_t now_us)
         return;
     }
     const enum err err = timeout_error(n, pending_find(p, x->session, x->seq));
-    if (x->slot.window != NULL && x->sends > 0 && x->reply != NULL) {
+    if (send_window_must_retain(&p->windows, x) && x->sends > 0 && x->reply != NULL) {
         /* The entry still has to be applied, so the command stays in its window without a caller.
          * Otherwise, a short timeout would let a user send any amount of work. */
         node_reply(n, x->reply, x->ctx, &(struct node_reply){.err = err});

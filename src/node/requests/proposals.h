@@ -23,6 +23,7 @@ struct pending {
     bool keyed; /* session holds an idempotency key and seq is 0. */
     bool sent;  /* On the sent list. */
     bool batchable;
+    bool is_renewal; /* A lease renewal, which a backlog of other commands must not affect. */
     uint8_t session[ENTRY_SESSION_BYTES];
     uint64_t seq;
     struct slice content; /* State machine name followed by the payload. */
@@ -81,9 +82,11 @@ struct proposals {
     struct pending_list sent;   /* Appended or forwarded, oldest first. */
     struct wheel deadlines;
     uint32_t count;                      /* Number of pending calls. */
-    uint64_t bytes;                      /* Total content size. */
+    uint32_t renewals_count;             /* Number of those calls that are renewals. */
+    uint64_t bytes;                      /* Total content size, without renewals. */
     uint64_t instructions;               /* Sum of pending.instructions. */
     struct share_pool bytes_pool;        /* Users' commands, weighted by size. */
+    struct share_pool renewals_pool;     /* Users' renewals. */
     struct share_pool instructions_pool; /* Users' long-running commands. */
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;

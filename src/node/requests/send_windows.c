@@ -9,18 +9,33 @@
 
 enum {
     WINDOW_BYTES = 2 << 20,
-    COMMAND_OVERHEAD_BYTES = 256,
+    COMMAND_OVERHEAD_BYTES = 256, /* in a weight */
+    ENTRY_OVERHEAD_BYTES = 48,    /* on the wire */
     /* The instruction limit lets a command take up to 10 ms, whatever its size. */
     UNPREDICTABLE_WEIGHT = WINDOW_BYTES / 64,
+    /* The limit for all windows, and the time in which that amount should complete. */
+    LIMIT_BYTES_MIN = 256 << 10,
+    LIMIT_BYTES_MAX = 4 << 20,
+    DELAY_US = 500000,
+    /* A window may send this much regardless of that limit, so a user without a backlog does not
+     * wait for its turn. */
+    GUARANTEED_BYTES = 16 << 10,
 };
 
-/* A window exists while its user has pending commands. */
+/* A window exists while it has pending commands. */
 struct send_window {
     TAILQ_ENTRY(send_window) link;
     share_id user;
-    uint64_t sent_weight; /* of the admitted commands */
+    bool has_renewals;
+    uint64_t sent_weight, sent_bytes; /* of the admitted commands */
     struct pending_list waiting;
 };
+
+void send_windows_init(struct send_windows *all)
+{
+    *all = (struct send_windows){.limit_bytes = LIMIT_BYTES_MIN};
+    TAILQ_INIT(&all->list);
+}
 
 /* Returns true if the time to apply a command is proportional to its size. */
 static bool has_predictable_cost(const struct machine_request *q)
@@ -35,41 +50,90 @@ static bool has_predictable_cost(const struct machine_request *q)
            bytes_is(q->name, "lease_grant") || bytes_is(q->name, "lease_keep");
 }
 
-uint64_t send_window_weigh(const struct machine_request *request, uint64_t bytes)
+static uint64_t weigh(share_id user, const struct machine_request *request, const struct pending *x)
 {
-    uint64_t weight = bytes + COMMAND_OVERHEAD_BYTES;
+    if (user == SHARE_EXEMPT && !x->is_renewal) {
+        return 0;
+    }
+    uint64_t weight = x->content.size + COMMAND_OVERHEAD_BYTES;
     return has_predictable_cost(request) ? weight : max_u64(weight, UNPREDICTABLE_WEIGHT);
 }
 
-/* A window may overshoot by one command, so that a command of any size is eventually sent. */
-static bool is_open(const struct send_window *w)
+static struct send_window *find_or_add_window(struct send_windows *all, share_id user,
+                                              bool has_renewals)
 {
-    return w->sent_weight < WINDOW_BYTES;
+    struct send_window *w;
+    TAILQ_FOREACH (w, &all->list, link) {
+        if (w->user == user && w->has_renewals == has_renewals) {
+            return w;
+        }
+    }
+    w = NEW(struct send_window);
+    w->user = user;
+    w->has_renewals = has_renewals;
+    TAILQ_INIT(&w->waiting);
+    TAILQ_INSERT_TAIL(&all->list, w, link);
+    return w;
 }
 
-bool send_window_enter(struct send_windows *all, share_id user, uint64_t weight, struct pending *x)
+/* Both limits may be overshot by one command, so that a command of any size is eventually sent. */
+static bool can_send(const struct send_windows *all, const struct window_slot *slot)
 {
-    struct send_window *w = TAILQ_FIRST(all);
-    while (w != NULL && w->user != user) {
-        w = TAILQ_NEXT(w, link);
+    const struct send_window *w = slot->window;
+    return w->sent_weight < WINDOW_BYTES &&
+           (all->sent_bytes < all->limit_bytes || w->sent_bytes + slot->bytes <= GUARANTEED_BYTES);
+}
+
+static void admit(struct send_windows *all, struct window_slot *slot, uint64_t now_us)
+{
+    struct send_window *w = slot->window;
+    slot->admitted_us = now_us;
+    slot->completed_bytes = all->completed_bytes;
+    w->sent_weight += slot->weight;
+    w->sent_bytes += slot->bytes;
+    all->sent_bytes += slot->bytes;
+    TAILQ_REMOVE(&all->list, w, link);
+    TAILQ_INSERT_TAIL(&all->list, w, link);
+}
+
+bool send_window_enter(struct send_windows *all, share_id user,
+                       const struct machine_request *request, struct pending *x, uint64_t now_us)
+{
+    if (all->sent_bytes == 0 && now_us - all->completed_us > DELAY_US) {
+        all->limit_bytes = LIMIT_BYTES_MIN; /* The last measurement may no longer be valid. */
     }
-    if (w == NULL) {
-        w = NEW(struct send_window);
-        w->user = user;
-        TAILQ_INIT(&w->waiting);
-        TAILQ_INSERT_TAIL(all, w, link);
-    }
-    bool must_wait = !is_open(w) || !TAILQ_EMPTY(&w->waiting);
-    x->slot = (struct window_slot){.window = w, .weight = weight, .is_waiting = must_wait};
-    if (must_wait) {
+    struct send_window *w = find_or_add_window(all, user, x->is_renewal);
+    x->slot =
+        (struct window_slot){.window = w,
+                             .weight = weigh(user, request, x),
+                             .bytes = x->is_renewal ? 0 : x->content.size + ENTRY_OVERHEAD_BYTES};
+    x->slot.is_waiting = !TAILQ_EMPTY(&w->waiting) || !can_send(all, &x->slot);
+    if (x->slot.is_waiting) {
         TAILQ_INSERT_TAIL(&w->waiting, x, link);
+        all->waiting_count++;
     } else {
-        w->sent_weight += weight;
+        admit(all, &x->slot, now_us);
     }
-    return !must_wait;
+    return !x->slot.is_waiting;
 }
 
-void send_window_leave(struct send_windows *all, struct pending *x)
+/* Derives the limit from the bytes that completed while this command was in the log. A prompt
+ * command shows only that the cluster is at least that fast, so it never lowers the limit. It at
+ * most doubles the amount, because a link can pass a short burst faster than it can sustain. */
+static void update_limit(struct send_windows *all, const struct window_slot *slot, uint64_t now_us)
+{
+    all->completed_bytes += slot->bytes;
+    all->completed_us = now_us;
+    const uint64_t bytes = all->completed_bytes - slot->completed_bytes;
+    const uint64_t elapsed_us = now_us - slot->admitted_us;
+    uint64_t limit_bytes = bytes * DELAY_US / max_u64(elapsed_us, DELAY_US / 2);
+    if (elapsed_us <= DELAY_US) {
+        limit_bytes = max_u64(limit_bytes, all->limit_bytes);
+    }
+    all->limit_bytes = min_u64(max_u64(limit_bytes, LIMIT_BYTES_MIN), LIMIT_BYTES_MAX);
+}
+
+void send_window_leave(struct send_windows *all, struct pending *x, uint64_t now_us)
 {
     struct send_window *w = x->slot.window;
     if (w == NULL) {
@@ -77,30 +141,39 @@ void send_window_leave(struct send_windows *all, struct pending *x)
     }
     if (x->slot.is_waiting) {
         TAILQ_REMOVE(&w->waiting, x, link);
+        all->waiting_count--;
     } else {
         w->sent_weight -= x->slot.weight;
+        w->sent_bytes -= x->slot.bytes;
+        all->sent_bytes -= x->slot.bytes;
+        if (!w->has_renewals) {
+            update_limit(all, &x->slot, now_us);
+        }
     }
     x->slot = (struct window_slot){0};
-    if (w->sent_weight == 0 && TAILQ_EMPTY(&w->waiting)) {
-        TAILQ_REMOVE(all, w, link);
+    if (w->sent_weight == 0 && w->sent_bytes == 0 && TAILQ_EMPTY(&w->waiting)) {
+        TAILQ_REMOVE(&all->list, w, link);
         free(w);
     }
 }
 
-bool send_window_has_backlog(const struct pending *x)
+bool send_window_must_retain(const struct send_windows *all, const struct pending *x)
 {
-    return x->slot.window != NULL && !TAILQ_EMPTY(&x->slot.window->waiting);
+    const struct send_window *w = x->slot.window;
+    return w != NULL &&
+           (w->user != SHARE_EXEMPT || (!w->has_renewals && all->sent_bytes >= all->limit_bytes));
 }
 
-struct pending *send_windows_admit(struct send_windows *all)
+struct pending *send_windows_admit(struct send_windows *all, uint64_t now_us)
 {
-    struct send_window *w;
-    TAILQ_FOREACH (w, all, link) {
+    struct send_window *w = all->waiting_count > 0 ? TAILQ_FIRST(&all->list) : NULL;
+    for (; w != NULL; w = TAILQ_NEXT(w, link)) {
         struct pending *x = TAILQ_FIRST(&w->waiting);
-        if (x != NULL && is_open(w)) {
+        if (x != NULL && can_send(all, &x->slot)) {
             TAILQ_REMOVE(&w->waiting, x, link);
+            all->waiting_count--;
             x->slot.is_waiting = false;
-            w->sent_weight += x->slot.weight;
+            admit(all, &x->slot, now_us);
             return x;
         }
     }
@@ -110,7 +183,7 @@ struct pending *send_windows_admit(struct send_windows *all)
 struct pending *send_windows_find_waiting(const struct send_windows *all)
 {
     const struct send_window *w;
-    TAILQ_FOREACH (w, all, link) {
+    TAILQ_FOREACH (w, &all->list, link) {
         if (!TAILQ_EMPTY(&w->waiting)) {
             return TAILQ_FIRST(&w->waiting);
         }

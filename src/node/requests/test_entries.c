@@ -35,7 +35,8 @@ struct bytes node_test_entry_command(const struct entry *e)
 enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at)
 {
     batch_round(n); /* Flush earlier proposals to preserve order. */
-    if (!TAILQ_EMPTY(&n->proposals.queued) || n->proposals.forwarded_count > 0) {
+    if (!TAILQ_EMPTY(&n->proposals.queued) || n->proposals.windows.waiting_count > 0 ||
+        n->proposals.forwarded_count > 0) {
         return ERR_BUSY;
     }
     struct buffer body = {0};

@@ -95,14 +95,17 @@ static int on_reply(lua_State *L, int status, lua_KContext ctx)
 uint64_t request_begin(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
-    /* The manager must be able to roll back an app that has exhausted the limit. */
-    if (host->requests.pending >= host->options.limits.requests_max &&
-        thread_app(L)->kind != SCRIPT_APP_MANAGER) {
+    /* The manager must be able to roll back an app that has exhausted the limit, and a lease must
+     * survive a backlog of other requests. */
+    const bool is_urgent = host->current->is_urgent;
+    const uint32_t limit =
+        host->options.limits.requests_max + (is_urgent ? SCRIPT_URGENT_REQUESTS_MAX : 0);
+    if (host->requests.pending >= limit && thread_app(L)->kind != SCRIPT_APP_MANAGER) {
         return 0;
     }
     host->current->cancel_request = NULL;
-    host->current->request_id =
-        request_table_add(&host->requests, host->current, host->current->user);
+    host->current->request_id = request_table_add(&host->requests, host->current,
+                                                  is_urgent ? SHARE_EXEMPT : host->current->user);
     return host->current->request_id;
 }
 

@@ -127,6 +127,23 @@ static void invalid_and_excess_requests_are_rejected(void **state)
     fixture_close(&f);
 }
 
+static void task_that_maintains_a_lease_may_exceed_the_limit_on_requests(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_init(&f);
+    struct script_options options = fixture_options(&f);
+    options.limits.requests_max = 1;
+    f.host = script_host_new(&options);
+    load(&f, MK "local function request(name) log(name .. select(2, mk.raft.barrier()).code) end\n"
+                "task.spawn(request, 'first ') task.spawn(request, 'ordinary ')\n"
+                "require('moonkeeper.core').set_urgent(task.spawn(request, 'urgent '), true)");
+    run_for(&f, 2);
+    assert_logged(&f, "ordinary busy");
+    assert_not_logged(&f, "urgent busy");
+    fixture_close(&f);
+}
+
 static void read_one_line(void *ctx, uint64_t call, uint64_t process, struct process_read what)
 {
     if (what.offset > 0) {
@@ -747,6 +764,7 @@ int main(void)
         cmocka_unit_test(api_calls_map_to_rpc_methods),
         cmocka_unit_test(invalid_and_excess_requests_are_rejected),
         cmocka_unit_test(process_io_resumes_after_request_limit),
+        cmocka_unit_test(task_that_maintains_a_lease_may_exceed_the_limit_on_requests),
         cmocka_unit_test(usage_errors_report_script_line),
         cmocka_unit_test(log_field_names_are_unique),
         cmocka_unit_test(hook_log_lines_include_hook_term_and_index),

@@ -1,0 +1,222 @@
+/* Tests that a backlog of commands stays out of the log, and that lease renewals pass it. */
+#include <stdlib.h>
+
+#include "rig.h"
+
+#include "base/min.h"
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+enum { MEGABYTE = 1000 * 1000, WRITES = 80 };
+
+#define RENEWAL "[\"kv\", \"lease_keep\", {\"id\": 7}]"
+
+static struct node *node_of(struct cluster *c, uint32_t host)
+{
+    return sim_process_node(cluster_host(c, host));
+}
+
+static struct cluster *start_with_lease(void)
+{
+    struct cluster *c = rig_start(3);
+    const char *grant = "[\"kv\", \"lease_grant\", {\"id\": 7, \"ttl_ms\": 60000}]";
+    assert_int_equal(rig_call(c, cluster_leader(c), "propose", grant).err, ERR_OK);
+    return c;
+}
+
+static void send_write(struct node *n, const struct user *user, size_t size, struct reply *a)
+{
+    static char text[MEGABYTE];
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_text(&params, "kv");
+    write_text(&params, "set");
+    write_map(&params, 2);
+    write_text_field(&params, "key", "k");
+    write_text(&params, "value");
+    write_str(&params, bytes_of(text, size));
+    *a = (struct reply){0};
+    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params),
+                   &(struct node_caller){.user = user, .reply = rig_on_reply, .ctx = a});
+    buffer_close(&params);
+}
+
+/* The writes use up the capacity for pending commands. */
+static void check_renewal_passes_backlog(bool is_on_leader, const struct user *user)
+{
+    static struct reply writes[2 * WRITES];
+    struct reply grant = {0}, renewal = {0};
+    struct cluster *c = rig_start(3);
+    const uint32_t host = (cluster_leader(c) + !is_on_leader) % 3;
+    struct node *n = node_of(c, host);
+    struct node_caller caller = {.user = user, .reply = rig_on_reply, .ctx = &grant};
+    struct buffer params = {0};
+    json_to_msgpack(bytes_of_string("[\"kv\", \"lease_grant\", {\"id\": 7, \"ttl_ms\": 60000}]"),
+                    &params, NULL);
+    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
+    sim_process_after_event(cluster_host(c, host));
+    rig_await(c, &grant, SECOND);
+
+    for (int i = 0; i < 2 * WRITES; i++) {
+        send_write(n, user, i < WRITES ? MEGABYTE : MEGABYTE >> (i - WRITES) % 20, &writes[i]);
+    }
+    buffer_clear(&params);
+    json_to_msgpack(bytes_of_string(RENEWAL), &params, NULL);
+    caller.ctx = &renewal;
+    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
+    buffer_close(&params);
+    sim_process_after_event(cluster_host(c, host));
+    rig_await(c, &renewal, SECOND);
+    assert_string_equal(renewal.message, "");
+    assert_non_null(strstr(renewal.result, "\"ttl_ms\":60000"));
+    assert_int_equal(writes[1].count, 0);
+    assert_int_equal(writes[WRITES - 1].err, ERR_BUSY);
+    rig_end(c);
+}
+
+static void renewal_passes_a_backlog_of_large_writes(void **ctx)
+{
+    (void)ctx;
+    const struct user user = {.name = bytes_of_string("app"),
+                              .permissions = user_anonymous.permissions};
+    for (int is_on_leader = 0; is_on_leader < 2; is_on_leader++) {
+        check_renewal_passes_backlog(is_on_leader, NULL);
+        check_renewal_passes_backlog(is_on_leader, &user);
+    }
+}
+
+/* ---- the limit on bytes ---------------------------------------------------------------------- */
+
+enum { COMMANDS = 1000, COMMAND_BYTES = 100 * 1000, ROUND_TRIP_US = 10 * MS };
+
+/* Sends a backlog over a link that transmits one command per command_us. Returns the duration, and
+ * stores the longest time that a command spent in the log. */
+static uint64_t send_backlog(struct send_windows *all, uint64_t start_us, uint64_t command_us,
+                             uint64_t *delay_us)
+{
+    static struct pending commands[COMMANDS];
+    int admitted = 0;
+    for (int i = 0; i < COMMANDS; i++) {
+        commands[i] = (struct pending){.content.size = COMMAND_BYTES};
+        admitted += send_window_enter(all, SHARE_EXEMPT, NULL, &commands[i], start_us);
+    }
+    uint64_t link_us = start_us, now_us = start_us;
+    *delay_us = 0;
+    for (int i = 0; i < COMMANDS; i++) {
+        assert_true(i < admitted);
+        link_us = max_u64(link_us, commands[i].slot.admitted_us) + command_us;
+        now_us = link_us + ROUND_TRIP_US;
+        *delay_us = max_u64(*delay_us, now_us - commands[i].slot.admitted_us);
+        send_window_leave(all, &commands[i], now_us);
+        const struct pending *next;
+        while ((next = send_windows_admit(all, now_us)) != NULL) {
+            assert_ptr_equal(next, &commands[admitted++]);
+        }
+    }
+    return now_us - start_us;
+}
+
+static void log_stays_short_and_the_link_stays_busy_at_any_speed(void **ctx)
+{
+    (void)ctx;
+    struct send_windows all;
+    send_windows_init(&all);
+    uint64_t now_us = 0, delay_us;
+    for (uint64_t command_us = MS; command_us <= 100 * MS; command_us *= 10) {
+        const uint64_t duration_us = send_backlog(&all, now_us, command_us, &delay_us);
+        assert_in_range(duration_us, 0, COMMANDS * command_us * 11 / 10);
+        assert_in_range(delay_us, 0, 700 * MS);
+        now_us += duration_us + SECOND;
+    }
+}
+
+static void users_take_turns_and_small_commands_do_not_wait(void **ctx)
+{
+    (void)ctx;
+    const struct machine_request request = {.machine = bytes_of_string("kv"),
+                                            .name = bytes_of_string("create")};
+    const share_id users[] = {10, 10, 10, 11, 12};
+    struct pending commands[5];
+    struct send_windows all;
+    send_windows_init(&all);
+    for (int i = 0; i < 5; i++) {
+        commands[i] = (struct pending){.content.size = i < 4 ? MEGABYTE : 100};
+        assert_int_equal(send_window_enter(&all, users[i], &request, &commands[i], 0), i % 4 == 0);
+    }
+    send_window_leave(&all, &commands[4], 0);
+    const int order[] = {0, 1, 3, 2};
+    for (int i = 0; i < 4; i++) {
+        const uint64_t now_us = (uint64_t)(i + 1) * 10 * SECOND;
+        assert_null(send_windows_admit(&all, now_us));
+        send_window_leave(&all, &commands[order[i]], now_us);
+        assert_ptr_equal(send_windows_admit(&all, now_us), i < 3 ? &commands[order[i + 1]] : NULL);
+    }
+}
+
+static void timeouts_do_not_release_a_backlog_into_the_log(void **ctx)
+{
+    (void)ctx;
+    struct reply writes[5];
+    struct cluster *c = rig_start(3);
+    const uint32_t host = (cluster_leader(c) + 1) % 3;
+    const struct sim_net_drop forwarded = {1 << SIM_FRAME_RPC, 1, UINT64_MAX};
+    sim_net_drop(cluster_net(c), host, cluster_leader(c), &forwarded);
+    for (int i = 0; i < 5; i++) {
+        send_write(node_of(c, host), NULL, MEGABYTE, &writes[i]);
+        sim_process_after_event(cluster_host(c, host));
+        assert_true(cluster_run(c, 100 * MS));
+    }
+    for (int i = 0; i < 5; i++) {
+        rig_await(c, &writes[i], 10 * SECOND);
+        assert_int_equal(writes[i].err, i == 0 ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT);
+    }
+    rig_end(c);
+}
+
+/* ---- renewal notices ------------------------------------------------------------------------- */
+
+static bool is_always_congested(void *ctx, uint64_t peer)
+{
+    (void)ctx, (void)peer;
+    return true;
+}
+
+static void follower_behind_a_congested_link_learns_only_of_its_renewals(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_with_lease();
+    const uint32_t leader = cluster_leader(c), follower = (leader + 1) % 3;
+    struct transport_port congested = *node_of(c, leader)->ports.transport;
+    congested.is_congested = is_always_congested;
+    congested.send_urgent = congested.send;
+    node_of(c, leader)->ports.transport = &congested;
+    const struct sim_net_drop appends = {1 << RAFT_MESSAGE_APPEND, 1, UINT64_MAX};
+    sim_net_drop(cluster_net(c), leader, follower, &appends);
+
+    struct reply write, ended, renewal;
+    rig_send(c, follower, "propose", "[\"kv\", \"set\", {\"key\": \"k\", \"value\": 1}]", &write);
+    rig_send(c, follower, "propose", "[\"kv\", \"lease_keep\", {\"id\": 8}]", &ended);
+    rig_send(c, follower, "propose", RENEWAL, &renewal);
+    rig_await(c, &renewal, 100 * MS);
+    assert_non_null(strstr(renewal.result, "\"ttl_ms\":60000"));
+    assert_int_equal(write.count + ended.count, 0);
+
+    sim_net_drop(cluster_net(c), leader, follower, &(struct sim_net_drop){.types = appends.types});
+    rig_await(c, &ended, 2 * SECOND);
+    assert_true(cluster_run(c, 100 * MS));
+    assert_int_equal(write.err, ERR_OK);
+    assert_int_equal(renewal.count, 1);
+    rig_end(c);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(renewal_passes_a_backlog_of_large_writes),
+        cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
+        cmocka_unit_test(users_take_turns_and_small_commands_do_not_wait),
+        cmocka_unit_test(timeouts_do_not_release_a_backlog_into_the_log),
+        cmocka_unit_test(follower_behind_a_congested_link_learns_only_of_its_renewals),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
