@@ -10,6 +10,7 @@
 --   etcd.txn        put, delete and transactions
 --   etcd.plan       execution of transactions
 --   etcd.lease      leases
+--   etcd.keepalive  renewal of leases
 --   etcd.watch      watch streams
 --   etcd.cluster    members, status and authentication
 local mk = require "moonkeeper"
@@ -22,9 +23,11 @@ local config = mk.config.declare {
 local cluster = require "etcd.cluster"
 local grpc = require "etcd.grpc"
 local json = require "etcd.json"
+local keepalive = require "etcd.keepalive"
 local lease = require "etcd.lease"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
+local transport = require "etcd.transport"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
@@ -35,8 +38,10 @@ local function serve_watches(stream) watch.serve(stream, config.progress_interva
 ---@class etcd.Method
 ---@field [integer] string Paths in the JSON gateway.
 ---@field unary? fun(request: table, req: table): table
----@field each? fun(request: table, req: table): table Handles a single request on a stream.
----@field stream? fun(stream: etcd.Stream)
+---@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a scope of its own.
+---@field open? fun(stream: etcd.Stream) Runs before `stream`, and before the client's later calls start.
+---@field is_renewal? boolean Whether the stream renews leases. It may use reserved capacity, and in the JSON
+---  gateway it has an ordinary response.
 ---@field check? fun(request: table) Validates the first request of a JSON stream.
 ---@field is_public? boolean Whether unauthenticated clients may call it.
 ---@field input string Request type, from the schema.
@@ -50,7 +55,8 @@ local methods = {
   ["Watch/Watch"] = { "watch", stream = serve_watches, check = watch.check },
   ["Lease/LeaseGrant"] = { "lease/grant", unary = lease.grant },
   ["Lease/LeaseRevoke"] = { "lease/revoke", "kv/lease/revoke", unary = lease.revoke },
-  ["Lease/LeaseKeepAlive"] = { "lease/keepalive", each = lease.keep_alive },
+  ["Lease/LeaseKeepAlive"] = { "lease/keepalive", stream = keepalive.serve, open = keepalive.open,
+    is_renewal = true },
   ["Lease/LeaseTimeToLive"] = { "lease/timetolive", "kv/lease/timetolive", unary = lease.time_to_live },
   ["Lease/LeaseLeases"] = { "lease/leases", "kv/lease/leases", unary = lease.list },
   ["Cluster/MemberList"] = { "cluster/member/list", unary = cluster.list_members, is_public = true },
@@ -67,6 +73,8 @@ for name, method in pairs(methods) do
   by_grpc_path["/etcdserverpb." .. name] = method
   for _, path in ipairs(method) do by_json_path[path] = method end
 end
+
+mk.task.spawn(transport.monitor_leader)
 
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
 local AS_USER = { permission = "public", as_user = true }

@@ -4,13 +4,13 @@ local messages = require "etcd.messages"
 
 local capacity = {}
 
-local UNITS_MAX = 8192 -- One unit corresponds to about 6 KiB of memory.
+local UNITS_MAX = core.heap_limit() // 4 * 3 >> 10 -- One unit is 1 KiB of the heap.
+local RENEWAL_RESERVE_UNITS = UNITS_MAX // 8 -- in addition, so that watches cannot cost a client its leases
 
---- Returns the units of a stream. A stream that requires a leader has two more tasks.
-function capacity.stream_units(req) return req.requires_leader and 5 or 3 end
+capacity.STREAM_UNITS = 11
 
 --- Returns the units of a watch, which retains its range and the common prefix of the bounds.
-function capacity.watch_units(request) return 1 + (2 * #request.key + #(request.range_end or "")) // 512 end
+function capacity.watch_units(request) return 6 + (2 * #request.key + #(request.range_end or "")) // 512 end
 
 local total, totals_by_user = 0, {}
 
@@ -22,21 +22,37 @@ local function add_units(user, units)
   end
 end
 
-local Claim = { __close = function(claim) core.call_atomic(add_units, claim.user, -claim.units) end }
+local function resize(claim, units)
+  add_units(claim.user, units - claim.units)
+  claim.units = units
+end
 
---- Raises an error if the user has reached the limit. As with other resources, a user may allocate more only
---- while holding fewer units than remain free.
+local Claim = {}
+Claim.__index = Claim
+
+function Claim:__close() core.call_atomic(resize, self, 0) end
+
+--- Reserves more capacity, or releases some if `units` is negative.
+function Claim:add(units) core.call_atomic(resize, self, self.units + units) end
+
+--- Returns whether the user may allocate more. As with other resources, it must hold fewer units than remain
+--- free.
 ---@param user string? nil for clients that need no token.
+---@param is_renewal? boolean Whether the capacity is needed to renew leases.
+function capacity.has_room(user, is_renewal)
+  local free = UNITS_MAX - total + (is_renewal and RENEWAL_RESERVE_UNITS or 0)
+  return (totals_by_user[user] or 0) < free
+end
+
+--- Raises an error if the user may not create another watch. UNAVAILABLE would end the whole stream.
 function capacity.check(user)
-  if (totals_by_user[user] or 0) >= UNITS_MAX - total then
-    messages.fail(8, "etcdserver: too many requests")
-  end
+  if not capacity.has_room(user) then messages.fail(8, "etcdserver: too many requests") end
 end
 
 --- Reserves capacity for a user. The result must be assigned to a <close> variable.
 function capacity.claim(user, units)
-  local claim = setmetatable({ user = user, units = units }, Claim)
-  core.call_atomic(add_units, user, units)
+  local claim = setmetatable({ user = user, units = 0 }, Claim)
+  claim:add(units)
   return claim
 end
 

@@ -130,12 +130,13 @@ local function frame_result() return '{"result":', "}\n" end
 local function frame_plain() return "", "" end
 
 -- Processes all requests before sending the response, so that an error can determine the HTTP status.
-local function answer_each(method, req)
-  local lines = {}
-  for request in iterate_sequence(method.input, req.body) do
-    lines[#lines + 1] = transport.encode(req, method.output, method.each(request, req), frame_result)
-  end
-  return table.concat(lines)
+local function answer_all(method, req)
+  local chunks = {}
+  local function collect(chunk) table.insert(chunks, chunk) end
+  local receive = iterate_sequence(method.input, req.body)
+  local err = transport.run_stream(method, req, receive, collect, frame_result)
+  if err then error(err, 0) end
+  return table.concat(chunks)
 end
 
 local function open_stream(method, req)
@@ -152,7 +153,7 @@ local function build_body(method, req)
   transport.admit(method, req)
   if not method.unary then
     check_sequence(method.input, req.body)
-    return (method.each and answer_each or open_stream)(method, req)
+    return (method.is_renewal and answer_all or open_stream)(method, req)
   end
   return transport.call(method, req, decode, frame_plain)
 end

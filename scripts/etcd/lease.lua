@@ -22,12 +22,6 @@ function lease.revoke(request)
   return { header = messages.header(result.index) }
 end
 
--- Handles one keepalive request. The response omits TTL if the lease has expired.
-function lease.keep_alive(request)
-  local result = (request.ID or 0) ~= 0 and messages.propose("lease_keep", { id = request.ID }) or {}
-  return { header = messages.header(result.index), ID = request.ID, TTL = (result.ttl_ms or 0) // 1000 }
-end
-
 function lease.time_to_live(request)
   if (request.ID or 0) == 0 then return { header = messages.header(), TTL = -1 } end
   local found = messages.query("lease", { id = request.ID, keys = request.keys })

@@ -101,6 +101,7 @@ end
 --- A streaming call. It ends when all of its tasks have returned or one has raised a gRPC error.
 ---@class etcd.Stream
 ---@field req table
+---@field claim table The stream's capacity; see capacity.claim.
 ---@field receive fun(): table? Waits for the next request. Returns nil after the last one.
 local Stream = {}
 Stream.__index = Stream
@@ -125,39 +126,51 @@ function Stream:send(response)
   self:write(response)
 end
 
+local leader_streams = {} -- the set of streams that require a leader
+local has_leader_streams = mk.task.event()
+
+local function end_leader_streams()
+  local streams = leader_streams
+  leader_streams = {}
+  for stream in pairs(streams) do
+    stream.has_lost_leader = true
+    stream.scope:cancel "the node has no leader"
+    mk.task.checkpoint() -- A canceled task has only a short time to unwind.
+  end
+end
+
+--- Ends the streams that require a leader whenever the node is stale. Does not return.
+function transport.monitor_leader()
+  while true do
+    has_leader_streams:wait()
+    mk.task.sleep(LEADER_POLL_MS)
+    local health = mk.health.status()
+    if health and health.is_stale then end_leader_streams() end
+    if not next(leader_streams) then has_leader_streams:clear() end
+  end
+end
+
+function Stream:__close() leader_streams[self] = nil end
+
+local function run_scope(method, stream)
+  if stream.req.requires_leader then
+    stream.scope, leader_streams[stream] = core.current(), true
+    has_leader_streams:set()
+  end
+  method.stream(stream)
+end
+
 local function run_handler(method, stream)
-  capacity.check(stream.req.user)
-  local _ <close> = capacity.claim(stream.req.user, capacity.stream_units(stream.req))
-  if method.stream then
-    mk.task.scope(method.stream, stream)
-  else -- A scope would start a new task, so later calls could be handled before this call's first request.
-    for request in stream.receive do stream:send(method.each(request, stream.req)) end
+  if not capacity.has_room(stream.req.user, method.is_renewal) then
+    messages.raise { code = "busy", message = "cannot open the stream: this node has too many streams and "
+      .. "watches; use another node, or raise limits.script_memory_bytes" }
   end
-end
-
-local cached_health, next_poll_ms = nil, 0 -- shared by all streams to avoid duplicate requests
-
-local function is_stale()
-  if mk.time.now_ms() >= next_poll_ms then
-    -- Discard the cached status if it is too old to reuse.
-    if mk.time.now_ms() >= next_poll_ms + LEADER_POLL_MS then cached_health = nil end
-    next_poll_ms = mk.time.now_ms() + LEADER_POLL_MS
-    cached_health = mk.health.status()
-  end
-  return cached_health and cached_health.is_stale
-end
-
-local function require_leader()
-  repeat mk.task.sleep(LEADER_POLL_MS) until is_stale()
-  messages.raise { code = "not_leader" }
-end
-
-local function run_with_leader(method, stream)
-  mk.task.scope(function()
-    local monitor = mk.task.spawn(require_leader)
-    run_handler(method, stream)
-    monitor:cancel()
-  end)
+  local claim <close> = capacity.claim(stream.req.user, capacity.STREAM_UNITS)
+  stream.claim = claim
+  if method.open then method.open(stream) end
+  local ok, err = core.try(mk.task.scope, run_scope, method, stream)
+  if stream.has_lost_leader then messages.raise { code = "not_leader" } end
+  if not ok then error(err, 0) end
 end
 
 --- Raises an error if a request is too large to be retained for the lifetime of a stream.
@@ -167,12 +180,12 @@ end
 
 --- Runs a streaming method. Returns the gRPC error that ended it, if any.
 function transport.run_stream(method, req, receive, send, frame)
-  local stream = setmetatable({
+  local stream <close> = setmetatable({
     req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
     mutex = setmetatable({ slot = mk.task.channel(1) }, Mutex),
   }, Stream)
   req.headers = nil -- The headers can use more memory than the rest of the stream's state.
-  return (select(2, messages.try(req.requires_leader and run_with_leader or run_handler, method, stream)))
+  return (select(2, messages.try(run_handler, method, stream)))
 end
 
 return transport

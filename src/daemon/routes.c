@@ -167,10 +167,10 @@ static void on_sent(void *ctx)
     }
 }
 
-static void on_message(void *ctx, const struct bytes *message)
+static void on_messages(void *ctx, const struct bytes *messages)
 {
     const struct route_request *a = ctx;
-    script_host_http_message(a->routes->host, a->number, message);
+    script_host_http_messages(a->routes->host, a->number, messages);
 }
 
 static void on_disconnect(void *ctx, struct http_call *call)
@@ -307,7 +307,7 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     send_chunks(a, buffer_bytes(&chunks));
     buffer_close(&chunks);
     if (wants_message && a->streaming) {
-        http_stream_receive(a->call, on_message);
+        http_stream_receive(a->call, on_messages);
     }
     if (!done) {
         return;

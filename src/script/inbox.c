@@ -456,13 +456,13 @@ void script_host_http_ack(struct script_host *host, uint64_t request, size_t byt
     post_stream_event(host, &event, NULL);
 }
 
-void script_host_http_message(struct script_host *host, uint64_t request,
-                              const struct bytes *message)
+void script_host_http_messages(struct script_host *host, uint64_t request,
+                               const struct bytes *messages)
 {
     const struct stream_event event = {.request = request,
-                                       .kind = message != NULL ? STREAM_SENT : STREAM_HALF_CLOSED,
-                                       .bytes = message != NULL ? message->size : 0};
-    post_stream_event(host, &event, message != NULL ? message->data : NULL);
+                                       .kind = messages != NULL ? STREAM_SENT : STREAM_HALF_CLOSED,
+                                       .bytes = messages != NULL ? messages->size : 0};
+    post_stream_event(host, &event, messages != NULL ? messages->data : NULL);
 }
 
 void script_host_http_disconnect(struct script_host *host, uint64_t request)

@@ -59,7 +59,7 @@ STAILQ_HEAD(served_items, served);
 struct stream_event {
     uint64_t request;
     enum { STREAM_READ, STREAM_SENT, STREAM_HALF_CLOSED, STREAM_DISCONNECTED } kind;
-    size_t bytes; /* number of bytes read, or size of the message sent */
+    size_t bytes; /* number of bytes read, or size of the messages sent */
     STAILQ_ENTRY(stream_event) link;
     char message[];
 };

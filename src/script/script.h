@@ -509,7 +509,7 @@ struct script_http_request {
      * After a stream, the argument is empty unless the stream was truncated. */
     void (*done)(void *ctx, struct bytes reply);
     /* Set only for a gRPC call, whose method is "GRPC" and whose body is its first message. Requests
-     * one call of script_host_http_message(). A gRPC stream that ends normally passes its trailers
+     * one call of script_host_http_messages(). A gRPC stream that ends normally passes its trailers
      * to done, as a response with status 200. */
     void (*receive)(void *ctx);
     void *ctx;
@@ -521,9 +521,10 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
 /* Acknowledges streamed bytes read by the client, reopening the script's send window. [any
  * thread] */
 void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes);
-/* Delivers a copy of the next message of a gRPC call, or NULL after the last one. [any thread] */
-void script_host_http_message(struct script_host *host, uint64_t request,
-                              const struct bytes *message);
+/* Delivers a copy of the next messages of a gRPC call, as grpc_call_callbacks.on_messages receives
+ * them, or NULL after the last one. [any thread] */
+void script_host_http_messages(struct script_host *host, uint64_t request,
+                               const struct bytes *messages);
 /* Cancels the handler of a stream whose client has disconnected. [any thread] */
 void script_host_http_disconnect(struct script_host *host, uint64_t request);
 

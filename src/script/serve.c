@@ -185,13 +185,23 @@ struct served *serve_request_new(struct script_host *host,
     return s;
 }
 
+void serve_free_received(struct served *s)
+{
+    if (s->received != NULL) {
+        budget_subtract(s->account, s->received->bytes);
+        free(s->received);
+    }
+    s->received = NULL;
+    s->receiving = false;
+}
+
 static void free_request(struct served *s)
 {
     free(s->method);
     free(s->path);
     free(s->query);
     free(s->remote);
-    free(s->received);
+    serve_free_received(s);
     slice_close(&s->fields);
     slice_close(&s->body);
     slice_close(&s->user);
@@ -388,6 +398,8 @@ void serve_process_events(struct script_host *host, struct stream_events *items)
         if (s != NULL && (item->kind == STREAM_SENT || item->kind == STREAM_HALF_CLOSED)) {
             ASSERT(s->received == NULL);
             s->received = item;
+            s->unread = bytes_of(item->message, item->bytes);
+            budget_add(s->account, item->bytes);
             wake_all(&s->receivers);
             continue;
         }

@@ -60,7 +60,8 @@ struct served {
     struct task_list senders;      /* tasks blocked on the send window */
     struct task_list receivers;    /* tasks waiting for a message */
     bool receiving;                /* the next message has been requested */
-    struct stream_event *received; /* the next message or the end of input; may be NULL */
+    struct stream_event *received; /* the next messages or the end of input; may be NULL */
+    struct bytes unread;           /* the part of those messages that the handler has not taken */
 };
 
 void serve_init(struct script_host *host);
@@ -89,6 +90,8 @@ struct served *serve_stream(struct task *task, int status, struct bytes fields);
 /* Returns the open stream with this ID, or NULL. */
 struct served *serve_find_stream(struct script_host *host, uint64_t id);
 void serve_chunk(struct served *s, struct bytes chunk);
+/* Frees s->received, so that further messages can be requested. */
+void serve_free_received(struct served *s);
 
 /* Adds a route; the caller stores the handler under *id. If this replaces a route of the same app,
  * *replaced is the old ID, otherwise 0. Errors: EXISTS (owned by another app), INVALID. */

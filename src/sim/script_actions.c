@@ -333,6 +333,8 @@ uint64_t script_actions_begin_request(struct script_actions *all,
     struct bytes method = bytes_of_string(request->method), params = slice_bytes(request->params);
     if (bytes_is(method, "propose") || bytes_is(method, "propose_remotely")) {
         describe_machine_call(add_action(all, origin, ACTION_WRITE), params);
+    } else if (bytes_is(method, "renew_leases")) {
+        add_call(add_action(all, origin, ACTION_WRITE), bytes_of_string("lease_keep"));
     } else if (bytes_is(method, "query")) {
         describe_machine_call(add_action(all, origin, ACTION_READ), params);
     } else if (bytes_is(method, "range")) {

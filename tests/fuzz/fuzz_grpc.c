@@ -6,6 +6,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/http/grpc.h"
+#include "wire/grpc_message.h"
 #include "wire/http2_preface.h"
 
 enum { MESSAGE_BYTES_MAX = 3 << 20 };
@@ -24,16 +25,29 @@ static void free_call(void *ctx)
     free(call);
 }
 
-static void on_message(void *ctx, const struct bytes *message)
+/* Returns false if the message has ended the call. */
+static bool echo(struct call *call, struct bytes message)
+{
+    if (message.size == 0) {
+        grpc_stream_finish(call->stream, GRPC_OK, grpc_stream_path(call->stream));
+        free_call(call);
+        return false;
+    }
+    ASSERT(message.size <= MESSAGE_BYTES_MAX);
+    grpc_stream_write(call->stream, message);
+    return true;
+}
+
+static void on_messages(void *ctx, const struct bytes *messages)
 {
     struct call *call = ctx;
     call->is_receiving = false;
-    if (message != NULL && message->size > 0) {
-        ASSERT(message->size <= MESSAGE_BYTES_MAX);
-        grpc_stream_write(call->stream, *message);
-    } else {
-        grpc_stream_finish(call->stream, GRPC_OK, grpc_stream_path(call->stream));
-        free_call(call);
+    if (messages == NULL) {
+        echo(call, (struct bytes){0});
+        return;
+    }
+    struct bytes rest = *messages;
+    while (echo(call, grpc_message_take(&rest)) && rest.size > 0) {
     }
 }
 
@@ -54,13 +68,13 @@ static struct grpc_message_limit on_headers(void *ctx, const struct grpc_stream 
 static void on_call(void *ctx, struct grpc_stream *stream, struct bytes message)
 {
     static const struct grpc_call_callbacks callbacks = {
-        .on_message = on_message, .on_drain = ignore, .on_cancel = free_call};
+        .on_messages = on_messages, .on_drain = ignore, .on_cancel = free_call};
     struct calls *calls = ctx;
     struct call *call = NEW(struct call);
     call->stream = stream;
     LIST_INSERT_HEAD(calls, call, link);
     grpc_stream_accept(stream, &callbacks, call);
-    on_message(call, &message);
+    echo(call, message);
 }
 
 /* Returns false if the session has ended. */

@@ -116,6 +116,17 @@ class SingleNode(GrpcTest):
         self.assertNotIn("TTL", call.send(end=True, ID=lease).receive())
         self.assertIsNone(call.receive())
 
+    def test_keepalives_are_answered_in_order_up_to_an_invalid_message(self):
+        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open("LeaseKeepAlive")
+        ids = [lease if i % 3 else -i for i in range(5000)]  # several batches and flow-control windows
+        call.stream.write(b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids))
+        answers = [(response.get("ID", 0), response.get("TTL")) for response in (call.receive() for _ in ids)]
+        self.assertEqual(answers, [(each, 600 if each == lease else None) for each in ids])
+        call.stream.write(prefixed(b"") + b"\1\0\0\0\0")
+        with self.assert_status(12, "compression"):
+            while call.receive():
+                pass
+
     def test_watches_share_a_stream(self):
         call = self.client.open("Watch")
         for request in ({"key": b"w/a", "watch_id": 1}, {"key": b"w/b", "filters": ["NOPUT"]}, {"key": b"w/c"},

@@ -132,19 +132,22 @@ check("a user may hold only as much capacity as remains free", [=[
 > capacity = require "etcd.capacity"
 > capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
 >>   range_end = ("a"):rep(1024) }
-1 5
-> capacity.stream_units {}, capacity.stream_units { requires_leader = true }
-3 5
+6 10
 > function admits(user) return (pcall(capacity.check, user)) end
-> local _ <close> = capacity.claim("ann", 4000)
+> local claim <close> = capacity.claim("ann", 24000)
 >> local before = admits "ann"
->> local _ <close> = capacity.claim("ann", 96)
+>> claim:add(576)
 >> local after = { admits "ann", admits "bob" }
->> local _ <close> = capacity.claim(nil, 4096)
+>> local _ <close> = capacity.claim(nil, 24576)
 >> return { before, after, admits "bob", admits() }
 {true {false true} false false}
 > admits "ann"
 true
+> local claim <close> = capacity.claim("ann", 24576)
+>> local can_renew = capacity.has_room("ann", true)
+>> claim:add(3072)
+>> return { can_renew, capacity.has_room("ann", true) }
+{true false}
 ]=])
 
 check("a transaction can be nested ten levels deep", [=[
@@ -239,8 +242,11 @@ t.describe("the transport", function()
   t.it("ends streams that require a leader when the node is stale, with one poll for all", function()
     local transport, api = new_transport()
     local errors, method = {}, { stream = function() mk.task.sleep(3000) end }
+    local monitor = mk.task.spawn(transport.monitor_leader)
     t.eq(transport.run_stream(method, { requires_leader = true }), nil)
+    mk.task.sleep(1000)
     api.polls = 0
+    mk.task.sleep(1000) -- There is nothing to monitor.
     for i = 1, 2 do
       mk.task.spawn(function() errors[i] = transport.run_stream(method,
         { requires_leader = true }).message end)
@@ -250,6 +256,7 @@ t.describe("the transport", function()
     api.status = { is_stale = true }
     mk.task.sleep(500)
     t.eq(errors, { "etcdserver: no leader", "etcdserver: no leader" })
+    monitor:cancel()
   end)
 end)
 

@@ -9,11 +9,11 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "wire/grpc_message.h"
 #include "wire/run_header.h"
 #include "wire/writer.h"
 
 enum {
-    PREFIX_BYTES = 5, /* compression flag and message length */
     /* The windows of all streams total 16 MiB, which is well within a user's memory budget. */
     STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
     /* Window size for a stream that has reserved part of LARGE_BYTES_MAX. */
@@ -327,22 +327,35 @@ enum grpc_status grpc_status_from_http(int status)
 
 /* ---- messages -------------------------------------------------------------------------------- */
 
-static void deliver_message(struct grpc_stream *st, struct bytes message)
+/* Starts the call with its first message, unless it must wait for its turn. */
+static void start_call(struct grpc_stream *st, struct bytes in)
 {
     const struct grpc_session_options *o = &st->session->options;
-    set_queued(st, st->state == STREAM_OPENING && !can_start_call(st));
+    set_queued(st, !can_start_call(st));
     if (st->is_queued) {
         return;
     }
+    const struct bytes message = grpc_message_take(&in);
     st->wants_message = false;
-    if (st->state == STREAM_OPENING) {
-        st->is_unanswered = true;
-        st->session->unanswered++;
-        o->on_call(o->ctx, st, message);
-    } else {
-        st->callbacks->on_message(st->call, &message);
+    st->is_unanswered = true;
+    st->session->unanswered++;
+    o->on_call(o->ctx, st, message);
+    fifo_remove(&st->in, GRPC_PREFIX_BYTES + message.size);
+}
+
+/* Delivers the messages up to the first one that is incomplete or invalid. One at a time, they
+ * would each cost a round trip to the thread that handles the call. */
+static void deliver_messages(struct grpc_stream *st, struct bytes in)
+{
+    struct bytes rest = in;
+    while (rest.size >= GRPC_PREFIX_BYTES + grpc_message_size(rest) && rest.data[0] == 0 &&
+           grpc_message_size(rest) <= st->limit.bytes_max) {
+        grpc_message_take(&rest);
     }
-    fifo_remove(&st->in, PREFIX_BYTES + message.size);
+    const struct bytes messages = bytes_of(in.data, in.size - rest.size);
+    st->wants_message = false;
+    st->callbacks->on_messages(st->call, &messages);
+    fifo_remove(&st->in, messages.size);
 }
 
 static void end_input(struct grpc_stream *st)
@@ -354,7 +367,7 @@ static void end_input(struct grpc_stream *st)
         /* The client sent no request, so no response is needed. */
         grpc_stream_finish(st, GRPC_OK, "");
     } else {
-        st->callbacks->on_message(st->call, NULL);
+        st->callbacks->on_messages(st->call, NULL);
     }
 }
 
@@ -365,10 +378,7 @@ static void process_input(struct grpc_stream *st)
         return;
     }
     struct bytes in = fifo_bytes(&st->in);
-    size_t size = 0;
-    for (size_t i = 1; i < PREFIX_BYTES && in.size >= PREFIX_BYTES; i++) {
-        size = size << 8 | in.data[i];
-    }
+    const size_t size = grpc_message_size(in);
     if (in.size > 0 && in.data[0] != 0) {
         fail_stream(st, GRPC_UNIMPLEMENTED,
                     "cannot read the request: compression is not supported");
@@ -380,8 +390,10 @@ static void process_input(struct grpc_stream *st)
                  "request is too large: the message has %zu bytes, and this client's limit is %zu",
                  size, st->limit.bytes_max);
         fail_stream(st, GRPC_RESOURCE_EXHAUSTED, message);
-    } else if (in.size >= PREFIX_BYTES + size) {
-        deliver_message(st, bytes_of(in.data + PREFIX_BYTES, size));
+    } else if (in.size >= GRPC_PREFIX_BYTES + size && st->state == STREAM_OPENING) {
+        start_call(st, in);
+    } else if (in.size >= GRPC_PREFIX_BYTES + size) {
+        deliver_messages(st, in);
     } else if (st->input_ended) {
         end_input(st);
     } else {

@@ -32,9 +32,9 @@ enum grpc_status {
 
 /* Events of one call. The argument is the pointer that was passed to grpc_stream_accept(). */
 struct grpc_call_callbacks {
-    /* Delivers the message requested by grpc_stream_receive(). message is NULL at the end of the
-     * input. */
-    void (*on_message)(void *call, const struct bytes *message);
+    /* Answers grpc_stream_receive() with all complete messages, at least one, and their
+     * prefixes (wire/grpc_message.h). messages is NULL at the end of the input. */
+    void (*on_messages)(void *call, const struct bytes *messages);
     /* Reports that all queued output has been serialized. */
     void (*on_drain)(void *call);
     /* Reports that the stream was reset, received invalid input or lost its connection. */
@@ -90,7 +90,7 @@ void grpc_stream_write_headers(const struct grpc_stream *stream, struct buffer *
 /* callbacks must outlive the call. */
 void grpc_stream_accept(struct grpc_stream *stream, const struct grpc_call_callbacks *callbacks,
                         void *call);
-/* Requests the next message. on_message or on_cancel may run before this function returns. Do not
+/* Requests the next messages. on_messages or on_cancel may run before this function returns. Do not
  * call it from a callback. */
 void grpc_stream_receive(struct grpc_stream *stream);
 /* Starts the response if necessary, and queues part of a sequence of length-prefixed messages. */

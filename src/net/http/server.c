@@ -31,7 +31,7 @@ struct grpc_call {
     struct share_claim slot;
     unsigned status;
     char *message; /* may be NULL */
-    void (*on_message)(void *ctx, const struct bytes *message);
+    void (*on_messages)(void *ctx, const struct bytes *messages);
 };
 
 /* A call outlives its connection and stays allocated until its owner completes it. */
@@ -208,10 +208,10 @@ static void on_drain(void *ctx)
     }
 }
 
-static void on_grpc_message(void *ctx, const struct bytes *message)
+static void on_grpc_messages(void *ctx, const struct bytes *messages)
 {
     const struct http_call *call = ctx;
-    call->grpc.on_message(call->ctx, message);
+    call->grpc.on_messages(call->ctx, messages);
 }
 
 static void on_grpc_cancel(void *ctx)
@@ -227,7 +227,7 @@ static void on_grpc_call(void *ctx, struct bufferevent *connection, struct grpc_
                          struct bytes message)
 {
     static const struct grpc_call_callbacks callbacks = {
-        .on_message = on_grpc_message, .on_drain = on_drain, .on_cancel = on_grpc_cancel};
+        .on_messages = on_grpc_messages, .on_drain = on_drain, .on_cancel = on_grpc_cancel};
     struct http_server *s = ctx;
     struct http_call *call = NEW(struct http_call);
     call->server = s;
@@ -550,9 +550,9 @@ static void on_chunk_sent(struct evhttp_connection *connection, void *ctx)
 }
 
 void http_stream_receive(struct http_call *call,
-                         void (*on_message)(void *ctx, const struct bytes *message))
+                         void (*on_messages)(void *ctx, const struct bytes *messages))
 {
-    call->grpc.on_message = on_message;
+    call->grpc.on_messages = on_messages;
     if (call->grpc.stream != NULL) {
         grpc_stream_receive(call->grpc.stream);
     }

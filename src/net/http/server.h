@@ -135,10 +135,10 @@ void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx));
 /* Queues a chunk. Returns false if the client has disconnected, the method is HEAD, or more than
  * body_bytes_max bytes are waiting to be sent. */
 bool http_stream_write(struct http_call *call, struct bytes chunk);
-/* Requests the next message of a gRPC call. Unless the client disconnects, on_message is called
- * once with the stream's ctx. message is NULL at the end of the input. */
+/* Requests the next messages of a gRPC call. Unless the client disconnects, on_messages is called
+ * once with the stream's ctx. See grpc_call_callbacks for its argument. */
 void http_stream_receive(struct http_call *call,
-                         void (*on_message)(void *ctx, const struct bytes *message));
+                         void (*on_messages)(void *ctx, const struct bytes *messages));
 /* Finishes the response and completes the call. */
 void http_stream_end(struct http_call *call);
 

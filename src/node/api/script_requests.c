@@ -4,6 +4,7 @@
 
 #include "auth/token.h"
 #include "base/alloc.h"
+#include "node/api/lease_renewals.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -99,6 +100,12 @@ static void dispatch_method(struct node *n, const struct script_request *request
     struct script_caller *c = NEW(struct script_caller);
     *c = (struct script_caller){.host = n->scripts, .id = request->id, .account = request->account};
     struct bytes params = slice_bytes(request->params);
+    const struct node_caller caller = {.reply = reply_to_script,
+                                       .ctx = c,
+                                       .user = user,
+                                       .account = request->account,
+                                       .ignores_soft_limit = request->ignores_soft_limit,
+                                       .is_script = true};
     if (strcmp(request->method, "cluster_call") == 0) {
         script_messages_call(n, params, reply_to_script, c);
     } else if (strcmp(request->method, "cluster_send") == 0) {
@@ -106,14 +113,10 @@ static void dispatch_method(struct node *n, const struct script_request *request
     } else if (strcmp(request->method, "propose_remotely") == 0 && user == NULL &&
                node_quarantine(n) == NULL) {
         script_leases_propose_remotely(n, params, reply_to_script, c);
+    } else if (strcmp(request->method, "renew_leases") == 0) {
+        lease_renewals_propose(n, params, &caller);
     } else {
-        node_call_from(n, bytes_of_string(request->method), params,
-                       &(struct node_caller){.reply = reply_to_script,
-                                             .ctx = c,
-                                             .user = user,
-                                             .account = request->account,
-                                             .ignores_soft_limit = request->ignores_soft_limit,
-                                             .is_script = true});
+        node_call_from(n, bytes_of_string(request->method), params, &caller);
     }
 }
 

@@ -11,6 +11,7 @@
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
+#include "wire/grpc_message.h"
 
 enum { US_PER_MS = 1000 };
 
@@ -290,10 +291,16 @@ static int receive_message(lua_State *L, int status, lua_KContext ctx)
         task_enqueue_waiter(task, &s->receivers);
         return task_wait(L, UINT64_MAX, receive_message, 0);
     }
-    lua_pushlstring(L, s->received->message, s->received->bytes);
-    free(s->received);
-    s->received = NULL;
-    s->receiving = false;
+    if (task_should_yield(task)) {
+        return task_yield(L, receive_message);
+    }
+    struct bytes rest = s->unread;
+    const struct bytes message = grpc_message_take(&rest);
+    lua_pushlstring(L, (const char *)message.data, message.size); /* This can raise an error. */
+    s->unread = rest;
+    if (rest.size == 0) {
+        serve_free_received(s);
+    }
     return 1;
 }
 

@@ -309,6 +309,13 @@ static int core_reset_budget(lua_State *L)
     return 0;
 }
 
+/* heap_limit() -> the app's memory limit in bytes */
+static int core_heap_limit(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)thread_app(L)->memory.limit_bytes);
+    return 1;
+}
+
 /* claim_heap(): charges the task's allocations to its user until release_heap(), and waits if that
  * user is at its limit. See tasks/heap_claims.h. */
 static int core_claim_heap(lua_State *L)
@@ -688,6 +695,7 @@ void api_task_add(lua_State *L)
         {"wake", core_wake},
         {"check", core_check},
         {"reset_budget", core_reset_budget},
+        {"heap_limit", core_heap_limit},
         {"claim_heap", core_claim_heap},
         {"release_heap", core_release_heap},
         {"call_atomic", core_call_atomic},
