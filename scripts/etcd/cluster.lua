@@ -59,12 +59,13 @@ function cluster.alarm(request)
 end
 
 -- The password is a moonkeeper token, which also serves as the etcd auth token.
-function cluster.authenticate(request)
+function cluster.authenticate(request, req)
   local name = messages.user_of(request.password or "")
-  if not name or name ~= request.name then
-    messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
-  end
-  return { header = messages.header(), token = request.password }
+  if name and name == request.name then return { header = messages.header(), token = request.password } end
+  -- Only a node that requires no tokens accepts a request without a user. Clients recognize this error, and
+  -- continue without a token.
+  if req.authenticated and not req.user then messages.fail(9, "etcdserver: authentication is not enabled") end
+  messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
 end
 
 return cluster

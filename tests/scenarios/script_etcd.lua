@@ -305,7 +305,7 @@ check("rejects invalid requests", [=[
 > maintenance/defragment ""
 {header=0}
 > auth/authenticate { name = "ann", password = "wrong" }
-400 3 etcdserver: authentication failed, invalid user ID or password
+412 9 etcdserver: authentication is not enabled
 ]=])
 
 check("ends watches that are canceled, invalid or compacted", [=[
