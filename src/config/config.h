@@ -94,7 +94,8 @@ struct config {
     char *join_token_file;
     char *tls_certificate; /* HTTPS certificate and key files; NULL uses generated ones. */
     char *tls_key;
-    bool tls_loopback; /* Use TLS on loopback addresses too. */
+    char *tls_client_ca; /* CA file for client certificates, or NULL. */
+    bool tls_loopback;   /* Use TLS on loopback addresses too. */
     char *data_dir;
     uint64_t election_min_ms;
     uint64_t election_max_ms;

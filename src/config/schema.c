@@ -117,6 +117,10 @@ static const struct setting tls_settings[] = {
             "PEM certificate chain for HTTPS, reloaded when the file changes; defaults to a "
             "generated certificate"),
     SETTING("key", TEXT, tls_key, "private key file for the certificate"),
+    SETTING(
+        "client_ca", TEXT, tls_client_ca,
+        "PEM certificates of the CAs whose client certificates authenticate the user with their "
+        "common name, reloaded when the file changes"),
     SETTING("loopback", BOOL, tls_loopback, "use TLS on loopback addresses too", .def = "false"),
     END,
 };

@@ -19,6 +19,15 @@ void daemon_access_log_failure(struct daemon_access *a, const char *client)
     }
 }
 
+void daemon_access_log_certificate(struct daemon_access *a, const char *client, const char *reason)
+{
+    struct clock_port clock = loop_clock();
+    if (log_limit_allows(&a->warnings, clock_now_us(&clock))) {
+        log_warn(a->log, "authentication failed", log_text("client", client),
+                 log_text("err", reason), log_u64("suppressed", a->warnings.last_suppressed));
+    }
+}
+
 static enum err check_signature(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                                 struct user *out, struct errmsg *errmsg)
 {
@@ -101,25 +110,53 @@ bool daemon_access_is_cross_origin(const struct http_call *call)
     return http_is_cross_origin(&page);
 }
 
-/* Sets *out only if header, which may be NULL, contains a known token. */
-static enum err find_bearer(struct daemon_access *a, const char *header, struct user *out,
-                            struct errmsg *errmsg)
+static enum err find_certified_user(struct daemon_access *a, const struct client_certificate *c,
+                                    struct user *out, struct errmsg *errmsg)
+{
+    if (c->problem != NULL) {
+        return err_format(errmsg, ERR_DENIED, "invalid client certificate: %s", c->problem);
+    }
+    enum err e = c->is_from_token
+                     ? node_find_login_key(a->node, bytes_of(c->issuer_key, sizeof c->issuer_key),
+                                           out, errmsg)
+                     : node_find_user_by_name(a->node, bytes_of_string(c->name), out, errmsg);
+    /* The holder of a token can sign any name. */
+    if (e == ERR_DENIED || (e == ERR_OK && !bytes_is(out->name, c->name))) {
+        return err_format(errmsg, ERR_DENIED,
+                          c->is_from_token ? "invalid client certificate: it was not issued with a "
+                                             "current token of the user %s"
+                                           : "invalid client certificate: there is no user %s",
+                          c->name);
+    }
+    if (e == ERR_BUSY) {
+        return err_format(
+            errmsg, e,
+            "cannot verify the certificate yet: the node has no leader or is catching up");
+    }
+    return e;
+}
+
+/* Sets *out only if the credentials identify a user. A token takes precedence over a certificate
+ * even if it is invalid, so that a request never runs as a different user than intended. */
+static enum err find_http_user(struct daemon_access *a, struct http_credentials credentials,
+                               struct user *out, struct errmsg *errmsg)
 {
     struct buffer token = {0};
+    struct user user = *out;
     enum err e = ERR_OK;
-    if (header != NULL && token_from_authorization(header, &token)) {
+    if (credentials.authorization != NULL &&
+        token_from_authorization(credentials.authorization, &token)) {
         uint8_t hash[TOKEN_HASH_BYTES];
-        struct user user;
         token_hash(buffer_bytes(&token), hash);
         e = node_find_user(a->node, hash, &user, errmsg);
-        if (e == ERR_OK) {
-            *out = user;
-        } else if (!a->requires_tokens) {
-            e = ERR_OK; /* The header may be intended for a script. */
-        }
+    } else if (credentials.certificate != NULL) {
+        e = find_certified_user(a, credentials.certificate, &user, errmsg);
     }
     buffer_close(&token);
-    return e;
+    if (e == ERR_OK) {
+        *out = user;
+    }
+    return a->requires_tokens ? e : ERR_OK; /* The header may be intended for a script. */
 }
 
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
@@ -128,7 +165,16 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
     bool is_cross_origin = daemon_access_is_cross_origin(call);
     *out =
         default_user(a, false, !a->requires_tokens && !is_cross_origin && http_is_from_owner(call));
-    return find_bearer(a, is_cross_origin ? NULL : http_header(call, "Authorization"), out, errmsg);
+    return is_cross_origin ? ERR_OK : find_http_user(a, http_credentials(call), out, errmsg);
+}
+
+bool daemon_access_has_token(const struct http_call *call)
+{
+    const char *header = http_header(call, "Authorization");
+    struct buffer token = {0};
+    bool has_token = header != NULL && token_from_authorization(header, &token);
+    buffer_close(&token);
+    return has_token;
 }
 
 static share_id identify_rpc(void *ctx, struct rpc_call *call)
@@ -138,17 +184,17 @@ static share_id identify_rpc(void *ctx, struct rpc_call *call)
                                                                       : SHARE_UNAUTHENTICATED;
 }
 
-static share_id identify_http(void *ctx, const char *authorization)
+static share_id identify_http(void *ctx, struct http_credentials credentials)
 {
     struct user user = user_unauthenticated;
-    (void)find_bearer(ctx, authorization, &user, NULL);
+    (void)find_http_user(ctx, credentials, &user, NULL);
     return share_id_of(&user);
 }
 
-static bool can_verify_http(void *ctx, const char *authorization)
+static bool can_verify_http(void *ctx, struct http_credentials credentials)
 {
     struct user user = user_unauthenticated;
-    return find_bearer(ctx, authorization, &user, NULL) != ERR_BUSY;
+    return find_http_user(ctx, credentials, &user, NULL) != ERR_BUSY;
 }
 
 static uint64_t users_version(void *ctx)
@@ -170,7 +216,7 @@ const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
 struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
                                                     const struct user *user)
 {
-    uint64_t name = XXH3_64bits(user->name.data, user->name.size);
+    uint64_t name = XXH3_64bits_withSeed(user->name.data, user->name.size, user->added_ms);
     return (struct daemon_stream_auth){.changes = node_users_generation(a->node),
                                        .hash = XXH3_64bits_withSeed(user->permissions.data,
                                                                     user->permissions.size,

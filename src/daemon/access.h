@@ -1,6 +1,7 @@
 /* Client authentication. Permissions are granted as follows:
  *
  * - A token grants the permissions of its user.
+ * - On the HTTP port, so does a client certificate (net/tls/client_certificate.h), unless the request has a token.
  * - Root and the node's user have full access through the Unix socket, or through any local
  *   connection if tokens are not required.
  * - A TLS client with a member's key has full access, as that member does on its peer links.
@@ -37,13 +38,15 @@ struct bytes daemon_http_header(const struct http_call *call, const char *name);
 /* Returns true for a cross-origin browser request. */
 bool daemon_access_is_cross_origin(const struct http_call *call);
 /* Authenticates an HTTP request. Cross-origin requests are anonymous, because browsers attach saved
- * passwords and run as a local user. */
+ * passwords and certificates, and run as a local user. */
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
                             struct errmsg *errmsg);
+/* Returns true if a request has a token, whether valid or not. */
+bool daemon_access_has_token(const struct http_call *call);
 /* Authorization of a streaming response, valid until the user's permissions change. */
 struct daemon_stream_auth {
     uint64_t changes; /* user change counter at the last check */
-    uint64_t hash;    /* hash of the name and permissions */
+    uint64_t hash;    /* hash of the user's identity and permissions */
 };
 struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
                                                     const struct user *user);
@@ -52,6 +55,8 @@ bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
                               struct daemon_stream_auth *auth);
 /* Logs an authentication failure. The message is rate-limited and does not include the token. */
 void daemon_access_log_failure(struct daemon_access *a, const char *client);
+/* Like daemon_access_log_failure(), for a rejected client certificate. */
+void daemon_access_log_certificate(struct daemon_access *a, const char *client, const char *reason);
 /* Authenticates the call's connection. params is [token] or [public key, signature]
  * (net/rpc/login.h). Errors: INVALID, DENIED, or any error from node_find_user(). */
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,

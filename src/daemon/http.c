@@ -522,6 +522,30 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
     return e == ERR_OK;
 }
 
+/* Sets h->user. A request for a script continues without a user if its credentials are invalid,
+ * because the route may be public. */
+static enum err authenticate(struct daemon_http *h, struct http_call *call, bool is_for_script,
+                             struct errmsg *errmsg)
+{
+    char client[ADDRESS_TEXT_MAX];
+    enum err e = daemon_access_http(h->access, call, &h->user, errmsg);
+    if (e == ERR_OK) {
+        return e;
+    }
+    if (daemon_access_has_token(call)) {
+        if (e == ERR_DENIED && !is_for_script) {
+            daemon_access_log_failure(h->access, http_remote(call, client));
+        }
+        return is_for_script ? ERR_OK : e; /* A script may recognize the token. */
+    }
+    /* A script cannot examine a certificate, so it could neither explain a rejection nor tell that
+     * the client should retry. */
+    if (e == ERR_DENIED) {
+        daemon_access_log_certificate(h->access, http_remote(call, client), errmsg->text);
+    }
+    return e == ERR_DENIED && is_for_script ? ERR_OK : e;
+}
+
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)
 {
     struct daemon_http *h = ctx;
@@ -536,14 +560,8 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     if (!is_grpc && (route == NULL || !route->any_host) && !check_host(h, call)) {
         return;
     }
-    enum err e = is_open ? ERR_OK : daemon_access_http(h->access, call, &h->user, &errmsg);
-    if (route == NULL && (is_grpc || !daemon_http_is_kv(request))) {
-        e = ERR_OK; /* A script may recognize the token. */
-    }
-    if (e == ERR_DENIED) {
-        char client[ADDRESS_TEXT_MAX];
-        daemon_access_log_failure(h->access, http_remote(call, client));
-    }
+    bool is_for_script = route == NULL && (is_grpc || !daemon_http_is_kv(request));
+    enum err e = is_open ? ERR_OK : authenticate(h, call, is_for_script, &errmsg);
     if (e != ERR_OK) {
         reject(h, call, e, errmsg.text);
     } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {

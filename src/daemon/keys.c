@@ -126,6 +126,7 @@ enum err daemon_keys_open(const struct daemon_keys_options *options, struct daem
             .key = out->key,
             .certificate_file = options->config->tls_certificate,
             .private_key_file = options->config->tls_key,
+            .client_ca_file = options->config->tls_client_ca,
             .log = options->log,
         };
         e = tls_server_new(&site, &out->http, errmsg);

@@ -9,7 +9,14 @@
 
 #include "auth/share.h"
 
+struct client_certificate;
 struct rpc_call;
+
+/* What an HTTP or gRPC client has presented. Either field may be NULL. */
+struct http_credentials {
+    const char *authorization; /* value of the header */
+    const struct client_certificate *certificate;
+};
 
 /* Time allowed for an unauthenticated client to log in (RPC) or send a request (HTTP). */
 enum { AUTHENTICATION_TIMEOUT_US = 5000000 };
@@ -18,11 +25,10 @@ struct authenticator {
     void *ctx;
     /* Returns the user of the call's connection. Must not answer or retain the call. */
     share_id (*identify_rpc)(void *ctx, struct rpc_call *call);
-    /* Returns the user for the value of an Authorization header, which may be empty. */
-    share_id (*identify_http)(void *ctx, const char *authorization);
-    /* Returns false if the node is too far behind to tell whether the Authorization header is
-     * valid. */
-    bool (*can_verify_http)(void *ctx, const char *authorization);
+    /* Returns the user that the credentials identify. */
+    share_id (*identify_http)(void *ctx, struct http_credentials credentials);
+    /* Returns false if the node is too far behind to tell whether the credentials are valid. */
+    bool (*can_verify_http)(void *ctx, struct http_credentials credentials);
     /* Returns a number that changes whenever earlier results may have become invalid. */
     uint64_t (*version)(void *ctx);
 };

@@ -245,6 +245,9 @@ enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct use
  * The caller must verify that the client holds the private key. */
 enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
                              struct errmsg *errmsg);
+/* Like node_find_user(), but the result is not tied to a token. */
+enum err node_find_user_by_name(struct node *n, struct bytes name, struct user *out,
+                                struct errmsg *errmsg);
 /* Returns a counter that changes whenever users may have changed. Use it to invalidate cached
  * node_find_user() results. */
 uint64_t node_users_generation(const struct node *n);

@@ -343,6 +343,16 @@ bool http_is_from_owner(const struct http_call *call)
     return connection != NULL && http_streams_is_from_owner(call->server->streams, connection);
 }
 
+struct http_credentials http_credentials(const struct http_call *call)
+{
+    struct bufferevent *connection = connection_of(call);
+    if (connection == NULL) {
+        return (struct http_credentials){0};
+    }
+    return (struct http_credentials){http_header(call, "Authorization"),
+                                     http_streams_certificate(call->server->streams, connection)};
+}
+
 bool http_is_open(const struct http_call *call)
 {
     char next;

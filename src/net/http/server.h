@@ -94,6 +94,8 @@ bool http_query_find_invalid(const struct http_request *request, const char *con
 void http_write_headers(const struct http_call *call, struct buffer *out);
 /* Returns true if the client is a local process running as root or as the node's user. */
 bool http_is_from_owner(const struct http_call *call);
+/* Returns the credentials, which are empty after disconnect. */
+struct http_credentials http_credentials(const struct http_call *call);
 /* Formats the client address, or "" after disconnect. Returns out. */
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]);
 /* Returns true if the client is connected. A half-close counts as a disconnect. */

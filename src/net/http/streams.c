@@ -40,7 +40,9 @@ struct connection {
     bool evicted;            /* shut down and excluded from the totals */
     bool rejected;           /* further input is ignored */
     struct http_framing framing;
-    struct buffer authorization;    /* filled by framing */
+    struct buffer authorization; /* filled by framing */
+    bool has_certificate;
+    struct client_certificate certificate;
     struct evhttp_connection *http; /* set by attach_connections() */
     share_id user;
     struct share_claim slot; /* in set->slots */
@@ -136,13 +138,18 @@ static bool charge_connection(struct connection *s, share_id user)
     return admitted;
 }
 
+static struct http_credentials credentials_of(const struct connection *s, const char *authorization)
+{
+    return (struct http_credentials){authorization, s->has_certificate ? &s->certificate : NULL};
+}
+
 static share_id identify(struct connection *s)
 {
     const struct authenticator *a = s->set->options.authenticator;
-    return a->identify_http(a->ctx, buffer_text(&s->authorization));
+    return a->identify_http(a->ctx, credentials_of(s, buffer_text(&s->authorization)));
 }
 
-/* Raises the body size limit if the request carries a valid token. This runs before evhttp sees
+/* Raises the body size limit if the request has valid credentials. This runs before evhttp sees
  * the end of the headers, where it would reject a large body with 413. */
 static void authenticate_early(struct connection *s)
 {
@@ -329,19 +336,20 @@ static struct grpc_message_limit on_grpc_headers(void *ctx, const struct grpc_st
     struct connection *s = ctx;
     const struct http_streams_options *o = &s->set->options;
     const char *token = grpc_stream_header(stream, "authorization");
-    if (s->user == SHARE_UNAUTHENTICATED && token != NULL) {
+    bool has_credentials = token != NULL || s->has_certificate;
+    if (s->user == SHARE_UNAUTHENTICATED && has_credentials) {
         buffer_clear(&s->authorization);
-        buffer_add_bytes(&s->authorization, bytes_of_string(token));
+        buffer_add_bytes(&s->authorization, bytes_of_string(token != NULL ? token : ""));
         share_id user = identify(s);
         if (user != SHARE_UNAUTHENTICATED && charge_connection(s, user)) {
             s->revoked = false;
         }
     }
     const struct authenticator *a = o->authenticator;
-    bool is_public = a != NULL && (token == NULL || s->user == SHARE_UNAUTHENTICATED);
+    bool is_public = a != NULL && (!has_credentials || s->user == SHARE_UNAUTHENTICATED);
     return (struct grpc_message_limit){
         .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
-        .is_provisional = is_public && token != NULL && !a->can_verify_http(a->ctx, token),
+        .is_provisional = is_public && !a->can_verify_http(a->ctx, credentials_of(s, token)),
     };
 }
 
@@ -519,6 +527,9 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     size_t unchecked_bytes = info->n_added;
     if (s->protocol == HTTP_PROTOCOL_UNKNOWN) {
         unchecked_bytes = evbuffer_get_length(in);
+        s->has_certificate =
+            s->has_certificate ||
+            (s->set->options.encrypted && tls_server_verify_client(s->bev, &s->certificate));
         detect_protocol(s, in);
     }
     if (s->protocol == HTTP_PROTOCOL_2) {
@@ -626,6 +637,9 @@ static void check_connection(struct connection *s, uint64_t now)
     uint64_t since_us = incomplete_since(s);
     if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
         evict(s, "request timed out");
+    } else if (s->has_certificate && s->certificate.problem == NULL && !s->evicted &&
+               clock_wall_ms(&s->set->clock) >= s->certificate.expires_ms) {
+        evict(s, "the client certificate has expired"); /* The client may have a newer one. */
     } else if (missed_authentication_deadline(s, now)) {
         shut_down(s); /* not logged: idle health check connections end this way */
     } else if (s->call != NULL && !s->closing && (bufferevent_get_enabled(s->bev) & EV_READ) == 0 &&
@@ -695,6 +709,13 @@ bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *be
         s->owner_checked = true;
     }
     return s != NULL && s->is_owner;
+}
+
+const struct client_certificate *http_streams_certificate(struct http_streams *set,
+                                                          struct bufferevent *bev)
+{
+    const struct connection *s = find(set, bev);
+    return s != NULL && s->has_certificate ? &s->certificate : NULL;
 }
 
 const char *http_streams_remote(struct http_streams *set, struct bufferevent *bev)

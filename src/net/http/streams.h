@@ -74,6 +74,9 @@ bool http_streams_is_closing(struct http_streams *set, struct bufferevent *strea
 const char *http_streams_remote(struct http_streams *set, struct bufferevent *stream);
 /* Returns true if the client is a local process running as root or as the node's user. */
 bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *stream);
+/* Returns the client's certificate, which may be invalid, or NULL. */
+const struct client_certificate *http_streams_certificate(struct http_streams *set,
+                                                          struct bufferevent *bev);
 /* Stops counting a request body that was freed when streaming began. */
 void http_streams_release(struct http_streams *set, struct bufferevent *stream);
 /* Records that the response is complete. */

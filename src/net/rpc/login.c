@@ -39,6 +39,20 @@ enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], str
     return ERR_OK;
 }
 
+enum err login_issue_certificate(struct bytes secret,
+                                 const struct client_certificate_request *request,
+                                 struct client_certificate_files *out, struct errmsg *errmsg)
+{
+    uint8_t public_key[LOGIN_KEY_BYTES];
+    EVP_PKEY *key = derive_key(secret, public_key);
+    if (key == NULL) {
+        return err_format(errmsg, ERR_IO, "cannot derive the login key: %s", tls_pop_error());
+    }
+    enum err e = client_certificate_issue(key, request, out, errmsg);
+    EVP_PKEY_free(key);
+    return e;
+}
+
 static enum err sign_session(const struct tls_stream *session, struct bytes secret,
                              struct login_proof *out, struct errmsg *errmsg)
 {

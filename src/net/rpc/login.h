@@ -7,12 +7,16 @@
  *
  *     private key = HMAC-SHA256(key = "moonkeeper login key", token secret), as an Ed25519 seed
  *     signature   = Ed25519(private key, tls_stream_binding())
+ *
+ * The same key signs client certificates. A certificate is longer than a binding, so neither
+ * signature can be used in place of the other.
  */
 #ifndef MK_NET_RPC_LOGIN_H
 #define MK_NET_RPC_LOGIN_H
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "net/tls/client_certificate.h"
 #include "net/tls/tls.h"
 
 enum { LOGIN_KEY_BYTES = 32, LOGIN_SIGNATURE_BYTES = 64 };
@@ -31,5 +35,10 @@ enum err login_write_proof(const struct tls_stream *session, struct bytes secret
 bool login_read_proof(struct bytes encoded, struct login_proof *out);
 /* Returns true if the holder of proof->key created the proof for this session. */
 bool login_verify(const struct tls_stream *session, const struct login_proof *proof);
+/* Creates a key and a client certificate that is valid as long as the token. The caller must close
+ * out even on failure. Errors: IO. */
+enum err login_issue_certificate(struct bytes secret,
+                                 const struct client_certificate_request *request,
+                                 struct client_certificate_files *out, struct errmsg *errmsg);
 
 #endif

@@ -13,6 +13,7 @@
 #include <openssl/x509.h>
 #include <openssl/x509v3.h>
 
+#include "net/tls/client_certificate.h"
 #include "net/tls/key.h"
 #include "port/sockets.h"
 
@@ -22,6 +23,16 @@ struct tls_key {
     X509 *certificate;
     uint8_t hash[TLS_HASH_BYTES];
 };
+
+/* Generates a P-256 key pair and appends its private key to pem. Returns NULL on failure. */
+EVP_PKEY *tls_generate_pair(struct buffer *pem);
+/* Creates an unsigned certificate that has no issuer and never expires. Returns NULL on failure. */
+X509 *tls_new_certificate(EVP_PKEY *pair, const char *common_name);
+bool tls_add_common_name(X509_NAME *name, const char *text);
+/* Adds an extension whose value has the syntax of x509v3_config(5). */
+bool tls_add_extension(X509 *certificate, X509 *issuer, int kind, const char *value);
+/* Appends a certificate in PEM format. */
+bool tls_write_certificate(const X509 *certificate, struct buffer *pem);
 
 /* Installs the key and its certificates in a context. */
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
@@ -36,5 +47,19 @@ const char *tls_pop_error(void);
 /* Ends a connection whose peer requests too many key updates. OpenSSL processes them inside one
  * SSL_read() call for as long as they keep arriving, which would block the loop. */
 void tls_limit_key_updates(SSL_CTX *context);
+/* Asks OpenSSL to accept any peer certificate of a reasonable size, which the caller must then check.
+ * The handshake still proves possession of the key. */
+void tls_defer_verification(SSL_CTX *context);
+
+/* Returns the issuer name of certificates from tokens, which the caller frees, or NULL on failure. */
+X509_NAME *client_certificate_token_issuer(void);
+/* Verifies the peer's certificate. authorities may be NULL. Returns false if there is no certificate. */
+bool client_certificate_verify(const SSL *ssl, X509_STORE *authorities,
+                               struct client_certificate *out);
+/* Creates a key and a certificate that an Ed25519 login key signs. The caller must close out even
+ * on failure. Errors: IO. */
+enum err client_certificate_issue(EVP_PKEY *issuer,
+                                  const struct client_certificate_request *request,
+                                  struct client_certificate_files *out, struct errmsg *errmsg);
 
 #endif

@@ -91,7 +91,7 @@ void tls_hashes_close(struct tls_hashes *h)
     buffer_close(&h->all);
 }
 
-/* ---- exit proofs ----------------------------------------------------------------------------- */
+/* ---- certificates ---------------------------------------------------------------------------- */
 
 /* Converts "host 10.0.0.1" to "DNS:host,IP:10.0.0.1". Skips names with special characters, which
  * could inject entries. */
@@ -115,7 +115,7 @@ static void format_alt_names(const char *hosts, struct buffer *out)
     }
 }
 
-static bool add_extension(X509 *certificate, X509 *issuer, int kind, const char *value)
+bool tls_add_extension(X509 *certificate, X509 *issuer, int kind, const char *value)
 {
     X509V3_CTX about = {0};
     X509V3_set_ctx(&about, issuer, certificate, NULL, NULL, 0);
@@ -133,17 +133,19 @@ static bool set_dates(X509 *certificate)
            ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1;
 }
 
-/* Creates a certificate, self-issued if issuer is NULL. */
-static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *issuer)
+bool tls_add_common_name(X509_NAME *name, const char *text)
+{
+    return X509_NAME_add_entry_by_txt(name, "CN", MBSTRING_ASC, (const unsigned char *)text, -1, -1,
+                                      0) == 1;
+}
+
+X509 *tls_new_certificate(EVP_PKEY *pair, const char *common_name)
 {
     X509 *c = X509_new();
-    bool made = c != NULL && X509_set_version(c, X509_VERSION_3) == 1 &&
-                ASN1_INTEGER_set(X509_get_serialNumber(c), issuer == NULL) == 1 && set_dates(c) &&
-                X509_set_pubkey(c, k->pair) == 1 &&
-                X509_NAME_add_entry_by_txt(X509_get_subject_name(c), "CN", MBSTRING_ASC,
-                                           (const unsigned char *)name, -1, -1, 0) == 1 &&
-                X509_set_issuer_name(c, X509_get_subject_name(issuer != NULL ? issuer : c)) == 1 &&
-                add_extension(c, c, NID_subject_key_identifier, "hash");
+    bool made = c != NULL && X509_set_version(c, X509_VERSION_3) == 1 && set_dates(c) &&
+                X509_set_pubkey(c, pair) == 1 &&
+                tls_add_common_name(X509_get_subject_name(c), common_name) &&
+                tls_add_extension(c, c, NID_subject_key_identifier, "hash");
     if (!made) {
         X509_free(c);
         return NULL;
@@ -151,15 +153,36 @@ static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *is
     return c;
 }
 
+bool tls_write_certificate(const X509 *certificate, struct buffer *pem)
+{
+    BIO *text = BIO_new(BIO_s_mem());
+    char *data = NULL;
+    bool is_written = text != NULL && PEM_write_bio_X509(text, certificate) == 1;
+    if (is_written) {
+        long size = BIO_get_mem_data(text, &data);
+        buffer_add(pem, data, (size_t)size);
+    }
+    BIO_free(text);
+    return is_written;
+}
+
+/* Requires k->ca, which issues both certificates of a node. */
+static bool set_issuer(const struct tls_key *k, X509 *certificate)
+{
+    return ASN1_INTEGER_set(X509_get_serialNumber(certificate), certificate == k->ca) == 1 &&
+           X509_set_issuer_name(certificate, X509_get_subject_name(k->ca)) == 1;
+}
+
 static bool make_ca(struct tls_key *k)
 {
     char name[64], hash[TLS_HASH_TEXT_MAX];
     /* The name must be unique per key, because clients look up issuers by name. */
     snprintf(name, sizeof name, "moonkeeper %.16s", tls_hash_text(k->hash, hash));
-    k->ca = new_certificate(k, name, NULL);
-    return k->ca != NULL &&
-           add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
-           add_extension(k->ca, k->ca, NID_key_usage, "critical,keyCertSign,digitalSignature") &&
+    k->ca = tls_new_certificate(k->pair, name);
+    return k->ca != NULL && set_issuer(k, k->ca) &&
+           tls_add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
+           tls_add_extension(k->ca, k->ca, NID_key_usage,
+                             "critical,keyCertSign,digitalSignature") &&
            X509_sign(k->ca, k->pair, EVP_sha256()) > 0;
 }
 
@@ -167,13 +190,14 @@ static bool make_certificate(struct tls_key *k, const char *hosts)
 {
     struct buffer names = {0};
     format_alt_names(hosts, &names);
-    k->certificate = new_certificate(k, "moonkeeper", k->ca);
-    bool made = k->certificate != NULL &&
-                add_extension(k->certificate, k->ca, NID_authority_key_identifier, "keyid") &&
-                add_extension(k->certificate, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
-                (names.size == 0 ||
-                 add_extension(k->certificate, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
-                X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
+    k->certificate = tls_new_certificate(k->pair, "moonkeeper");
+    bool made =
+        k->certificate != NULL && set_issuer(k, k->certificate) &&
+        tls_add_extension(k->certificate, k->ca, NID_authority_key_identifier, "keyid") &&
+        tls_add_extension(k->certificate, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
+        (names.size == 0 ||
+         tls_add_extension(k->certificate, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
+        X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
     buffer_close(&names);
     return made;
 }
@@ -195,9 +219,8 @@ const char *tls_pop_error(void)
     return text != NULL ? text : error == 0 ? "the connection was closed" : "unknown error";
 }
 
-enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
+EVP_PKEY *tls_generate_pair(struct buffer *pem)
 {
-    enum err e = ERR_OK;
     EVP_PKEY *pair = EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
     BIO *text = BIO_new(BIO_s_mem());
     char *data = NULL;
@@ -207,11 +230,21 @@ enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
         buffer_add(pem, data, (size_t)size);
         explicit_bzero(data, (size_t)size);
     } else {
-        e = err_format(errmsg, ERR_IO, "cannot generate a key: %s", tls_pop_error());
+        EVP_PKEY_free(pair);
+        pair = NULL;
     }
     BIO_free(text);
+    return pair;
+}
+
+enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
+{
+    EVP_PKEY *pair = tls_generate_pair(pem);
+    if (pair == NULL) {
+        return err_format(errmsg, ERR_IO, "cannot generate a key: %s", tls_pop_error());
+    }
     EVP_PKEY_free(pair);
-    return e;
+    return ERR_OK;
 }
 
 enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,

@@ -10,7 +10,7 @@
 #include "net/tls/tls.h"
 #include "os/loop.h"
 
-enum { RELOAD_CHECK_US = 1000000 };
+enum { RELOAD_CHECK_US = 1000000, FILES = 3 };
 
 /* File identity, used to detect certificate renewal. */
 struct version {
@@ -24,20 +24,21 @@ struct tls_server {
     struct tls_server_options options;
     struct clock_port clock;
     SSL_CTX *context;
-    struct version certificate, private_key; /* as of the last load attempt */
+    X509_STORE *client_authorities; /* NULL without a CA file */
+    struct version files[FILES];    /* as of the last load attempt */
     uint64_t checked_us;
     const struct tls_plaintext_handler *plaintext_handler;
     struct loop *loop; /* on which handshakes run */
 };
 
-/* ---- exit proofs ----------------------------------------------------------------------------- */
+/* ---- certificates ---------------------------------------------------------------------------- */
 
 static struct version file_version(const char *path)
 {
     struct stat s;
     struct version v;
     memset(&v, 0, sizeof v); /* Clear the padding for memcmp(). */
-    if (stat(path, &s) == 0) {
+    if (path != NULL && stat(path, &s) == 0) {
         v.device = s.st_dev;
         v.inode = s.st_ino;
         v.size = s.st_size;
@@ -90,54 +91,86 @@ static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c
     return o->certificate_file != NULL ? load_certificate_files(o, c, errmsg) : ERR_OK;
 }
 
-static enum err new_context(const struct tls_server_options *o, SSL_CTX **out,
-                            struct errmsg *errmsg)
+/* Asks clients for an optional certificate. The request lists the accepted issuers; otherwise, a
+ * browser would ask its user to choose among unrelated certificates. The caller frees *authorities
+ * even on failure. */
+static enum err request_certificates(const char *ca_file, SSL_CTX *c, X509_STORE **authorities,
+                                     struct errmsg *errmsg)
 {
-    ERR_clear_error();
-    SSL_CTX *c = SSL_CTX_new(TLS_method());
-    ASSERT(c != NULL); /* Allocation failure is fatal. */
-    enum err e = configure_context(o, c, errmsg);
-    if (e != ERR_OK) {
-        SSL_CTX_free(c);
-        return e;
+    STACK_OF(X509_NAME) *issuers = sk_X509_NAME_new_null();
+    X509_NAME *token_issuer = client_certificate_token_issuer();
+    ASSERT(issuers != NULL && token_issuer != NULL); /* Allocation failure is fatal. */
+    ASSERT(sk_X509_NAME_push(issuers, token_issuer) > 0);
+    SSL_CTX_set_client_CA_list(c, issuers); /* The context takes ownership. */
+    SSL_CTX_set_verify(c, SSL_VERIFY_PEER, NULL);
+    tls_defer_verification(c);
+    if (ca_file == NULL) {
+        return ERR_OK;
     }
-    *out = c;
+    *authorities = X509_STORE_new();
+    ASSERT(*authorities != NULL);
+    if (X509_STORE_load_file(*authorities, ca_file) != 1 ||
+        SSL_add_file_cert_subjects_to_stack(issuers, ca_file) != 1) {
+        return err_format(errmsg, ERR_INVALID, "%s: %s", ca_file, tls_pop_error());
+    }
     return ERR_OK;
 }
 
-/* Returns true if the files changed since the previous call. */
-static bool check_files_changed(struct tls_server *s)
+/* Creates the context and the client authorities. Keeps the old ones on failure. */
+static enum err load(struct tls_server *s, struct errmsg *errmsg)
 {
-    const struct version certificate = file_version(s->options.certificate_file),
-                         private_key = file_version(s->options.private_key_file);
-    bool changed = memcmp(&certificate, &s->certificate, sizeof certificate) != 0 ||
-                   memcmp(&private_key, &s->private_key, sizeof private_key) != 0;
-    s->certificate = certificate;
-    s->private_key = private_key;
+    ERR_clear_error();
+    X509_STORE *authorities = NULL;
+    SSL_CTX *c = SSL_CTX_new(TLS_method());
+    ASSERT(c != NULL); /* Allocation failure is fatal. */
+    enum err e = configure_context(&s->options, c, errmsg);
+    e = e != ERR_OK ? e : request_certificates(s->options.client_ca_file, c, &authorities, errmsg);
+    if (e != ERR_OK) {
+        X509_STORE_free(authorities);
+        SSL_CTX_free(c);
+        return e;
+    }
+    SSL_CTX_free(s->context); /* Existing connections hold their own reference. */
+    X509_STORE_free(s->client_authorities);
+    s->context = c;
+    s->client_authorities = authorities;
+    return ERR_OK;
+}
+
+/* Returns the first file that changed since the previous call, or NULL. */
+static const char *check_files_changed(struct tls_server *s)
+{
+    const char *const paths[FILES] = {s->options.certificate_file, s->options.private_key_file,
+                                      s->options.client_ca_file};
+    const char *changed = NULL;
+    for (int i = 0; i < FILES; i++) {
+        const struct version version = file_version(paths[i]);
+        if (changed == NULL && memcmp(&version, &s->files[i], sizeof version) != 0) {
+            changed = paths[i];
+        }
+        s->files[i] = version;
+    }
     return changed;
 }
 
 static void maybe_reload(struct tls_server *s)
 {
     uint64_t now_us = clock_now_us(&s->clock);
-    if (s->options.certificate_file == NULL || now_us - s->checked_us < RELOAD_CHECK_US) {
+    if (now_us - s->checked_us < RELOAD_CHECK_US) {
         return;
     }
     s->checked_us = now_us;
     struct errmsg errmsg = {""};
-    SSL_CTX *context;
-    if (!check_files_changed(s)) {
+    const char *changed = check_files_changed(s);
+    if (changed == NULL) {
         return;
     }
-    if (new_context(&s->options, &context, &errmsg) != ERR_OK) {
+    if (load(s, &errmsg) != ERR_OK) {
         log_error(s->options.log, "cannot load the new certificate; keeping the old one",
                   log_text("err", errmsg.text));
         return;
     }
-    SSL_CTX_free(s->context); /* Existing connections hold their own reference. */
-    s->context = context;
-    log_info(s->options.log, "HTTPS certificate reloaded",
-             log_text("file", s->options.certificate_file));
+    log_info(s->options.log, "HTTPS certificate reloaded", log_text("file", changed));
 }
 
 /* ---- streams -------------------------------------------------------------------------------- */
@@ -186,6 +219,13 @@ void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop
     BIO_set_callback_ex(b, on_bio_event);
 }
 
+bool tls_server_verify_client(struct bufferevent *stream, struct client_certificate *out)
+{
+    const SSL *ssl = bufferevent_openssl_get_ssl(stream);
+    const struct tls_server *s = SSL_get_ex_data(ssl, 0);
+    return client_certificate_verify(ssl, s->client_authorities, out);
+}
+
 struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
                                       const struct tls_plaintext_handler *plaintext_handler)
 {
@@ -206,14 +246,11 @@ struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *b
 enum err tls_server_new(const struct tls_server_options *options, struct tls_server **out,
                         struct errmsg *errmsg)
 {
-    enum err e = ERR_OK;
     struct tls_server *s = NEW(struct tls_server);
     s->options = *options;
     s->clock = loop_clock();
-    if (options->certificate_file != NULL) {
-        (void)check_files_changed(s);
-    }
-    e = new_context(options, &s->context, errmsg);
+    (void)check_files_changed(s);
+    enum err e = load(s, errmsg);
     if (e != ERR_OK) {
         free(s);
         return e;
@@ -226,6 +263,7 @@ void tls_server_free(struct tls_server *s)
 {
     if (s != NULL) {
         SSL_CTX_free(s->context);
+        X509_STORE_free(s->client_authorities);
         free(s);
     }
 }

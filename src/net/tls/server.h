@@ -1,6 +1,8 @@
 /* TLS for the HTTP server, using the node's own certificate (key.h) or certificate files. The
  * files are checked for changes on new connections; if they are invalid, the old certificate stays
- * in use. */
+ * in use. The same applies to the CA file for client certificates (client_certificate.h).
+ *
+ * Sessions are never resumed, so each connection proves possession of its key anew. */
 #ifndef MK_NET_TLS_SERVER_H
 #define MK_NET_TLS_SERVER_H
 
@@ -9,6 +11,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
+#include "net/tls/client_certificate.h"
 #include "net/tls/key.h"
 
 struct loop;
@@ -18,6 +21,7 @@ struct tls_server_options {
     const struct tls_key *key;    /* used if no files are given */
     const char *certificate_file; /* PEM certificate chain; may be NULL */
     const char *private_key_file; /* PEM */
+    const char *client_ca_file;   /* PEM certificates; may be NULL */
     const struct log *log;
 };
 
@@ -36,6 +40,11 @@ struct tls_plaintext_handler {
 /* Creates a bufferevent for a new connection. The handler must outlive it. */
 struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
                                       const struct tls_plaintext_handler *plaintext_handler);
+
+/* Verifies the client's certificate. Returns false if the client presented none, or the handshake
+ * is incomplete. An invalid certificate does not fail the handshake, because the client may have a
+ * token. */
+bool tls_server_verify_client(struct bufferevent *stream, struct client_certificate *out);
 
 /* Applies loop_limit_client_events() to the handshake. Call it after the stream's socket has been
  * set. */

@@ -204,16 +204,8 @@ bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
 bool tls_stream_ca_certificate(const struct tls_stream *s, struct buffer *pem)
 {
     const STACK_OF(X509) *chain = SSL_get_peer_cert_chain(s->ssl);
-    BIO *text = BIO_new(BIO_s_mem());
-    char *data = NULL;
-    bool found = chain != NULL && text != NULL && sk_X509_num(chain) > 1 &&
-                 PEM_write_bio_X509(text, sk_X509_value(chain, sk_X509_num(chain) - 1)) == 1;
-    if (found) {
-        long size = BIO_get_mem_data(text, &data);
-        buffer_add(pem, data, (size_t)size);
-    }
-    BIO_free(text);
-    return found;
+    return chain != NULL && sk_X509_num(chain) > 1 &&
+           tls_write_certificate(sk_X509_value(chain, sk_X509_num(chain) - 1), pem);
 }
 
 bool tls_stream_binding(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
@@ -424,12 +416,16 @@ void tls_limit_key_updates(SSL_CTX *context)
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
-/* Accepts any certificate, because the caller checks the key hash. The handshake still proves
- * possession of the key. */
 static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
 {
     (void)verification, (void)ctx;
     return 1;
+}
+
+void tls_defer_verification(SSL_CTX *context)
+{
+    SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
+    SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
 }
 
 static bool configure_context(struct tls *t, const struct tls_key *key)
@@ -437,10 +433,9 @@ static bool configure_context(struct tls *t, const struct tls_key *key)
     SSL_CTX *c = t->context;
     char algorithms[] = "ECDSA+SHA256", groups[] = "X25519:P-256";
     tls_limit_key_updates(c);
-    SSL_CTX_set_cert_verify_callback(c, accept_any_certificate, NULL);
+    tls_defer_verification(c); /* The caller checks the key hash. */
     SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
-    SSL_CTX_set_max_cert_list(c, CERTIFICATES_BYTES_MAX);
     return SSL_CTX_set_min_proto_version(c, TLS1_3_VERSION) == 1 &&
            SSL_CTX_set1_sigalgs_list(c, algorithms) == 1 &&
            SSL_CTX_set1_groups_list(c, groups) == 1 &&

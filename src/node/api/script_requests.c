@@ -74,7 +74,7 @@ static void report_quota(struct node *n, const struct script_request *request)
 
 /* Finds the user whose permissions apply to a request. A named user is looked up on every request,
  * because a timer can fire after its user has been removed. Errors: DENIED; see also
- * users_find_by_name(). */
+ * node_find_user_by_name(). */
 static enum err authorize(struct node *n, const struct script_request *request, struct user *out,
                           struct errmsg *errmsg)
 {
@@ -83,7 +83,7 @@ static enum err authorize(struct node *n, const struct script_request *request, 
     *out = (struct user){.name = read_str_or_bin(&r, SIZE_MAX)};
     uint64_t added_ms = read_u64(&r);
     out->permissions = read_raw(&r);
-    enum err e = out->name.size > 0 ? users_find_by_name(n, out->name, out, errmsg) : ERR_OK;
+    enum err e = out->name.size > 0 ? node_find_user_by_name(n, out->name, out, errmsg) : ERR_OK;
     if (e == ERR_OK && out->added_ms != added_ms) {
         e = err_format(errmsg, ERR_DENIED, "the user has been removed");
     }

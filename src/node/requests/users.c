@@ -236,8 +236,8 @@ enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
     return find_user(n, has_login_key, key, out, errmsg);
 }
 
-enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
-                            struct errmsg *errmsg)
+enum err node_find_user_by_name(struct node *n, struct bytes name, struct user *out,
+                                struct errmsg *errmsg)
 {
     enum err e = find_user(n, has_name, name, out, errmsg);
     out->token = (struct bytes){0}; /* The identity must remain valid after a token rotation. */

@@ -40,9 +40,5 @@ void users_log_change(struct node *n, const struct machine_command *command, str
 /* Returns the name of the user with this ID, or a description in parentheses. The result is valid
  * until the user table changes. */
 struct bytes users_describe(const struct node *n, share_id id);
-/* Finds a user by name. out is valid until the user table changes. Errors: same as
- * node_find_user(). */
-enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
-                            struct errmsg *errmsg);
 
 #endif
