@@ -36,17 +36,13 @@ static enum err write_new(const struct fs_port *fs, const char *name, struct byt
     return err;
 }
 
-enum err small_file_replace(const struct fs_port *fs, const char *name, struct buffer *text,
-                            struct errmsg *errmsg)
+enum err small_file_replace_plain(const struct fs_port *fs, const char *name, struct bytes content,
+                                  struct errmsg *errmsg)
 {
-    char line[CHECK_LINE_BYTES + 1];
     char new_name[NAME_BYTES_MAX + sizeof ".new"];
     ASSERT(strlen(name) <= NAME_BYTES_MAX);
-    ASSERT(text->size + CHECK_LINE_BYTES <= SMALL_FILE_BYTES_MAX);
-    format_checksum_line(buffer_bytes(text), line);
-    buffer_add(text, line, CHECK_LINE_BYTES);
     snprintf(new_name, sizeof new_name, "%s.new", name);
-    enum err err = write_new(fs, new_name, buffer_bytes(text));
+    enum err err = write_new(fs, new_name, content);
     if (err == ERR_OK) {
         err = fs->v->rename(fs->ctx, new_name, name);
     }
@@ -58,6 +54,16 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
                    err_message(err));
     }
     return err;
+}
+
+enum err small_file_replace(const struct fs_port *fs, const char *name, struct buffer *text,
+                            struct errmsg *errmsg)
+{
+    char line[CHECK_LINE_BYTES + 1];
+    ASSERT(text->size + CHECK_LINE_BYTES <= SMALL_FILE_BYTES_MAX);
+    format_checksum_line(buffer_bytes(text), line);
+    buffer_add(text, line, CHECK_LINE_BYTES);
+    return small_file_replace_plain(fs, name, buffer_bytes(text), errmsg);
 }
 
 static enum err read_content(const struct fs_port *fs, const char *name, struct buffer *text)

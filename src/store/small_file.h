@@ -12,6 +12,9 @@ enum { SMALL_FILE_BYTES_MAX = 256 << 10 };
 /* Appends the checksum line to text and replaces the file atomically and durably. */
 enum err small_file_replace(const struct fs_port *fs, const char *name, struct buffer *text,
                             struct errmsg *errmsg);
+/* Like small_file_replace(), but without a checksum, for a file that other programs read. */
+enum err small_file_replace_plain(const struct fs_port *fs, const char *name, struct bytes content,
+                                  struct errmsg *errmsg);
 
 /* Reads and verifies a file, removing the checksum line. The caller must close text, even on
  * failure. Errors: ERR_NOT_FOUND (errmsg is not set), ERR_CORRUPT, ERR_IO. */

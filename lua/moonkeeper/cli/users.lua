@@ -5,6 +5,7 @@ local mk = require "moonkeeper"
 local token = require "moonkeeper.cli.token"
 
 local MACHINE, PERMISSIONS_MAX = "mk.users", 64
+local CERTIFICATE_DAYS_MAX, DAY_S = 36500, 24 * 3600
 
 -- Returns a new user token and adds the token's hash and login key to the command arguments.
 local function issue_token(args)
@@ -75,6 +76,36 @@ local function refresh()
     keys and " --keys " .. keys or "")
 end
 
+local function certificate_expiration_ms(flags)
+  if not flags.days then return nil end
+  local days = cli.integer(flags.days, CERTIFICATE_DAYS_MAX)
+  if not days or days == 0 then cli.invalid_flag(flags, "days", "between 1 and " .. CERTIFICATE_DAYS_MAX) end
+  return (os.time() + days * DAY_S) * 1000
+end
+
+local function certificate(args, flags)
+  local name, directory, expires_ms = args[1], args[2], certificate_expiration_ms(flags)
+  local hint = ("--token-file with the token that moonkeeper users add %s printed; if it is lost, run "
+    .. "moonkeeper users rotate %s"):format(name, name)
+  if not cli.own_secret() then
+    cli.fail("invalid", "cannot issue a certificate: it must be signed with the token of " .. name, hint)
+  end
+  local holder, err = cli.request "whoami"
+  if err and err.code == "not_found" then
+    cli.fail(err.code, "cannot issue a certificate: the node is too old to accept one",
+      "again when all nodes have been upgraded")
+  end
+  if cli.check(holder, err) ~= name then
+    cli.fail("invalid", ("cannot issue a certificate for %s with the token of %s"):format(name, holder), hint)
+  end
+  local exit_code = cli.issue_certificate(name, directory, cli.call "members", expires_ms)
+  if exit_code ~= 0 then cli.exit(exit_code) end
+  if cli.output == "table" then
+    cli.note(("Wrote client.pem, client.key and ca.pem to %s.\n"
+      .. "Rotating the token of %s or removing the user revokes the certificate."):format(directory, name))
+  end
+end
+
 local function fetch_users()
   local users, after = mk.array {}, nil
   repeat
@@ -93,7 +124,7 @@ local function list()
 end
 
 return {
-  synopsis = "users add|list|refresh|remove|rotate ...",
+  synopsis = "users add|certificate|list|refresh|remove|rotate ...",
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {
@@ -107,6 +138,20 @@ Permission flags may be repeated, and the value "" matches everything.
     moonkeeper users add deploy --write deploy/ --lock deploy > token
     moonkeeper kv put deploy/version 12 --token-file token]],
     flags = permission_flags(),
+  },
+  {
+    name = "certificate", arguments = "NAME DIRECTORY [--days N]", min = 2, run = certificate,
+    summary = "issue a client certificate",
+    about = [[
+Issue a certificate that authenticates NAME to the HTTPS and etcd APIs of every node. The certificate is
+signed with the user's token, and is revoked with it. The command writes client.pem, client.key and the
+nodes' certificates, ca.pem, to DIRECTORY, and replaces earlier files of these names.
+
+    moonkeeper users add dns --read /skydns/ > token
+    moonkeeper users certificate dns tls --token-file token
+    etcdctl --endpoints https://10.0.0.1:7119 --cacert tls/ca.pem \
+        --cert tls/client.pem --key tls/client.key get --prefix /skydns/]],
+    flags = { { "days", "N", "validity period (default: unlimited)" } },
   },
   {
     name = "list", run = list,
@@ -123,14 +168,15 @@ Permission flags may be repeated, and the value "" matches everything.
   {
     name = "remove", arguments = "NAME", min = 1, run = remove,
     summary = "delete a user and revoke their token",
-    about = "Delete the user NAME and revoke their token.",
+    about = "Delete the user NAME and revoke their token and certificates.",
   },
   {
     name = "rotate", arguments = "NAME [--grace TIME]", min = 1, run = rotate,
     summary = "issue a new token",
     about = [[
 Issue and print a new token for NAME. The user keeps its permissions, locks and leases. Running commands
-pick up the new token from their --token-file. Use --grace 0 if the old token has leaked.
+pick up the new token from their --token-file. Use --grace 0 if the old token has leaked. Certificates
+that were issued with the old token are revoked with it.
 
     moonkeeper users rotate deploy > token.new && mv token.new token]],
     flags = { { "grace", "TIME", "how long the old token stays valid (default: 1h)" } },

@@ -1,6 +1,7 @@
 /* Token secrets, permissions and local files. */
 #include "auth/permissions.h"
 #include "auth/token.h"
+#include "cli/admin/certificates.h"
 #include "cli/admin/members_offline.h"
 #include "cli/bindings/bindings.h"
 #include "cli/read_file.h"
@@ -62,6 +63,19 @@ static int core_own_secret(lua_State *L)
     return 1;
 }
 
+/* issue_certificate(name, directory, members, expires_ms?) -> exit code. Requires a token. */
+static int core_issue_certificate(lua_State *L)
+{
+    const struct client_certificate_request request = {.name = luaL_checkstring(L, 1),
+                                                       .expires_ms = luaL_optinteger(L, 4, 0)};
+    const char *directory = luaL_checkstring(L, 2);
+    const struct cli *cli = bindings_cli(L);
+    luaL_argcheck(L, cli->token != NULL, 1, "there is no token");
+    lua_pushinteger(
+        L, certificates_issue(cli, &request, buffer_bytes(bindings_encode(L, 3)), directory));
+    return 1;
+}
+
 /* permissions() -> array of { name, argument, help } */
 static int core_permissions(lua_State *L)
 {
@@ -114,6 +128,7 @@ static int core_update_member_offline(lua_State *L)
 
 const luaL_Reg bindings_admin_functions[] = {
     {"embedded_file", core_embedded_file},
+    {"issue_certificate", core_issue_certificate},
     {"new_join_secret", core_new_join_secret},
     {"new_user_secret", core_new_user_secret},
     {"own_secret", core_own_secret},

@@ -1,0 +1,89 @@
+#include "cli/admin/certificates.h"
+
+#include "auth/token.h"
+#include "net/rpc/client.h"
+#include "net/rpc/login.h"
+#include "os/posix_fs.h"
+#include "store/small_file.h"
+#include "wire/membership.h"
+#include "wire/view.h"
+
+/* Fetches a member's certificate from the TLS handshake, which needs no token. */
+static enum err fetch_certificate(const struct cli *cli, struct bytes member, struct buffer *pem,
+                                  struct errmsg *errmsg)
+{
+    char text[MEMBER_ADDRESS_MAX + 1], key[TLS_HASH_TEXT_MAX];
+    struct address address;
+    struct tls_hashes trusted = {{0}};
+    struct rpc_client *client = NULL;
+    if (*view_text(member, "key", key, sizeof key) == 0) {
+        return err_format(errmsg, ERR_NOT_FOUND, "%s has no key because it does not use TLS",
+                          view_text(member, "id", text, sizeof text));
+    }
+    view_text(member, "client", text, sizeof text);
+    enum err e = address_parse(text, 0, &address, errmsg);
+    e = e != ERR_OK ? e : tls_hashes_add(&trusted, key, errmsg);
+    e = e != ERR_OK ? e
+                    : rpc_client_open(&address, (struct rpc_client_keys){.trusted = &trusted},
+                                      cli->timeout_ms * 1000, &client, errmsg);
+    if (e == ERR_OK && !rpc_client_certificate(client, pem)) {
+        e = err_format(errmsg, ERR_UNREACHABLE, "%s presented no certificate", text);
+    }
+    rpc_client_close(client);
+    tls_hashes_close(&trusted);
+    return e;
+}
+
+int certificates_fetch(const struct cli *cli, struct bytes members, struct buffer *pem)
+{
+    static const char hint[] =
+        "again when the node is running; the other certificates are still exported";
+    int exit_code = EXIT_OK;
+    for (uint32_t i = 0; i < view_count(members); i++) {
+        if (!view_is_nil(view_get(view_at(members, i), "invited"))) {
+            continue;
+        }
+        struct errmsg errmsg = {""};
+        enum err e = fetch_certificate(cli, view_at(members, i), pem, &errmsg);
+        int code =
+            e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, e == ERR_NOT_FOUND ? NULL : hint);
+        exit_code = exit_code != EXIT_OK ? exit_code : code;
+    }
+    return exit_code;
+}
+
+/* Keeps an existing ca.pem if there are no authorities. */
+static enum err write_files(const char *directory, const struct client_certificate_files *files,
+                            struct bytes authorities, struct errmsg *errmsg)
+{
+    struct posix_fs *dir = NULL;
+    enum err e = posix_fs_open(directory, &dir, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const struct fs_port *fs = posix_fs_port(dir);
+    e = small_file_replace_plain(fs, "client.key", buffer_bytes(&files->key), errmsg);
+    e = e != ERR_OK
+            ? e
+            : small_file_replace_plain(fs, "client.pem", buffer_bytes(&files->certificate), errmsg);
+    if (e == ERR_OK && authorities.size > 0) {
+        e = small_file_replace_plain(fs, "ca.pem", authorities, errmsg);
+    }
+    posix_fs_close(dir);
+    return e;
+}
+
+int certificates_issue(const struct cli *cli, const struct client_certificate_request *request,
+                       struct bytes members, const char *directory)
+{
+    struct client_certificate_files files = {0};
+    struct buffer authorities = {0};
+    struct errmsg errmsg = {""};
+    int exit_code = certificates_fetch(cli, members, &authorities);
+    enum err e = login_issue_certificate(token_secret(bytes_of_string(cli->token)), request, &files,
+                                         &errmsg);
+    e = e != ERR_OK ? e : write_files(directory, &files, buffer_bytes(&authorities), &errmsg);
+    client_certificate_files_close(&files);
+    buffer_close(&authorities);
+    return e != ERR_OK ? cli_fail(cli, e, errmsg.text, NULL) : exit_code;
+}
