@@ -156,6 +156,11 @@ class Plaintext(unittest.TestCase):
         os.kill(int(holder.output().split()[0]), signal.SIGKILL)
         waiter.expect("k/")
 
+    def test_password_is_ignored_unless_tokens_are_required(self):
+        is_required = bool(self.user_flags)
+        self.assertIn("authentication failed" if is_required else "OK",
+                      self.ctl("--user root:wrong put k1 v", fails=is_required))
+
     def test_maintenance(self):
         status = self.json("endpoint status")[0]["Status"]
         self.assertIn(status["leader"], [member["ID"] for member in self.json("member list")["members"]])
@@ -176,6 +181,18 @@ class Secured(Plaintext):
         cls.endpoint = f"https://127.0.0.1:{cls.node.http}"
         cls.tls_flags = ["--cacert", str(authorities)]
         cls.user_flags = ["--user", "root:" + users(cls.node, "add", "root", "--admin")]
+
+    def test_client_certificate(self):
+        tls = pathlib.Path(self.node.cluster.directory, "tls")
+        token = users(self.node, "add", "app", "--write", "k")
+        self.assertEqual(moonkeeper("users", "certificate", "app", str(tls), env={"MOONKEEPER_TOKEN": token}).returncode, 0)
+        self.command = [word for word in self.command if word not in self.tls_flags + self.user_flags]
+        self.command += [f"--cacert={tls}/ca.pem", f"--cert={tls}/client.pem", f"--key={tls}/client.key"]
+        self.assertEqual(self.ctl("put k1 v"), "OK")
+        self.assertEqual(self.ctl("get k1"), "k1 v")
+        self.assertIn("permission denied", self.ctl("put other v", fails=True))
+        users(self.node, "remove", "app")
+        self.assertIn("user name is empty", self.ctl("get k1", fails=True))
 
 
 if __name__ == "__main__":

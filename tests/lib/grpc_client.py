@@ -6,6 +6,8 @@ import ssl
 import struct
 import urllib.parse
 
+from certificates import client_context
+
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, _, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -112,15 +114,15 @@ class Stream:
 
 
 class Channel:
-    """One connection, which can receive 2 GiB. `window` is the receive window of each stream."""
+    """One connection, which can receive 2 GiB. `window` is the receive window of each stream.
+    `tls` is a boolean or a TLS context."""
     def __init__(self, port, tls=False, window=WINDOW_MAX, timeout=60, host="127.0.0.1"):
         self.socket = socket.create_connection((host, port), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context = tls if isinstance(tls, ssl.SSLContext) else client_context()
             context.set_alpn_protocols(["h2"])
-            self.socket = context.wrap_socket(self.socket)
+            self.socket = context.wrap_socket(self.socket, server_hostname=host)
             assert self.socket.selected_alpn_protocol() == "h2"
         self.input, self.decoder = self.socket.makefile("rb"), HeaderDecoder()
         self.streams, self.next_number = {}, 1

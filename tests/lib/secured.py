@@ -7,7 +7,6 @@ from cluster import Cluster, wait_until
 from command import BINARY, moonkeeper
 from msgpack_rpc import Client
 
-SETTINGS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TIMEOUT = 20
@@ -15,9 +14,18 @@ TIMEOUT = 20
 ENDLESS_QUERY = ["kv", "get", {"key": "app/x"}, {"read": "local", "index": 1 << 50, "timeout_ms": 600000}]
 
 
+def settings(tls=""):
+    """`tls` has further fields of that group."""
+    return f'secret = "0123456789abcdef", tls = {{ loopback = true, {tls} }}, tokens = true,'
+
+
+SETTINGS = settings()
+
+
 @contextlib.contextmanager
-def secured_cluster(extra="", apps="", **options):
-    with Cluster(BINARY, extra=SETTINGS + extra, apps='{ script = "bundled:etcd" }, ' + apps, **options) as cluster:
+def secured_cluster(extra="", apps="", tls="", **options):
+    with Cluster(BINARY, extra=settings(tls) + extra, apps='{ script = "bundled:etcd" }, ' + apps,
+                 **options) as cluster:
         cluster.wait_settled()
         wait_until(lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
                    TIMEOUT, "all nodes to be ready")

@@ -231,6 +231,11 @@ class InitAndJoin(unittest.TestCase):
         first, second, third = self.hosts.nodes
         output = self.run_on(first, "init", "--address", first.host)
         first.start()
+        self.hosts.wait_settled(among=[first])
+        watcher = self.run_on(first, "users", "add", "prometheus", "--observe").strip()
+        tls = os.path.join(self.hosts.directory, "tls")  # The certificate predates the other nodes.
+        done = moonkeeper("users", "certificate", "prometheus", tls, env={"MOONKEEPER_TOKEN": watcher})
+        self.assertEqual(done.returncode, 0, done.stderr)
         self.join(second, output)
         self.join(third, output)
         wait_until(second.status, 20, "the second host to join")
@@ -242,12 +247,13 @@ class InitAndJoin(unittest.TestCase):
         self.run_on(first, "backup", "/var/lib/moonkeeper/file", "--endpoints", f"{second.host}:7117,{third.host}:7117")
         with open(os.path.join(self.hosts.directory, "ca.pem"), "w", encoding="utf-8") as pem:
             pem.write(self.run_on(first, "certificates"))
-        watcher = self.run_on(first, "users", "add", "prometheus", "--observe").strip()
         self.hosts.wait_applied(first)
         for x in self.hosts.nodes:
-            done = subprocess.run(["curl", "-sSf", "--noproxy", "*", "--cacert", pem.name, "-H", f"Authorization: Bearer {watcher}",
-                                   f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)
-            self.assertEqual((done.returncode, done.stderr), (0, ""))
+            for login in (["-H", f"Authorization: Bearer {watcher}"],
+                          ["--cert", f"{tls}/client.pem", "--key", f"{tls}/client.key"]):
+                done = subprocess.run(["curl", "-sSf", "--noproxy", "*", "--cacert", pem.name, *login,
+                                       f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)
+                self.assertEqual((done.returncode, done.stderr), (0, ""))
         first.crash()
         wait_until(lambda: "the local node is not running" in first.run([BINARY, "status"]).stderr, 10,
                    "the node's sockets to close")
