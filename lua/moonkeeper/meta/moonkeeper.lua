@@ -1168,19 +1168,19 @@ mk.net = {}
 ---@param host string
 ---@param port integer?
 ---@param opts mk.ConnectOptions?
----@return mk.TcpSocket? socket, mk.Error? err
----@overload fun(address: string, opts: mk.ConnectOptions): mk.TcpSocket?, mk.Error?
+---@return mk.Socket? socket, mk.Error? err
+---@overload fun(address: string, opts: mk.ConnectOptions): mk.Socket?, mk.Error?
 function mk.net.connect(host, port, opts) end
 --- Creates an unconnected stream socket, which belongs to the calling task.
 ---@param opts mk.TcpOptions?
----@return mk.TcpSocket
+---@return mk.Socket
 function mk.net.tcp(opts) end
 --- Creates an unconnected datagram socket, which belongs to the calling task.
 ---@param opts {timeout_ms: number?}?
----@return mk.UdpSocket
+---@return mk.Udp
 function mk.net.udp(opts) end
 
----@class mk.TcpSocket
+---@class mk.Socket
 local Socket = {}
 --- Closes any previous connection, and connects to a host and a port, "host:port" or "unix:/path".
 --- Errors: `unreachable` (also for a rejected certificate), `timeout`, `invalid` (address or TLS
@@ -1190,7 +1190,7 @@ local Socket = {}
 ---@param port integer?
 ---@param opts {tls: boolean|mk.TlsOptions|nil}?
 ---@return true? ok, mk.Error? err
----@overload fun(self: mk.TcpSocket, address: string, opts: {tls: boolean|mk.TlsOptions|nil}): true?, mk.Error?
+---@overload fun(self: mk.Socket, address: string, opts: {tls: boolean|mk.TlsOptions|nil}): true?, mk.Error?
 function Socket:connect(host, port, opts) end
 --- Starts TLS on a connection that began in plain text. Any error closes the socket.
 ---@async
@@ -1236,7 +1236,7 @@ function Socket:is_connected() end
 ---@return true
 function Socket:close() end
 
----@class mk.UdpSocket
+---@class mk.Udp
 local Udp = {}
 --- Selects the peer: a host and a port, "host:port" or "unix:/path". Datagrams from other senders
 --- are ignored. A Unix datagram socket cannot receive replies.

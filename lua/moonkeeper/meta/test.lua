@@ -349,7 +349,7 @@ function Cluster:http_requests(url) end
 ---@class t.Connection
 ---@field server_name string? Set once the script has started TLS. The data is not encrypted.
 local Connection = {}
----Receives like `mk.TcpSocket:receive`.
+---Receives like `mk.Socket:receive`.
 ---@async
 ---@param pattern "*l"|"*a"|integer|nil
 ---@return string? data, mk.Error? err, string? partial
