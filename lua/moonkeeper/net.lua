@@ -105,10 +105,11 @@ end
 
 -- ---- connections ---------------------------------------------------------------------------------
 
--- A connection is { id, host, label, lease, reader, receiving, sending, uses_tls, is_shut_down }.
+-- A connection is { id, host, label, lease, reader, receiving, sending, is_datagram, uses_tls,
+-- is_shut_down }.
 
 -- The text gives the error the reason "closed" (src/wire/reason.c).
-local function fail_closed(detail) return nil, core.error("unreachable", "the socket is closed" .. detail) end
+local function closed_error(detail) return core.error("unreachable", "the socket is closed" .. detail) end
 
 local function explain(connection, operation, err)
   if err.code == "timeout" then
@@ -146,12 +147,12 @@ end
 
 local function fetch_chunk(connection, until_ms)
   local data, err = receive(connection, until_ms)
-  if data == "" then return fail_closed(" by " .. connection.label) end
+  if data == "" then return nil, closed_error(" by " .. connection.label), true end
   return data, err
 end
 
 local function send(connection, data, until_ms)
-  local turn <close> = take_turn(connection.sending, true)
+  local turn <close> = take_turn(connection.sending, not connection.is_datagram)
   local offset = 0
   repeat
     local sent, err = core.socket_send(connection.id, until_ms, get_lease_ms(connection), data, offset)
@@ -178,7 +179,7 @@ local function check_server_name(host, tls)
 end
 
 local function new_connection(socket, host, port)
-  local connection = { host = host, lease = socket.lease, label = host }
+  local connection = { host = host, lease = socket.lease, label = host, is_datagram = socket.is_datagram }
   if port ~= 0 then connection.label = (host:find ":" and "[%s]:%d" or "%s:%d"):format(host, port) end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
   connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Turn)
@@ -219,7 +220,7 @@ Tcp.__index, Udp.__index = Tcp, Udp
 local function get_connection(socket)
   local connection = socket.connection
   if connection and connection.id then return connection end
-  return fail_closed ""
+  return nil, closed_error ""
 end
 
 local function add_strings(list, data)
@@ -244,7 +245,7 @@ for _, Socket in ipairs { Tcp, Udp } do
     local connection, err = get_connection(self)
     if not connection then return nil, err end
     if data == "" and not self.is_datagram then return 0 end
-    if connection.is_shut_down then return fail_closed " for sending" end
+    if connection.is_shut_down then return nil, closed_error " for sending" end
     return send(connection, data, core.now_ms() + self.timeout_ms)
   end
 
@@ -291,6 +292,7 @@ function Tcp:starttls(opts)
 end
 
 local function read(socket, method, argument)
+  core.reset_budget() -- One chunk can serve thousands of calls.
   local connection, err = get_connection(socket)
   if not connection then return nil, err, "" end
   local turn <close> = take_turn(connection.receiving)

@@ -1,7 +1,6 @@
 #include "net/script_sockets.h"
 
 #include <errno.h>
-#include <limits.h>
 #include <linux/sockios.h>
 #include <pthread.h>
 #include <signal.h>
@@ -21,7 +20,12 @@
 #include "net/stream.h"
 
 enum {
-    LOOKUPS_MAX = 64, /* Each lookup occupies a thread, which cannot be interrupted. */
+    /* Each lookup occupies a thread, which cannot be interrupted. The limit for one name keeps a script
+     * that retries a dead name from using up the lookups of the others. */
+    LOOKUPS_MAX = 512,
+    ABANDONED_PER_NAME_MAX = 4,
+    /* OpenSSL processes handshake messages for as long as they arrive, all in one call. */
+    READ_BYTES_MAX = 256 << 10,
     KEEPALIVE_S = 60,
 };
 
@@ -67,7 +71,7 @@ struct script_sockets {
     /* Used only by the socket thread. */
     LIST_HEAD(, connection) lookups;
     uint32_t lookups_count;
-    struct tls *default_tls; /* Kept because loading the system's authorities is slow. */
+    struct tls *system_tls; /* Kept because loading the system's authorities is slow. */
 };
 
 /* ---- shared by both threads ------------------------------------------------------------------ */
@@ -165,17 +169,33 @@ static void continue_handshake(struct connection *s)
     finish_call(s, e, errmsg.text);
 }
 
-static void begin_handshake(struct connection *s)
+/* Creates the contexts that a socket needs, and selects one. */
+static enum err prepare_tls(struct connection *s, struct tls **out, struct errmsg *errmsg)
 {
     const struct socket_tls *o = &s->tls_options;
-    bool is_default = o->ca_file == NULL && o->cert_file == NULL && !o->skips_verification;
-    struct tls **context = is_default ? &s->all->default_tls : &s->own_tls;
+    struct tls **system = &s->all->system_tls;
+    bool trusts_system = o->ca_file == NULL && !o->skips_verification;
+    enum err e = ERR_OK;
+    if (trusts_system && *system == NULL) {
+        e = tls_new_web_client(&(struct socket_tls){0}, NULL, system, errmsg);
+    }
+    if (e == ERR_OK && (!trusts_system || o->cert_file != NULL)) {
+        e = tls_new_web_client(o, trusts_system ? *system : NULL, &s->own_tls, errmsg);
+    }
+    *out = s->own_tls != NULL ? s->own_tls : *system;
+    return e;
+}
+
+static void begin_handshake(struct connection *s)
+{
+    struct tls *context;
     struct errmsg errmsg = {""};
     set_state(s, STATE_HANDSHAKE);
-    enum err e = *context != NULL ? ERR_OK : tls_new_web_client(o, context, &errmsg);
+    enum err e = prepare_tls(s, &context, &errmsg);
     if (e == ERR_OK) {
-        s->stream.tls = tls_stream_new(*context, s->stream.fd, TLS_ROLE_CLIENT);
-        e = tls_stream_expect_name(s->stream.tls, o->server_name, &errmsg);
+        s->stream.tls = tls_stream_new(context, s->stream.fd, TLS_ROLE_CLIENT);
+        tls_stream_limit_input(s->stream.tls, READ_BYTES_MAX);
+        e = tls_stream_expect_name(s->stream.tls, s->tls_options.server_name, &errmsg);
     }
     if (e == ERR_OK) {
         continue_handshake(s);
@@ -284,6 +304,16 @@ static void on_resolved(void *ctx, const struct address_list *found, const struc
     }
 }
 
+static bool may_look_up(struct script_sockets *all, const char *host)
+{
+    uint32_t abandoned = 0;
+    struct connection *other;
+    LIST_FOREACH (other, &all->lookups, lookup_link) {
+        abandoned += strcmp(other->address.host, host) == 0 && is_abandoned(other);
+    }
+    return all->lookups_count < LOOKUPS_MAX && abandoned < ABANDONED_PER_NAME_MAX;
+}
+
 static void begin_connect(struct connection *s)
 {
     struct script_sockets *all = s->all;
@@ -291,9 +321,9 @@ static void begin_connect(struct connection *s)
     if (address_resolve_numeric(&s->address, &s->candidates.at[0]) == ERR_OK) {
         s->candidates.count = 1;
         connect_next(s, 0);
-    } else if (all->lookups_count == LOOKUPS_MAX) {
+    } else if (!may_look_up(all, s->address.host)) {
         finish_call(s, ERR_BUSY,
-                    "too many host name lookups are in progress; check the DNS server");
+                    "earlier host name lookups have not finished; check the DNS server");
     } else {
         s->resolver = resolver_start(all->loop, &s->address, on_resolved, s);
         LIST_INSERT_HEAD(&all->lookups, s, lookup_link);
@@ -452,19 +482,37 @@ static enum err port_send(void *socket, struct bytes data, size_t *sent, struct 
                         errmsg);
 }
 
+static ssize_t read_datagram(const struct connection *s, uint8_t out[SOCKET_CHUNK_BYTES])
+{
+    ssize_t size = recv(s->stream.fd, out, SOCKET_CHUNK_BYTES, MSG_TRUNC);
+    if (size > SOCKET_CHUNK_BYTES) { /* Only a Unix socket carries such a datagram. */
+        errno = EMSGSIZE;
+        return -1;
+    }
+    return size;
+}
+
+static ssize_t read_stream(struct connection *s, uint8_t out[SOCKET_CHUNK_BYTES])
+{
+    struct tls_stream *tls = s->stream.tls;
+    if (tls != NULL) {
+        tls_stream_limit_input(tls, READ_BYTES_MAX);
+    }
+    ssize_t size = stream_read_some(&s->stream, out, SOCKET_CHUNK_BYTES);
+    /* Anyone on the path can end the TCP stream, so only close_notify proves that it is complete. */
+    if (size == 0 && tls != NULL && tls_stream_has_failed(tls)) {
+        errno = EPROTO;
+        return -1;
+    }
+    return size;
+}
+
 static enum err port_receive(void *socket, uint8_t out[SOCKET_CHUNK_BYTES], size_t *size,
                              struct errmsg *errmsg)
 {
     struct connection *s = socket;
     begin_transfer(s, SOCKET_RECEIVE);
-    if (!s->is_datagram) {
-        return end_transfer(s, "receive from",
-                            stream_read_some(&s->stream, out, SOCKET_CHUNK_BYTES), size, errmsg);
-    }
-    ssize_t result = recv(s->stream.fd, out, SOCKET_CHUNK_BYTES, MSG_TRUNC);
-    if (result > SOCKET_CHUNK_BYTES) { /* Only a Unix socket carries such a datagram. */
-        return describe_error(s, "receive from", EMSGSIZE, errmsg);
-    }
+    ssize_t result = s->is_datagram ? read_datagram(s, out) : read_stream(s, out);
     return end_transfer(s, "receive from", result, size, errmsg);
 }
 
@@ -485,30 +533,40 @@ static void port_shutdown(void *socket)
     stream_shutdown(&s->stream);
 }
 
-/* Decides the fate of unacknowledged data. The socket thread closes the descriptor later, which
- * would be too late if a lease is about to be released. */
-static void end_stream(struct connection *s, uint64_t linger_us)
+static bool is_open_tcp(struct connection *s)
 {
-    int fd = s->stream.fd, unacknowledged = 0;
-    ioctl(fd, SIOCOUTQ, &unacknowledged);
-    /* Buffered ciphertext is the remainder of a send that the caller has given up. */
-    if (stream_wants_write(&s->stream) || (linger_us == 0 && unacknowledged > 0)) {
-        socket_reset(fd);
-        return;
-    }
-    socket_set_reset_on_close(fd, false);
-    if (linger_us != UINT64_MAX && unacknowledged > 0) {
-        socket_set_user_timeout(fd, (uint32_t)min_u64(linger_us / 1000 + 1, INT_MAX));
-    }
+    return get_state(s) == STATE_OPEN && !s->is_datagram && s->address.port != 0;
 }
 
-static void port_close(void *socket, uint64_t linger_us)
+static bool port_is_drained(void *socket)
+{
+    struct connection *s = socket;
+    if (!is_open_tcp(s)) {
+        return true;
+    }
+    /* Closing a socket that has unread input, such as a TLS session ticket, resets the connection.
+     * With MSG_TRUNC, the kernel discards the data instead of copying it. */
+    if (recv(s->stream.fd, NULL, READ_BYTES_MAX, MSG_TRUNC) < 0 && errno != EAGAIN) {
+        return true;
+    }
+    int unacknowledged = 0;
+    ioctl(s->stream.fd, SIOCOUTQ, &unacknowledged);
+    return unacknowledged == 0;
+}
+
+static void port_close(void *socket, bool resets)
 {
     struct connection *s = socket;
     struct script_sockets *all = s->all;
     pthread_mutex_lock(&all->lock);
     if (s->state == STATE_OPEN && !s->is_datagram) {
-        end_stream(s, linger_us);
+        /* The socket thread closes the descriptor, which is too late if a lease is about to be
+         * released. Buffered ciphertext is the remainder of a send that the caller has given up. */
+        if (resets || stream_wants_write(&s->stream)) {
+            socket_reset(s->stream.fd);
+        } else {
+            socket_set_reset_on_close(s->stream.fd, false);
+        }
     }
     complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
     mark_ready(s, SOCKET_RECEIVE);
@@ -534,6 +592,7 @@ struct script_sockets *script_sockets_new(const struct script_sockets_options *o
         .receive = port_receive,
         .wait = port_wait,
         .shutdown = port_shutdown,
+        .is_drained = port_is_drained,
         .close = port_close,
     };
     /* The loop needs descriptors, which may be exhausted by the time of the first call. */
@@ -577,7 +636,7 @@ void script_sockets_free(struct script_sockets *all)
     while ((s = dequeue(all, &is_closed)) != NULL) {
         free_socket(s);
     }
-    tls_free(all->default_tls);
+    tls_free(all->system_tls);
     loop_free(all->loop);
     pthread_mutex_destroy(&all->lock);
     free(all);

@@ -7,8 +7,8 @@
  * send() and receive() never block, and the port does not queue plaintext. The caller can therefore
  * check a lease immediately before data is handed to the kernel.
  *
- * Call the functions from the script thread. Only close() is allowed while connect() or start_tls()
- * is pending, and after any error other than BUSY. */
+ * Call the functions from the script thread. Only is_drained() and close() are allowed while
+ * connect() or start_tls() is pending, and after any error of a stream other than BUSY. */
 #ifndef MK_PORT_SOCKETS_H
 #define MK_PORT_SOCKETS_H
 
@@ -66,10 +66,12 @@ struct sockets_port {
     /* Ends the sending direction of a stream. */
     void (*shutdown)(void *socket);
 
-    /* Frees the socket and completes its pending calls. Data that the peer has not acknowledged is
-     * retransmitted for at most linger_us (UINT64_MAX: the system's default). With 0, such data is
-     * discarded before the function returns. */
-    void (*close)(void *socket, uint64_t linger_us);
+    /* Prepares for close(): discards input, and returns false while the peer has yet to acknowledge
+     * data. Allowed in any state. */
+    bool (*is_drained)(void *socket);
+    /* Frees the socket and completes its pending calls. With `resets`, the connection is reset and
+     * its unacknowledged data is discarded before the function returns. */
+    void (*close)(void *socket, bool resets);
 };
 
 #endif

@@ -86,10 +86,16 @@ static void *stub_connect(void *ctx, uint64_t call, const struct socket_spec *sp
     return NULL;
 }
 
-static void stub_close(void *socket, uint64_t linger_us)
+static bool stub_is_drained(void *socket)
 {
     (void)socket;
-    (void)linger_us;
+    return true;
+}
+
+static void stub_close(void *socket, bool resets)
+{
+    (void)socket;
+    (void)resets;
 }
 
 static void stub_files_submit(void *ctx, uint64_t call, const struct files_request *request)
@@ -103,8 +109,10 @@ static void stub_files_submit(void *ctx, uint64_t call, const struct files_reque
 static const struct process_port no_processes = {
     .start = stub_process_start, .release = stub_process_release, .check_user = stub_check_user};
 static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
-static const struct sockets_port no_sockets = {
-    .per_app_max = SOCKETS_PER_APP_MAX, .connect = stub_connect, .close = stub_close};
+static const struct sockets_port no_sockets = {.per_app_max = SOCKETS_PER_APP_MAX,
+                                               .connect = stub_connect,
+                                               .is_drained = stub_is_drained,
+                                               .close = stub_close};
 static const struct files_port no_files = {.submit = stub_files_submit};
 
 /* ---- main chunk ------------------------------------------------------------------------------ */

@@ -356,14 +356,20 @@ static void port_shutdown(void *socket)
     add_departure(socket, "shutdown", (struct bytes){0});
 }
 
-/* Even an abort does not recall earlier data, which a real kernel has usually transmitted. */
-static void port_close(void *socket, uint64_t linger_us)
+static bool port_is_drained(void *socket)
+{
+    (void)socket;
+    return true;
+}
+
+/* Even a reset does not recall earlier data, which a real kernel has usually transmitted. */
+static void port_close(void *socket, bool resets)
 {
     struct sim_socket *s = socket;
     s->is_closed = true;
     complete(s, &s->call, ERR_UNREACHABLE, "the socket was closed");
     complete(s, &s->waiter, ERR_OK, NULL);
-    add_departure(s, linger_us == 0 ? "reset" : "close", (struct bytes){0})->is_last = true;
+    add_departure(s, resets ? "reset" : "close", (struct bytes){0})->is_last = true;
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -384,6 +390,7 @@ struct sim_sockets *sim_sockets_new(struct sim_process *p, uint64_t seed)
                                       .receive = port_receive,
                                       .wait = port_wait,
                                       .shutdown = port_shutdown,
+                                      .is_drained = port_is_drained,
                                       .close = port_close};
     return all;
 }

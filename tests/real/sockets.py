@@ -245,6 +245,24 @@ class Sockets(unittest.TestCase):
         self.assertRegex(ask(f"{{ {trusted} }}"), "^unreachable")
         self.assertEqual(ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{other_key}" }}'), "hello")
 
+    def test_tls_stream_without_close_notify_is_incomplete(self):
+        def send(secure, is_complete):
+            secure.sendall(b"all")
+            if is_complete:
+                secure.unwrap()
+
+        for is_complete in True, False:
+            address = self.serve_tls(self.tls_context(), lambda secure, c=is_complete: send(secure, c))
+            result = self.lua(f'return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive "*a"')
+            self.assertEqual((result[0], result[-1]), ("all" if is_complete else None, "all"))
+
+    def test_flood_of_session_tickets_ends_the_connection(self):
+        context = self.tls_context()
+        context.num_tickets = 200
+        address = self.serve_tls(context, lambda secure: secure.sendall(b"line\n"))
+        self.assertRegex(self.lua(f"return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive()")[1],
+                         "^unreachable: cannot receive")
+
     def test_starttls(self):
         def upgrade(connection):
             connection.sendall(b"ready\n")
@@ -318,6 +336,22 @@ class Sockets(unittest.TestCase):
 
         connection = self.fill("function(fn) fn() end")
         self.lua("holder:cancel() holder:join()")
+        self.assertEqual(read_all(connection), (b"x" * 20000, False))
+
+    def test_lock_is_released_only_when_its_data_is_delivered_or_discarded(self):
+        listener, address = self.listen()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        self.lua(f'mk.lock.with("slow", {{ ttl_ms = 1000 }}, function() mk.net.connect {address}:send(("x"):rep(20000)) end)')
+        data, was_reset = read_all(self.accept(listener))
+        self.assertTrue(was_reset and len(data) < 20000, len(data))
+
+    def test_close_delivers_the_data_despite_unread_input(self):
+        listener, address = self.listen()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        self.lua(f"assert(kept:connect {address})")
+        connection = self.accept(listener)
+        connection.sendall(b"greeting")
+        self.lua('kept:send(("x"):rep(20000)) kept:close()')
         self.assertEqual(read_all(connection), (b"x" * 20000, False))
 
     def test_unacknowledged_data_is_discarded_when_the_node_is_killed(self):

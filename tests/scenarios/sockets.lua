@@ -166,7 +166,7 @@ one two three
 ]=])
 
 check("only one task may receive, and closing wakes it", [=[
-> s = mk.net.connect "silent:2" waiter = mk.task.spawn(s.receive, s) mk.task.sleep(1)
+> s = mk.net.connect "silent:2" waiter = mk.task.spawn(s.receive, s, "*a") mk.task.sleep(1)
 > s:receive()
 raises test:1: another task is already receiving on this socket
 > s:send "sending is independent"
@@ -235,6 +235,18 @@ t.it("a server that never stops sending does not starve the app", function()
     mk.timer.every(1, function() ticks = ticks + 1 end)
     for _ = 1, 30000 do assert(socket:receive() == "line") end
     return ticks > 0 and select(2, socket:receive "*a").code]], "too_large")
+end)
+
+t.it("work on buffered lines does not exhaust the CPU budget", function()
+  local c <close> = start()
+  t.ok(c:node(1):eval [[
+    local socket = mk.net.connect "echo:7"
+    socket:send(("\n"):rep(2000))
+    for _ = 1, 2000 do
+      assert(socket:receive())
+      for _ = 1, 20000 do end
+    end
+    return true]])
 end)
 
 t.it("a crash resets the connections of a node", function()

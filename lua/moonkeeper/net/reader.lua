@@ -7,8 +7,8 @@ local core = require "moonkeeper.core"
 local Reader = {}
 Reader.__index = Reader
 
--- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil and an
--- error. The reason "closed" marks the end of the stream.
+-- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil, an error
+-- and whether the peer has properly ended the stream.
 local function new(fetch, max_bytes)
   return setmetatable({ fetch = fetch, max_bytes = max_bytes, chunk = "", from = 1, parts = {}, size = 0 },
     Reader)
@@ -34,8 +34,8 @@ end
 
 -- Fetches a chunk, and moves all but the last `overlap` bytes of the current one to the parts.
 local function refill(self, overlap, ...)
-  local data, err = self.fetch(...)
-  if not data then return nil, err end
+  local data, err, is_end = self.fetch(...)
+  if not data then return nil, err, is_end end
   local last = math.max(self.from - 1, #self.chunk - overlap)
   if last >= self.from then
     table.insert(self.parts, self.chunk:sub(self.from, last))
@@ -96,8 +96,8 @@ end
 
 function Reader:read_all(...)
   while count_buffered(self) <= self.max_bytes do
-    local filled, err = refill(self, 0, ...)
-    if not filled and err.reason == "closed" then return take(self, #self.chunk) end
+    local filled, err, is_end = refill(self, 0, ...)
+    if is_end then return take(self, #self.chunk) end
     if not filled then return fail(self, err) end
   end
   return fail_too_large(self)

@@ -47,7 +47,7 @@ end
 local function fetch(self)
   self.changed:wait_until(function() return self.chunks[1] or self.ending end)
   if self.chunks[1] then return table.remove(self.chunks, 1) end
-  return nil, self.ending
+  return nil, self.ending, self.ending.reason == "closed"
 end
 
 function Connection:receive(pattern) return self.reader:read(pattern, self) end

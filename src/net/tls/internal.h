@@ -40,11 +40,11 @@ bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
 bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
 /* See tls_new_web_client(). */
 enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *options,
-                                  struct errmsg *errmsg);
+                                  X509_STORE *authorities, struct errmsg *errmsg);
 /* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.
  * Call it after every failure; otherwise the next failure reports a stale error. */
 const char *tls_pop_error(void);
-/* Ends a connection whose peer requests too many key updates. OpenSSL processes them inside one
+/* Ends a connection whose peer sends too many key updates or session tickets. OpenSSL processes them inside one
  * SSL_read() call for as long as they keep arriving, which would block the loop. */
 void tls_limit_key_updates(SSL_CTX *context);
 /* Asks OpenSSL to accept any peer certificate of a reasonable size, which the caller must then check.

@@ -46,6 +46,8 @@ struct tls_stream {
     size_t unreported_bytes; /* plaintext bytes encrypted but not yet reported as written */
 };
 
+static int key_updates_index; /* Index of the counter in each connection's ex_data. */
+
 /* ---- socket BIO ------------------------------------------------------------------------------ */
 
 static int descriptor_read(BIO *b, char *out, int size)
@@ -53,7 +55,7 @@ static int descriptor_read(BIO *b, char *out, int size)
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
     if (s->input_left_bytes == 0) {
-        s->error = "too much data before authentication";
+        s->error = "too much data before authentication or outside the stream";
         return -1;
     }
     size = (size_t)size < s->input_left_bytes ? size : (int)s->input_left_bytes;
@@ -129,12 +131,19 @@ static ssize_t translate_result(struct tls_stream *s, int returned)
         errno = EAGAIN;
         return -1;
     }
-    if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
+    if ((uintptr_t)SSL_get_ex_data(s->ssl, key_updates_index) > KEY_UPDATES_MAX) {
+        s->error = "too many key updates or session tickets";
+    } else if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
         return 0;
     }
     fail(s);
     errno = s->errnum != 0 ? s->errnum : EPROTO;
     return s->eof ? 0 : -1;
+}
+
+bool tls_stream_has_failed(const struct tls_stream *s)
+{
+    return s->failed;
 }
 
 const char *tls_stream_error(const struct tls_stream *s)
@@ -385,8 +394,6 @@ void tls_stream_shutdown(struct tls_stream *s)
 
 /* ---- key updates ---------------------------------------------------------------------------- */
 
-static int key_updates_index; /* Index of the counter in each connection's ex_data. */
-
 static void allocate_key_updates_index(void)
 {
     key_updates_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
@@ -396,13 +403,15 @@ static void allocate_key_updates_index(void)
 static void count_key_update(const SSL *connection, int where, int value)
 {
     (void)value;
-    if ((where & SSL_CB_LOOP) == 0 || (SSL_get_state(connection) != TLS_ST_SR_KEY_UPDATE &&
-                                       SSL_get_state(connection) != TLS_ST_CR_KEY_UPDATE)) {
+    OSSL_HANDSHAKE_STATE state = SSL_get_state(connection);
+    if ((where & SSL_CB_LOOP) == 0 ||
+        (state != TLS_ST_SR_KEY_UPDATE && state != TLS_ST_CR_KEY_UPDATE &&
+         state != TLS_ST_CR_SESSION_TICKET)) {
         return;
     }
     SSL *ssl = (SSL *)(uintptr_t)connection;
     uintptr_t count = (uintptr_t)SSL_get_ex_data(ssl, key_updates_index) + 1;
-    if (count > KEY_UPDATES_MAX || SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1) {
+    if (SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1 || count > KEY_UPDATES_MAX) {
         SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
     }
 }
@@ -476,12 +485,13 @@ enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *err
     return ERR_OK;
 }
 
-enum err tls_new_web_client(const struct socket_tls *options, struct tls **out,
-                            struct errmsg *errmsg)
+enum err tls_new_web_client(const struct socket_tls *options, const struct tls *trusting,
+                            struct tls **out, struct errmsg *errmsg)
 {
     struct tls *t = new_context();
-    enum err e =
-        t != NULL ? tls_configure_web_client(t->context, options, errmsg) : fail_setup(errmsg);
+    X509_STORE *store = trusting != NULL ? SSL_CTX_get_cert_store(trusting->context) : NULL;
+    enum err e = t != NULL ? tls_configure_web_client(t->context, options, store, errmsg)
+                           : fail_setup(errmsg);
     if (e != ERR_OK) {
         tls_free(t);
         return e;

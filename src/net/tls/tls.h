@@ -21,9 +21,9 @@ struct tls_stream;
 /* Creates a context that presents key, which may be NULL for clients. Errors: IO. */
 enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg);
 /* Creates a context for TLS 1.2 or later that verifies servers by certificate authority. Ignores
- * server_name; see tls_stream_expect_name(). Reads files. Errors: INVALID (file), BUSY, IO. */
-enum err tls_new_web_client(const struct socket_tls *options, struct tls **out,
-                            struct errmsg *errmsg);
+ * server_name; see tls_stream_expect_name(). Trusts the authorities of `trusting` unless it is NULL. Reads files. Errors: INVALID (file), BUSY, IO. */
+enum err tls_new_web_client(const struct socket_tls *options, const struct tls *trusting,
+                            struct tls **out, struct errmsg *errmsg);
 /* Frees the context. Free its streams first. Accepts NULL. */
 void tls_free(struct tls *t);
 
@@ -77,6 +77,8 @@ bool tls_stream_wants_write(const struct tls_stream *s);
 /* Sends close_notify. Call after all data is sent. */
 void tls_stream_shutdown(struct tls_stream *s);
 
+/* Returns true after an error, which includes an EOF without close_notify. */
+bool tls_stream_has_failed(const struct tls_stream *s);
 /* Returns OpenSSL's error message for a failed stream. */
 const char *tls_stream_error(const struct tls_stream *s);
 

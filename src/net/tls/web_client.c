@@ -67,7 +67,7 @@ static enum err load_identity(SSL_CTX *context, const struct socket_tls *o, stru
 }
 
 enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *o,
-                                  struct errmsg *errmsg)
+                                  X509_STORE *authorities, struct errmsg *errmsg)
 {
     tls_limit_key_updates(context);
     SSL_CTX_set_options(context, SSL_OP_NO_RENEGOTIATION);
@@ -77,7 +77,9 @@ enum err tls_configure_web_client(SSL_CTX *context, const struct socket_tls *o,
     enum err e = check_file("ca_file", o->ca_file, errmsg);
     e = e != ERR_OK ? e : check_file("cert_file", o->cert_file, errmsg);
     e = e != ERR_OK ? e : check_file("key_file", o->key_file, errmsg);
-    if (e == ERR_OK && !o->skips_verification) {
+    if (authorities != NULL) {
+        SSL_CTX_set1_cert_store(context, authorities);
+    } else if (e == ERR_OK && !o->skips_verification) {
         e = load_authorities(context, o->ca_file, errmsg);
     }
     if (e == ERR_OK && o->cert_file != NULL) {

@@ -56,7 +56,8 @@ static const char *limit_by_leadership(const struct task *task, uint64_t *until_
     struct script_host *host = task->app->host;
     struct script_view view;
     inbox_view(&host->inbox, &view);
-    *until_us = min_u64(*until_us, view.lease_until_us);
+    uint64_t margin_us = min_u64(host->options.limits.lease_margin_us, view.lease_until_us);
+    *until_us = min_u64(*until_us, view.lease_until_us - margin_us);
     return lead_loss_reason(host, task->lead->lead.token);
 }
 
@@ -128,7 +129,8 @@ static int core_socket_connect(lua_State *L)
         lua_setfield(L, 1, "id");
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
+    script_socket_add(app, owner, port->connect(port->ctx, call, &spec))->is_datagram =
+        spec.is_datagram;
     return request_await(L, until_us, on_completed);
 }
 
@@ -182,10 +184,12 @@ static int await_ready(lua_State *L, struct script_socket *s, enum socket_direct
     return request_await(L, until_us, on_ready);
 }
 
-/* Closes a socket that has failed, and returns nil and the error. */
+/* Returns nil and the error. A datagram socket remains usable unless its lease has ended. */
 static int fail_socket(lua_State *L, struct script_socket *s, enum err err, const char *message)
 {
-    script_socket_close(s, SOCKET_END_ABORT);
+    if (!s->is_datagram || err == ERR_NOT_LEADER || err == ERR_FENCED) {
+        script_socket_abort(s);
+    }
     return report_fail(L, err, message);
 }
 
@@ -210,6 +214,7 @@ static int core_socket_send(lua_State *L)
     enum err e = check_leases(task->app->host, s->owner, &lease_us, &errmsg);
     if (e == ERR_OK) {
         s->until_us = lease_us;
+        s->has_leased_data = lease_us != UINT64_MAX;
         e = get_port(L)->send(s->handle, bytes_of(data + offset, size - offset), &sent, &errmsg);
     }
     if (e == ERR_BUSY) {
@@ -269,9 +274,12 @@ static int core_socket_close(lua_State *L)
 {
     struct script_socket *s = find_socket(L);
     const struct task *task = thread_app(L)->host->current;
-    if (s != NULL) {
-        script_socket_close(s,
-                            lua_toboolean(L, 2) ? SOCKET_END_ABORT : script_socket_end_for(task));
+    if (s != NULL && lua_toboolean(L, 2)) {
+        script_socket_abort(s);
+    } else if (s != NULL) {
+        /* A deferred function closes deliberately, unlike a <close> variable of a canceled task. */
+        script_socket_close(s, task == NULL || task->closing ||
+                                   (task->canceled != ERR_OK && !task->shielded));
     }
     return 0;
 }

@@ -1,9 +1,13 @@
 #include "script/tasks/socket.h"
 
+#include <stddef.h>
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "script/tasks/task.h"
+
+enum { DRAIN_US = 10000000, POLL_US_MIN = 1000, POLL_US_MAX = 50000 };
 
 struct script_socket *script_socket_add(struct app *app, struct task *owner, void *handle_take)
 {
@@ -25,45 +29,97 @@ struct script_socket *script_socket_find(const struct app *app, uint64_t id)
 {
     struct script_socket *s;
     LIST_FOREACH (s, &app->sockets, link) {
-        if (s->id == id) {
+        if (s->id == id && !s->is_draining) {
             return s;
         }
     }
     return NULL;
 }
 
-void script_socket_close(struct script_socket *s, enum script_socket_end end)
+static void free_socket(struct script_socket *s, bool resets)
 {
     struct script_host *host = s->app->host;
-    uint64_t now_us = host_now_us(host), linger_us = UINT64_MAX;
-    if (end == SOCKET_END_ABORT) {
-        linger_us = 0;
-    } else if (s->until_us != UINT64_MAX) {
-        linger_us = end == SOCKET_END_NORMAL && s->until_us > now_us ? s->until_us - now_us : 0;
-    }
-    host->options.sockets->close(s->handle, linger_us);
+    host->options.sockets->close(s->handle, resets);
+    deadline_clear(&host->deadlines, &s->poll);
     LIST_REMOVE(s, link);
     s->app->sockets_count--;
     free(s);
 }
 
-enum script_socket_end script_socket_end_for(const struct task *task)
+static bool is_drained(const struct script_socket *s)
 {
-    bool is_stopped = task == NULL || task->canceled != ERR_OK || task->closing || task->raising;
-    return is_stopped ? SOCKET_END_STOPPED : SOCKET_END_NORMAL;
+    return s->app->host->options.sockets->is_drained(s->handle);
 }
 
-void script_socket_close_by_task(struct task *owner)
+/* The kernel has no event for an acknowledgment, so a draining socket is polled. */
+static void schedule_poll(struct script_socket *s)
 {
-    if (!owner->has_opened_socket) {
+    struct script_host *host = s->app->host;
+    s->poll_us = min_u64(max_u64(2 * s->poll_us, POLL_US_MIN), POLL_US_MAX);
+    deadline_set(&host->deadlines, &s->poll, min_u64(host_now_us(host) + s->poll_us, s->until_us));
+}
+
+static void on_poll(struct deadline *d)
+{
+    struct script_socket *s =
+        (struct script_socket *)((char *)d - offsetof(struct script_socket, poll));
+    struct task *owner = s->owner;
+    bool is_done = is_drained(s);
+    if (!is_done && host_now_us(s->app->host) < s->until_us) {
+        schedule_poll(s);
         return;
     }
-    for (struct script_socket *s = LIST_FIRST(&owner->app->sockets), *next; s != NULL; s = next) {
+    free_socket(s, !is_done);
+    if (owner != NULL) {
+        task_try_finish(owner);
+    }
+}
+
+void script_socket_abort(struct script_socket *s)
+{
+    struct script_host *host = s->app->host;
+    if (s->is_draining) {
+        /* Finishing the owner here could free a task that the caller still uses. */
+        s->until_us = 0;
+        deadline_set(&host->deadlines, &s->poll, host_now_us(host));
+    } else {
+        free_socket(s, true);
+    }
+}
+
+void script_socket_close(struct script_socket *s, bool is_interrupted)
+{
+    if (is_interrupted && s->has_leased_data) {
+        free_socket(s, true);
+    } else if (is_drained(s)) {
+        free_socket(s, false);
+    } else {
+        s->owner = s->has_leased_data ? s->owner : NULL;
+        s->is_draining = true;
+        s->until_us = min_u64(s->until_us, host_now_us(s->app->host) + DRAIN_US);
+        s->poll.fire = on_poll;
+        schedule_poll(s);
+    }
+}
+
+bool script_socket_close_by_task(struct task *owner)
+{
+    if (!owner->has_opened_socket) {
+        return true;
+    }
+    bool is_interrupted = owner->canceled != ERR_OK || owner->outcome == TASK_WAS_KILLED;
+    struct script_socket *s, *next;
+    for (s = LIST_FIRST(&owner->app->sockets); s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        if (s->owner == owner) {
-            script_socket_close(s, script_socket_end_for(owner));
+        if (s->owner == owner && !s->is_draining) {
+            script_socket_close(s, is_interrupted);
         }
     }
+    s = LIST_FIRST(&owner->app->sockets);
+    while (s != NULL && s->owner != owner) {
+        s = LIST_NEXT(s, link);
+    }
+    return s == NULL;
 }
 
 void script_socket_abort_under(const struct task *root)
@@ -75,7 +131,7 @@ void script_socket_abort_under(const struct task *root)
             task = task->parent;
         }
         if (task != NULL) {
-            script_socket_close(s, SOCKET_END_ABORT);
+            script_socket_abort(s);
         }
     }
 }
@@ -84,6 +140,7 @@ void script_socket_close_by_app(struct app *app)
 {
     for (struct script_socket *s = LIST_FIRST(&app->sockets), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        script_socket_close(s, SOCKET_END_STOPPED);
+        /* Only data that was sent under a lease must not be left to the kernel. */
+        free_socket(s, !is_drained(s) && s->has_leased_data);
     }
 }

@@ -1,6 +1,10 @@
 /* Ownership of the sockets that scripts open through port/sockets.h. Each socket belongs to a task
  * or an app, and is closed when its owner finishes. Lua refers to a socket by its ID, so the time at
- * which a socket closes does not depend on the garbage collector. */
+ * which a socket closes does not depend on the garbage collector.
+ *
+ * A closed socket drains until the peer has acknowledged its data, and is reset if that takes too
+ * long. If the data was sent under a lease, the owner does not finish until then. The lease is
+ * therefore never released while the kernel is still sending. */
 #ifndef MK_SCRIPT_TASKS_SOCKET_H
 #define MK_SCRIPT_TASKS_SOCKET_H
 
@@ -9,6 +13,7 @@
 #include <sys/queue.h>
 
 #include "port/sockets.h"
+#include "script/tasks/deadlines.h"
 
 struct app;
 struct task;
@@ -18,7 +23,11 @@ struct script_socket {
     struct app *app;
     struct task *owner; /* NULL if owned by the app */
     void *handle;
-    uint64_t until_us; /* end of the leases under which data was last sent, or UINT64_MAX */
+    bool has_leased_data; /* the last send was governed by a lease */
+    uint64_t until_us;    /* time at which unacknowledged data is discarded, or UINT64_MAX */
+    bool is_datagram, is_draining;
+    uint64_t poll_us; /* while draining: the time between two checks */
+    struct deadline poll;
     LIST_ENTRY(script_socket) link;
 };
 LIST_HEAD(script_socket_list, script_socket);
@@ -28,20 +37,16 @@ struct script_socket *script_socket_add(struct app *app, struct task *owner, voi
 /* Returns NULL if the socket has been closed. */
 struct script_socket *script_socket_find(const struct app *app, uint64_t id);
 
-/* What happens to data that the peer has not acknowledged. */
-enum script_socket_end {
-    SOCKET_END_NORMAL, /* It is delivered until until_us. */
-    SOCKET_END_STOPPED, /* It is discarded if it was sent under a lease, which may be released next. */
-    SOCKET_END_ABORT, /* It is discarded. */
-};
-/* Closes and frees a socket. */
-void script_socket_close(struct script_socket *s, enum script_socket_end end);
-/* Returns how a task closes a socket: SOCKET_END_STOPPED if it is NULL, canceled or killed. */
-enum script_socket_end script_socket_end_for(const struct task *task);
-/* Closes the sockets of a finished task. */
-void script_socket_close_by_task(struct task *owner);
+/* Resets a socket and discards its data. */
+void script_socket_abort(struct script_socket *s);
+/* Starts to drain a socket. If the task that has used it was interrupted, a socket that has sent
+ * under a lease is aborted instead, so that the peer does not take its data for complete. */
+void script_socket_close(struct script_socket *s, bool is_interrupted);
+/* Closes the sockets of a finished task. Returns false while the task must wait for one. */
+bool script_socket_close_by_task(struct task *owner);
 /* Aborts the sockets of a task and its descendants. */
 void script_socket_abort_under(const struct task *root);
+/* Frees all sockets without waiting. */
 void script_socket_close_by_app(struct app *app);
 
 #endif

@@ -244,12 +244,13 @@ static void finalize_task(struct task *task)
     }
 }
 
-/* Kills the task's remaining processes and returns true if nothing is left to wait for. A killed
+/* Kills the task's remaining processes, closes its sockets, and returns true if nothing is left to wait for. A killed
  * task also waits for its children, so that a join does not return until all descendants have
  * finished. */
 static bool release_dependents(struct task *task)
 {
     bool waits = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);
+    waits |= !script_socket_close_by_task(task);
     return process_release_by_task(task) && !waits;
 }
 
@@ -257,7 +258,6 @@ static void finish(struct task *task, enum task_outcome outcome)
 {
     struct script_host *host = task->app->host;
     task->outcome = outcome;
-    script_socket_close_by_task(task);
     if (release_dependents(task)) {
         finalize_task(task);
         return;
