@@ -142,6 +142,17 @@ t.describe("a singleton", function()
     t.eq(holders(c), { 2, 1, 3 })
   end, SEEDS)
 
+  t.it("compares ranks that are lists by their first difference", function()
+    local c <close> = start { n = 5 }
+    for id, rank in ipairs { { 1, 900 }, { 2, 5 }, { 2, 7 }, 2, { 3, "broken" } } do
+      set(c, "rank/n" .. id, rank)
+    end
+    deploy(c, { ranks = true })
+    c:run_for(5000)
+    request_move(c)
+    t.eq(holders(c), { 3, 2 })
+  end, SEEDS)
+
   t.it("fails over at once although every rank keeps growing", function()
     local c <close> = start { n = 5, scripts = { SCRIPT }, config = { ranks = true } }
     wait_for_all(c, 1)

@@ -12,7 +12,7 @@ local task = require "moonkeeper.task"
 local ASK_MS = 250 -- time limit for an answer, in addition to the time for computing a rank
 local STARTUP_MS = 2000 -- how long a new singleton waits for nodes that are still starting it
 local DEFER_MAX_MS = 5000 -- how long a vacancy is left to a node that reports that it is ready
-local LOWEST_RANK = -math.huge
+local LOWEST_RANK, RANK_PARTS_MAX = { -math.huge }, 8
 
 local rivals = { RECHECK_MS = 250 }
 
@@ -21,13 +21,34 @@ local TOPIC = "mk.singleton/" .. app
 
 -- ---- inquiries -----------------------------------------------------------------------------------
 
+-- A rank is a list of numbers. The first difference decides, and a missing number is the lowest.
+local function is_higher(rank, other)
+  for i = 1, math.max(#rank, #other) do
+    local number, other_number = rank[i] or -math.huge, other[i] or -math.huge
+    if number ~= other_number then return number > other_number end
+  end
+  return false
+end
+
+-- Converts the result of a rank function. Returns nil if it is invalid.
+local function to_rank(result)
+  if type(result) ~= "table" then result = { result } end
+  local rank = {}
+  for i = 1, math.max(1, #result) do
+    local number = result[i]
+    if i > RANK_PARTS_MAX or type(number) ~= "number" or number ~= number then return nil end
+    rank[i] = number
+  end
+  return rank
+end
+
 local function compute_rank(self)
   local returned, rank = health.call(self.rank, self.interval_ms)
   if returned and rank == nil then return LOWEST_RANK end
-  if returned and type(rank) == "number" and rank == rank then return rank end
+  if returned and to_rank(rank) then return to_rank(rank) end
   local reason = "it timed out"
   if returned then
-    reason = "it did not return a number"
+    reason = ("it did not return a number or a list of up to %d numbers"):format(RANK_PARTS_MAX)
   elseif returned == false then
     reason = core.public_error("rank", rank)
   end
@@ -106,7 +127,9 @@ function rivals.find_successor(self)
     local best, best_rank
     for i, answer in ipairs(ask_all(self, list)) do
       local rank = answer.rank or LOWEST_RANK
-      if answer.state == "standby" and (not best or rank > best_rank) then best, best_rank = list[i], rank end
+      if answer.state == "standby" and (not best or is_higher(rank, best_rank)) then
+        best, best_rank = list[i], rank
+      end
     end
     return best
   end
@@ -176,7 +199,7 @@ local function defers_by_rank(self, deferral)
   local rank = ranking:join()
   if not deferral.has_ranks then deferral.has_ranks, deferral.since_ms = true, core.now_ms() end
   for _, answer in ipairs(answers) do
-    local is_better = answer.rank == nil or answer.rank > rank
+    local is_better = answer.rank == nil or is_higher(answer.rank, rank)
     if is_better and is_worth_waiting(self, answer, deferral) then return true end
   end
   return false
