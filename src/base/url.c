@@ -97,18 +97,14 @@ static enum err parse_target(const char *text, struct url *out, struct errmsg *e
 }
 
 /* Returns the length of the prefix that an error may quote. The rest could contain a secret, and
- * text with an @ sign could begin with a password. */
+ * so could anything that precedes an @ sign. */
 static int quotable_size(const char *text)
 {
     enum { QUOTED_BYTES_MAX = 100 };
-    const char *separator = strstr(text, "://");
-    size_t size = strcspn(text, "/?#");
-    if (separator != NULL && separator + 1 == text + size) {
-        size += 2 + strcspn(separator + 3, "/?#");
-    }
-    if (strchr(text, '@') != NULL) {
-        size = strcspn(text, ":@/?#");
-    }
+    size_t size = strcspn(text, ":/?#@");
+    bool has_scheme = strncmp(text + size, "://", 3) == 0;
+    size_t host_start = has_scheme ? size + 3 : 0;
+    size = host_start + (strchr(text, '@') == NULL ? strcspn(text + host_start, "/?#") : 0);
     return size < QUOTED_BYTES_MAX ? (int)size : QUOTED_BYTES_MAX;
 }
 

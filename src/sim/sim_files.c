@@ -145,11 +145,27 @@ static enum err get_file_size(const struct sim_files *f, const char *path, uint6
     return e;
 }
 
+static bool has_file_as_parent(const struct sim_files *f, const char *path)
+{
+    for (const char *slash = path; (slash = strchr(slash + 1, '/')) != NULL;) {
+        const struct path_entry *parent = find_entry(f, bytes_of(path, (size_t)(slash - path)));
+        uint64_t size_bytes;
+        if (parent != NULL && !parent->is_dir &&
+            get_file_size(f, parent->path, &size_bytes) != ERR_NOT_FOUND) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* A simulated host starts without directories, so a write creates those of an absolute path too. */
-static enum err write_file(const struct job *job, const char *name)
+static enum err write_file(struct job *job, const char *name)
 {
     struct sim_files *f = job->files;
     const struct fs_port *fs = sim_fs_port(f->fs);
+    if (has_file_as_parent(f, job->path)) {
+        return err_format(&job->errmsg, ERR_IO, "Not a directory");
+    }
     enum err e = replace_file(fs, name, slice_bytes(job->data));
     if (e != ERR_OK) {
         return e;

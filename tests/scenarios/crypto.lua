@@ -124,8 +124,8 @@ t.describe("encodings", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
     for url, quoted in pairs { ["htp://host/secret"] = "htp://host...", ["host?key=secret"] = "host...",
-      ["http://host:0/?key=secret"] = "http://host:0...", ["http://me:secret/1@host/"] = "http...",
-      ["me:secret@host"] = "me...", host = "host" } do
+      ["http://host:0/?key=secret"] = "http://host:0...", ["http://me:secret/1@host/"] = "http://...",
+      ["me:secret@host"] = "...", ["secret@host/"] = "...", host = "host" } do
       t.eq(c:node(1):eval("return select(2, mk.http.get(...)).message", url):match '"(.*)"', quoted)
     end
   end, SIM)

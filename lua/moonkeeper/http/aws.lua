@@ -11,6 +11,7 @@ local aws = {}
 local ALGORITHM = "AWS4-HMAC-SHA256"
 local OPTIONS = { region = "string", service = "string", access_key_id = "string",
   secret_access_key = "string", session_token = "string" }
+local S3_SERVICES = { s3 = true, s3express = true, ["s3-object-lambda"] = true, ["s3-outposts"] = true }
 -- The client or a proxy may replace these headers.
 local UNSIGNED = { connection = true, ["content-length"] = true, ["transfer-encoding"] = true, expect = true,
   ["user-agent"] = true }
@@ -40,7 +41,7 @@ end
 -- Returns the path to send and the path to sign.
 local function canonical_path(path, service)
   if path == "" then return "/", "/" end
-  if service == "s3" then -- An object key may contain empty segments and dots.
+  if S3_SERVICES[service] then -- An object key may contain empty segments and dots.
     path = path:gsub("[^/]+", reencode)
     return path, path
   end
@@ -95,7 +96,7 @@ local function add_headers(request, opts, host, time)
   add("x-amz-date", time)
   if not values.host then add("host", host) end
   if opts.session_token then add("x-amz-security-token", opts.session_token) end
-  if opts.service == "s3" and not values["x-amz-content-sha256"] then
+  if S3_SERVICES[opts.service] and not values["x-amz-content-sha256"] then
     add("x-amz-content-sha256", sha256_hex(request.body))
   end
   return values
