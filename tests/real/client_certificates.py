@@ -116,6 +116,12 @@ class ClientCertificates(unittest.TestCase):
         for extensions, expected in ([IS_CA], "app"), ([usage(CLIENT_AUTH)], "nobody"):
             self.assertEqual(self.who(self.presenting(leaf + self.ca.issue(middle, middle.name, extensions))), expected)
 
+    def test_oversized_chain_fails_the_handshake(self):
+        leaf = self.ca.issue(self.key, subject("app"))
+        self.assertEqual(self.who(self.presenting(leaf * 20)), "app")
+        with self.assertRaises(OSError):
+            self.who(self.presenting(leaf * 40))
+
     def invalid_certificates(self):
         """Returns pairs of a TLS context and the reason for its rejection."""
         app, stranger = subject("app"), Key(self.directory, "ca")

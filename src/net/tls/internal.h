@@ -47,7 +47,7 @@ const char *tls_pop_error(void);
 /* Ends a connection whose peer sends too many key updates or session tickets. OpenSSL processes them inside one
  * SSL_read() call for as long as they keep arriving, which would block the loop. */
 void tls_limit_key_updates(SSL_CTX *context);
-/* Asks OpenSSL to accept any peer certificate of a reasonable size, which the caller must then check.
+/* Asks OpenSSL to accept any peer certificate, which the caller must then check.
  * The handshake still proves possession of the key. */
 void tls_defer_verification(SSL_CTX *context);
 
