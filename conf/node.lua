@@ -57,6 +57,7 @@ return {
   -- tls = {
   --   certificate = "/etc/letsencrypt/live/moon.example.com/fullchain.pem",
   --   key = "/etc/letsencrypt/live/moon.example.com/privkey.pem",
+  --   client_ca = "/etc/moonkeeper/client-ca.pem", -- Accepts client certificates from your own CA.
   -- },
 
   -- By default, local-only listeners require no token, but only root and the node's own user can
