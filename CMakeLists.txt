@@ -146,6 +146,7 @@ foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
+install(DIRECTORY lua/examples DESTINATION ${CMAKE_INSTALL_DOCDIR}/lua)
 install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 # The units contain the path of the binary, which `cmake --install --prefix` can still change.
 foreach(unit moonkeeper.service moonkeeper-runner@.service)

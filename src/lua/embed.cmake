@@ -36,7 +36,7 @@ function(mk_embed target symbol root)
 endfunction()
 
 file(GLOB_RECURSE embedded_lua CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}/lua
-     ${CMAKE_SOURCE_DIR}/lua/*.lua)
+     ${CMAKE_SOURCE_DIR}/lua/moonkeeper/*.lua)
 list(FILTER embedded_lua EXCLUDE REGEX "/meta/")
 list(SORT embedded_lua)
 mk_embed(mk_lua embedded_files ${CMAKE_SOURCE_DIR}/lua ${embedded_lua})

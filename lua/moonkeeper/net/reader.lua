@@ -7,8 +7,8 @@ local core = require "moonkeeper.core"
 local Reader = {}
 Reader.__index = Reader
 
--- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil, an error
--- and whether the peer has properly ended the stream.
+-- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil, an
+-- error and whether the peer has properly ended the stream.
 local function new(fetch, max_bytes)
   return setmetatable({ fetch = fetch, max_bytes = max_bytes, chunk = "", from = 1, parts = {}, size = 0 },
     Reader)
