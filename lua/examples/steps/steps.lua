@@ -1,0 +1,114 @@
+-- Runs jobs that consist of steps, and resumes them at the unfinished step after a failover.
+--
+-- A job is a key NAME/active/ID. Its value is the job's progress: { step, attempt, due_ms, error, results }.
+-- A value that is not a table starts a new job. A job that fails moves to NAME/failed/ID, and the last one
+-- that has finished is kept in NAME/last.
+local mk = require "moonkeeper"
+
+---@class Step
+---@field name string
+---@field run async fun(job: { id: string, results: table, token: integer }): any Raises an error to fail.
+---@field attempts integer? Default: 5. An attempt that a failover interrupts also counts.
+---@field retry_ms integer? Delay after the first failure, which then doubles. Default: 10000.
+---@field delay_ms integer? Delay before the first attempt. Default: 0.
+
+local RETRY_MS, RETRY_MAX_MS, ATTEMPTS = 10000, 3600000, 5
+
+local function find_step(steps, name)
+  for i, step in ipairs(steps) do
+    if step.name == name then return step, steps[i + 1] end
+  end
+end
+
+local function begin_step(step, results)
+  return { step = step.name, attempt = 0, results = results,
+    due_ms = mk.time.cluster_time_ms() + (step.delay_ms or 0) }
+end
+
+-- Replaces a job's progress, or moves it to `key`. Returns the new version, or nil if the job has changed.
+-- That includes a change by an earlier try whose reply was lost.
+local function save(job, version, progress, key)
+  local ops = { { op = "set", key = key or job.key, value = progress } }
+  if key then table.insert(ops, { op = "delete", key = job.key }) end
+  local conditions = { compare = { { key = job.key, version = version } }, fence = job.held }
+  while true do
+    local results, err = mk.kv.txn(ops, conditions)
+    if results then return results[1].version end
+    if err.code == "conflict" then return nil end
+    mk.log.warn("cannot save the job", { job = job.key, err = tostring(err) })
+    mk.task.sleep(1000)
+  end
+end
+
+-- Makes one transition: starts the job, waits, gives up, or makes an attempt.
+local function advance(job, progress, version)
+  if type(progress) ~= "table" then return save(job, version, begin_step(job.steps[1], {})) end
+  local step, next_step = find_step(job.steps, progress.step)
+  if not step then progress.error = "the app has no such step" end
+  if not step or progress.attempt >= (step.attempts or ATTEMPTS) then
+    return save(job, version, progress, job.name .. "/failed/" .. job.id)
+  end
+  local wait_ms = progress.due_ms - mk.time.cluster_time_ms()
+  if wait_ms > 0 then return mk.task.sleep(math.min(wait_ms, 10000)) end
+
+  -- The attempt is recorded first, so that a step that crashes its host is not repeated forever.
+  progress.attempt, progress.error = progress.attempt + 1, "the attempt was interrupted"
+  version = save(job, version, progress)
+  if not version then return end
+  local ok, result = pcall(step.run, { id = job.id, results = progress.results, token = job.held.token })
+  if not ok then
+    mk.task.checkpoint() -- Raises the error again if it was a cancellation.
+    mk.log.warn("step failed", { job = job.key, step = step.name, err = tostring(result) })
+    local delay_ms = math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
+    progress.error, progress.due_ms = tostring(result), mk.time.cluster_time_ms() + math.floor(delay_ms)
+    return save(job, version, progress)
+  end
+  progress.results[step.name] = result
+  if next_step then return save(job, version, begin_step(next_step, progress.results)) end
+  return save(job, version, { id = job.id, results = progress.results }, job.name .. "/last")
+end
+
+-- Each transition starts from the stored progress, so resuming needs no code of its own.
+local function run_job(job)
+  while true do
+    local progress, version = mk.kv.get(job.key)
+    if progress ~= nil then
+      advance(job, progress, version)
+    elseif version then -- The read has failed.
+      mk.task.sleep(1000)
+    else
+      return
+    end
+  end
+end
+
+local function report_failures(name)
+  local problems, failed = {}, mk.kv.list(name .. "/failed/", { read = "local", limit = 100 })
+  for _, item in ipairs(failed or {}) do
+    problems[item.key] = { remedy = "submit the job again if necessary, and delete " .. item.key,
+      cause = ("%s: step %s failed: %s"):format(item.key, item.value.step, item.value.error) }
+  end
+  return failed and problems
+end
+
+---Runs the jobs of this name concurrently, on one node. Call it from the main chunk.
+---@param name string
+---@param steps Step[]
+return function(name, steps)
+  local prefix = name .. "/active/"
+  mk.health.monitor(function() return report_failures(name) end, { prefix = name .. "/failed/" })
+  mk.singleton(name, function(held)
+    local running = {}
+    for event in mk.kv.watch(prefix, { initial = true }) do
+      local task = running[event.key]
+      if event.type == "delete" and task then
+        task:cancel "the job has ended"
+        task:join() -- A job with the same ID must not overlap with this one.
+        running[event.key] = nil
+      elseif event.type == "set" and (not task or task:done()) then
+        running[event.key] = mk.task.spawn(run_job,
+          { name = name, steps = steps, held = held, key = event.key, id = event.key:sub(#prefix + 1) })
+      end
+    end
+  end)
+end
