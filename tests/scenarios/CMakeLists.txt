@@ -40,6 +40,18 @@ add_test(NAME scenarios/explore_once
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout})
 
+# The examples. Their tests are written for users, who run them in the example's directory.
+foreach(example announce redis steps)
+    set(directory ${CMAKE_SOURCE_DIR}/lua/examples/${example})
+    file(GLOB file RELATIVE ${directory} ${directory}/*_test.lua)
+    add_test(NAME explorations/example_${example} COMMAND moonkeeper test ${file})
+    add_test(NAME scenarios/example_${example}
+             COMMAND moonkeeper test ${file} --seed 1 --jobs 1 --schedule "{fault='crash', delay_ms=1000}")
+    set_tests_properties(explorations/example_${example} scenarios/example_${example} PROPERTIES
+                         TIMEOUT ${scenarios_timeout} WORKING_DIRECTORY ${directory})
+    set_tests_properties(explorations/example_${example} PROPERTIES PROCESSORS 2 LABELS long)
+endforeach()
+
 # The default suite runs each scenario with one seed; ./do test --long runs all seeds.
 set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner
                      PROPERTIES LABELS long)
