@@ -12,8 +12,8 @@ Usage: ./do COMMAND
   test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
       --quick           Run only the unit tests, Raft traces and fuzz corpora
       --long            Run the long simulations and the rolling upgrade test
-      --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, nginx,
-                        Patroni, PostgreSQL and Prometheus
+      --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, Knot DNS,
+                        nginx, Patroni, PostgreSQL, Prometheus and Redis
       --systemd         Test the Debian package on hosts that run systemd; requires root
       --preset NAME     Use another CMake preset, such as asan or clang
   coverage [...]        Like test, and write a line coverage report to build-coverage/report/
@@ -53,7 +53,8 @@ build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev
     libcurl4-openssl-dev libnghttp2-dev libprotobuf-c-dev protobuf-c-compiler"
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
-    chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3"
+    chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
+    curl knot redis-server"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
 lint_packages="$clang_packages clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
