@@ -51,8 +51,8 @@ def rpc(node, token=None):
     return client
 
 
-def https(node):
-    return http.client.HTTPSConnection("127.0.0.1", node.http, context=TLS, timeout=TIMEOUT)
+def https(node, context=TLS):
+    return http.client.HTTPSConnection("127.0.0.1", node.http, context=context, timeout=TIMEOUT)
 
 
 def bearer(token):

@@ -25,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import node_log  # noqa: E402
+from certificates import Key, TokenKey, client_context, subject, write  # noqa: E402
 from cluster import raise_file_limit, wait_until  # noqa: E402
 from command import main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
@@ -47,6 +48,12 @@ def etcd_key(key):
     return {"key": base64.b64encode(key).decode()}
 
 
+def certified(issuer, name):
+    """Returns a TLS context with a client certificate."""
+    key = Key(issuer.directory)
+    return client_context(write(issuer.directory, issuer.issue(key, subject(name))), key.path)
+
+
 def client_hello():
     output = ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -66,9 +73,9 @@ def over_rpc(token, method, params, count=1):
     return attack
 
 
-def over_http(token, path, body=None):
+def over_http(token, path, body=None, context=TLS):
     def attack(node):
-        connection = https(node)
+        connection = https(node, context)
         connection.request("POST" if body else "GET", path, body, bearer(token))
         return connection
     return attack
@@ -94,8 +101,8 @@ def over_tcp(port, data):
 
 # These functions return pairs of an attack and the number of its connections to keep open.
 
-def reader_attacks(token, deletion):
-    """`deletion` is the revision of a large entry in the history."""
+def reader_attacks(token, deletion, certificate):
+    """`deletion` is the revision of a large entry in the history. The certificate must share the token's limits."""
     old_changes = {"key": b"app/", "range_end": b"app0", "start_revision": deletion, "prev_kv": True}
     blocking = {"changed_from": 0, "read": "local", "timeout_ms": 600000}
     listing = {"prefix": "app/key/", "limit": 1000}
@@ -107,7 +114,7 @@ def reader_attacks(token, deletion):
         (over_rpc(token, "propose", ["kv", "txn", {"ops": [{"op": "list", **listing}] * 20}], 200), 5),
         (over_rpc(token, "members", []), 600),
         (over_http(token, "/query", wide), 10),
-        (over_http(token, "/kv/app/numbers"), 50),
+        (over_http(None, "/kv/app/numbers", context=certificate), 50),
         (over_http(token, "/changes?prefix=app/&from=1"), 200),
         (over_http(token, "/v3/watch", json.dumps({"create_request": etcd_key(b"app/probe/n1")})), 1100),
         (over_http(token, "/v3/kv/range", json.dumps(etcd_key(b"app/numbers"))), 50),
@@ -136,12 +143,12 @@ def writer_attacks(token):
     ]
 
 
-def anonymous_attacks():
+def anonymous_attacks(untrusted_certificate):
     return [
         (over_rpc(None, "members_join", [None] * 500000), 20),
         (over_rpc(None, "login", ["guess"], 5000), 100),
         (over_http(None, "/v3/lease/keepalive", "{" * 8000), 300),
-        (over_http(None, "/v3/kv/put", " " * 4000000), 100),
+        (over_http(None, "/v3/kv/put", " " * 4000000, untrusted_certificate), 100),
         (over_tcp("client", client_hello()), 1100),
         (over_tcp("http", client_hello()), 1100),
         (over_tcp("peer", client_hello()), 300),
@@ -273,7 +280,9 @@ class Attack(unittest.TestCase):
         reader = users(leader, "add", "reader", "--read", "app/")
         writer = users(leader, "add", "writer", "--write", "tenant/")
         service = users(leader, "add", "service", "--write", "svc/")
-        attackers = [reader_attacks(reader, self.populate(leader, admin)), writer_attacks(writer), anonymous_attacks()]
+        certificate = certified(TokenKey(cluster.directory, reader), "reader")
+        attackers = [reader_attacks(reader, self.populate(leader, admin), certificate), writer_attacks(writer),
+                     anonymous_attacks(certified(Key(cluster.directory), "boss"))]
         leader = cluster.wait_settled()
         targets = [leader, next(node for node in cluster.nodes if node is not leader)]
 
