@@ -23,6 +23,7 @@ local function execute(c, server, words)
     server.host, server.port = words[2] ~= "NO" and words[2] or nil, words[3]
     return "+OK\r\n"
   end
+  if name == "PING" then return "+PONG\r\n" end
   if name == "GET" then return bulk(server.epoch) end
   if name == "INFO" then
     return bulk(("master_host:%s\r\nmaster_port:%s\r\nmaster_link_status:up\r\nmaster_repl_offset:%d\r\n")
@@ -62,7 +63,7 @@ local function start()
   c:program("ip", function(node, argv)
     servers[node.id].has_address = argv[3] == "replace"
     for id, other in ipairs(argv[3] == "replace" and servers or {}) do
-      -- A host that has lost power has also lost its address, until its node removes it for good.
+      -- A power loss removes the address without a call of `ip`.
       local has_lost_power = c:node(id).power_lost_ms ~= nil
       t.ok(id == node.id or not other.has_address or has_lost_power, "only one host has the address")
       if id ~= node.id then other.has_address = false end
@@ -132,5 +133,8 @@ t.it("has one primary after any faults", function()
   local c <close>, servers = start()
   wait_steady(c, servers)
   c:explore { for_ms = 8000 }
-  wait_steady(c, servers)
+  c:run_for(10000) -- The lease of a failed holder may still have to expire.
+  local primary = wait_steady(c, servers)
+  c:run_for(5000)
+  t.eq(find_primary(servers), primary, "the primary stays in place")
 end, { timeout_ms = 300000 })
