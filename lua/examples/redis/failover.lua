@@ -65,7 +65,7 @@ local function lead(held)
 end
 
 local singleton
-local checker, ranker, is_clean = connect(), connect(), false
+local checker, is_clean = connect(), false
 
 local function check()
   local err
@@ -77,7 +77,8 @@ end
 
 -- A former primary can have the highest offset, but its writes since the failover are void.
 local function rank()
-  local epoch, info = ranker:call("GET", EPOCH), ranker:replication()
+  local redis = connect() -- Calls of this function can overlap.
+  local epoch, info = redis:call("GET", EPOCH), redis:replication()
   if epoch == nil or not info then return nil end
   return { tonumber(epoch or 0), tonumber(info.master_repl_offset) }
 end

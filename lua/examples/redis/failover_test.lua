@@ -99,7 +99,7 @@ t.it("promotes the replica with the highest offset", function()
   t.eq(find_primary(servers), ahead)
   servers[old].is_down, servers[behind].is_frozen = false, false
   t.eq(wait_steady(c, servers), ahead)
-end, { seeds = 3 })
+end, { seeds = 10 })
 
 t.it("prefers current data to the void writes of a former primary", function()
   local c <close>, servers = start()

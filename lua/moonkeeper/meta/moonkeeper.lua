@@ -765,7 +765,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field rise integer? Consecutive successes required to become healthy, even at startup. Default: 2.
 ---@field fall integer? Consecutive failures required to become unhealthy. Default: 2.
 ---@field prefer string[]? Node IDs in order of preference. Unlisted nodes come last. Default: no preference.
----@field rank (async fun(): (number|number[])?)? Suitability of this node, computed when a holder must be chosen. The highest rank wins. Lists of up to 8 numbers are compared by their first difference. Nil, an error or exceeding `interval_ms` ranks last. Cannot be combined with `prefer`.
+---@field rank (async fun(): (number|number[])?)? Suitability of this node, computed when a holder must be chosen. The highest rank wins. Lists of up to 8 numbers are compared by their first difference. Calls can overlap. Nil, an error or exceeding `interval_ms` ranks last. Cannot be combined with `prefer`.
 ---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
 ---@field labels string[]? Labels that a node must have, all of them. Default: none.
 ---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
