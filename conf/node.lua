@@ -145,6 +145,7 @@ return {
     cache_bytes = 16 * 1024 * 1024, -- in-memory log cache for replication
     segment_bytes = 8 * 1024 * 1024, -- size of a log segment file
     clients = 1024, -- connections; also bounded by the open file limit (ulimit -n)
+    http_clients = 5120, -- HTTP and gRPC connections; bounded in the same way
     script_memory_bytes = 64 * 1024 * 1024, -- per app
     script_budget_ms = 1000, -- CPU time that a task can use without yielding
   },

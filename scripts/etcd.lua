@@ -20,6 +20,9 @@ local config = mk.config.declare {
   stall_timeout_ms = { type = "integer", default = 30000, min = 100 },
 }
 
+-- Each client of a fleet keeps about 30 KiB in the heap. etcd.capacity reads the limit when it is loaded.
+require("moonkeeper.core").double_heap_limit()
+
 local cluster = require "etcd.cluster"
 local grpc = require "etcd.grpc"
 local json = require "etcd.json"
@@ -84,10 +87,19 @@ mk.http.route("GRPC", "/:service/:method", function(req)
   return method and grpc.serve(method, req) or grpc.reject(req)
 end, AS_USER)
 
+-- A user's requests are queued per route, and renewals must not wait behind writes.
+local KEEP_ALIVE = methods["Lease/LeaseKeepAlive"]
+mk.http.route("GRPC", "/etcdserverpb.Lease/LeaseKeepAlive", function(req)
+  return grpc.serve(KEEP_ALIVE, req)
+end, AS_USER)
+
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
   mk.http.route("POST", prefix .. "/*call", function(req)
     local method = by_json_path[req.params.call]
     return method and json.serve(method, req) or { status = 404, body = "Not Found\n" }
+  end, AS_USER)
+  mk.http.route("POST", prefix .. "/lease/keepalive", function(req)
+    return json.serve(KEEP_ALIVE, req)
   end, AS_USER)
 end
 

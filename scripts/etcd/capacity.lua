@@ -5,9 +5,13 @@ local messages = require "etcd.messages"
 local capacity = {}
 
 local UNITS_MAX = core.heap_limit() // 4 * 3 >> 10 -- One unit is 1 KiB of the heap.
-local RENEWAL_RESERVE_UNITS = UNITS_MAX // 8 -- in addition, so that watches cannot cost a client its leases
+local RENEWAL_RESERVE_UNITS = UNITS_MAX // 16 -- in addition, so that watches cannot cost a client its leases
 
-capacity.STREAM_UNITS = 11
+--- Returns the units of a stream. Only one that renews leases has no further long-lived task. A JSON stream
+--- retains its requests.
+function capacity.stream_units(method, req)
+  return (method.is_renewal and 11 or 14) + #(req.body or "") // 1024
+end
 
 --- Returns the units of a watch, which retains its range and the common prefix of the bounds.
 function capacity.watch_units(request) return 6 + (2 * #request.key + #(request.range_end or "")) // 512 end
@@ -35,13 +39,13 @@ function Claim:__close() core.call_atomic(resize, self, 0) end
 --- Reserves more capacity, or releases some if `units` is negative.
 function Claim:add(units) core.call_atomic(resize, self, self.units + units) end
 
---- Returns whether the user may allocate more. As with other resources, it must hold fewer units than remain
---- free.
+--- Returns whether the user may allocate more. It must hold less than twice what remains free, so one user
+--- gets two thirds.
 ---@param user string? nil for clients that need no token.
 ---@param is_renewal? boolean Whether the capacity is needed to renew leases.
 function capacity.has_room(user, is_renewal)
   local free = UNITS_MAX - total + (is_renewal and RENEWAL_RESERVE_UNITS or 0)
-  return (totals_by_user[user] or 0) < free
+  return (totals_by_user[user] or 0) < 2 * free
 end
 
 --- Raises an error if the user may not create another watch. UNAVAILABLE would end the whole stream.

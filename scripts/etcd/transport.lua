@@ -50,12 +50,13 @@ local function abort(req, reason)
 end
 
 --- Encodes a response. Returns a string if it is small, and otherwise a function(send) that sends it
---- in chunks.
+--- in chunks. In that case, req.response_bytes is set to its size.
 function transport.encode(req, type_name, response, frame)
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
   if type(encoded) == "string" then return prefix .. encoded .. suffix end
   if #encoded <= protobuf.chunk_bytes then return prefix .. encoded:read() .. suffix end
+  req.response_bytes = #prefix + #encoded + #suffix
   return function(send)
     local _ <close> = encoded
     while #encoded > 0 do
@@ -165,7 +166,7 @@ local function run_handler(method, stream)
     messages.raise { code = "busy", message = "cannot open the stream: this node has too many streams and "
       .. "watches; use another node, or raise limits.script_memory_bytes" }
   end
-  local claim <close> = capacity.claim(stream.req.user, capacity.STREAM_UNITS)
+  local claim <close> = capacity.claim(stream.req.user, capacity.stream_units(method, stream.req))
   stream.claim = claim
   if method.open then method.open(stream) end
   local ok, err = core.try(mk.task.scope, run_scope, method, stream)

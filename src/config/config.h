@@ -49,7 +49,7 @@ struct config_limits {
     uint64_t client_bytes;
     uint64_t cache_bytes; /* log kept in memory for followers */
     uint64_t segment_bytes;
-    uint64_t clients; /* connections */
+    uint64_t clients, http_clients; /* connections */
     uint64_t public_body_bytes;
     uint64_t script_memory_bytes;
     uint64_t script_budget_ms;

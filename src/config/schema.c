@@ -100,6 +100,10 @@ static const struct setting limits_settings[] = {
         "clients", INTEGER, limits.clients,
         "maximum number of client connections; reduced if the open file limit (ulimit -n) is low",
         .def = "1024", .min = 1, .max = 1 << 16),
+    SETTING("http_clients", INTEGER, limits.http_clients,
+            "maximum number of HTTP and gRPC connections; one user gets half. Reduced if the open "
+            "file limit is low",
+            .def = "5120", .min = 16, .max = 1 << 16),
     SETTING("public_body_bytes", INTEGER, limits.public_body_bytes,
             "maximum body size of an unauthenticated HTTP request when authentication is required",
             .def = "8192", .min = 1024, .max = 1 << 20),

@@ -605,12 +605,15 @@ static enum err open_with_retries(struct daemon *d,
 /* Limits connections so that clients cannot exhaust the descriptors needed for the log. */
 static void allocate_descriptors(struct daemon *d)
 {
-    uint32_t wanted = (uint32_t)d->config->limits.clients;
-    d->descriptors = descriptors_allocate(wanted);
-    if (d->descriptors.clients < wanted) {
-        log_warn(d->log, "open file limit (ulimit -n) is too low; reducing the client limit",
+    const struct config_limits *wanted = &d->config->limits;
+    d->descriptors =
+        descriptors_allocate((uint32_t)wanted->clients, (uint32_t)wanted->http_clients);
+    if (d->descriptors.clients < wanted->clients ||
+        (d->config->http != NULL && d->descriptors.http < wanted->http_clients)) {
+        log_warn(d->log, "open file limit (ulimit -n) is too low; reducing the client limits",
                  log_u64("open_files", d->descriptors.limit),
-                 log_u64("clients", d->descriptors.clients), log_u64("configured", wanted));
+                 log_u64("clients", d->descriptors.clients),
+                 log_u64("http_clients", d->descriptors.http));
     }
 }
 

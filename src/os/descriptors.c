@@ -3,7 +3,6 @@
 #include "os/rlimits.h"
 
 enum {
-    HTTP_MAX = 2048,
     ACCEPTED_MAX = 256,
     SOCKETS_MAX = 1024,
     /* Descriptors for internal use: three per child process, one per script request. */
@@ -29,19 +28,20 @@ static uint32_t raise_limit(uint32_t wanted)
     return limit.rlim_cur < wanted ? (uint32_t)limit.rlim_cur : wanted;
 }
 
-struct descriptors descriptors_allocate(uint32_t clients_wanted)
+struct descriptors descriptors_allocate(uint32_t clients_wanted, uint32_t http_wanted)
 {
-    uint32_t wanted = clients_wanted + HTTP_MAX + ACCEPTED_MAX + SOCKETS_MAX + OWN_MAX;
+    uint32_t wanted = clients_wanted + http_wanted + ACCEPTED_MAX + SOCKETS_MAX + OWN_MAX;
     uint32_t limit = raise_limit(wanted);
     struct descriptors d = {.limit = limit,
                             .clients = clients_wanted,
-                            .http = HTTP_MAX,
+                            .http = http_wanted,
                             .accepted = ACCEPTED_MAX,
                             .sockets = SOCKETS_MAX};
     if (limit < wanted) {
         d.clients = min_u32(d.clients, limit * CLIENTS_SHARE / 16);
-        d.http = min_u32(d.http, limit * HTTP_SHARE / 16);
         d.accepted = min_u32(d.accepted, limit * ACCEPTED_SHARE / 16);
+        const uint32_t others = d.clients + d.accepted + OWN_MAX, share = limit * HTTP_SHARE / 16;
+        d.http = min_u32(d.http, limit > others + share ? limit - others : share);
         d.sockets = min_u32(d.sockets, limit * SOCKETS_SHARE / 16);
     }
     return d;

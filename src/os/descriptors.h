@@ -15,6 +15,6 @@ struct descriptors {
 
 /* Raises RLIMIT_NOFILE as needed and permitted, then divides it among the listeners. Call once at
  * startup. */
-struct descriptors descriptors_allocate(uint32_t clients_wanted);
+struct descriptors descriptors_allocate(uint32_t clients_wanted, uint32_t http_wanted);
 
 #endif

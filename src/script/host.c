@@ -47,7 +47,7 @@ void script_limits_set_defaults(struct script_limits *l)
     l->events_max = l->events_max != 0 ? l->events_max : 1024;
     l->commits_max = l->commits_max != 0 ? l->commits_max : 4096;
     l->tasks_max = l->tasks_max != 0 ? l->tasks_max : 20000;
-    l->requests_max = l->requests_max != 0 ? l->requests_max : 4096;
+    l->requests_max = l->requests_max != 0 ? l->requests_max : 16384;
     l->lease_margin_us = l->lease_margin_us != 0 ? l->lease_margin_us : 10000;
 }
 

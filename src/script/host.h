@@ -117,6 +117,7 @@ struct app {
     struct log_limit anonymous_log; /* rate limit for logging those errors */
     struct log_limit error_lines;   /* rate limit for logging all other errors */
     uint64_t tasks_killed;
+    uint32_t extra_tasks; /* allowed in addition to limits.tasks_max */
     enum app_state state;
     char *failure;   /* APP_FAILED: the error */
     char *traceback; /* APP_FAILED: stack trace; may be NULL */

@@ -18,8 +18,8 @@ from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
 from secured import TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
-BUDGET_MIB, SCRIPT_MIB = 32, 16
-LIMITS = f"limits = {{ client_bytes = {BUDGET_MIB} << 20, script_memory_bytes = {SCRIPT_MIB} << 20 }},"
+BUDGET_MIB, SCRIPT_MIB = 32, 16  # bundled:etcd gets twice the configured heap.
+LIMITS = f"limits = {{ client_bytes = {BUDGET_MIB} << 20, script_memory_bytes = {SCRIPT_MIB // 2} << 20 }},"
 # The allowance is for connections, the copies of one reply, and the allocator.
 GROWTH_MAX_MIB = BUDGET_MIB + SCRIPT_MIB + 64
 SEND_QUEUE_BYTES_MAX = 256 << 10  # 32 KiB and the segments in transit. The default is several MiB.
@@ -30,7 +30,7 @@ OK = 0
 
 def with_large_budget(test):
     """For a test of the script's heap, whose client would be disconnected if it fell behind in reading."""
-    test.limits = f"limits = {{ client_bytes = 1 << 30, script_memory_bytes = {SCRIPT_MIB} << 20 }},"
+    test.limits = f"limits = {{ client_bytes = 1 << 30, script_memory_bytes = {SCRIPT_MIB // 2} << 20 }},"
     return test
 
 

@@ -12,7 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import raise_file_limit, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 
-CONNECTIONS_MAX = 2048  # from server.h
+CONNECTIONS_MAX = 2048
 LARGE = 900_000
 BUDGET_BYTES = 32 << 20  # Clients that need no token get twice as much.
 HELD_MAX_KIB = 96 << 10  # The budget, one response with its copies, and allocator overhead.
@@ -22,7 +22,8 @@ TIMEOUT = 20
 class HttpClients(unittest.TestCase):
     def setUp(self):
         raise_file_limit()
-        self.cluster = Cluster(BINARY, n=1, extra=f"limits = {{ client_bytes = {BUDGET_BYTES} }},")
+        limits = f"limits = {{ client_bytes = {BUDGET_BYTES}, http_clients = {CONNECTIONS_MAX} }},"
+        self.cluster = Cluster(BINARY, n=1, extra=limits)
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
         self.pid = self.node.node_pid()

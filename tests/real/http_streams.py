@@ -35,7 +35,7 @@ mk.http.route("GET", "/counters", function() return { body = open .. " " .. sent
 class Streams(unittest.TestCase):
     def setUp(self):
         raise_file_limit()
-        self.cluster = Cluster(BINARY, n=1)
+        self.cluster = Cluster(BINARY, n=1, extra="limits = { http_clients = 2048 },")
         script = os.path.join(self.cluster.directory, "streams.lua")
         with open(script, "w", encoding="utf-8") as f:
             f.write(SCRIPT)

@@ -128,24 +128,24 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
   t.eq({ starts, last.compact_revision }, { { 10, 20 }, 31 })
 end)
 
-check("a user may hold only as much capacity as remains free", [=[
+check("a user may hold two thirds of the capacity, and more to renew leases", [=[
 > capacity = require "etcd.capacity"
 > capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
 >>   range_end = ("a"):rep(1024) }
 6 10
 > function admits(user) return (pcall(capacity.check, user)) end
-> local claim <close> = capacity.claim("ann", 24000)
+> local claim <close> = capacity.claim("ann", 32000)
 >> local before = admits "ann"
->> claim:add(576)
+>> claim:add(768)
 >> local after = { admits "ann", admits "bob" }
->> local _ <close> = capacity.claim(nil, 24576)
+>> local _ <close> = capacity.claim(nil, 16384)
 >> return { before, after, admits "bob", admits() }
 {true {false true} false false}
 > admits "ann"
 true
-> local claim <close> = capacity.claim("ann", 24576)
+> local claim <close> = capacity.claim("ann", 32768)
 >> local can_renew = capacity.has_room("ann", true)
->> claim:add(3072)
+>> claim:add(2048)
 >> return { can_renew, capacity.has_room("ann", true) }
 {true false}
 ]=])

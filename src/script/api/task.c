@@ -316,6 +316,16 @@ static int core_heap_limit(lua_State *L)
     return 1;
 }
 
+/* double_heap_limit(): lets the app use twice the configured memory, and as many tasks as fit in it. */
+static int core_double_heap_limit(lua_State *L)
+{
+    enum { TASK_BYTES_MIN = 2048 };
+    struct app *app = thread_app(L);
+    memory_set_limit(&app->memory, 2 * app->host->options.limits.memory_bytes);
+    app->extra_tasks = (uint32_t)(app->memory.limit_bytes / TASK_BYTES_MIN);
+    return 0;
+}
+
 /* claim_heap(): charges the task's allocations to its user until release_heap(), and waits if that
  * user is at its limit. See tasks/heap_claims.h. */
 static int core_claim_heap(lua_State *L)
@@ -695,6 +705,7 @@ void api_task_add(lua_State *L)
         {"wake", core_wake},
         {"check", core_check},
         {"reset_budget", core_reset_budget},
+        {"double_heap_limit", core_double_heap_limit},
         {"heap_limit", core_heap_limit},
         {"claim_heap", core_claim_heap},
         {"release_heap", core_release_heap},

@@ -6,8 +6,14 @@ enum { HEAP_SLACK_BYTES = 4 << 20 };
 
 void memory_init(struct memory *m, size_t limit_bytes)
 {
-    *m = (struct memory){.limit_bytes = limit_bytes,
-                         .heap.limit_bytes = 2 * limit_bytes + HEAP_SLACK_BYTES};
+    *m = (struct memory){0};
+    memory_set_limit(m, limit_bytes);
+}
+
+void memory_set_limit(struct memory *m, size_t limit_bytes)
+{
+    m->limit_bytes = limit_bytes;
+    m->heap.limit_bytes = 2 * limit_bytes + HEAP_SLACK_BYTES;
 }
 
 void memory_close(struct memory *m)

@@ -19,6 +19,8 @@ struct memory {
 };
 
 void memory_init(struct memory *m, size_t limit_bytes);
+/* The limit must not be less than the memory in use. */
+void memory_set_limit(struct memory *m, size_t limit_bytes);
 /* The Lua state must already be closed. */
 void memory_close(struct memory *m);
 /* A lua_Alloc; ud is a struct memory. */

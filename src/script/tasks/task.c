@@ -373,7 +373,7 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
 {
     struct app *app = thread_app(L);
     luaL_checkstack(L, 6, "tasks");
-    if (app->tasks_count >= app->host->options.limits.tasks_max) {
+    if (app->tasks_count >= app->host->options.limits.tasks_max + app->extra_tasks) {
         report_raise(L, ERR_BUSY, "too many tasks");
     }
     int slots = arguments + 8;
