@@ -111,6 +111,11 @@ bool budget_admits(const struct budget_account *a, size_t bytes)
     return !budget_is_exceeded(a) && bytes <= budget_room(a);
 }
 
+bool budget_can_queue(const struct budget_account *a)
+{
+    return a == NULL || a->used_bytes < free_bytes(a) / 2 * 3;
+}
+
 bool budget_is_spent(const struct budget_account *a)
 {
     return a != NULL && a->used_bytes >= free_bytes(a);

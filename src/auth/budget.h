@@ -55,6 +55,9 @@ size_t budget_room(const struct budget_account *a);
 /* Returns true if a request of this size may be queued. Evicting connections does not free a queued
  * request, so even a small one is refused above the hard limit. */
 bool budget_admits(const struct budget_account *a, size_t bytes);
+/* Returns true if a request may wait for a script. The queue may grow halfway from the soft to the
+ * hard limit, so that the requests that are already running can still complete. */
+bool budget_can_queue(const struct budget_account *a);
 /* Returns true if the account has reached its soft limit. */
 bool budget_is_spent(const struct budget_account *a);
 /* Returns true if the account is above its hard limit. */

@@ -565,7 +565,9 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     if (e != ERR_OK) {
         reject(h, call, e, errmsg.text);
     } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {
-        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("HTTP connections or memory"));
+        http_fail(call, 503, ERR_BUSY,
+                  SHARE_EXCEEDED(
+                      "HTTP connections (limits.http_clients) or memory (limits.client_bytes)"));
     } else if (route != NULL) {
         if (is_open || daemon_http_authorize(h, call, route->permission)) {
             dispatch_route(h, call, request, route);

@@ -15,9 +15,6 @@
 /* Sent bytes are acknowledged to the script in batches of ACK_BYTES. */
 enum { NAME_BYTES_MAX = 256, ACK_BYTES = 8 << 10, REVALIDATE_US = 1000000 };
 
-/* Limit on pending requests, shared among users. Streaming requests do not count toward it. */
-enum { USER_REQUESTS_MAX = 512 };
-
 /* An in-flight request, shared with the script thread. The loop frees it on completion. */
 struct route_request {
     struct mailbox_item item; /* must be first */
@@ -36,7 +33,6 @@ struct route_request {
     /* Accessed only by the loop. */
     struct http_call *call; /* NULL once the response is finished or aborted */
     struct daemon_stream_auth auth;
-    struct share_claim slot;
     bool streaming;
     LIST_ENTRY(route_request) link; /* linked while streaming */
     size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
@@ -47,7 +43,6 @@ struct daemon_routes {
     struct mailbox *replies; /* from the script host */
     struct daemon_access *access;
     LIST_HEAD(, route_request) streams;
-    struct share_pool slots;  /* pending requests per user */
     struct loop_timer *timer; /* while there are streams */
 };
 
@@ -196,14 +191,26 @@ static void abort_response(struct route_request *a)
     a->call = NULL;
 }
 
+/* A script marks a response that is streamed only because of its size by declaring that size. */
+static bool is_long_lived(const struct http_reply *reply)
+{
+    struct reader r;
+    for (uint32_t left = http_reply_fields(reply, &r); left > 0; left--) {
+        if (bytes_is(read_str_or_bin(&r, UINT32_MAX), "content-length")) {
+            return false;
+        }
+        read_skip(&r);
+    }
+    return true;
+}
+
 static void begin_stream(struct route_request *a, struct bytes head)
 {
     struct http_reply reply;
     struct buffer type = {0};
     enum err e = read_http_reply(head, &reply);
     ASSERT(e == ERR_OK);
-    if (!http_can_stream(a->call)) {
-        http_fail(a->call, 503, ERR_BUSY, "too many streaming responses");
+    if (!http_admit_stream(a->call, is_long_lived(&reply))) {
         a->call = NULL;
         script_host_http_disconnect(a->routes->host, a->number);
         return;
@@ -292,7 +299,6 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_routes *d = ctx;
     struct route_request *a = (struct route_request *)item_take;
-    share_release(&a->slot);
     pthread_mutex_lock(&a->lock);
     bool done = a->done, wants_message = a->wants_message;
     a->wants_message = false;
@@ -324,7 +330,6 @@ static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
     struct route_request *a = (struct route_request *)item;
-    share_release(&a->slot);
     if (a->streaming) {
         abort_response(a);
     } else if (a->call != NULL) {
@@ -341,7 +346,6 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
     struct daemon_routes *d = NEW(struct daemon_routes);
     d->host = host;
     d->access = access;
-    d->slots.capacity = USER_REQUESTS_MAX;
     d->timer = loop_timer_new(loop, revalidate_streams, d);
     LIST_INIT(&d->streams);
     d->replies = mailbox_new(
@@ -361,9 +365,8 @@ void daemon_routes_free(struct daemon_routes *d)
 void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
                           const struct http_request *request, const struct user *user, bool has_tls)
 {
-    struct share_claim slot = {0};
-    if (!share_acquire(&d->slots, http_user(call), 1, &slot)) {
-        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("pending requests to scripts"));
+    if (!budget_can_queue(http_account(call))) {
+        http_fail(call, 503, ERR_BUSY, BUDGET_EXCEEDED);
         return;
     }
     char remote[ADDRESS_TEXT_MAX];
@@ -372,7 +375,6 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
     struct route_request *a = NEW(struct route_request);
     a->routes = d;
     a->call = call;
-    a->slot = slot;
     a->account = http_account(call);
     a->auth = daemon_access_stream_auth(d->access, user);
     pthread_mutex_init(&a->lock, NULL);
@@ -394,10 +396,5 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
                                       .ctx = a,
                                   });
     buffer_close(&fields);
-    if (a->number == 0) {
-        mailbox_unregister(&a->item);
-        share_release(&a->slot);
-        free_request(a);
-        http_fail(call, 503, ERR_BUSY, "too many pending script requests");
-    }
+    http_on_disconnect(call, on_disconnect, a);
 }

@@ -22,6 +22,7 @@
 #include "script/hooks/watched_prefixes.h"
 #include "script/inbox.h"
 #include "script/metric.h"
+#include "script/request_lanes.h"
 #include "script/sandbox/memory.h"
 #include "script/script.h"
 #include "script/sources.h"
@@ -180,8 +181,9 @@ struct script_host {
     struct call_list calls; /* running inter-node calls */
     struct route_list routes;
     uint64_t route_ids;
-    struct served_list served;         /* HTTP requests in progress */
-    struct served *streams;            /* streaming responses, hashed by ID */
+    struct served_list served; /* HTTP requests in progress */
+    struct served *streams;    /* streaming responses, hashed by ID */
+    struct request_lanes lanes;
     struct served_items deferred_http; /* HTTP requests that wait for a reload or for memory */
     struct share_pool bodies;          /* request bodies in the heaps of apps, in bytes */
     struct deadline dispatch_retry;    /* set when a deferred request may have become eligible */

@@ -420,17 +420,9 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
 uint64_t script_host_http(struct script_host *host, const struct script_http_request *request)
 {
     struct inbox *box = &host->inbox;
-    pthread_mutex_lock(&box->lock);
-    bool full = box->served_count >= SERVED_MAX;
-    box->served_count += full ? 0 : 1;
-    uint64_t id = full ? 0 : ++box->served_ids;
-    pthread_mutex_unlock(&box->lock);
-    if (full) {
-        return 0;
-    }
     struct served *copy = serve_request_new(host, request);
-    copy->id = id;
     pthread_mutex_lock(&box->lock);
+    const uint64_t id = copy->id = ++box->served_ids;
     STAILQ_INSERT_TAIL(&box->served, copy, waiting);
     unlock_and_wake(box);
     return id;
@@ -469,14 +461,6 @@ void script_host_http_disconnect(struct script_host *host, uint64_t request)
 {
     const struct stream_event event = {.request = request, .kind = STREAM_DISCONNECTED};
     post_stream_event(host, &event, NULL);
-}
-
-void inbox_release_http_slot(struct inbox *box)
-{
-    pthread_mutex_lock(&box->lock);
-    ASSERT(box->served_count > 0);
-    box->served_count--;
-    pthread_mutex_unlock(&box->lock);
 }
 
 static void raise_flag(struct script_host *host, unsigned flag, unsigned clear)

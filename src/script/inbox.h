@@ -96,7 +96,6 @@ struct inbox {
     uint32_t messages_count;
     size_t messages_bytes;
     struct served_items served;
-    uint32_t served_count; /* queued and running HTTP requests, excluding streams */
     uint64_t served_ids;
     struct stream_events streams;
 
@@ -131,9 +130,6 @@ struct inbox_batch {
 };
 /* Moves all queued items to out. Updates view if INBOX_VIEW is set. */
 void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch *out);
-
-/* Releases the slot of an HTTP request that has completed or started streaming. */
-void inbox_release_http_slot(struct inbox *box);
 
 /* Copies the latest view to out. */
 void inbox_view(struct inbox *box, struct script_view *out);

@@ -95,7 +95,7 @@ struct script_limits {
     uint32_t events_max;      /* queued events per host and per hook; default 1024 */
     uint32_t commits_max;     /* commits buffered for hooks; default 4096 */
     uint32_t tasks_max;       /* tasks per app; default 20000 */
-    uint32_t requests_max;    /* pending requests per host; default 4096 */
+    uint32_t requests_max;    /* pending requests per host; default 16384 */
     uint64_t lease_margin_us; /* safety margin before lease expiry; default 10 ms */
 };
 
@@ -514,8 +514,8 @@ struct script_http_request {
     void (*receive)(void *ctx);
     void *ctx;
 };
-/* Queues a copy of the request and returns its ID. Returns 0 without calling done if too many
- * requests are in progress. [any thread] */
+/* Queues a copy of the request and returns its ID, which is not 0. The caller must limit the
+ * queue through the request's account; see budget_can_queue(). [any thread] */
 uint64_t script_host_http(struct script_host *host, const struct script_http_request *request);
 
 /* Acknowledges streamed bytes read by the client, reopening the script's send window. [any
@@ -525,7 +525,8 @@ void script_host_http_ack(struct script_host *host, uint64_t request, size_t byt
  * them, or NULL after the last one. [any thread] */
 void script_host_http_messages(struct script_host *host, uint64_t request,
                                const struct bytes *messages);
-/* Cancels the handler of a stream whose client has disconnected. [any thread] */
+/* Reports that a client has disconnected. This cancels the handler of a stream, and drops a request
+ * that still waits in its lane. [any thread] */
 void script_host_http_disconnect(struct script_host *host, uint64_t request);
 
 /* ---- statistics ------------------------------------------------------------------------------ */

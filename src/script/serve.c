@@ -16,6 +16,10 @@
 
 /* One user's request bodies may take this fraction of an app's memory limit, plus one body. */
 enum { BODIES_MEMORY_DIVISOR = 16 };
+/* Clients that are exempt from per-user limits count as one more user, with a larger fraction. */
+enum { EXEMPT_BODIES_USER = SHARE_UNAUTHENTICATED + 1, EXEMPT_BODIES_MEMORY_DIVISOR = 4 };
+/* Estimated memory of a queued request in the listener and the host, without its content. */
+enum { REQUEST_OVERHEAD_BYTES = 2048 };
 enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 /* Additional time to unwind, because one lost connection can cancel thousands of tasks at once. */
 enum { DISCONNECT_GRACE_US = 10000000 };
@@ -169,6 +173,9 @@ struct served *serve_request_new(struct script_host *host,
     s->account = request->account;
     s->fields = budget_copy(s->account, request->fields);
     s->body = budget_copy(s->account, request->body);
+    /* The listener keeps another copy of the headers. */
+    budget_charge_set(&s->overhead, s->account,
+                      REQUEST_OVERHEAD_BYTES + s->fields.size + strlen(s->path) + strlen(s->query));
     const struct user *user = request->user != NULL ? request->user : &user_owner;
     s->user = slice_copy(user->name);
     s->user_id = share_id_of(user);
@@ -202,6 +209,7 @@ static void free_request(struct served *s)
     free(s->query);
     free(s->remote);
     serve_free_received(s);
+    budget_charge_set(&s->overhead, NULL, 0);
     slice_close(&s->fields);
     slice_close(&s->body);
     slice_close(&s->user);
@@ -220,9 +228,6 @@ static void send_response(struct served *s, const struct http_reply *reply)
     s->done(s->ctx, buffer_bytes(&out));
     s->done = NULL;
     buffer_close(&out);
-    if (!s->streaming) {
-        inbox_release_http_slot(&s->host->inbox);
-    }
 }
 
 static void send_error(struct served *s, int status, const char *code, const char *message)
@@ -264,10 +269,14 @@ static void close_stream(struct served *s)
     wake_all(&s->receivers);
 }
 
-static void release_heap(struct served *s)
+/* Makes room for the requests that wait for a slot or for the heap. */
+static void release_claims(struct served *s)
 {
-    if (s->heap_claim.amount > 0 && !STAILQ_EMPTY(&s->host->deferred_http)) {
-        deadline_set(&s->host->deadlines, &s->host->dispatch_retry, host_now_us(s->host));
+    struct script_host *host = s->host;
+    request_lanes_leave(&host->lanes, s);
+    if (host->lanes.waiting != NULL ||
+        (s->heap_claim.amount > 0 && !STAILQ_EMPTY(&host->deferred_http))) {
+        deadline_set(&host->deadlines, &host->dispatch_retry, host_now_us(host));
     }
     share_release(&s->heap_claim);
 }
@@ -276,7 +285,7 @@ static void finish_request(struct served *s)
 {
     close_stream(s);
     deadline_clear(&s->host->deadlines, &s->timeout);
-    release_heap(s);
+    release_claims(s);
     LIST_REMOVE(s, link);
     free_request(s);
 }
@@ -374,9 +383,8 @@ struct served *serve_stream(struct task *task, int status, struct bytes fields)
     s->streaming = true;
     HASH_ADD(hh, s->host->streams, id, sizeof s->id, s);
     deadline_clear(&s->host->deadlines, &s->timeout);
-    release_heap(s); /* A stream has no timeout, so it must not keep other requests waiting. */
+    release_claims(s); /* A stream has no timeout, so it must not keep other requests waiting. */
     task->is_call = false; /* reloads must not wait for unbounded streams */
-    inbox_release_http_slot(&s->host->inbox);
     write_http_reply(&out, &(struct http_reply){.status = status, .fields = fields});
     s->chunk(s->ctx, buffer_bytes(&out));
     buffer_close(&out);
@@ -387,6 +395,14 @@ void serve_chunk(struct served *s, struct bytes chunk)
 {
     s->unread_bytes += chunk.size;
     s->chunk(s->ctx, chunk);
+}
+
+/* Answers a request that is waiting in its lane. */
+static void drop_waiting(struct served *s, enum err err, const char *message)
+{
+    LIST_INSERT_HEAD(&s->host->served, s, link);
+    send_error(s, 503, err_name(err), message);
+    finish_request(s);
 }
 
 void serve_process_events(struct script_host *host, struct stream_events *items)
@@ -413,6 +429,9 @@ void serve_process_events(struct script_host *host, struct stream_events *items)
             if (s->unread_bytes < STREAM_WINDOW_BYTES) {
                 wake_all(&s->senders);
             }
+        } else if ((s = request_lanes_find_waiting(&host->lanes, item->request)) != NULL) {
+            /* Under overload, work for clients that have given up would crowd out the rest. */
+            drop_waiting(s, ERR_CANCELED, "client disconnected");
         }
         free(item);
     }
@@ -555,11 +574,14 @@ static bool has_failed_app(const struct script_host *host)
  * request therefore stays outside the heap until its user's earlier requests have finished. */
 static bool claim_heap(struct script_host *host, struct served *s)
 {
-    const uint64_t bytes_max = host->options.limits.memory_bytes / BODIES_MEMORY_DIVISOR;
+    const bool is_exempt = s->user_id == SHARE_EXEMPT;
+    const share_id user = is_exempt ? EXEMPT_BODIES_USER : s->user_id;
+    const uint64_t bytes_max = host->options.limits.memory_bytes /
+                               (is_exempt ? EXEMPT_BODIES_MEMORY_DIVISOR : BODIES_MEMORY_DIVISOR);
     const size_t bytes = s->body.size + s->fields.size + strlen(s->path) + strlen(s->query);
     if (bytes <= BUDGET_SMALL_BYTES ||
-        (share_held(&host->bodies, s->user_id) < bytes_max &&
-         share_acquire(&host->bodies, s->user_id, bytes, &s->heap_claim))) {
+        (share_held(&host->bodies, user) < bytes_max &&
+         share_acquire(&host->bodies, user, bytes, &s->heap_claim))) {
         return true;
     }
     s->deferred_us = s->deferred_us != 0 ? s->deferred_us : host_now_us(host);
@@ -578,6 +600,11 @@ static void dispatch_request(struct script_host *host, struct served *s)
 {
     bool path_known;
     s->route = find_route(host, s, &path_known);
+    if (s->route != NULL && s->slot.lane == NULL &&
+        !request_lanes_enter(&host->lanes, s, s->route->id)) {
+        s->deferred_us = host_now_us(host);
+        return;
+    }
     const bool is_overdue = has_waited_too_long(s);
     if (s->route != NULL && !is_overdue &&
         (s->route->app->phase != APP_LIVE || !claim_heap(host, s))) {
@@ -602,10 +629,11 @@ static void dispatch_request(struct script_host *host, struct served *s)
         const char *message = host->options.no_route_message;
         send_error(s, 404, "not_found", message != NULL ? message : "no such path");
     } else if (is_overdue) {
-        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("large requests to scripts"));
+        send_error(s, 503, err_name(ERR_BUSY), SHARE_EXCEEDED("requests to scripts"));
     } else if (violates_origin_policy(s->route, s)) {
         send_error(s, 403, "invalid", "cross-origin requests are not allowed");
     } else {
+        budget_charge_set(&s->overhead, NULL, 0);
         s->app = s->route->app;
         s->timeout.fire = on_timeout;
         app_protect(s->app, spawn_handler, s);
@@ -633,6 +661,10 @@ void serve_dispatch_deferred(struct script_host *host)
     struct served_items again = STAILQ_HEAD_INITIALIZER(again);
     STAILQ_CONCAT(&again, &host->deferred_http);
     serve_dispatch_queued(host, &again);
+    struct served *s;
+    while ((s = request_lanes_admit(&host->lanes)) != NULL) {
+        dispatch_request(host, s);
+    }
 }
 
 static void on_dispatch_retry(struct deadline *d)
@@ -644,6 +676,7 @@ static void on_dispatch_retry(struct deadline *d)
 void serve_init(struct script_host *host)
 {
     STAILQ_INIT(&host->deferred_http);
+    request_lanes_init(&host->lanes);
     host->bodies.capacity = UINT32_MAX; /* Only the limit per user in claim_heap() matters. */
     host->dispatch_retry.fire = on_dispatch_retry;
 }
@@ -680,6 +713,9 @@ void serve_close(struct script_host *host)
 {
     struct served_items left = STAILQ_HEAD_INITIALIZER(left);
     struct served *s, *next;
+    while (host->lanes.waiting != NULL) {
+        drop_waiting(host->lanes.waiting, ERR_SHUTDOWN, "script is shutting down");
+    }
     deadline_clear(&host->deadlines, &host->dispatch_retry);
     STAILQ_CONCAT(&left, &host->deferred_http);
     pthread_mutex_lock(&host->inbox.lock);

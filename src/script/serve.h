@@ -25,8 +25,6 @@ struct route {
     LIST_ENTRY(route) link;
 };
 
-/* Maximum number of running and queued requests per host. */
-enum { SERVED_MAX = 2048 };
 /* A streaming handler blocks while at least this many bytes are unacknowledged. */
 enum { STREAM_WINDOW_BYTES = 32 << 10 };
 
@@ -41,9 +39,12 @@ struct served {
     uint64_t user_added_ms;
     share_id user_id;
     struct budget_account *account;
+    struct budget_charge overhead; /* until the handler starts */
+    struct lane_slot slot;
     struct share_claim heap_claim; /* in host->bodies */
-    uint64_t deferred_us; /* time at which the request began to wait for that claim, or 0 */
-    bool is_anonymous;    /* the request has no valid token */
+    uint64_t
+        deferred_us; /* time at which the request began to wait for its slot or that claim, or 0 */
+    bool is_anonymous; /* the request has no valid token */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);
@@ -55,7 +56,7 @@ struct served {
     struct deadline timeout;
     /* Streaming state. */
     bool streaming;
-    UT_hash_handle hh;             /* host->streams */
+    UT_hash_handle hh;             /* host->streams; before that, host->lanes */
     size_t unread_bytes;           /* sent but not acknowledged */
     struct task_list senders;      /* tasks blocked on the send window */
     struct task_list receivers;    /* tasks waiting for a message */

@@ -20,11 +20,12 @@ from secured import TLS, secured_cluster, users  # noqa: E402
 # A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
 TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 3200 },"
 PING = h2.frame(h2.PING, 0, 0, bytes(8))
-BUDGET = "limits = { client_bytes = 48 << 20 },"  # A user is disconnected above 32 MiB.
+# A user is disconnected above 32 MiB, and may have 2,048 long-lived calls.
+LIMITS = "limits = { client_bytes = 48 << 20, http_clients = 1024 },"
 
 ENDLESS_CALL = """
 local mk = require "moonkeeper"
-mk.http.route("GRPC", "/test/endless", function()
+mk.http.route("GRPC", "/test/:method", function()
   return { body = function(send) send "\\0\\0\\0\\0\\0" mk.task.event():wait() end }
 end, { permission = "public" })
 """
@@ -37,7 +38,7 @@ class Floods(unittest.TestCase):
         script.write(ENDLESS_CALL)
         script.flush()
         app = f'{{ name = "endless", script = "{script.name}" }}'
-        cls.node = cls.enterClassContext(secured_cluster(TIMING + BUDGET, app)).wait_leader()
+        cls.node = cls.enterClassContext(secured_cluster(TIMING + LIMITS, app)).wait_leader()
         cls.token = users(cls.node, "add", "reader", "--read", "a")
         cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
         cls.addClassCleanup(cls.admin.close)
@@ -114,30 +115,41 @@ class Floods(unittest.TestCase):
             client.call("MemberList")
         self.assert_some_are_disconnected(3, attack)
 
-    def test_calls_are_limited_per_connection_and_per_user(self):
+    def test_long_lived_calls_are_limited_and_leave_room_for_others(self):
         token = users(self.node, "add", "caller", "--read", "a")
 
-        def start(client, count):
-            streams = [client.channel.open("/test/endless", {"token": token}) for _ in range(count)]
+        def start(client, count, method="first"):
+            streams = [client.channel.open("/test/" + method, {"token": token}) for _ in range(count)]
             for stream in streams:
                 stream.write(h2.prefixed(b""), end=True)
             for stream in streams:
                 self.assertEqual(stream.receive(), b"")
-        clients = [self.connect(token) for _ in range(3)]
-        start(clients[0], 1024)
-        start(clients[1], 1024)
-        with self.assertRaisesRegex(h2.GrpcError, "per-user limit"):
-            start(clients[2], 1)
-        self.connect(self.token).call("Range", key=b"a")
-        with self.assertRaises(OSError):  # Exceeding the advertised limit is a protocol error.
+            return streams
+        clients = [self.connect(token) for _ in range(2)]
+        streams = start(clients[0], 1024)
+        with self.assertRaisesRegex(h2.GrpcError, "status 8: .*too many long-lived calls"):
             start(clients[0], 1)
+        streams[0].cancel()
+        start(clients[0], 1)
+        for i in range(8):
+            start(clients[0], 16, f"other{i}")
+        with self.assertRaisesRegex(h2.GrpcError, "status 8: "):
+            start(clients[0], 1, "last")
+        start(clients[1], 2047 - 1152)  # The canceled call may still count.
+        with self.assertRaisesRegex(h2.GrpcError, "status 14: .*limits.http_clients"):
+            start(clients[1], 2)
+        for client in clients:  # This response is sent in chunks.
+            self.assertEqual(len(client.call("Range", key=b"a")["kvs"][0]["value"]), 60000)
 
     def test_burst_of_calls_is_queued(self):
-        """The burst exceeds the user's pending requests and, for its responses, the output limit."""
+        """The responses exceed the user's budget. The waiting calls do not delay another method."""
         client = self.connect(self.token)
         client.channel.set_window(0)
         calls = [client.open("Range").send(end=True, key=b"a") for _ in range(1000)]
         while not calls[127].stream.headers:
+            client.channel.read_frame()
+        other = client.open("MemberList").send(end=True).stream
+        while not other.headers:
             client.channel.read_frame()
         client.channel.set_window(h2.WINDOW_MAX)
         for call in calls:

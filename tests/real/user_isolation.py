@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Per-user shares of commands and HTTP resources, and permissions that change during a request."""
+import contextlib
 import http.client
 import os
-import resource
-import select
 import sys
 import tempfile
 import unittest
@@ -11,17 +10,18 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
+from grpc_client import Channel, GrpcError, prefixed  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 from secured import TIMEOUT, bearer, users  # noqa: E402
 
-PENDING, HTTP_CONNECTIONS, ROUTE_REQUESTS = 16, 2048, 512
+PENDING, HTTP_CONNECTIONS = 16, 64
 SCRIPT = """
 local mk = require "moonkeeper"
 local reports, resume = mk.task.channel(), mk.task.event()
 local function route(path, fn)
   mk.http.route("GET", path, function() return { body = fn() or "" } end, { as_user = true })
 end
-route("/r/block", function() resume:wait() end)
+mk.http.route("GRPC", "/r/:method", function() resume:wait() return {} end, { timeout_ms = 600000 })
 route("/r/resume", function() resume:set() end)
 route("/r/report", function() return reports:recv() end)
 route("/r/watch", function()
@@ -53,12 +53,12 @@ def outcome(client, request):
 
 
 class UserIsolation(unittest.TestCase):
-    def start(self, n=1):
+    def start(self, n=1, limits=""):
         script = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
         script.write(SCRIPT)
         script.flush()
         self.cluster = Cluster(BINARY, n=n, apps=f'{{ name = "app", script = "{script.name}" }}',
-                               extra=f"tokens = true, limits = {{ pending = {PENDING} }},")
+                               extra=f"tokens = true, limits = {{ pending = {PENDING}, {limits} }},")
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()
         self.admin = users(self.node, "add", "boss", "--admin")
@@ -132,19 +132,23 @@ class UserIsolation(unittest.TestCase):
         self.assertIn(outcomes[2], ("timeout", "not_leader"), outcomes)  # It was never sent.
 
     def test_a_user_gets_half_of_the_http_connections(self):
-        self.start()
+        self.start(limits=f"http_clients = {HTTP_CONNECTIONS}")
         tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]
         statuses = [self.get("/kv/a/missing", token)[0] for token in tokens]
         self.assertEqual((set(statuses[:-3]), statuses[-3:]), ({404}, [503, 404, 404]))
 
-    def test_a_user_gets_half_of_the_requests_to_scripts(self):
-        self.start()
-        blocked = [self.send("/r/block", self.user) for _ in range(ROUTE_REQUESTS // 2 + 1)]
-        select.select([connection.sock for connection in blocked], [], [], TIMEOUT)  # The rejection.
+    def test_requests_to_scripts_are_queued_within_the_memory_budget(self):
+        self.start(limits="client_bytes = 32 << 20")
+        client = self.enterContext(contextlib.closing(Channel(self.node.http, timeout=TIMEOUT)))
+        metadata = {"token": self.user, "padding": "x" * 12000}  # About 900 such calls fill the queue.
+        calls = []
+        for i in range(1200):  # A connection starts only 128 calls of each method at a time.
+            calls.append(client.open(f"/r/{i // 100}", metadata))
+            calls[-1].write(prefixed(b""), end=True)
+        with self.assertRaisesRegex(GrpcError, "status 14: .*limits.client_bytes"):
+            calls[-1].receive()
         self.assertEqual(self.get("/r/resume", self.other)[0], 200)
-        statuses = sorted(connection.getresponse().status for connection in blocked)
-        self.assertEqual(statuses[-2:], [200, 503])
-        self.assertEqual(self.get("/r/block", self.user)[0], 200)
+        self.assertEqual([call.receive() for call in calls[:500]], [None] * 500)
 
     def test_a_write_in_flight_cannot_enter_a_protected_prefix(self):
         self.start(n=3)
@@ -182,6 +186,4 @@ class UserIsolation(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     main()

@@ -179,7 +179,7 @@ t.describe("routes", function()
 end)
 
 t.describe("requests beyond the limit", function()
-  t.it("are rejected without affecting the requests that are already in progress", function()
+  t.it("wait until earlier requests have finished", function()
     local c <close>, node = cluster("sim")
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local responses, tasks = {}, {}
@@ -191,7 +191,7 @@ t.describe("requests beyond the limit", function()
       end)
     end
     for _, task in ipairs(tasks) do task:join() end
-    t.eq(responses, { [200] = 2048, refused = 52 })
+    t.eq(responses, { [200] = 2100 })
     t.eq(node:http("GET", "/any").status, 200)
   end, { modes = { "sim" } })
 end)

@@ -6,6 +6,7 @@
 #include <string.h>
 #include <strings.h>
 #include <sys/queue.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
@@ -14,8 +15,8 @@
 #include "wire/writer.h"
 
 enum {
-    /* The windows of all streams total 16 MiB, which is well within a user's memory budget. */
-    STREAM_WINDOW_BYTES = (16 << 20) / GRPC_STREAMS_MAX,
+    /* The windows of all streams total 20 MiB, which is well within a user's memory budget. */
+    STREAM_WINDOW_BYTES = (20 << 20) / GRPC_STREAMS_MAX,
     /* Window size for a stream that has reserved part of LARGE_BYTES_MAX. */
     LARGE_WINDOW_BYTES = 64 << 10,
     LARGE_BYTES_MAX = 4 << 20, /* budget for messages that exceed a stream's window */
@@ -25,6 +26,10 @@ enum {
     CONTINUATIONS_MAX = 8,       /* per header block */
     QUEUED_FRAMES_MAX = 4 * GRPC_STREAMS_MAX,
     STATUS_MESSAGE_BYTES_MAX = 2048,
+    /* Beyond GRPC_LONG_LIVED_MAX, each method may still have a few long-lived calls, so that
+     * watches cannot keep a client from renewing its leases. The last streams are for short calls. */
+    METHOD_LONG_LIVED_MIN = 16,
+    SHORT_STREAMS_MIN = 128,
 };
 
 /* A byte queue that holds no memory while it is empty. */
@@ -33,15 +38,26 @@ struct fifo {
     size_t start;
 };
 
+/* The streams of a session that have the same path. Exists while there are any. */
+struct method {
+    TAILQ_ENTRY(method) link;
+    uint64_t path_hash;
+    unsigned streams, long_lived;
+    unsigned unanswered;             /* calls whose first output has not been serialized */
+    TAILQ_HEAD(, grpc_stream) queue; /* streams whose calls have not started yet, oldest first */
+};
+
 struct grpc_stream {
     TAILQ_ENTRY(grpc_stream) link, queue_link;
     struct grpc_session *session;
+    struct method *method; /* NULL until the headers are complete and valid */
     int32_t id;
     enum { STREAM_OPENING, STREAM_CALL, STREAM_FINISHED } state;
     const struct grpc_call_callbacks *callbacks;
     void *call;
-    bool is_queued;       /* the first message has arrived and the stream is in session->queue */
-    bool is_unanswered;   /* counts toward session->unanswered */
+    bool is_queued;     /* the first message has arrived and the stream is in method->queue */
+    bool is_unanswered; /* counts toward method->unanswered */
+    bool is_long_lived;
     size_t counted_bytes; /* contribution to usage.received_bytes */
 
     char *path;
@@ -68,8 +84,8 @@ struct grpc_session {
     struct slice run;
     nghttp2_session *http2;
     TAILQ_HEAD(, grpc_stream) streams;
-    TAILQ_HEAD(, grpc_stream) queue; /* streams whose calls have not started yet, oldest first */
-    unsigned unanswered;             /* calls whose first output has not been serialized */
+    TAILQ_HEAD(, method) methods;
+    unsigned long_lived;
     struct grpc_usage usage;
     size_t large_bytes;
     unsigned continuations; /* CONTINUATION frames in the current header block */
@@ -157,30 +173,69 @@ static void admit_message(struct grpc_stream *st, size_t size)
 
 /* ---- call queue ------------------------------------------------------------------------------ */
 
+static void join_method(struct grpc_stream *st)
+{
+    const uint64_t hash = XXH3_64bits(st->path, strlen(st->path));
+    struct method *m = TAILQ_FIRST(&st->session->methods);
+    while (m != NULL && m->path_hash != hash) {
+        m = TAILQ_NEXT(m, link);
+    }
+    if (m == NULL) {
+        m = NEW(struct method);
+        m->path_hash = hash;
+        TAILQ_INIT(&m->queue);
+        TAILQ_INSERT_TAIL(&st->session->methods, m, link);
+    }
+    m->streams++;
+    st->method = m;
+}
+
+static void leave_method(struct grpc_stream *st)
+{
+    if (st->method != NULL && --st->method->streams == 0) {
+        TAILQ_REMOVE(&st->session->methods, st->method, link);
+        free(st->method);
+    }
+}
+
+bool grpc_stream_set_long_lived(struct grpc_stream *st)
+{
+    struct grpc_session *s = st->session;
+    ASSERT(!st->is_long_lived);
+    st->is_long_lived = s->long_lived < (st->method->long_lived < METHOD_LONG_LIVED_MIN
+                                             ? GRPC_STREAMS_MAX - SHORT_STREAMS_MIN
+                                             : GRPC_LONG_LIVED_MAX);
+    s->long_lived += st->is_long_lived;
+    st->method->long_lived += st->is_long_lived;
+    return st->is_long_lived;
+}
+
 static void set_queued(struct grpc_stream *st, bool is_queued)
 {
     if (is_queued && !st->is_queued) {
-        TAILQ_INSERT_TAIL(&st->session->queue, st, queue_link);
+        TAILQ_INSERT_TAIL(&st->method->queue, st, queue_link);
     } else if (!is_queued && st->is_queued) {
-        TAILQ_REMOVE(&st->session->queue, st, queue_link);
+        TAILQ_REMOVE(&st->method->queue, st, queue_link);
     }
     st->is_queued = is_queued;
 }
 
-/* Returns true if no other stream precedes this one and the connection may start a call. */
+/* Returns true if no other stream precedes this one and its method may start a call. */
 static bool can_start_call(const struct grpc_stream *st)
 {
-    const struct grpc_stream *first = TAILQ_FIRST(&st->session->queue);
-    return st->session->unanswered < GRPC_UNANSWERED_MAX && (first == NULL || first == st);
+    const struct grpc_stream *first = TAILQ_FIRST(&st->method->queue);
+    return st->method->unanswered < GRPC_UNANSWERED_MAX && (first == NULL || first == st);
 }
 
 static void mark_answered(struct grpc_stream *st)
 {
-    struct grpc_session *s = st->session;
-    if (st->is_unanswered && !TAILQ_EMPTY(&s->queue)) {
-        request_output(s); /* grpc_session_send() starts the next call. */
+    if (!st->is_unanswered) {
+        return;
     }
-    s->unanswered -= st->is_unanswered;
+    if (!TAILQ_EMPTY(&st->method->queue)) {
+        request_output(st->session); /* grpc_session_send() starts the next call. */
+    }
+    st->method->unanswered--;
     st->is_unanswered = false;
 }
 
@@ -266,6 +321,11 @@ static void end_call(struct grpc_stream *st)
         st->session->usage.calls--;
         st->session->usage.ended_calls++;
     }
+    if (st->is_long_lived) {
+        st->is_long_lived = false;
+        st->session->long_lived--;
+        st->method->long_lived--;
+    }
     st->state = STREAM_FINISHED;
     st->wants_message = false;
     set_queued(st, false);
@@ -338,7 +398,7 @@ static void start_call(struct grpc_stream *st, struct bytes in)
     const struct bytes message = grpc_message_take(&in);
     st->wants_message = false;
     st->is_unanswered = true;
-    st->session->unanswered++;
+    st->method->unanswered++;
     o->on_call(o->ctx, st, message);
     fifo_remove(&st->in, GRPC_PREFIX_BYTES + message.size);
 }
@@ -476,6 +536,7 @@ static void end_headers(struct grpc_stream *st)
     if (s->run.size > 0) {
         add_header(st, RUN_HEADER, slice_bytes(s->run));
     }
+    join_method(st);
     st->limit = s->options.on_headers(s->options.ctx, st);
     st->wants_message = true;
 }
@@ -602,6 +663,7 @@ static void free_stream(struct grpc_stream *st)
     if (is_call) {
         st->callbacks->on_cancel(st->call);
     }
+    leave_method(st);
     s->usage.received_bytes -= st->counted_bytes;
     s->usage.unsent_bytes -= fifo_bytes(&st->out).size;
     free(st->path);
@@ -662,7 +724,7 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
     s->options = *options;
     s->run = slice_copy(options->run);
     TAILQ_INIT(&s->streams);
-    TAILQ_INIT(&s->queue);
+    TAILQ_INIT(&s->methods);
     s->http2 = new_http2(s);
     nghttp2_submit_settings(s->http2, NGHTTP2_FLAG_NONE, settings,
                             sizeof settings / sizeof settings[0]);
@@ -697,8 +759,11 @@ bool grpc_session_send(struct grpc_session *s, size_t size_max, struct buffer *o
     if (s->failure != NULL) {
         return false;
     }
-    while (!TAILQ_EMPTY(&s->queue) && can_start_call(TAILQ_FIRST(&s->queue))) {
-        process_input(TAILQ_FIRST(&s->queue));
+    const struct method *m;
+    TAILQ_FOREACH (m, &s->methods, link) {
+        while (!TAILQ_EMPTY(&m->queue) && can_start_call(TAILQ_FIRST(&m->queue))) {
+            process_input(TAILQ_FIRST(&m->queue));
+        }
     }
     while (out->size < size_max && (size = nghttp2_session_mem_send(s->http2, &data)) > 0) {
         buffer_add(out, data, (size_t)size);

@@ -2,7 +2,7 @@
  * module performs no I/O and does not interpret messages.
  *
  * A stream becomes a call when its first message is complete and fewer than GRPC_UNANSWERED_MAX
- * calls are waiting for their first output to be sent. The owner must end every call with
+ * calls of its method are waiting for their first output to be sent. The owner must end every call with
  * grpc_stream_finish() unless on_cancel is invoked for it. The stream is invalid after either.
  *
  * Input is bounded by flow control: a stream buffers at most one message and one window. Messages
@@ -15,10 +15,10 @@
 struct grpc_session;
 struct grpc_stream;
 
-/* Limits per connection. A client may use all of its streams concurrently and does not retry
- * rejected writes, so GRPC_UNANSWERED_MAX keeps a connection below the per-user limit on pending
- * requests. */
-enum { GRPC_STREAMS_MAX = 1024, GRPC_UNANSWERED_MAX = 128 };
+/* Limits per connection. A client waits silently when all streams are in use, so long-lived calls
+ * get only some of them. GRPC_UNANSWERED_MAX slows down a client that does not read its responses.
+ * It applies to each method, so that a backlog of writes does not delay a lease renewal. */
+enum { GRPC_STREAMS_MAX = 1280, GRPC_LONG_LIVED_MAX = 1024, GRPC_UNANSWERED_MAX = 128 };
 
 enum grpc_status {
     GRPC_OK = 0,
@@ -90,6 +90,8 @@ void grpc_stream_write_headers(const struct grpc_stream *stream, struct buffer *
 /* callbacks must outlive the call. */
 void grpc_stream_accept(struct grpc_stream *stream, const struct grpc_call_callbacks *callbacks,
                         void *call);
+/* Marks a call as long-lived. Returns false if the connection has too many such calls. */
+bool grpc_stream_set_long_lived(struct grpc_stream *stream);
 /* Requests the next messages. on_messages or on_cancel may run before this function returns. Do not
  * call it from a callback. */
 void grpc_stream_receive(struct grpc_stream *stream);

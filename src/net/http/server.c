@@ -21,14 +21,14 @@
 #include "net/socket.h"
 #include "wire/writer.h"
 
-enum { GRPC_CALLS_MAX = 4096 };
+enum { GRPC_STREAMS_PER_CONNECTION = 4 }; /* The average that limits long-lived calls. */
 
 /* Several gRPC calls share a connection, so each call has its own user and claims. */
 struct grpc_call {
     struct grpc_stream *stream; /* NULL after disconnect */
     struct bufferevent *connection;
     share_id user;
-    struct share_claim slot;
+    struct share_claim slot; /* of a long-lived call */
     unsigned status;
     char *message; /* may be NULL */
     void (*on_messages)(void *ctx, const struct bytes *messages);
@@ -60,7 +60,7 @@ struct http_server {
     struct address address;
     LIST_HEAD(, http_call) calls;
     uint32_t streaming_count[2]; /* indexed by is_grpc */
-    struct share_pool grpc_calls;
+    struct share_pool grpc_streams;
     bool closing;
     struct loop_timer *pause; /* resumes accepting */
     LIST_ENTRY(http_server) entry;
@@ -157,7 +157,7 @@ static void on_connection_lost(void *ctx, void *gone)
     }
     call->request = NULL;
     on_closing(s);
-    if (call->streaming && call->on_disconnect != NULL) {
+    if (call->on_disconnect != NULL) {
         call->on_disconnect(call->ctx, call);
     }
     if (call->aborted) {
@@ -369,6 +369,13 @@ bool http_is_closing(const struct http_call *call)
     return connection == NULL || http_streams_is_closing(call->server->streams, connection);
 }
 
+void http_on_disconnect(struct http_call *call,
+                        void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx)
+{
+    call->on_disconnect = on_disconnect;
+    call->ctx = ctx;
+}
+
 void *http_context(const struct http_call *call)
 {
     return call->server->callbacks.ctx;
@@ -378,9 +385,8 @@ static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id u
 {
     grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
     /* The connection remains unauthenticated if the user has too many connections. */
-    bool has_connection = grpc->user == SHARE_UNAUTHENTICATED ||
-                          http_streams_user(s->streams, grpc->connection) != SHARE_UNAUTHENTICATED;
-    return has_connection && share_acquire(&s->grpc_calls, grpc->user, 1, &grpc->slot);
+    return grpc->user == SHARE_UNAUTHENTICATED ||
+           http_streams_user(s->streams, grpc->connection) != SHARE_UNAUTHENTICATED;
 }
 
 bool http_admit(struct http_call *call, share_id user)
@@ -516,8 +522,33 @@ bool http_can_stream(const struct http_call *call)
     if (s->options.authenticator != NULL && http_user(call) == SHARE_EXEMPT) {
         return true;
     }
-    uint32_t capacity = call->is_grpc ? GRPC_CALLS_MAX : s->options.connections_max;
+    uint64_t capacity = call->is_grpc ? s->grpc_streams.capacity : s->options.connections_max;
     return s->streaming_count[call->is_grpc] < capacity / 4 * 3;
+}
+
+bool http_admit_stream(struct http_call *call, bool is_long_lived)
+{
+    struct grpc_call *grpc = &call->grpc;
+    if (call->is_grpc && !is_long_lived) {
+        return true;
+    }
+    if (!http_can_stream(call) || (call->is_grpc && !share_acquire(&call->server->grpc_streams,
+                                                                   grpc->user, 1, &grpc->slot))) {
+        http_fail(call, 503, ERR_BUSY,
+                  "cannot open the stream: this node has too many streaming responses; use another "
+                  "node, or raise limits.http_clients");
+        return false;
+    }
+    if (grpc->stream != NULL && !grpc_stream_set_long_lived(grpc->stream)) {
+        /* A retry on this connection would fail again, so the client must report the error. */
+        grpc->status = GRPC_RESOURCE_EXHAUSTED;
+        http_set_header(call, "grpc-message",
+                        "cannot open the stream: the connection has too many long-lived calls; "
+                        "close some, or use another connection");
+        end_call(call);
+        return false;
+    }
+    return true;
 }
 
 void http_stream(struct http_call *call, int status, const char *content_type,
@@ -525,8 +556,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
 {
     ASSERT(!call->streaming);
     call->streaming = true;
-    call->on_disconnect = on_disconnect;
-    call->ctx = ctx;
+    http_on_disconnect(call, on_disconnect, ctx);
     if (call->server != NULL) {
         call->server->streaming_count[call->is_grpc]++;
     }
@@ -720,7 +750,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     s->callbacks = *callbacks;
     s->log = log;
     s->address = bound;
-    s->grpc_calls.capacity = GRPC_CALLS_MAX;
+    s->grpc_streams.capacity = (uint64_t)GRPC_STREAMS_PER_CONNECTION * s->options.connections_max;
     LIST_INIT(&s->calls);
     s->plaintext_handler = (struct tls_plaintext_handler){.ctx = s, .callback = on_plaintext};
     s->streams = new_streams(loop, s);

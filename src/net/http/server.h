@@ -103,6 +103,10 @@ bool http_is_open(const struct http_call *call);
 /* Returns true if the client has closed or half-closed the connection. Detection can take up to one
  * second. */
 bool http_is_closing(const struct http_call *call);
+/* Sets a function that is called if the client is lost or cancels the call before its completion.
+ * An HTTP/1 server often learns of that only when it responds. http_stream() replaces the function. */
+void http_on_disconnect(struct http_call *call,
+                        void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx);
 /* Returns the ctx of the server's callbacks. The server must be open. */
 void *http_context(const struct http_call *call);
 
@@ -126,8 +130,11 @@ void http_abort(struct http_call *call);
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
 
 /* Returns false if the client is not an administrator and streaming responses already account for
- * 3/4 of the limit on connections or gRPC calls. */
+ * 3/4 of the limit on connections or long-lived gRPC calls. */
 bool http_can_stream(const struct http_call *call);
+/* Checks http_can_stream() and the limits on long-lived gRPC calls, to which a response that is
+ * merely large is not subject. If a limit is reached, completes the call and returns false. */
+bool http_admit_stream(struct http_call *call, bool is_long_lived);
 /* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
  * disconnect. */
 void http_stream(struct http_call *call, int status, const char *content_type,

@@ -153,7 +153,7 @@ bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes p
  * exactly once, with ERR_SHUTDOWN if the process exits first. */
 bool sim_process_eval(struct sim_process *p, const struct script_eval *eval);
 
-/* Wraps script_host_http(). Returns 0 if the script host is missing or busy. Otherwise done is
+/* Wraps script_host_http(). Returns 0 if the script host is missing. Otherwise done is
  * called exactly once. */
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request);
 /* Wraps script_host_http_ack() for a request of the current process. */

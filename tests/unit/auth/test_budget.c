@@ -86,6 +86,20 @@ static void copy_is_charged_until_its_last_reference_is_dropped(void **state)
 
 #define BUDGET_TEST(test) cmocka_unit_test_setup_teardown(test, set_up, tear_down)
 
+static void queue_stops_between_the_soft_and_the_hard_limit(void **state)
+{
+    (void)state;
+    struct budget *b = budget_new(1000);
+    struct budget_charge charge = {0};
+    struct budget_account *a = budget_account(b, 10);
+    budget_charge_set(&charge, a, 590);
+    assert_true(budget_is_spent(a) && budget_can_queue(a));
+    budget_charge_set(&charge, a, 600);
+    assert_false(budget_is_exceeded(a) || budget_can_queue(a));
+    budget_charge_set(&charge, NULL, 0);
+    budget_free(b);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -93,6 +107,7 @@ int main(void)
         BUDGET_TEST(second_user_has_room_and_displaces_the_first),
         BUDGET_TEST(users_and_administrators_do_not_affect_each_other),
         BUDGET_TEST(copy_is_charged_until_its_last_reference_is_dropped),
+        cmocka_unit_test(queue_stops_between_the_soft_and_the_hard_limit),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -268,6 +268,90 @@ static void body_that_waits_longer_than_the_route_timeout_is_rejected(void **sta
     fixture_close(&f);
 }
 
+static uint64_t submit_to(struct fixture *f, const char *name, const char *path,
+                          struct stream_reader *reader)
+{
+    const struct user user = {.name = bytes_of_string(name),
+                              .permissions = user_anonymous.permissions};
+    const struct script_http_request request = {.method = "POST",
+                                                .path = path,
+                                                .query = "",
+                                                .remote = "",
+                                                .user = &user,
+                                                .done = on_done,
+                                                .ctx = reader};
+    return script_host_http(f->host, &request);
+}
+
+#define SLOW_ROUTES                                             \
+    "local mk = require 'moonkeeper'\n"                         \
+    "local function slow() mk.task.sleep(100) return {} end\n"  \
+    "mk.http.route('POST', '/b', slow, { timeout_ms = 250 })\n" \
+    "mk.http.route('POST', '/c', slow)"
+
+static void burst_of_requests_waits_without_delaying_other_users_or_routes(void **state)
+{
+    (void)state;
+    enum { SHARE = 256, BURST = 4 * SHARE };
+    static struct stream_reader burst[BURST];
+    struct stream_reader other_user = {0}, other_route = {0};
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, SLOW_ROUTES);
+    for (int i = 0; i < BURST; i++) {
+        submit_to(&f, "greedy", "/b", &burst[i]);
+    }
+    submit_to(&f, "other", "/b", &other_user);
+    submit_to(&f, "greedy", "/c", &other_route);
+    run_for(&f, 150);
+    assert_true(other_user.done && other_route.done);
+    assert_true(burst[SHARE - 1].done && !burst[SHARE].done);
+    run_for(&f, 200);
+    for (int i = 0; i < BURST; i++) { /* The last quarter has waited longer than the timeout. */
+        assert_int_equal(burst[i].status, i < 3 * SHARE ? 200 : 503);
+    }
+    fixture_close(&f);
+}
+
+static void waiting_request_ends_with_its_client_or_the_host(void **state)
+{
+    (void)state;
+    enum { BURST = 2048 + 2 }; /* A client without a name has no share of its own. */
+    static struct stream_reader burst[BURST];
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, SLOW_ROUTES);
+    uint64_t last = 0;
+    for (int i = 0; i < BURST; i++) {
+        last = submit_to(&f, "", "/b", &burst[i]);
+    }
+    script_host_http_disconnect(f.host, last);
+    run_for(&f, 50);
+    assert_true(burst[BURST - 1].done && !burst[BURST - 2].done);
+    fixture_close(&f);
+    assert_int_equal(burst[BURST - 2].status, 503);
+}
+
+static void large_bodies_of_clients_without_a_token_fit_in_the_heap(void **state)
+{
+    (void)state;
+    enum { COUNT = 20 };
+    static const uint8_t body[4 << 20];
+    struct fixture f;
+    struct stream_reader readers[COUNT] = {0};
+    fixture_open(&f);
+    load(&f, "local mk = require 'moonkeeper'\n"
+             "mk.http.route('POST', '/b', function(req) mk.task.sleep(100) return {} end)");
+    for (int i = 0; i < COUNT; i++) {
+        submit_as(&f, "", bytes_of(body, sizeof body), &readers[i]);
+    }
+    run_for(&f, 100 * COUNT);
+    for (int i = 0; i < COUNT; i++) {
+        assert_int_equal(readers[i].status, 200);
+    }
+    fixture_close(&f);
+}
+
 static void heap_claims_delay_only_their_own_user(void **state)
 {
     (void)state;
@@ -351,6 +435,9 @@ int main(void)
         cmocka_unit_test(handlers_of_one_user_get_half_of_the_requests_to_the_node),
         cmocka_unit_test(large_bodies_wait_until_earlier_requests_of_their_user_finish),
         cmocka_unit_test(body_that_waits_longer_than_the_route_timeout_is_rejected),
+        cmocka_unit_test(burst_of_requests_waits_without_delaying_other_users_or_routes),
+        cmocka_unit_test(waiting_request_ends_with_its_client_or_the_host),
+        cmocka_unit_test(large_bodies_of_clients_without_a_token_fit_in_the_heap),
         cmocka_unit_test(heap_claims_delay_only_their_own_user),
         cmocka_unit_test(converted_text_is_charged_to_the_client),
         cmocka_unit_test(task_that_waits_for_the_heap_unwinds_when_canceled),
