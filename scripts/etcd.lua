@@ -4,6 +4,7 @@
 --   etcd.grpc       the gRPC protocol
 --   etcd.json       the JSON gateway protocol
 --   etcd.transport  call handling for both protocols
+--   etcd.leader_monitor  the end of streams that require a leader
 --   etcd.capacity   limits on the memory of streams, watches and calls
 --   etcd.messages   errors and parts of responses
 --   etcd.range      range reads and compaction
@@ -27,10 +28,10 @@ local cluster = require "etcd.cluster"
 local grpc = require "etcd.grpc"
 local json = require "etcd.json"
 local keepalive = require "etcd.keepalive"
+local leader_monitor = require "etcd.leader_monitor"
 local lease = require "etcd.lease"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
-local transport = require "etcd.transport"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
@@ -77,7 +78,7 @@ for name, method in pairs(methods) do
   for _, path in ipairs(method) do by_json_path[path] = method end
 end
 
-mk.task.spawn(transport.monitor_leader)
+mk.task.spawn(leader_monitor.run)
 
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
 local AS_USER = { permission = "public", as_user = true }

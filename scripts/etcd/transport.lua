@@ -5,6 +5,7 @@
 -- the size of an encoded message and returns the text that precedes and follows it.
 local capacity = require "etcd.capacity"
 local core = require "moonkeeper.core"
+local leader_monitor = require "etcd.leader_monitor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -13,7 +14,6 @@ local transport = {}
 
 local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
-local LEADER_POLL_MS = 500
 
 -- A valid token can be rejected while the node is catching up. In that case, the client must receive a
 -- retryable error.
@@ -127,37 +127,10 @@ function Stream:send(response)
   self:write(response)
 end
 
-local leader_streams = {} -- the set of streams that require a leader
-local has_leader_streams = mk.task.event()
-
-local function end_leader_streams()
-  local streams = leader_streams
-  leader_streams = {}
-  for stream in pairs(streams) do
-    stream.has_lost_leader = true
-    stream.scope:cancel "the node has no leader"
-    mk.task.checkpoint() -- A canceled task has only a short time to unwind.
-  end
-end
-
---- Ends the streams that require a leader whenever the node is stale. Does not return.
-function transport.monitor_leader()
-  while true do
-    has_leader_streams:wait()
-    mk.task.sleep(LEADER_POLL_MS)
-    local health = mk.health.status()
-    if health and health.is_stale then end_leader_streams() end
-    if not next(leader_streams) then has_leader_streams:clear() end
-  end
-end
-
-function Stream:__close() leader_streams[self] = nil end
+function Stream:__close() leader_monitor.remove(self) end
 
 local function run_scope(method, stream)
-  if stream.req.requires_leader then
-    stream.scope, leader_streams[stream] = core.current(), true
-    has_leader_streams:set()
-  end
+  if stream.req.requires_leader then leader_monitor.add(stream) end
   method.stream(stream)
 end
 
@@ -169,7 +142,7 @@ local function run_handler(method, stream)
   local claim <close> = capacity.claim(stream.req.user, capacity.stream_units(method, stream.req))
   stream.claim = claim
   if method.open then method.open(stream) end
-  local ok, err = core.try(mk.task.scope, run_scope, method, stream)
+  local ok, err = pcall(mk.task.scope, run_scope, method, stream)
   if stream.has_lost_leader then messages.raise { code = "not_leader" } end
   if not ok then error(err, 0) end
 end

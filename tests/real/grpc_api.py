@@ -281,6 +281,10 @@ class LeaderLoss(GrpcTest):
                 with self.assert_status(14, "etcdserver: no leader"):
                     operation()
             self.assertTrue(calls[1].send(create_request={"key": b"b"}).receive()["created"])
+            with self.assert_status(3, "too large"):
+                calls[1].send(create_request={"key": bytes(5000)}).receive()
+            self.assertEqual(cluster.nodes[0].stop(60), 0)
+            self.assertNotIn("script error", pathlib.Path(cluster.nodes[0].log).read_text())
 
     def test_restarted_node_does_not_reject_a_token_that_it_cannot_verify(self):
         with secured_cluster(n=2) as cluster:

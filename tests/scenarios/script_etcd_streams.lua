@@ -242,7 +242,7 @@ t.describe("the transport", function()
   t.it("ends streams that require a leader when the node is stale, with one poll for all", function()
     local transport, api = new_transport()
     local errors, method = {}, { stream = function() mk.task.sleep(3000) end }
-    local monitor = mk.task.spawn(transport.monitor_leader)
+    local monitor = mk.task.spawn(require("etcd.leader_monitor").run)
     t.eq(transport.run_stream(method, { requires_leader = true }), nil)
     mk.task.sleep(1000)
     api.polls = 0

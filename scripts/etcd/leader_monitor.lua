@@ -1,0 +1,41 @@
+-- Ends the streams that require a leader when the node is stale. One task serves all streams, because a task
+-- for each would take a large part of the heap.
+local core = require "moonkeeper.core"
+local mk = require "moonkeeper"
+
+local leader_monitor = {}
+
+local POLL_MS = 500
+
+local tasks_by_stream, has_streams = {}, mk.task.event()
+
+--- Arranges to set stream.has_lost_leader and to cancel the current task when the node is stale.
+function leader_monitor.add(stream)
+  tasks_by_stream[stream] = core.current()
+  has_streams:set()
+end
+
+function leader_monitor.remove(stream) tasks_by_stream[stream] = nil end
+
+local function end_streams()
+  local ending = tasks_by_stream
+  tasks_by_stream = {}
+  for stream, task in pairs(ending) do
+    stream.has_lost_leader = true
+    task:cancel "the node has no leader"
+    mk.task.checkpoint() -- A canceled task has only a short time to unwind.
+  end
+end
+
+--- Does not return.
+function leader_monitor.run()
+  while true do
+    has_streams:wait()
+    mk.task.sleep(POLL_MS)
+    local health = mk.health.status()
+    if health and health.is_stale then end_streams() end
+    if not next(tasks_by_stream) then has_streams:clear() end
+  end
+end
+
+return leader_monitor
