@@ -84,8 +84,8 @@ t.it("the node reports the renewals that precede a failure", function()
   t.ok(c:propose("kv", "lease_grant", { id = 7, ttl_ms = 60000 }))
   t.eq(t.ok(c:node(1):eval [[
     local core, many = require "moonkeeper.core", {}
-    for i = 1, 20 do many[i] = 7 end
+    for i = 1, 40 do many[i] = 7 end
     return { core.request("renew_leases", { 7, 0, 8 }).ttls_ms, core.request("renew_leases", { 0 }),
       #core.request("renew_leases", many).ttls_ms, select(2, core.request("renew_leases", { "7" })).code }
-  ]]), { { 60000, 0, 0 }, { ttls_ms = { 0 } }, 16, "invalid" })
+  ]]), { { 60000, 0, 0 }, { ttls_ms = { 0 } }, 32, "invalid" })
 end)

@@ -92,7 +92,7 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     }
     share_release(&x->bytes_claim);
     share_release(&x->instructions_claim);
-    p->bytes -= x->is_renewal ? 0 : x->content.size;
+    p->bytes -= x->counted_bytes;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;
     /* Unlike a read, a command cannot wait until there is room for its result. */
@@ -146,12 +146,14 @@ static void promote_duplicate(struct proposals *p, struct pending *x)
 {
     struct pending *successor = x->next_same_key;
     struct slice content = successor->content;
-    size_t machine_size = successor->machine_size;
+    size_t machine_size = successor->machine_size, counted_bytes = successor->counted_bytes;
     successor->content = x->content;
     successor->machine_size = x->machine_size;
+    successor->counted_bytes = x->counted_bytes;
     successor->previous_same_key = NULL;
     x->content = content;
     x->machine_size = machine_size;
+    x->counted_bytes = counted_bytes;
     struct keyed_pending *k;
     HASH_FIND(hh, p->keyed, x->session, ENTRY_SESSION_BYTES, k);
     ASSERT(k != NULL);

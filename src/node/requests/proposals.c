@@ -118,12 +118,13 @@ static bool is_renewal(const struct proposal *q)
            bytes_is(q->request->name, "lease_keep") && q->payload.size <= RENEWAL_BYTES_MAX;
 }
 
-/* Renewals have a capacity of their own, so other commands cannot exhaust it. */
+/* Renewals have a capacity of their own, so other commands cannot exhaust it. Clients cannot
+ * exhaust it for the locks and singletons of scripts either. */
 static bool has_capacity(const struct node *n, const struct proposal *q)
 {
     const struct proposals *p = &n->proposals;
     if (is_renewal(q)) {
-        return p->renewals_count < n->options.pending_max;
+        return p->renewals_count < n->options.pending_max * (q->user == NULL ? 2 : 1);
     }
     return p->count - p->renewals_count < n->options.pending_max &&
            p->bytes + q->machine.size + q->payload.size <= PENDING_BYTES_MAX;
@@ -171,6 +172,8 @@ static struct pending *pending_new(const struct proposal *q)
     x->content = slice_of_take(content);
     x->batchable = q->batchable;
     x->is_renewal = is_renewal(q);
+    x->is_internal = q->user == NULL;
+    x->counted_bytes = x->is_renewal ? 0 : x->content.size;
     x->machine_size = q->machine.size;
     x->reply = q->reply;
     x->ctx = q->ctx;
@@ -246,7 +249,7 @@ void proposals_add(struct node *n, const struct proposal *q)
     p->instructions += x->instructions;
     p->count++;
     p->renewals_count += x->is_renewal;
-    p->bytes += x->is_renewal ? 0 : x->content.size;
+    p->bytes += x->counted_bytes;
     const uint64_t now_us = node_now(n);
     wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
     /* A retry joins the original command, so it adds nothing to the log. */

@@ -23,11 +23,13 @@ struct pending {
     bool keyed; /* session holds an idempotency key and seq is 0. */
     bool sent;  /* On the sent list. */
     bool batchable;
-    bool is_renewal; /* A lease renewal, which a backlog of other commands must not affect. */
+    bool is_renewal;  /* A lease renewal, which a backlog of other commands must not affect. */
+    bool is_internal; /* Proposed by a script or a peer, and not on behalf of a client. */
     uint8_t session[ENTRY_SESSION_BYTES];
     uint64_t seq;
     struct slice content; /* State machine name followed by the payload. */
     size_t machine_size;
+    size_t counted_bytes;  /* Contribution of content to proposals.bytes. */
     uint64_t instructions; /* Estimated cost, if the caller is exempt from per-user limits. */
     /* This proposal's claims on the pools in struct proposals. */
     struct share_claim bytes_claim, instructions_claim;

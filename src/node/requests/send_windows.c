@@ -26,7 +26,7 @@ enum {
 struct send_window {
     TAILQ_ENTRY(send_window) link;
     share_id user;
-    bool has_renewals;
+    bool has_renewals, has_internal_renewals;
     uint64_t sent_weight, sent_bytes; /* of the admitted commands */
     struct pending_list waiting;
 };
@@ -60,17 +60,20 @@ static uint64_t weigh(share_id user, const struct machine_request *request, cons
 }
 
 static struct send_window *find_or_add_window(struct send_windows *all, share_id user,
-                                              bool has_renewals)
+                                              const struct pending *x)
 {
+    const bool is_internal_renewal = x->is_renewal && x->is_internal;
     struct send_window *w;
     TAILQ_FOREACH (w, &all->list, link) {
-        if (w->user == user && w->has_renewals == has_renewals) {
+        if (w->user == user && w->has_renewals == x->is_renewal &&
+            w->has_internal_renewals == is_internal_renewal) {
             return w;
         }
     }
     w = NEW(struct send_window);
     w->user = user;
-    w->has_renewals = has_renewals;
+    w->has_renewals = x->is_renewal;
+    w->has_internal_renewals = is_internal_renewal;
     TAILQ_INIT(&w->waiting);
     TAILQ_INSERT_TAIL(&all->list, w, link);
     return w;
@@ -102,7 +105,7 @@ bool send_window_enter(struct send_windows *all, share_id user,
     if (all->sent_bytes == 0 && now_us - all->completed_us > DELAY_US) {
         all->limit_bytes = LIMIT_BYTES_MIN; /* The last measurement may no longer be valid. */
     }
-    struct send_window *w = find_or_add_window(all, user, x->is_renewal);
+    struct send_window *w = find_or_add_window(all, user, x);
     x->slot =
         (struct window_slot){.window = w,
                              .weight = weigh(user, request, x),

@@ -11,7 +11,7 @@
  *     second, so the log stays short on a slow link or disk. The windows take turns.
  *
  * Commands of one user keep their order, except that lease renewals have a window of their own, to
- * which the second limit does not apply. */
+ * which the second limit does not apply. The renewals of scripts do not share it with any client. */
 #ifndef MK_NODE_REQUESTS_SEND_WINDOWS_H
 #define MK_NODE_REQUESTS_SEND_WINDOWS_H
 

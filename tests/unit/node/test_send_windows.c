@@ -9,6 +9,7 @@
 
 enum { MEGABYTE = 1000 * 1000, WRITES = 80 };
 
+#define GRANT   "[\"kv\", \"lease_grant\", {\"id\": 7, \"ttl_ms\": 60000}]"
 #define RENEWAL "[\"kv\", \"lease_keep\", {\"id\": 7}]"
 
 static struct node *node_of(struct cluster *c, uint32_t host)
@@ -19,8 +20,7 @@ static struct node *node_of(struct cluster *c, uint32_t host)
 static struct cluster *start_with_lease(void)
 {
     struct cluster *c = rig_start(3);
-    const char *grant = "[\"kv\", \"lease_grant\", {\"id\": 7, \"ttl_ms\": 60000}]";
-    assert_int_equal(rig_call(c, cluster_leader(c), "propose", grant).err, ERR_OK);
+    assert_int_equal(rig_call(c, cluster_leader(c), "propose", GRANT).err, ERR_OK);
     return c;
 }
 
@@ -41,6 +41,15 @@ static void send_write(struct node *n, const struct user *user, size_t size, str
     buffer_close(&params);
 }
 
+static void call_as(struct node *n, const struct user *user, const char *json, struct reply *a)
+{
+    struct buffer params = {0};
+    assert_int_equal(json_to_msgpack(bytes_of_string(json), &params, NULL), ERR_OK);
+    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params),
+                   &(struct node_caller){.user = user, .reply = rig_on_reply, .ctx = a});
+    buffer_close(&params);
+}
+
 /* The writes use up the capacity for pending commands. */
 static void check_renewal_passes_backlog(bool is_on_leader, const struct user *user)
 {
@@ -49,22 +58,14 @@ static void check_renewal_passes_backlog(bool is_on_leader, const struct user *u
     struct cluster *c = rig_start(3);
     const uint32_t host = (cluster_leader(c) + !is_on_leader) % 3;
     struct node *n = node_of(c, host);
-    struct node_caller caller = {.user = user, .reply = rig_on_reply, .ctx = &grant};
-    struct buffer params = {0};
-    json_to_msgpack(bytes_of_string("[\"kv\", \"lease_grant\", {\"id\": 7, \"ttl_ms\": 60000}]"),
-                    &params, NULL);
-    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
+    call_as(n, user, GRANT, &grant);
     sim_process_after_event(cluster_host(c, host));
     rig_await(c, &grant, SECOND);
 
     for (int i = 0; i < 2 * WRITES; i++) {
         send_write(n, user, i < WRITES ? MEGABYTE : MEGABYTE >> (i - WRITES) % 20, &writes[i]);
     }
-    buffer_clear(&params);
-    json_to_msgpack(bytes_of_string(RENEWAL), &params, NULL);
-    caller.ctx = &renewal;
-    node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params), &caller);
-    buffer_close(&params);
+    call_as(n, user, RENEWAL, &renewal);
     sim_process_after_event(cluster_host(c, host));
     rig_await(c, &renewal, SECOND);
     assert_string_equal(renewal.message, "");
@@ -83,6 +84,44 @@ static void renewal_passes_a_backlog_of_large_writes(void **ctx)
         check_renewal_passes_backlog(is_on_leader, NULL);
         check_renewal_passes_backlog(is_on_leader, &user);
     }
+}
+
+static void renewal_of_a_script_passes_those_of_clients(void **ctx)
+{
+    (void)ctx;
+    enum { PENDING = 8000 }; /* more than a window */
+    struct cluster_options o = cluster_defaults(7);
+    o.pending_max = PENDING;
+    struct cluster *c = rig_start_with(&o);
+    struct node *n = node_of(c, cluster_leader(c));
+    struct reply flood = {0}, own = {0};
+    for (int i = 0; i < PENDING; i++) {
+        call_as(n, &user_anonymous, RENEWAL, &flood);
+    }
+    const uint32_t waiting_count = n->proposals.windows.waiting_count;
+    assert_true(waiting_count > 0);
+    call_as(n, NULL, RENEWAL, &own);
+    assert_int_equal(n->proposals.count, PENDING + 1);
+    assert_int_equal(n->proposals.windows.waiting_count, waiting_count);
+    rig_end(c);
+}
+
+/* The later call inherits the command of the call that times out. */
+static void renewal_and_write_with_the_same_key_release_their_capacity(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(7);
+    struct cluster *c = cluster_new(&o);
+    sim_process_boot(cluster_host(c, 0)); /* There is no quorum. */
+    assert_true(cluster_run(c, 20 * MS));
+    struct reply first, second;
+    rig_send(c, 0, "propose", "[\"kv\", \"lease_keep\", {}, {\"id\": \"k\", \"timeout_ms\": 50}]",
+             &first);
+    rig_send(c, 0, "propose", "[\"kv\", \"set\", {}, {\"id\": \"k\", \"timeout_ms\": 500}]",
+             &second);
+    rig_await(c, &second, SECOND);
+    assert_int_equal(node_of(c, 0)->proposals.bytes, 0);
+    rig_end(c);
 }
 
 /* ---- the limit on bytes ---------------------------------------------------------------------- */
@@ -213,6 +252,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(renewal_passes_a_backlog_of_large_writes),
+        cmocka_unit_test(renewal_of_a_script_passes_those_of_clients),
+        cmocka_unit_test(renewal_and_write_with_the_same_key_release_their_capacity),
         cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
         cmocka_unit_test(users_take_turns_and_small_commands_do_not_wait),
         cmocka_unit_test(timeouts_do_not_release_a_backlog_into_the_log),
