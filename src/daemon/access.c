@@ -136,8 +136,13 @@ static enum err find_certified_user(struct daemon_access *a, const struct client
     return e;
 }
 
-/* Sets *out only if the credentials identify a user. A token takes precedence over a certificate
- * even if it is invalid, so that a request never runs as a different user than intended. */
+bool daemon_access_uses_certificate(struct http_credentials credentials)
+{
+    return credentials.certificate != NULL &&
+           (credentials.authorization == NULL || credentials.authorization[0] == 0);
+}
+
+/* Sets *out only if the credentials identify a user. */
 static enum err find_http_user(struct daemon_access *a, struct http_credentials credentials,
                                struct user *out, struct errmsg *errmsg)
 {
@@ -149,7 +154,7 @@ static enum err find_http_user(struct daemon_access *a, struct http_credentials 
         uint8_t hash[TOKEN_HASH_BYTES];
         token_hash(buffer_bytes(&token), hash);
         e = node_find_user(a->node, hash, &user, errmsg);
-    } else if (credentials.certificate != NULL) {
+    } else if (daemon_access_uses_certificate(credentials)) {
         e = find_certified_user(a, credentials.certificate, &user, errmsg);
     }
     buffer_close(&token);
@@ -166,15 +171,6 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
     *out =
         default_user(a, false, !a->requires_tokens && !is_cross_origin && http_is_from_owner(call));
     return is_cross_origin ? ERR_OK : find_http_user(a, http_credentials(call), out, errmsg);
-}
-
-bool daemon_access_has_token(const struct http_call *call)
-{
-    const char *header = http_header(call, "Authorization");
-    struct buffer token = {0};
-    bool has_token = header != NULL && token_from_authorization(header, &token);
-    buffer_close(&token);
-    return has_token;
 }
 
 static share_id identify_rpc(void *ctx, struct rpc_call *call)

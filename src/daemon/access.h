@@ -41,8 +41,9 @@ bool daemon_access_is_cross_origin(const struct http_call *call);
  * passwords and certificates, and run as a local user. */
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
                             struct errmsg *errmsg);
-/* Returns true if a request has a token, whether valid or not. */
-bool daemon_access_has_token(const struct http_call *call);
+/* Returns true if a certificate determines the user. Even a malformed Authorization header takes
+ * precedence, so that a request never runs as a different user than intended. */
+bool daemon_access_uses_certificate(struct http_credentials credentials);
 /* Authorization of a streaming response, valid until the user's permissions change. */
 struct daemon_stream_auth {
     uint64_t changes; /* user change counter at the last check */

@@ -488,11 +488,16 @@ static void dispatch_route(struct daemon_http *h, struct http_call *call,
 
 /* Rejects unknown Host headers to prevent DNS rebinding. Returns false if the request was rejected.
  * With TLS and tokens, a rebound name fails certificate verification and has no credentials, so any
- * name is accepted, including those that reverse proxies send. */
+ * name is accepted, including those that reverse proxies send. The exception is a client
+ * certificate, which a browser offers to any name once its user has dismissed the warning. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
     bool is_secured = strcmp(h->scheme, "https") == 0 && h->access->requires_tokens;
-    if (is_secured || http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
+    bool is_browser =
+        http_header(call, "Sec-Fetch-Site") != NULL || http_header(call, "Origin") != NULL;
+    bool may_be_rebound =
+        !is_secured || (is_browser && daemon_access_uses_certificate(http_credentials(call)));
+    if (!may_be_rebound || http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
         return true;
     }
     http_fail(call, 403, ERR_INVALID,
@@ -532,7 +537,7 @@ static enum err authenticate(struct daemon_http *h, struct http_call *call, bool
     if (e == ERR_OK) {
         return e;
     }
-    if (daemon_access_has_token(call)) {
+    if (!daemon_access_uses_certificate(http_credentials(call))) {
         if (e == ERR_DENIED && !is_for_script) {
             daemon_access_log_failure(h->access, http_remote(call, client));
         }

@@ -36,8 +36,7 @@ static enum err fetch_certificate(const struct cli *cli, struct bytes member, st
 
 int certificates_fetch(const struct cli *cli, struct bytes members, struct buffer *pem)
 {
-    static const char hint[] =
-        "again when the node is running; the other certificates are still exported";
+    static const char hint[] = "again when the node is running";
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < view_count(members); i++) {
         if (!view_is_nil(view_get(view_at(members, i), "invited"))) {
@@ -52,7 +51,7 @@ int certificates_fetch(const struct cli *cli, struct bytes members, struct buffe
     return exit_code;
 }
 
-/* Keeps an existing ca.pem if there are no authorities. */
+/* Leaves ca.pem unchanged if authorities is empty. */
 static enum err write_files(const char *directory, const struct client_certificate_files *files,
                             struct bytes authorities, struct errmsg *errmsg)
 {
@@ -80,10 +79,17 @@ int certificates_issue(const struct cli *cli, const struct client_certificate_re
     struct buffer authorities = {0};
     struct errmsg errmsg = {""};
     int exit_code = certificates_fetch(cli, members, &authorities);
+    if (exit_code != EXIT_OK) {
+        buffer_clear(&authorities); /* A partial list must not replace a complete one. */
+    }
     enum err e = login_issue_certificate(token_secret(bytes_of_string(cli->token)), request, &files,
                                          &errmsg);
     e = e != ERR_OK ? e : write_files(directory, &files, buffer_bytes(&authorities), &errmsg);
     client_certificate_files_close(&files);
     buffer_close(&authorities);
+    if (e == ERR_OK && exit_code != EXIT_OK) {
+        cli_fail(cli, ERR_UNREACHABLE, "wrote client.pem and client.key, but not ca.pem",
+                 "moonkeeper certificates, which prints the available certificates");
+    }
     return e != ERR_OK ? cli_fail(cli, e, errmsg.text, NULL) : exit_code;
 }

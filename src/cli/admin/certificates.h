@@ -10,7 +10,7 @@
 /* Appends the CA certificates of the members, even if some of them are unreachable. */
 int certificates_fetch(const struct cli *cli, struct bytes members, struct buffer *pem);
 /* Issues a certificate with cli->token. Writes client.pem, client.key and ca.pem to a directory,
- * which is created if necessary. */
+ * which is created if necessary. Omits ca.pem if a member is unreachable. */
 int certificates_issue(const struct cli *cli, const struct client_certificate_request *request,
                        struct bytes members, const char *directory);
 
