@@ -116,11 +116,33 @@ class ClientCertificates(unittest.TestCase):
         for extensions, expected in ([IS_CA], "app"), ([usage(CLIENT_AUTH)], "nobody"):
             self.assertEqual(self.who(self.presenting(leaf + self.ca.issue(middle, middle.name, extensions))), expected)
 
-    def test_oversized_chain_fails_the_handshake(self):
+    def key_of_type(self, algorithm, *options):
+        flags = [word for option in options for word in ("-pkeyopt", option)]
+        return Key(self.directory, pem=openssl("genpkey", "-algorithm", algorithm, *flags))
+
+    def test_common_key_types_are_accepted(self):
+        for key in (self.key_of_type("RSA"), self.key_of_type("ED25519"), self.key_of_type("EC", "group:P-384"),
+                    self.key_of_type("EC", "group:P-521")):
+            self.assertEqual(self.who(self.presenting(self.ca.issue(key, subject("app")), key)), "app")
+
+    def test_costly_chain_fails_the_handshake(self):
+        """Crafted curve parameters would take seconds to decode."""
+        def is_answered(chain, port, version):
+            context = self.presenting(chain)
+            context.maximum_version = version
+            with contextlib.suppress(ssl.SSLError, ConnectionError):
+                with context.wrap_socket(socket.create_connection(("127.0.0.1", port), TIMEOUT)) as connection:
+                    connection.sendall(b"GET /healthz HTTP/1.0\r\n\r\n")
+                    return connection.recv(1) != b""
+            return False
         leaf = self.ca.issue(self.key, subject("app"))
-        self.assertEqual(self.who(self.presenting(leaf * 20)), "app")
-        with self.assertRaises(OSError):
-            self.who(self.presenting(leaf * 40))
+        explicit = self.key_of_type("EC", "group:P-256", "encoding:explicit")
+        large_exponent = self.key_of_type("RSA", f"e:{2 ** 100 + 1}")
+        costly = [leaf * 6, *(leaf + self.ca.issue(key, key.name) for key in (explicit, large_exponent))]
+        for port, version in ((self.node.http, ssl.TLSVersion.TLSv1_2), (self.node.http, ssl.TLSVersion.TLSv1_3),
+                              (self.node.client, ssl.TLSVersion.TLSv1_3)):
+            self.assertEqual([is_answered(chain, port, version) for chain in (leaf * 5, *costly)],
+                             [True, False, False, False])
 
     def invalid_certificates(self):
         """Returns pairs of a TLS context and the reason for its rejection."""
@@ -167,12 +189,18 @@ class ClientCertificates(unittest.TestCase):
     def test_token_takes_precedence(self):
         for context in self.from_ca("app"), self.from_ca("app", valid=(-2 * DAY, -DAY)):
             self.assertEqual(self.who(context, **bearer(self.other_token)), "other")
-            self.assertEqual(self.who(context, **bearer("invalid")), "nobody")
+            for header in "Bearer invalid", "Bearer", "garbage":
+                self.assertEqual(self.who(context, Authorization=header), "nobody")
             with self.assertRaisesRegex(GrpcError, "permission denied"):
                 self.etcd(context, self.other_token).call("Put", key=b"app/a")
 
     def test_cross_site_request_does_not_use_the_certificate(self):
         self.assertEqual(self.who(self.from_ca("app"), **{"Sec-Fetch-Site": "cross-site"}), "nobody")
+
+    def test_browser_cannot_use_the_certificate_under_a_rebound_name(self):
+        context, browser = self.from_ca("app"), {"Sec-Fetch-Site": "same-origin"}
+        self.assertEqual([self.who(context, **browser), self.who(context, Host="proxy.example")], ["app", "app"])
+        self.assertIn("unrecognized Host", self.who(context, Host="rebound.example", **browser))
 
     def test_sessions_cannot_be_resumed(self):
         for version in ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3:

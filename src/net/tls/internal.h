@@ -50,6 +50,11 @@ void tls_limit_key_updates(SSL_CTX *context);
 /* Asks OpenSSL to accept any peer certificate, which the caller must then check.
  * The handshake still proves possession of the key. */
 void tls_defer_verification(SSL_CTX *context);
+/* The message callback that tls_defer_verification() installs. Fails the handshake if the peer sends
+ * more than five certificates, or a key other than ECDSA on a NIST curve, Ed25519, or RSA with up to
+ * 8,192 bits. */
+void tls_screen_message(int is_written, int version, int type, const void *data, size_t size,
+                        SSL *ssl, void *ctx);
 
 /* Returns the issuer name of certificates from tokens, which the caller frees, or NULL on failure. */
 X509_NAME *client_certificate_token_issuer(void);

@@ -11,9 +11,6 @@
 #include "os/loop.h"
 
 enum { RELOAD_CHECK_US = 1000000, FILES = 3 };
-/* Enough for four certificates with 4,096-bit keys. OpenSSL parses the whole chain before anything
- * is verified, and needs about 0.3 ms for each certificate, however small. */
-enum { CLIENT_CHAIN_BYTES_MAX = 8 << 10 };
 
 /* File identity, used to detect certificate renewal. */
 struct version {
@@ -107,7 +104,6 @@ static enum err request_certificates(const char *ca_file, SSL_CTX *c, X509_STORE
     SSL_CTX_set_client_CA_list(c, issuers); /* The context takes ownership. */
     SSL_CTX_set_verify(c, SSL_VERIFY_PEER, NULL);
     tls_defer_verification(c);
-    SSL_CTX_set_max_cert_list(c, CLIENT_CHAIN_BYTES_MAX);
     if (ca_file == NULL) {
         return ERR_OK;
     }
@@ -188,7 +184,7 @@ static void on_record_header(int written, int version, int type, const void *dat
         const struct tls_server *site = SSL_get_ex_data(ssl, 0);
         const struct tls_plaintext_handler *s = site->plaintext_handler;
         struct bytes first = bytes_of(data, size);
-        SSL_set_msg_callback(ssl, NULL);
+        SSL_set_msg_callback(ssl, tls_screen_message);
         if (!tls_is_handshake_byte(first.data[0])) {
             s->callback(s->ctx, stream, first);
         }

@@ -434,6 +434,11 @@ static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
 void tls_defer_verification(SSL_CTX *context)
 {
     SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
+    SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
+    SSL_CTX_set_msg_callback(context, tls_screen_message);
+#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* A compressed chain would evade both checks. */
+    SSL_CTX_set_options(context, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
+#endif
 }
 
 static bool configure_context(struct tls *t, const struct tls_key *key)
@@ -444,7 +449,6 @@ static bool configure_context(struct tls *t, const struct tls_key *key)
     tls_defer_verification(c); /* The caller checks the key hash. */
     SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
-    SSL_CTX_set_max_cert_list(c, CERTIFICATES_BYTES_MAX);
     return SSL_CTX_set_min_proto_version(c, TLS1_3_VERSION) == 1 &&
            SSL_CTX_set1_sigalgs_list(c, algorithms) == 1 &&
            SSL_CTX_set1_groups_list(c, groups) == 1 &&
