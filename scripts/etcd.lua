@@ -13,6 +13,9 @@
 --   etcd.lease      leases
 --   etcd.keepalive  renewal of leases
 --   etcd.watch      watch streams
+--   etcd.lock       locks
+--   etcd.election   elections
+--   etcd.health     the gRPC health service
 --   etcd.cluster    members, status and authentication
 local mk = require "moonkeeper"
 
@@ -25,11 +28,14 @@ local config = mk.config.declare {
 require("moonkeeper.core").double_heap_limit()
 
 local cluster = require "etcd.cluster"
+local election = require "etcd.election"
 local grpc = require "etcd.grpc"
+local health = require "etcd.health"
 local json = require "etcd.json"
 local keepalive = require "etcd.keepalive"
 local leader_monitor = require "etcd.leader_monitor"
 local lease = require "etcd.lease"
+local lock = require "etcd.lock"
 local protobuf = require "moonkeeper.protobuf"
 local range = require "etcd.range"
 local txn = require "etcd.txn"
@@ -41,7 +47,8 @@ local function serve_watches(stream) watch.serve(stream, config.progress_interva
 --- etcd.proto.
 ---@class etcd.Method
 ---@field [integer] string Paths in the JSON gateway.
----@field unary? fun(request: table, req: table): table
+---@field unary? fun(request: table, req: table): table|function A handler that must wait for a long time
+---  returns a function that does so and returns the response. The call is then treated like a stream.
 ---@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a scope of its own.
 ---@field open? fun(stream: etcd.Stream) Runs before `stream`, and before the client's later calls start.
 ---@field is_renewal? boolean Whether the stream renews leases. It may use reserved capacity, and in the JSON
@@ -68,13 +75,23 @@ local methods = {
   ["Maintenance/Alarm"] = { "maintenance/alarm", unary = cluster.alarm },
   ["Maintenance/Defragment"] = { "maintenance/defragment", unary = cluster.defragment },
   ["Auth/Authenticate"] = { "auth/authenticate", unary = cluster.authenticate, is_public = true },
+  ["Lock/Lock"] = { "lock/lock", unary = lock.lock },
+  ["Lock/Unlock"] = { "lock/unlock", unary = lock.unlock },
+  ["Election/Campaign"] = { "election/campaign", unary = election.campaign },
+  ["Election/Proclaim"] = { "election/proclaim", unary = election.proclaim },
+  ["Election/Leader"] = { "election/leader", unary = election.leader },
+  ["Election/Observe"] = { "election/observe", stream = election.observe, check = election.check },
+  ["Election/Resign"] = { "election/resign", unary = election.resign },
+  ["Health/Check"] = { unary = health.check, is_public = true },
+  ["Health/Watch"] = { stream = health.watch, is_public = true },
 }
+local PACKAGES = { Lock = "v3lockpb", Election = "v3electionpb", Health = "grpc.health.v1" }
 
 local by_grpc_path, by_json_path = {}, {}
 for name, method in pairs(methods) do
   local schema = protobuf.methods["etcdserverpb." .. name]
   method.input, method.output = schema.input, schema.output
-  by_grpc_path["/etcdserverpb." .. name] = method
+  by_grpc_path[("/%s.%s"):format(PACKAGES[name:match "%a+"] or "etcdserverpb", name)] = method
   for _, path in ipairs(method) do by_json_path[path] = method end
 end
 
@@ -83,10 +100,14 @@ mk.task.spawn(leader_monitor.run)
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.
 local AS_USER = { permission = "public", as_user = true }
 
-mk.http.route("GRPC", "/:service/:method", function(req)
+local function serve_grpc(req)
   local method = by_grpc_path[req.path]
   return method and grpc.serve(method, req) or grpc.reject(req)
-end, AS_USER)
+end
+
+mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
+-- The health is read with the script's permissions, because probes have no token.
+mk.http.route("GRPC", "/grpc.health.v1.Health/:method", serve_grpc, { permission = "public" })
 
 -- A user's requests are queued per route, and renewals must not wait behind writes.
 local KEEP_ALIVE = methods["Lease/LeaseKeepAlive"]
@@ -109,7 +130,6 @@ mk.http.route("GET", "/version", function()
 end, { permission = "public" })
 
 mk.http.route("GET", "/health", function()
-  local health = mk.health.status()
-  local is_healthy = health ~= nil and health.ready
+  local is_healthy = health.is_ready()
   return json.response(is_healthy and 200 or 503, { health = tostring(is_healthy) })
 end, { permission = "public" })

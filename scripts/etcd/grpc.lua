@@ -13,8 +13,6 @@ local EQUIVALENTS = {
   ["etcdserverpb.Auth"] = "users",
   ["etcdserverpb.Cluster"] = "members",
   ["etcdserverpb.Maintenance"] = "status",
-  ["v3electionpb.Election"] = "lock",
-  ["v3lockpb.Lock"] = "lock",
   MemberAdd = "invite",
   MoveLeader = "transfer",
   Snapshot = "backup",
@@ -55,7 +53,8 @@ end
 local function respond(method, req)
   transport.admit(method, req)
   if not method.unary then return open_stream(method, req) end
-  local body = transport.call(method, req, decode, frame)
+  local body, rest = transport.call(method, req, decode, frame)
+  if rest then return open_stream(rest, req) end
   -- Without a length, the node would count a response in chunks as a long-lived call.
   return { body = body, headers = req.response_bytes and { ["content-length"] = req.response_bytes } }
 end

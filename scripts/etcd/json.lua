@@ -149,13 +149,32 @@ local function open_stream(method, req)
   end
 end
 
+local function error_response(err, req)
+  if err.grpc_code == 7 and not req.user then err = messages.NO_USER end
+  local message = printable(err.message)
+  return json.response(STATUS[err.grpc_code] or 500,
+    { error = message, message = message, code = err.grpc_code })
+end
+
+-- The status 200 is sent before the wait. A later error also aborts the response, so that a client that
+-- checks only the status cannot mistake the error for a lock.
+local function finish_call(rest, req)
+  return function(send)
+    local err = transport.run_stream(rest, req, nil, send, frame_plain)
+    if not err then return end
+    send(error_response(err, req).body)
+    transport.abort(req, err.message)
+  end
+end
+
 local function build_body(method, req)
   transport.admit(method, req)
   if not method.unary then
     check_sequence(method.input, req.body)
     return (method.is_renewal and answer_all or open_stream)(method, req)
   end
-  return transport.call(method, req, decode, frame_plain)
+  local body, rest = transport.call(method, req, decode, frame_plain)
+  return body or finish_call(rest, req)
 end
 
 --- Serves one HTTP request.
@@ -164,10 +183,7 @@ function json.serve(method, req)
   req.format, req.requires_leader = "json", req.headers["grpc-metadata-hasleader"] == "true"
   local body, err = messages.try(build_body, method, req)
   if body then return { headers = HEADERS, body = body } end
-  if err.grpc_code == 7 and not req.user then err = messages.NO_USER end
-  local message = printable(err.message)
-  return json.response(STATUS[err.grpc_code] or 500,
-    { error = message, message = message, code = err.grpc_code })
+  return error_response(err, req)
 end
 
 return json

@@ -42,9 +42,9 @@ local function send_next_chunk(send, spool, prefix, suffix)
   return send(#spool == 0 and chunk .. suffix or chunk)
 end
 
--- Ends a call in the middle of a message, where no status can be sent. Does not return. Unlike an error, a
--- cancellation is not reported as a failure of the app.
-local function abort(req, reason)
+--- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a cancellation is
+--- not reported as a failure of the app.
+function transport.abort(req, reason)
   req.task:cancel(reason)
   mk.task.event():wait()
 end
@@ -61,7 +61,7 @@ function transport.encode(req, type_name, response, frame)
     local _ <close> = encoded
     while #encoded > 0 do
       local _, err = mk.task.with_timeout(STALL_MS, await_window, send)
-      if err then abort(req, "cannot send a large response: " .. err.message) end
+      if err then transport.abort(req, "cannot send a large response: " .. err.message) end
       send_next_chunk(send, encoded, prefix, suffix)
       prefix = ""
     end
@@ -76,12 +76,16 @@ local Lists = {
 
 local function run_unary(method, req, request, frame)
   local response = method.unary(request, req)
+  if type(response) == "function" then
+    return { output = method.output, stream = function(stream) stream:send(response()) end }
+  end
   for _, list in ipairs(req.lists) do list:reserve(0) end
   return transport.encode(req, method.output, response, frame)
 end
 
---- Runs a unary method and returns its response as transport.encode does. A handler sets
---- req.committed_at after it commits a write, so that a later failure is not mistaken for a rejection.
+--- Runs a unary method and returns its response as transport.encode does. If the handler has to wait, returns
+--- nil and a streaming method that completes the call. A handler sets req.committed_at after it commits a
+--- write, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
   local _ <close> = capacity.claim_heap()
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
@@ -94,6 +98,7 @@ function transport.call(method, req, decode, frame)
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(14, message:format(req.committed_at, err.message))
   end
+  if type(encoded) == "table" then return nil, encoded end
   return encoded or error(err, 0)
 end
 
@@ -115,11 +120,29 @@ function Stream:lock()
   return self.mutex
 end
 
+local function send_encoded(stream, encoded)
+  if type(encoded) == "string" then stream.send_chunk(encoded) else encoded(stream.send_chunk) end
+end
+
 --- Sends a response. The caller must hold the lock.
 function Stream:write(response)
   await_window(self.send_chunk)
-  local encoded = transport.encode(self.req, self.output, response, self.frame)
-  if type(encoded) == "string" then self.send_chunk(encoded) else encoded(self.send_chunk) end
+  send_encoded(self, transport.encode(self.req, self.output, response, self.frame))
+end
+
+local function build_encoded(stream, build, ...)
+  local _ <close> = capacity.claim_heap()
+  local response = build(...)
+  return response and transport.encode(stream.req, stream.output, response, stream.frame)
+end
+
+--- Sends the result of build(...), unless it is nil. The function runs under a heap claim, and only when the
+--- client can take more data.
+function Stream:send_lazily(build, ...)
+  local _ <close> = self:lock()
+  await_window(self.send_chunk)
+  local encoded = build_encoded(self, build, ...)
+  if encoded then send_encoded(self, encoded) end
 end
 
 function Stream:send(response)

@@ -3,6 +3,8 @@
 
 MK_SEED sets the seed and MK_ETCD_SECONDS the duration. The permitted differences are
 documented in scripts/README.md and removed by normalize()."""
+import contextlib
+import http.client
 import json
 import os
 import random
@@ -15,7 +17,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, free_ports, wait_until  # noqa: E402
-from command import BINARY, failure, main  # noqa: E402
+from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from etcd_gateway import APP, Gateway, Watch, text  # noqa: E402
 from etcd_grpc import GrpcGateway, GrpcWatch  # noqa: E402
 
@@ -37,14 +39,22 @@ class Etcd(Gateway):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-etcd-", dir=memory)
         client, peer = free_ports(2)
         url = f"http://127.0.0.1:{peer}"
-        with open(self.directory + "/log", "w", encoding="utf-8") as log:
-            self.process = subprocess.Popen(
-                ["etcd", "--data-dir", self.directory + "/data", "--listen-peer-urls", url, "--initial-cluster",
-                 f"default={url}", "--initial-advertise-peer-urls", url, "--listen-client-urls",
-                 f"http://127.0.0.1:{client}", "--advertise-client-urls", f"http://127.0.0.1:{client}"],
-                stdout=log, stderr=log)
+        self.command = ["etcd", "--data-dir", self.directory + "/data", "--listen-peer-urls", url, "--initial-cluster",
+                        f"default={url}", "--initial-advertise-peer-urls", url, "--listen-client-urls",
+                        f"http://127.0.0.1:{client}", "--advertise-client-urls", f"http://127.0.0.1:{client}",
+                        "--heartbeat-interval", "20", "--election-timeout", "200"]
         super().__init__(client)
+        self.start()
+
+    def start(self):
+        with open(self.directory + "/log", "a", encoding="utf-8") as log:
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
         wait_until(self.is_ready, 20, "etcd to respond")
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+        self.connection.close()
 
     def is_ready(self):
         try:
@@ -54,9 +64,7 @@ class Etcd(Gateway):
             return False
 
     def close(self):
-        self.process.kill()
-        self.process.wait()
-        self.connection.close()
+        self.stop()
         shutil.rmtree(self.directory)
 
 
@@ -284,13 +292,26 @@ class Differential(unittest.TestCase):
         self.cluster = Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 1 << 30 },")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
-        self.ours = self.connect()
-        wait_until(lambda: self.ours.post("kv/range", {"key": text(b"x")})[0] == 200, 10, "the script")
+        self.wait_script()
         self.requests = Requests(SEED)
         self.revisions, self.indexes = {0: 0}, {0: 0, 1: 1}  # index -> revision, revision -> index
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
+
+    def wait_script(self):
+        self.ours = self.connect()
+        wait_until(lambda: self.ours.post("kv/range", {"key": text(b"x")})[0] == 200, 10, "the script")
+
+    def restart(self):
+        """Restarts both servers. moonkeeper starts from a snapshot."""
+        self.assertEqual(moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{self.node.client}").returncode, 0)
+        self.node.stop()
+        self.etcd.stop()
+        self.node.start()
+        self.etcd.start()
+        self.cluster.wait_leader()
+        self.wait_script()
 
     def post(self, call, request):
         """Returns the status and response from etcd, followed by those from moonkeeper."""
@@ -328,6 +349,8 @@ class Differential(unittest.TestCase):
             count, rejected = count + 1, rejected + (self.compare(*self.requests.next()) != 200)
             if count % 80 == 0:
                 self.compare("kv/compaction", {"revision": self.requests.read_revision()})
+            if count == 70:  # Later requests read revisions from before the restart.
+                self.restart()
         print(f"{count} requests, {rejected} rejected by both, MK_SEED={SEED}", file=sys.stderr)
         self.assertGreater(count, 2 * rejected)
 
@@ -349,11 +372,17 @@ class Differential(unittest.TestCase):
                    {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
                    {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
                    {"key": text(b"a/1"), "range_end": text(b"b"), "filters": ["NODELETE"]}]
-        both = [(Watch(self, self.etcd, **request), self.watch(**request)) for request in watched]
+        for _ in range(100):
+            self.post(*self.requests.next())
+        before_restart = Revision(self.requests.revisions[1])
+        self.restart()
+        watched += [{**request, "start_revision": before_restart} for request in watched]
+        both = [(Watch(self, self.etcd, **request), self.watch(**translate_revisions(request, self.indexes)))
+                for request in watched]
         for _ in range(500):
             self.post(*self.requests.next())
         middle = Revision(self.requests.revisions[len(self.requests.revisions) // 2])
-        for request in watched[:]:
+        for request in watched[:4]:
             watched.append({**request, "start_revision": middle})
             both.append((Watch(self, self.etcd, **watched[-1]),
                          self.watch(**translate_revisions(watched[-1], self.indexes))))
@@ -372,6 +401,93 @@ class Differential(unittest.TestCase):
             of = [{event["kv"]["mod_revision"] for event in events} for events in documents]
             self.assertEqual(len(set().union(*of)), sum(map(len, of)) if isinstance(ours, GrpcWatch) else len(of), context)
 
+    def begin(self, gateway, call, request):
+        """Starts a call that waits. Returns functions that read its next message and that cancel it."""
+        connection = http.client.HTTPConnection("127.0.0.1", gateway.connection.port, timeout=20)
+        self.addCleanup(connection.close)
+        connection.request("POST", "/v3/" + call, json.dumps(request))
+        responses = []
+
+        def receive():
+            responses[:] = responses or [connection.getresponse()]
+            message = json.loads(responses[0].readline())
+            return message.get("result", message)
+        return receive, connection.close
+
+    def test_locks_and_elections_match_etcd(self):
+        theirs, ours = (run_locks(gateway, self.begin) for gateway in (self.etcd, self.ours))
+        self.assertEqual(theirs, ours)
+
+
+def run_locks(gateway, begin):
+    """Returns the responses of one server to a sequence of lock and election calls."""
+    transcript, ranks = [], {}
+
+    def reduce(value, name=None):
+        """Replaces revisions with their order of appearance."""
+        if isinstance(value, dict):
+            return {key: reduce(value[key], key) for key in sorted(value) if key not in ("header", "error")}
+        if isinstance(value, list):
+            return [reduce(item) for item in value]
+        return ranks.setdefault(value, len(ranks)) if name in ("rev", "create_revision", "mod_revision") else value
+
+    def note(response):
+        transcript.append(reduce(response))
+        return response
+
+    def call(path, **request):
+        return note(gateway.post(path, request)[1])
+
+    def wait_count(name, count):
+        keys = {"key": text(name + b"/"), "range_end": text(name + b"0")}
+        wait_until(lambda: int(gateway.post("kv/range", keys)[1].get("count", 0)) == count, 20, f"{count} keys")
+        call("kv/range", **keys)
+
+    def enqueue(path, name, position, lease, **fields):
+        waiter = begin(gateway, path, {"name": text(name), "lease": str(lease), **fields})
+        wait_count(name, position)
+        return waiter
+
+    for lease in 255, -26, 3, 4:
+        call("lease/grant", ID=str(lease), TTL="600")
+    call("lock/lock", name=text(b"m"), lease="9")
+    call("lock/unlock", key=text(b"m/9"))
+    held = call("lock/lock", name=text(b"m"), lease="255")
+    (_, cancel), (second, _), (third, _) = [enqueue("lock/lock", b"m", 2 + i, lease) for i, lease in enumerate((3, -26, 4))]
+    cancel()
+    wait_count(b"m", 3)
+    call("lock/unlock", key=held["key"])
+    note(second())
+    call("lease/revoke", ID="-26")
+    note(third())
+    wait_count(b"m", 1)
+
+    name = text(b"e")
+    call("election/leader", name=name)
+    call("election/proclaim")
+    call("election/resign")
+    call("election/campaign", name=name, lease="9")
+    leader = call("election/campaign", name=name, lease="255", value=text(b"1"))["leader"]
+    observe, _ = begin(gateway, "election/observe", {"name": name})
+    note(observe())
+    (_, cancel), (successor, _) = [enqueue("election/campaign", b"e", 2 + i, lease, value=text(b"next"))
+                                   for i, lease in enumerate((3, 4))]
+    cancel()
+    wait_count(b"e", 2)
+    call("election/proclaim", leader=leader, value=text(b"2"))
+    note(observe())
+    call("election/campaign", name=name, lease="255", value=text(b"3"))
+    note(observe())
+    stale = {**leader, "rev": "1"}
+    call("election/proclaim", leader=stale, value=text(b"4"))
+    call("election/resign", leader=stale)
+    call("election/leader", name=name)
+    call("election/resign", leader=leader)
+    note(successor())
+    note(observe())
+    call("election/proclaim", leader=leader, value=text(b"5"))
+    return transcript
+
 
 class DifferentialOverGrpc(Differential):
     def connect(self):
@@ -381,6 +497,17 @@ class DifferentialOverGrpc(Differential):
 
     def watch(self, **request):
         return self.ours.watch(**request)
+
+    def begin(self, gateway, call, request):
+        if gateway is self.etcd:
+            return super().begin(gateway, call, request)
+        return gateway.begin(call, request)
+
+    def test_health_matches_etcd(self):
+        with contextlib.closing(GrpcGateway(self.etcd.connection.port)) as etcd:
+            for service in "", "other":
+                self.assertEqual(*(server.post("health/check", {"service": service}) for server in (etcd, self.ours)))
+                self.assertEqual(*(server.call("HealthWatch", service=service) for server in (etcd, self.ours)))
 
     def test_deepest_transaction_matches_etcd(self):
         request = {"success": [{"request_put": {"key": text(b"a"), "prev_kv": True}}]}

@@ -20,8 +20,10 @@ def blocks(keyword):
 ENUMS = {name: re.findall(r"(\w+) =", body) for name, body in re.findall(r"enum (\w+) {([^}]*)", SCHEMA)}
 MESSAGES = {name: [Field(*parts, int(number)) for *parts, number in re.findall(r"(repeated )?(\w+) (\w+) = (\d+)", body)]
             for name, body in blocks("message")}
-# {name: (path, request type, response type)}
-METHODS = {name: (f"/etcdserverpb.{service}/{name}", *types) for service, body in blocks("service")
+PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1"}
+# {name: (path, request type, response type)}. The methods of the health service are HealthCheck and HealthWatch.
+METHODS = {(service if service == "Health" else "") + name:
+           (f"/{PACKAGES.get(service, 'etcdserverpb')}.{service}/{name}", *types) for service, body in blocks("service")
            for name, *types in re.findall(r"rpc (\w+)\((?:stream )?(\w+)\) returns \((?:stream )?(\w+)", body)}
 
 
@@ -113,7 +115,7 @@ class EtcdClient:
 FROM_JSON = {"bytes": base64.b64decode, "int64": int, "uint64": int}
 TO_JSON = {"bytes": lambda data: base64.b64encode(data).decode(), "int64": str, "uint64": str}
 JSON_PATHS = {"kv/compaction": "Compact", "cluster/member/list": "MemberList",
-              **{path.split(".")[1].replace("/Lease", "/").lower(): name for name, (path, _, _) in METHODS.items()}}
+              **{path.split(".")[-1].replace("/Lease", "/").lower(): name for name, (path, _, _) in METHODS.items()}}
 HTTP_STATUS = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 501, 14: 503, 16: 401}
 
 
@@ -145,6 +147,12 @@ class GrpcGateway(EtcdClient):
             return HTTP_STATUS.get(error.code, 500), {"error": error.message, "message": error.message, "code": error.code}
         response = convert(response_type, response, TO_JSON)
         return 200, {"result": response} if method == "LeaseKeepAlive" else response
+
+    def begin(self, path, request):
+        """Starts a call that waits. Returns functions that read its next message and that cancel it."""
+        call = self.open(JSON_PATHS[path])
+        call.send(end=True, **convert(call.input, request, FROM_JSON))
+        return lambda: convert(call.output, call.receive(), TO_JSON), call.stream.cancel
 
     def watch(self, **request):
         return GrpcWatch(self, request)

@@ -9,6 +9,7 @@ import collections
 import contextlib
 import functools
 import http.client
+import itertools
 import json
 import multiprocessing
 import os
@@ -99,6 +100,11 @@ def over_tcp(port, data):
     return attack
 
 
+def in_turn(*attacks):
+    turns = itertools.cycle(attacks)
+    return lambda node: next(turns)(node)
+
+
 # These functions return pairs of an attack and the number of its connections to keep open.
 
 def reader_attacks(token, deletion, certificate):
@@ -122,7 +128,8 @@ def reader_attacks(token, deletion, certificate):
         (over_rpc(token, "query", ["kv", "txn", {"ops": [{"op": "list", **listing, "limit": 1}]}, blocking], 2000), 5),
         (over_rpc(token, "changes", ["app/", deletion, 60000], 10), 50),
         (over_grpc(token, "Watch", 100, create_request=old_changes), 10),
-        (over_grpc(token, "Range", 50, key=b"app/", range_end=b"app0"), 10),
+        (in_turn(over_grpc(token, "Range", 50, key=b"app/", range_end=b"app0"),
+                 over_grpc(token, "Observe", 50, name=b"app"), over_grpc(token, "Leader", 50, name=b"app")), 10),
     ]
 
 
@@ -138,7 +145,9 @@ def writer_attacks(token):
         (over_rpc(token, "propose", ["kv", "lease_grant", {"ttl_ms": 1000}], 500), 5),
         (over_http(token, "/changes?prefix=tenant/"), 300),
         (over_http(token, "/v3/kv/put", json.dumps(large)), 30),
-        (over_grpc(token, "Put", 5, key=b"tenant/grpc", value=MEGABYTE.encode()), 5),
+        (in_turn(over_grpc(token, "Put", 5, key=b"tenant/grpc", value=MEGABYTE.encode()),
+                 over_grpc(token, "Lock", 50, name=b"tenant/lock"),
+                 over_grpc(token, "Campaign", 2, name=b"tenant/election", value=MEGABYTE[:100000].encode())), 5),
         (over_grpc(token, "Watch", 100, create_request={"key": b"tenant/", "range_end": b"tenant0"}), 10),
     ]
 
@@ -152,7 +161,8 @@ def anonymous_attacks(untrusted_certificate):
         (over_tcp("client", client_hello()), 1100),
         (over_tcp("http", client_hello()), 1100),
         (over_tcp("peer", client_hello()), 300),
-        (over_grpc(None, "Authenticate", 200, name="x", password="y" * 7000), 50),
+        (in_turn(over_grpc(None, "Authenticate", 200, name="x", password="y" * 7000),
+                 over_grpc(None, "HealthWatch", 100)), 50),
     ]
 
 

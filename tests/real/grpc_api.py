@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Tests the gRPC API of bundled:etcd. tests/interop/etcdctl.py tests it with etcd's own client."""
 import contextlib
+import http.client
+import json
 import os
 import pathlib
 import signal
@@ -9,8 +11,10 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import node_log  # noqa: E402
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
+from etcd_gateway import Gateway, text  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
 from grpc_client import WINDOW_MAX, GrpcError, prefixed  # noqa: E402
 from secured import request as https_request, secured_cluster, users  # noqa: E402
@@ -31,8 +35,8 @@ class GrpcTest(unittest.TestCase):
     def connect(self, port, **options):
         return self.enterContext(contextlib.closing(EtcdClient(port, **options)))
 
-    def assert_status(self, code, text=""):
-        return self.assertRaisesRegex(GrpcError, f"status {code}: .*{text}")
+    def assert_status(self, code, message=""):
+        return self.assertRaisesRegex(GrpcError, f"status {code}: .*{message}")
 
 
 class SingleNode(GrpcTest):
@@ -227,6 +231,105 @@ class SingleNode(GrpcTest):
         self.assertEqual(call.receive()["events"][0]["type"], "DELETE")
 
 
+class Locks(GrpcTest):
+    """tests/interop/etcd.py compares the responses with those of etcd."""
+    @classmethod
+    def setUpClass(cls):
+        cluster = cls.enterClassContext(Cluster(BINARY, n=1, apps=APP))
+        wait_ready(cluster)
+        cls.node = cluster.nodes[0]
+
+    def setUp(self):
+        self.client = self.connect(self.node.http)
+        self.name = self.id().rpartition(".")[2].encode()
+
+    def lease(self):
+        return self.client.call("LeaseGrant", TTL=600)["ID"]
+
+    def key(self, lease):
+        return b"%s/%x" % (self.name, lease)
+
+    def wait_version(self, lease, version):
+        """A key that does not exist has the version 0."""
+        wait_until(lambda: self.client.call("Range", key=self.key(lease)).get("kvs", [{}])[0].get("version", 0) == version,
+                   60, f"version {version} of the key")
+
+    def enqueue(self, lease, method="Lock", version=1, **fields):
+        call = self.client.open(method).send(end=True, name=self.name, lease=lease, **fields)
+        self.wait_version(lease, version)
+        return call
+
+    def test_waiters_follow_a_client_side_holder_in_order(self):
+        holder, *others = leases = [self.lease() for _ in range(4)][::-1]
+        self.client.call("Put", key=self.key(holder), lease=holder)
+        for lease, call in zip(leases, [self.enqueue(lease) for lease in others]):
+            released = revision_of(self.client.call("Unlock", key=self.key(lease)))
+            response = call.receive()
+            self.assertEqual(response["key"], self.key(lease - 1))
+            self.assertGreaterEqual(revision_of(response), released)
+
+    def test_canceled_waiter_leaves_the_queue(self):
+        holder, canceled, last = (self.lease() for _ in range(3))
+        _, first, second = (self.enqueue(lease) for lease in (holder, canceled, last))
+        first.stream.cancel()
+        self.wait_version(canceled, 0)
+        released = revision_of(self.client.call("LeaseRevoke", ID=holder))
+        self.assertGreaterEqual(revision_of(second.receive()), released)
+
+    def test_call_that_is_canceled_at_once_leaves_no_key(self):
+        holder, hasty, marker = (self.lease() for _ in range(3))
+        self.enqueue(holder)
+        self.client.open("Lock").send(end=True, name=self.name, lease=hasty).stream.cancel()
+        self.enqueue(marker)
+        self.wait_version(hasty, 0)
+
+    def test_late_cancellation_does_not_release_the_lock_of_a_repeated_call(self):
+        holder, waiter, marker = (self.lease() for _ in range(3))
+        self.enqueue(holder)
+        abandoned, repeated, later = self.enqueue(waiter), self.enqueue(waiter, version=2), self.enqueue(marker)
+        abandoned.stream.cancel()
+        later.stream.cancel()
+        self.wait_version(marker, 0)
+        self.client.call("Unlock", key=self.key(holder))
+        self.assertEqual(repeated.receive()["key"], self.key(waiter))
+        self.wait_version(waiter, 2)
+
+    def test_waiter_whose_lease_has_ended_gets_an_error(self):
+        holder, locker, candidate, browser = (self.lease() for _ in range(4))
+        self.enqueue(holder)
+        calls = self.enqueue(locker), self.enqueue(candidate, "Campaign")
+        connection = self.enterContext(contextlib.closing(Gateway(self.node.http).connection))
+        connection.request("POST", "/v3/lock/lock", json.dumps({"name": text(self.name), "lease": browser}))
+        response = connection.getresponse()  # The headers precede the wait.
+        for lease in locker, candidate, browser, holder:
+            self.client.call("LeaseRevoke", ID=lease)
+        for call in calls:
+            with self.assert_status(2, "session is expired"):
+                call.receive()
+        self.assertRaises((http.client.IncompleteRead, ConnectionError), response.read)
+        self.assertEqual(node_log.lines(self.node, "script error"), [])
+
+    def test_observer_receives_each_value_of_each_leader(self):
+        first, second, large = self.lease(), self.lease(), b"x" * 300000
+        observer = self.client.open("Observe").send(end=True, name=self.name)
+        leader = self.enqueue(first, "Campaign", value=b"1").receive()["leader"]
+        self.assertEqual(observer.receive()["kv"]["value"], b"1")
+        successor = self.enqueue(second, "Campaign", value=large)
+        for value in b"2", b"3":
+            self.client.call("Proclaim", leader=leader, value=value)
+        self.client.call("Resign", leader=leader)
+        self.assertEqual([observer.receive()["kv"]["value"] for _ in range(3)], [b"2", b"3", large])
+        self.assertEqual(successor.receive()["leader"]["key"], self.key(second))
+        with self.assert_status(2, "election: not leader"):
+            self.client.call("Proclaim", leader=leader, value=b"4")
+
+    def test_health_service_knows_only_the_whole_server(self):
+        wait_until(lambda: self.client.call("HealthCheck") == {"status": "SERVING"}, 60, "the status SERVING")
+        self.assertEqual(self.client.call("HealthWatch", service="other"), {"status": "SERVICE_UNKNOWN"})
+        with self.assert_status(5, "unknown service"):
+            self.client.call("HealthCheck", service="other")
+
+
 class ShortHistory(GrpcTest):
     def setUp(self):
         cluster = self.enterContext(Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 4 << 20 },"))
@@ -276,7 +379,11 @@ class LeaderLoss(GrpcTest):
             calls = [client.open("Watch").send(create_request={"key": b"a"}) for client in (strict, patient)]
             for call in calls:
                 call.receive()
+            health = patient.open("HealthWatch").send(end=True)
+            while health.receive() != {"status": "SERVING"}:
+                pass
             cluster.nodes[1].kill(guardian=True)
+            self.assertEqual(health.receive(), {"status": "NOT_SERVING"})
             for operation in calls[0].receive, lambda: strict.call("Range", key=b"a"):
                 with self.assert_status(14, "etcdserver: no leader"):
                     operation()

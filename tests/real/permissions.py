@@ -220,6 +220,7 @@ class Tokens(unittest.TestCase):
 
     def test_each_grpc_method_requires_its_permission(self):
         lease = {"ID": self.owner.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]}
+        self.owner.call("propose", "kv", "set", {"key": "a/leader", "value": ""})
         key, readers, writers = {"key": b"a/grpc"}, ["read a/", "write a/"], ["write a/"]
         everyone = [None, "invalid", *PERMISSIONS]
         cases = {  # the request, and who may send it besides administrators
@@ -230,6 +231,10 @@ class Tokens(unittest.TestCase):
             "LeaseTimeToLive": ({**lease, "keys": True}, []), "LeaseLeases": ({}, []), "LeaseRevoke": (lease, []),
             "Alarm": ({}, PERMISSIONS), "Status": ({}, PERMISSIONS), "Defragment": ({}, PERMISSIONS),
             "MemberList": ({}, everyone), "Authenticate": ({}, everyone),
+            "Lock": ({"name": b"a/lock", "lease": 12345}, writers), "Unlock": (key, writers),
+            "Campaign": ({"name": b"a/election", "lease": 12345}, writers), "Resign": ({"leader": key}, writers),
+            "Proclaim": ({"leader": {**key, "rev": 1}}, writers), "Leader": ({"name": b"a"}, readers),
+            "Observe": ({"name": b"a"}, readers), "HealthCheck": ({}, everyone), "HealthWatch": ({}, everyone),
         }
         self.assertEqual(set(cases), set(METHODS))
         for method, (request, expected) in cases.items():

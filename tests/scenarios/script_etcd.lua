@@ -5,10 +5,10 @@ local transcript = require "lib.transcript"
 
 t.requires "sim"
 
-local BYTES = { key = true, range_end = true, rangeEnd = true, value = true, keys = true }
+local BYTES = { key = true, range_end = true, rangeEnd = true, value = true, keys = true, name = true }
 local REVISIONS = { revision = true, start_revision = true, create_revision = true, mod_revision = true,
   compact_revision = true, min_mod_revision = true, max_mod_revision = true, min_create_revision = true,
-  max_create_revision = true }
+  max_create_revision = true, rev = true }
 
 -- Copies a message, applying convert.bytes and convert.revision to the fields of those types.
 local function convert_fields(value, name, convert)
@@ -333,6 +333,37 @@ check("ends watches that are canceled, invalid or compacted", [=[
 > watch { create_request = { key = "a", start_revision = 1 } }
 {result={created=true header=3}}
 {result={canceled=true compact_revision=2 header=3}}
+]=])
+
+check("serves locks and elections that need no wait", [=[
+> lease/grant { ID = -26, TTL = 60 }
+{ID=-26 TTL=60 header=1}
+> lock/lock { name = "m", lease = -26 }
+{header=2 key=m/-1a}
+> lock/lock { name = "m", lease = 7 }
+500 2 etcdserver: requested lease not found
+> lock/unlock { key = "m/-1a" }
+{header=4}
+> lock/unlock {}
+400 3 etcdserver: key is not provided
+> election/leader { name = "e" }
+500 2 election: no leader
+> election/campaign { name = "e", lease = -26, value = "1" }
+{header=5 leader={key=e/-1a lease=-26 name=e rev=5}}
+> election/proclaim { leader = { key = "e/-1a", rev = 5, lease = -26 }, value = "2" }
+{header=6}
+> election/proclaim { leader = { key = "e/-1a", rev = 4, lease = -26 }, value = "3" }
+500 2 election: not leader
+> election/proclaim {}
+500 2 "leader" field must be provided
+> election/resign { leader = { key = "e/-1a", rev = 4 } }
+{header=8}
+> election/leader { name = "e" }
+{header=8 kv={create_revision=5 key=e/-1a lease=-26 mod_revision=6 value=2 version=2}}
+> election/resign { leader = { key = "e/-1a", rev = 5 } }
+{header=9}
+> election/leader { name = "e" }
+500 2 election: no leader
 ]=])
 
 t.it("handles ranges, lease lists and responses that exceed one page", function()

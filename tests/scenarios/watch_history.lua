@@ -201,6 +201,33 @@ t.describe("the key history", function()
       { "set", "gap" })
   end, SIM)
 
+  t.it("lets an etcd watch resume after a restart if only keys outside its range were evicted", function()
+    local c <close> = start(1)
+    local from = set(c, "a", "x") + 1
+    set(c, "z", "x")
+    delete(c, "z")
+    overflow(c, 1)
+    snapshot(c, 1)
+    restart_all(c)
+    set(c, "b", "x")
+    t.eq(eval(c, 1, [[
+      package.path = "scripts/?.lua"
+      local requests, outcomes = {}, {}
+      for id, range in ipairs { { "a" }, { "a", "c" }, { "o", "\0" } } do
+        requests[id] = { create_request = { watch_id = id, key = range[1], range_end = range[2],
+          start_revision = %d } }
+      end
+      local function write(_, response)
+        outcomes[response.watch_id] = response.compact_revision and "compacted"
+          or response.events and "event" or "waiting"
+      end
+      local stream = { req = { format = "protobuf" }, lock = function() end, write = write,
+        receive = function() return table.remove(requests) end }
+      mk.task.with_timeout(100, mk.task.scope, require("etcd.watch").serve, stream, 1000)
+      return outcomes
+    ]], from), { "waiting", "event", "compacted" })
+  end, SIM)
+
   t.it("proves that a key is unchanged although the summary has merged it with its neighbors", function()
     local c <close> = start(1)
     local from = set(c, "locks/1234", 1) + 1

@@ -1,0 +1,64 @@
+-- The standard gRPC health service, grpc.health.v1. Like /health, it reports whether the node is ready.
+local messages = require "etcd.messages"
+local mk = require "moonkeeper"
+
+local health = {}
+
+local SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
+local POLL_MS = 500
+local ANONYMOUS_WATCHES_MAX = 256
+
+function health.is_ready()
+  local status = mk.health.status()
+  return status ~= nil and status.ready
+end
+
+local function read_status() return health.is_ready() and SERVING or NOT_SERVING end
+
+-- As in etcd, the only service is the empty name, which stands for the whole server.
+local function is_known(request) return (request.service or "") == "" end
+
+function health.check(request)
+  if not is_known(request) then messages.fail(5, "unknown service") end
+  return { status = read_status() }
+end
+
+-- All watches share one request to the node, so that their number does not affect it.
+local latest, expires_ms = nil, 0
+local poll_slot = mk.task.channel(1)
+local POLLING = setmetatable({}, { __close = function() poll_slot:recv(0) end })
+
+local function poll_status()
+  poll_slot:send(true)
+  local _ <close> = POLLING
+  if mk.time.now_ms() >= expires_ms then
+    latest = read_status()
+    expires_ms = mk.time.now_ms() + POLL_MS
+  end
+  return latest
+end
+
+local anonymous_watches = 0
+
+-- Unauthenticated clients must not use up the capacity for streams.
+local function admit_anonymous()
+  if anonymous_watches >= ANONYMOUS_WATCHES_MAX then
+    messages.raise { code = "busy", message = "cannot watch the health: too many clients without a token" }
+  end
+  anonymous_watches = anonymous_watches + 1
+  mk.task.defer(function() anonymous_watches = anonymous_watches - 1 end)
+end
+
+---@param stream etcd.Stream
+function health.watch(stream)
+  if not stream.req.authenticated then admit_anonymous() end
+  local has_status, sent = is_known(stream.receive() or {}), nil
+  while true do
+    local status = has_status and poll_status() or SERVICE_UNKNOWN
+    if status ~= sent then stream:send { status = status } end
+    sent = status
+    mk.task.sleep(POLL_MS)
+  end
+end
+
+return health

@@ -1,0 +1,157 @@
+-- The etcd Lock service, and the queue on which the Election service builds.
+--
+-- A queue consists of the keys NAME/LEASE, where LEASE is hexadecimal. The key with the lowest creation
+-- revision is the owner. Client libraries use the same layout for the locks and elections that they
+-- implement themselves, so both kinds of clients can share a name.
+local capacity = require "etcd.capacity"
+local core = require "moonkeeper.core"
+local cursor = require "moonkeeper.cursor"
+local lease = require "etcd.lease"
+local messages = require "etcd.messages"
+local mk = require "moonkeeper"
+local txn = require "etcd.txn"
+
+local lock = {}
+
+local DEFAULT_TTL = 60 -- seconds, as in etcd
+local RETRY_MS = 100
+local LEAVE_TIMEOUT_MS = 60000 -- outlasts an election
+local UNKNOWN, UNAVAILABLE = 2, 14
+local LOCAL_READ = { read = "local" }
+
+-- ---- shared with the Election service ------------------------------------------------------------
+
+function lock.prefix_of(request) return (request.name or "") .. "/" end
+
+--- Returns the requested lease ID. If there is none, grants a lease that nobody renews, as etcd does.
+function lock.lease_of(id, req)
+  if (id or 0) ~= 0 then return id end
+  return lease.grant({ TTL = DEFAULT_TTL }, req).ID
+end
+
+--- Proposes a kv command. In these services, etcd reports a missing lease with the status UNKNOWN.
+function lock.propose(command, args)
+  local result, err = messages.request("propose", command, args)
+  if err and err.reason == "lease_not_found" then
+    messages.fail(UNKNOWN, "etcdserver: requested lease not found")
+  end
+  return messages.check(result, err)
+end
+
+--- Returns { item, index }: the first record that the arguments of a cursor select, if any, and the revision.
+function lock.find(args, opts)
+  args.limit = 1
+  local records <close> = messages.check(cursor.open(args, opts))
+  return { item = records.page.items[1], index = records.page.index }
+end
+
+--- Calls fn until it raises no transient error. An election or an overload must not end a long wait.
+function lock.retry(fn, ...)
+  while true do
+    local result, err = messages.try(fn, ...)
+    if not err then return result end
+    if err.grpc_code ~= UNAVAILABLE then error(err, 0) end
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+-- ---- the queue -----------------------------------------------------------------------------------
+
+---@class etcd.Place
+---@field prefix string
+---@field key string
+---@field lease integer
+---@field state "joining"|"waiting"|"settled" A settled place is not removed when its call ends.
+---@field written integer? Revision at which this call wrote the key.
+---@field created integer? Creation revision of the key, which determines its position.
+
+-- Removes the key of a call that has failed or was canceled. The client may already have repeated the call on
+-- another node, and may even own the lock. The key is therefore removed only if no other call has written it.
+-- Nothing waits for the removal, because a canceled task has little time. If it fails, the key remains until
+-- its lease ends.
+local function leave(place)
+  if place.state == "settled" then return end
+  local is_untouched = { key = place.key, version = place.written, changes = not place.written and 1 or nil }
+  local delete = { op = "delete", key = place.key }
+  core.notify("propose", "kv", "txn", { compare = { is_untouched }, ops = { delete } },
+    { timeout_ms = place.written and LEAVE_TIMEOUT_MS })
+end
+
+-- Writes the key even if it exists, which keeps its position and protects it from leave().
+local function join(request, value, req)
+  local prefix, id = lock.prefix_of(request), lock.lease_of(request.lease, req)
+  local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
+  local place = { prefix = prefix, key = key, lease = id, state = "joining" }
+  mk.task.defer(function() leave(place) end)
+  local result, err = messages.try(lock.propose, "set", { key = place.key, value = value, lease = id })
+  if err then
+    place.state = "settled" -- If the key exists, another call may have written it.
+    error(err, 0)
+  end
+  place.state, place.written = "waiting", result.index
+  return place
+end
+
+-- Returns the revision at which the key was still in its place, or raises an error.
+local function check_place(place, opts)
+  local own = lock.find({ key = place.key, keys_only = true }, opts)
+  place.created = place.created or own.item and own.item.created
+  if not own.item or own.item.created ~= place.created then
+    messages.fail(UNKNOWN, "mutex: session is expired")
+  end
+  return own.index
+end
+
+-- A local read is sufficient, because no key can join ahead of one that the node has applied.
+local function find_predecessor(place)
+  return lock.find({ prefix = place.prefix, max_created = place.created - 1, sort = "created",
+    descending = true, keys_only = true }, LOCAL_READ)
+end
+
+-- Returns when the key may have changed. A gap or a failure of the watch also ends the wait.
+local function wait_for_change(key, from)
+  local changes <close> = messages.check(mk.kv.watch(key, { from = from }))
+  changes.first_key, changes.end_key, changes.keeps_values_encoded = key, key .. "\0", true
+  repeat
+    changes:wait()
+    local _ <close> = capacity.claim_heap()
+    local change, err = changes:next(0)
+  until change or err.code ~= "timeout"
+end
+
+-- Each waiter watches only its predecessor, so a release wakes one of them.
+local function wait_for_turn(place, req)
+  local _ <close> = capacity.claim(req.user, capacity.watch_units(place))
+  local found = lock.retry(find_predecessor, place)
+  while found.item do
+    lock.retry(wait_for_change, found.item.key, found.index + 1)
+    found = lock.retry(find_predecessor, place)
+  end
+  return lock.retry(check_place, place) -- The lease may have ended in the meantime.
+end
+
+--- Joins a queue. Returns respond(place, header) if the caller is the owner, and otherwise a function that
+--- waits until it is and then returns that response.
+---@param request { name: string?, lease: integer? }
+function lock.acquire(request, value, req, respond)
+  local place = join(request, value, req)
+  local function finish(revision)
+    place.state = "settled"
+    return respond(place, messages.header(revision))
+  end
+  check_place(place, LOCAL_READ)
+  if find_predecessor(place).item then
+    return function() return finish(wait_for_turn(place, req)) end
+  end
+  return finish(check_place(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
+end
+
+-- ---- requests ------------------------------------------------------------------------------------
+
+local function lock_response(place, header) return { header = header, key = place.key } end
+
+function lock.lock(request, req) return lock.acquire(request, "", req, lock_response) end
+
+function lock.unlock(request, req) return { header = txn.delete({ key = request.key }, req).header } end
+
+return lock
