@@ -2,6 +2,7 @@
 #include "snapshots.h"
 
 #include "node/node_internal.h"
+#include "wire/view.h"
 
 /* ---- Large snapshots ------------------------------------------------------------------------- */
 
@@ -99,6 +100,20 @@ static void assert_same_changes(struct large *x)
     assert_true(bytes_equal(buffer_bytes(&replies[0]), buffer_bytes(&replies[1])));
     buffer_close(&replies[0]);
     buffer_close(&replies[1]);
+}
+
+static bool is_compacted(struct large *x, raft_index from)
+{
+    struct node *n = sim_process_node(cluster_host(x->c, x->other));
+    const struct kv_history_query q = {
+        .from = from,
+        .keys = {.lo = bytes_of_string("large0"), .hi = bytes_of("large0", sizeof "large0")},
+        .bytes_max = SIZE_MAX};
+    struct buffer reply = {0};
+    bool result =
+        kv_history_read(n, &q, &reply) && view_u64(buffer_bytes(&reply), "compacted") != 0;
+    buffer_close(&reply);
+    return result;
 }
 
 static void finish_large(struct large *x)
@@ -219,6 +234,23 @@ static void chunks_are_pipelined(void **state)
     uint64_t began_us = world_now_us(cluster_world(x.c));
     assert_true(run_until(x.c, has_received_snapshot, &x, 20 * SECOND));
     assert_true(world_now_us(cluster_world(x.c)) - began_us < x.chunks * 2 * ONE_WAY * 2 / 3);
+    finish_large(&x);
+}
+
+/* The data directory could stem from a restore, so not even an old record proves anything. */
+static void history_begins_with_the_last_entry_of_a_snapshot_that_has_no_copy(void **state)
+{
+    (void)state;
+    struct large x = setup_large(1);
+    struct sim_process *host = cluster_host(x.c, x.other);
+    assert_false(is_compacted(&x, x.index - 1));
+    sim_process_terminate(host, SIM_END_KILLED);
+    const struct fs_port *fs = sim_fs_port(sim_process_disk(host));
+    assert_int_equal(fs->v->remove(fs->ctx, "snapshot/changes"), ERR_OK);
+    cluster_boot_all(x.c);
+    assert_true(run_until(x.c, has_caught_up, &x, 20 * SECOND));
+    assert_true(is_compacted(&x, x.index - 1));
+    assert_same_changes(&x);
     finish_large(&x);
 }
 
@@ -456,6 +488,7 @@ int main(void)
         cmocka_unit_test(transfer_resumes_under_new_leader),
         cmocka_unit_test(transfer_restarts_if_new_leader_has_different_snapshot),
         cmocka_unit_test(chunks_are_pipelined),
+        cmocka_unit_test(history_begins_with_the_last_entry_of_a_snapshot_that_has_no_copy),
         cmocka_unit_test(transfer_survives_newer_snapshot),
         cmocka_unit_test(install_during_chunk_reread_triggers_next_transfer),
         cmocka_unit_test(transfer_survives_leader_change),
