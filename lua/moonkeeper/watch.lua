@@ -82,7 +82,7 @@ local function copy_bag(bag) return table.move(bag, 1, #bag, 1, {}) end
 
 local function remove(watch)
   if watch.closed then return end
-  watch.closed = true
+  watch.closed, watch.idle_from = true, false
   core.unwatch_prefix(watch.registration)
   drop_queue(watch)
   drop_history(watch)
@@ -114,7 +114,7 @@ local function mark_gap(watch, index)
   drop_queue(watch)
   drop_history(watch)
   watch.listed, watch.history_index = nil, nil
-  watch.lost = true
+  watch.lost, watch.idle_from = true, false
   watch.ready:set()
 end
 
@@ -159,8 +159,9 @@ local function reserve_bytes(watch, bytes, index)
   end
 end
 
--- change: { index, encoded }, shared between watches.
+-- change: { index, encoded, is_alone }, shared between watches.
 local function enqueue(watch, change)
+  watch.idle_from = false
   if watch.closed or watch.failure or not wants_entry(watch, change.index) then return end
   local queue, bytes = watch.queue, #change.encoded
   if queue.last - queue.first >= watch.capacity then mark_gap(watch, change.index) end
@@ -171,38 +172,70 @@ local function enqueue(watch, change)
   queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
 end
 
+local function dequeue(queue)
+  local change = queue[queue.first]
+  queue[queue.first] = nil
+  queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
+  queue.first = queue.first + 1
+  return change
+end
+
 -- ---- the follower --------------------------------------------------------------------------------
 
 local dispatch_index -- index of the entry whose changes are being queued
 
+-- Returns true if all changes of the entry have been queued.
+local function is_readable(change) return change.is_alone or change.index ~= dispatch_index end
+
+-- bundled:etcd can send a change without switching to the reader's task. While the reader has nothing to
+-- read, `idle_from` is set, and an entry with a single change is first offered to `deliver(watch, change)`.
+-- That function must not yield. It returns "sent", nil to decline, or "held" to have the change queued
+-- without waking the reader, in which case the script must later call skip_held() or wake().
+local function offer(watch, change, generation)
+  local from, checked = watch.idle_from, watch.generation
+  if not from or change.index < from or checked and checked ~= generation then return nil end
+  return watch.deliver(watch, change)
+end
+
 -- Adds each watch to `pending` once per entry, however many of its keys the entry changed.
 local function dispatch(change, watches, pending)
+  local generation = core.users_generation()
   for _, watch in ipairs(watches) do
     core.reset_budget()
-    core.call_atomic(enqueue, watch, change)
-    if watch.pending_index ~= change.index then
+    local outcome = change.is_alone and offer(watch, change, generation)
+    if outcome ~= "sent" then core.call_atomic(enqueue, watch, change) end
+    if not outcome and watch.pending_index ~= change.index then
       watch.pending_index = change.index
       pending[#pending + 1] = watch
     end
   end
 end
 
-local function dispatch_batch(batch)
-  local pending = {}
-  repeat
-    local index = batch:next()
+local function wake_pending(pending)
+  for i = 1, #pending do
     core.reset_budget()
-    if index ~= dispatch_index then
-      dispatch_index = index
-      for i = 1, #pending do
-        core.reset_budget()
-        pending[i].ready:set()
-        pending[i] = nil
-      end
+    pending[i].ready:set()
+    pending[i] = nil
+  end
+end
+
+local function dispatch_batch(batch)
+  local pending, index = {}, batch:next()
+  while index do
+    core.reset_budget()
+    local is_first = index ~= dispatch_index
+    dispatch_index = index
+    if is_first then wake_pending(pending) end
+    local watches = batch:match(by_prefix, lengths)
+    local change = watches and { index = index, encoded = batch:encoded() }
+    index = batch:next()
+    if change then
+      change.is_alone = is_first and index ~= change.index
+      dispatch(change, watches, pending)
     end
-    local watches = index and batch:match(by_prefix, lengths)
-    if watches then dispatch({ index = index, encoded = batch:encoded() }, watches, pending) end
-  until not index
+  end
+  dispatch_index = nil
+  wake_pending(pending)
 end
 
 local FOLLOWER_FAILED = core.error("canceled", "cannot watch for changes: the script's watch task failed")
@@ -213,7 +246,7 @@ local function fail_all(self)
   if follower ~= self then return end
   follower, dispatch_index = nil, nil
   for i = 1, #all do
-    all[i].failure = FOLLOWER_FAILED
+    all[i].failure, all[i].idle_from = FOLLOWER_FAILED, false
     all[i].ready:set()
   end
 end
@@ -431,12 +464,8 @@ local function pop(watch)
     listed.items[listed.first] = false
     listed.first = listed.first + 1
     return { type = "set", key = item.key, value = item.value, version = item.version, index = item.version }
-  elseif queue.first <= queue.last and queue[queue.first].index ~= dispatch_index then
-    local change = queue[queue.first]
-    queue[queue.first] = nil
-    queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
-    queue.first = queue.first + 1
-    return change, true
+  elseif queue.first <= queue.last and is_readable(queue[queue.first]) then
+    return dequeue(queue), true
   end
 end
 
@@ -495,7 +524,9 @@ local function is_following(watch) return is_caught_up(watch) and not needs_auth
 local function is_idle(watch)
   local change = watch.queue[watch.queue.first]
   watch.ready:clear()
-  return is_following(watch) and (not change or change.index == dispatch_index)
+  local is_waiting = is_following(watch) and not (change and is_readable(change))
+  watch.idle_from = is_waiting and not change and watch.deliver and watch.from or false
+  return is_waiting
 end
 
 -- Waits until next() has work to do. Does not decode any events.
@@ -503,6 +534,21 @@ function Watch:wait()
   if self.must_retry then task.sleep(RETRY_MS) end
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end
+
+-- Returns a held change if nothing else has happened to the watch since; see offer().
+function Watch:peek_held()
+  local queue = self.queue
+  local change = queue[queue.first]
+  if change and change.is_alone and queue.first == queue.last and is_following(self) then return change end
+end
+
+-- Removes the change that peek_held() has returned.
+function Watch:skip_held()
+  core.call_atomic(dequeue, self.queue)
+  self.idle_from = self.from
+end
+
+function Watch:wake() self.ready:set() end
 
 -- Returns true while the watch holds unread changes from the history.
 function Watch:has_batch() return self.history ~= nil end
@@ -561,7 +607,7 @@ local function watch(prefix, opts)
   core.reset_budget()
   local self = setmetatable({
     prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false, generation = generation,
-    ready = task.event(), must_list = opts.initial and true or false,
+    idle_from = false, ready = task.event(), must_list = opts.initial and true or false,
   }, Watch)
   core.call_atomic(add, self, opts.from)
   return self, nil, nil, self

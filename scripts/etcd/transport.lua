@@ -112,12 +112,28 @@ end
 local Stream = {}
 Stream.__index = Stream
 
-local Mutex = { __close = function(mutex) mutex.slot:recv(0) end }
+local Mutex = {
+  __close = function(mutex)
+    mutex.stream.is_locked = false
+    mutex.slot:recv(0)
+  end,
+}
 
 --- Waits for exclusive use of the stream. The result must be assigned to a <close> variable.
 function Stream:lock()
   self.mutex.slot:send(true)
+  self.is_locked = true
   return self.mutex
+end
+
+--- Waits until the client can take more data.
+function Stream:await_window() await_window(self.send_chunk) end
+
+--- Sends a small response, given as two encoded parts, if that requires no wait. Returns whether it did. The
+--- caller must hold the lock, unless the stream is not locked.
+function Stream:offer(first, second)
+  local prefix, suffix = self.frame(#first + #second)
+  return core.http_offer(self.id, prefix, first, second, suffix)
 end
 
 local function send_encoded(stream, encoded)
@@ -179,8 +195,9 @@ end
 function transport.run_stream(method, req, receive, send, frame)
   local stream <close> = setmetatable({
     req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
-    mutex = setmetatable({ slot = mk.task.channel(1) }, Mutex),
+    id = core.http_stream_id(), is_locked = false,
   }, Stream)
+  stream.mutex = setmetatable({ stream = stream, slot = mk.task.channel(1) }, Mutex)
   req.headers = nil -- The headers can use more memory than the rest of the stream's state.
   return (select(2, messages.try(run_handler, method, stream)))
 end

@@ -2,8 +2,9 @@
 --
 -- The stream's main task handles requests in order. Each watch has a task that sends its events, and a
 -- separate task reports progress. Tasks hold the stream's lock while they send a response or modify the
--- session.
+-- session. The most common events bypass the watch's task; see "fan-out" below.
 local capacity = require "etcd.capacity"
+local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -14,6 +15,8 @@ local watch = {}
 local REVISIONS_PER_TURN = 64 -- revisions that a watch sends before yielding to other watches on its stream
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
+local SHARED_BYTES_MAX = 8 << 10 -- largest change whose response is shared between watches
+local RELAY_WATCHES_MIN = 16 -- number of watches at which a stream gets a relay task
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- maximum number of pending progress requests per stream
 local NO_WATCH = -1 -- watch ID of a response that concerns the whole stream
@@ -27,18 +30,25 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field revision integer Highest revision sent. Clients resume from a progress report, so a report must not
 ---  contain a lower revision.
 ---@field is_half_closed? boolean Whether the client has sent its last request.
+---@field created_count integer Number of watches that have been created.
+---@field relay? { watchers: etcd.Watcher[], ready: mk.TaskEvent } Watches that wait for the relay task.
 ---@field progress_interval_ms integer
 ---@field progress_requests? table Channel of the revisions at which progress was requested.
 
 ---@class etcd.Watcher
+---@field session etcd.Session
 ---@field id integer
 ---@field request table The WatchCreateRequest.
----@field excluded table<integer, true> Filtered event types.
+---@field first_key string
+---@field end_key string? Exclusive.
+---@field variant string Format of the responses, with "+" if they contain previous values.
+---@field excluded table<integer, true>|false Filtered event types.
 ---@field changes mk.Watch
 ---@field created integer Revision at which the watch was created.
 ---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
 ---@field is_quiet boolean Whether no event was sent in this progress interval.
+---@field id_field? string Encoded watch_id, to append to a shared response; nil if that is impossible.
 
 -- ---- events --------------------------------------------------------------------------------------
 
@@ -59,10 +69,10 @@ local function bounds_of(request)
 end
 
 local function matches(watcher, change)
-  local request = watcher.request
-  if watcher.excluded[EVENT_TYPES[change.type]] then return false end
-  if range.is_single(request) then return change.key == request.key end
-  return change.key >= request.key and (request.range_end == "\0" or change.key < request.range_end)
+  local excluded, end_key = watcher.excluded, watcher.end_key
+  if excluded and excluded[EVENT_TYPES[change.type]] then return false end
+  if change.key == watcher.first_key then return true end
+  return change.key > watcher.first_key and (not end_key or change.key < end_key)
 end
 
 local function event_of(change, prev_kv)
@@ -155,11 +165,100 @@ local function send_available(session, watcher)
   return true
 end
 
+-- ---- fan-out -------------------------------------------------------------------------------------
+-- When a key has thousands of watchers, waking each task and encoding each response would dominate the delay.
+-- If a watch has exactly one small change to send, the task that dispatches changes therefore writes a shared
+-- response to its stream. In all other cases, the watch's own task is woken.
+
+local shared = {} -- for the latest change: `source`, `change` and the responses by variant
+
+-- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
+local function decode_shared(source)
+  if shared.source == source then return shared.change end
+  shared = { source = source }
+  local decoded = #source.encoded <= SHARED_BYTES_MAX and core.decode_change(source.encoded, true)
+  if not decoded then return nil end
+  for _, side in ipairs { "after", "before" } do
+    if decoded[side] and type(decoded[side].value) ~= "string" then return nil end
+  end
+  local change = decoded.after or {}
+  change.type = decoded.after and "set" or "delete"
+  change.key, change.index, change.previous = decoded.key, decoded.index, decoded.before
+  shared.change = change
+  return change
+end
+
+local function encode_shared(session, watcher)
+  local change = shared.change
+  shared[watcher.variant] = protobuf.encode(session.stream.req.format, "WatchResponse",
+    { header = messages.header(change.index), events = { event_of(change, watcher.request.prev_kv) } })
+  return shared[watcher.variant]
+end
+
+-- Concatenating two protobuf messages merges their fields. In JSON, only the ID 0 can be omitted.
+local function encode_id(format, id)
+  if id == 0 then return "" end
+  if format == "protobuf" then return protobuf.encode(format, "WatchResponse", { watch_id = id }) end
+end
+
+-- Never yields. Returns "sent", "blocked" if the client must read first, or nil to wake the watch's task.
+local function send_shared(session, watcher, source)
+  local change = source and decode_shared(source)
+  if not change then return nil end
+  if matches(watcher, change) then
+    local response = shared[watcher.variant] or encode_shared(session, watcher)
+    if not session.stream:offer(response, watcher.id_field) then return "blocked" end
+    session.revision, watcher.is_quiet = math.max(session.revision, change.index), false
+  end
+  watcher.next_revision = change.index + 1
+  return "sent"
+end
+
+-- The watch is idle, so it has sent all earlier events. The lock holder may be in the middle of a message.
+local function deliver(changes, source)
+  local watcher = changes.watcher
+  local session = watcher.session
+  local outcome = session.stream.is_locked and "blocked" or send_shared(session, watcher, source)
+  if outcome ~= "blocked" then return outcome end
+  if not session.relay then return nil end
+  table.insert(session.relay.watchers, watcher)
+  session.relay.ready:set()
+  return "held"
+end
+
+local function relay_waiting(session)
+  local _ <close> = session.stream:lock()
+  local watchers = session.relay.watchers
+  session.relay.watchers = {}
+  for _, watcher in ipairs(watchers) do
+    core.reset_budget()
+    local outcome = send_shared(session, watcher, watcher.changes:peek_held())
+    if outcome == "blocked" then
+      session.stream:await_window()
+      outcome = send_shared(session, watcher, watcher.changes:peek_held())
+    end
+    if outcome == "sent" then watcher.changes:skip_held() else watcher.changes:wake() end
+  end
+end
+
+-- One change can fill the window of a stream with many watches. This task sends the remaining responses.
+local function run_relay(session)
+  local relay = session.relay
+  local function is_finished() return session.is_half_closed and not next(session.watchers) end
+  while not is_finished() do
+    relay.ready:wait_until(function() return relay.watchers[1] or is_finished() end)
+    relay_waiting(session)
+  end
+end
+
+-- ---- watch tasks ---------------------------------------------------------------------------------
+
 local function close_watcher(session, watcher, response)
   local _ <close> = session.stream:lock()
   if not is_open(session, watcher) then return end
   session.watchers[watcher.id] = nil
   if watcher.changes then watcher.changes:close() end
+  if session.relay then session.relay.ready:set() end
   response.header, response.watch_id, response.canceled = messages.header(), watcher.id, true
   session.stream:write(response)
 end
@@ -169,7 +268,8 @@ local function send_events(session, watcher)
   local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
   watcher.changes, changes.keeps_values_encoded = changes, true
-  changes.first_key, changes.end_key = bounds_of(watcher.request)
+  changes.first_key, changes.end_key = watcher.first_key, watcher.end_key
+  changes.watcher, changes.deliver = watcher, watcher.id_field and deliver
   while true do
     changes:wait()
     local is_intact, err = send_available(session, watcher)
@@ -254,7 +354,7 @@ local function reduce_filters(request)
     if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then excluded[filter] = true end
   end
   request.filters = nil
-  return excluded
+  return next(excluded) ~= nil and excluded
 end
 
 -- Checks that the user may read the range. Returns the node's current revision.
@@ -284,8 +384,9 @@ local function new_watcher(session, request)
   end
   local compacted = start ~= 0 and range.compact_revision() or 0
   capacity.check(session.stream.req.user)
-  return { id = choose_id(session, request.watch_id or 0), request = request, excluded = excluded,
-    created = now, compacted = compacted, next_revision = start > 0 and start or now + 1, is_quiet = true }
+  return { session = session, id = choose_id(session, request.watch_id or 0), request = request,
+    excluded = excluded, created = now, compacted = compacted,
+    next_revision = start > 0 and start or now + 1, is_quiet = true }
 end
 
 local function create(session, request)
@@ -299,7 +400,15 @@ local function create(session, request)
   local _ <close> = stream:lock()
   session.watchers[watcher.id] = watcher
   stream:write { header = messages.header(watcher.created), watch_id = watcher.id, created = true }
+  watcher.first_key, watcher.end_key = bounds_of(request)
+  watcher.variant = stream.req.format .. (request.prev_kv and "+" or "")
+  watcher.id_field = encode_id(stream.req.format, watcher.id)
   mk.task.spawn(run_watcher, session, watcher)
+  session.created_count = session.created_count + 1
+  if session.created_count == RELAY_WATCHES_MIN then
+    session.relay = { watchers = {}, ready = mk.task.event() }
+    mk.task.spawn(run_relay, session)
+  end
   if request.progress_notify then start_reporting(session) end
 end
 
@@ -325,10 +434,11 @@ end
 --- Handles the requests of a stream. The stream's watches stay active after the last request.
 ---@param stream etcd.Stream
 function watch.serve(stream, progress_interval_ms)
-  local session = { stream = stream, watchers = {}, next_id = 0, revision = 0,
+  local session = { stream = stream, watchers = {}, next_id = 0, revision = 0, created_count = 0,
     progress_interval_ms = progress_interval_ms }
   for request in stream.receive do handle_request(session, request) end
   session.is_half_closed = true
+  if session.relay then session.relay.ready:set() end
 end
 
 return watch

@@ -373,6 +373,12 @@ struct served *serve_find_stream(struct script_host *host, uint64_t id)
     return s;
 }
 
+struct served *serve_stream_of(struct task *task)
+{
+    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
+    return s != NULL && s->streaming ? s : NULL;
+}
+
 struct served *serve_stream(struct task *task, int status, struct bytes fields)
 {
     struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;

@@ -90,6 +90,8 @@ void serve_write_fields(struct buffer *out, const struct http_field *fields, siz
 struct served *serve_stream(struct task *task, int status, struct bytes fields);
 /* Returns the open stream with this ID, or NULL. */
 struct served *serve_find_stream(struct script_host *host, uint64_t id);
+/* Returns the streaming response of a route handler, or NULL. */
+struct served *serve_stream_of(struct task *task);
 void serve_chunk(struct served *s, struct bytes chunk);
 /* Frees s->received, so that further messages can be requested. */
 void serve_free_received(struct served *s);

@@ -6,22 +6,26 @@ Both clusters run three nodes on loopback with data on the same disk. h2load sen
 two leaders alternately, with one request in flight per connection. Values are 256 bytes. The etcd
 binary is taken from PATH.
 
-    ./do bench etcd_api [--protocol grpc|json] [--clients 32] [--seconds 3] [--turns 5]"""
+The fan-out test measures the time from a put until each of the watchers of its key has the event.
+
+    ./do bench etcd_api [--protocol grpc|json] [--clients 32] [--seconds 3] [--turns 5] [--watchers 2000]"""
 import argparse
 import contextlib
 import json
 import os
 import pathlib
 import re
+import select
 import statistics
 import subprocess
 import sys
+import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from compare import VALUE, Cluster, Etcd, wait_until  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import METHODS, TO_JSON, EtcdClient, convert, encode  # noqa: E402
-from grpc_client import prefixed  # noqa: E402
+from grpc_client import DATA, prefixed  # noqa: E402
 
 KEYS = [b"bench/%06d" % i for i in range(100)]
 REQUESTS = {"put": ("Put", {"key": b"written", "value": VALUE}),
@@ -74,14 +78,72 @@ def report(name, targets, o):
           f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", flush=True)
 
 
+def split_frames(data):
+    """Returns the joined payloads of the complete DATA frames, and the remaining input."""
+    payloads, at = [], 0
+    while (end := at + 9 + int.from_bytes(data[at:at + 3], "big")) <= len(data):
+        if data[at + 3] == DATA:
+            payloads.append(data[at + 9:end])
+        at = end
+    return b"".join(payloads), data[at:]
+
+
+class Watchers(contextlib.ExitStack):
+    """Watches of one key, spread evenly over connections and their streams."""
+    def __init__(self, target, count, connections, streams):
+        super().__init__()
+        self.count, self.sockets, self.poller = count, {}, self.enter_context(select.epoll())
+        self.writer = self.enter_context(contextlib.closing(EtcdClient(target.port)))
+        for _ in range(connections):
+            client = self.enter_context(contextlib.closing(EtcdClient(target.port)))
+            calls = [client.open("Watch") for _ in range(streams)] * (count // connections // streams)
+            for call in calls:
+                assert not call.send(create_request={"key": b"watched"}).receive().get("canceled")
+            self.sockets[client.channel.socket.fileno()] = client.channel.socket
+            self.poller.register(client.channel.socket, select.EPOLLIN)
+        self.inputs = dict.fromkeys(self.sockets, (b"", b""))  # the end of the payloads, and an incomplete frame
+
+    def measure(self):
+        """Returns the sorted delays in milliseconds. To use little CPU time, it only searches the input."""
+        mark, delays = os.urandom(16), []
+        start = time.perf_counter()
+        put = self.writer.open("Put").send(end=True, key=b"watched", value=mark + VALUE[16:])
+        while len(delays) < self.count:
+            ready = self.poller.poll(10)
+            assert ready, "some watchers received no event"
+            for number, _ in ready:
+                tail, rest = self.inputs[number]
+                data, rest = split_frames(rest + self.sockets[number].recv(1 << 16))
+                data = tail + data
+                self.inputs[number] = data[-15:], rest
+                delays += [(time.perf_counter() - start) * 1000] * data.count(mark)
+        put.receive()
+        time.sleep(0.05)  # Lets the server become idle.
+        return delays
+
+
+def report_fan_out(targets, o):
+    print(f"{o.watchers} watchers: median and last delivery in ms\n"
+          "connections  streams each     etcd           ours       ratio of the medians")
+    for connections, streams in (1, 1), (10, o.watchers // 10), (o.watchers // 4, 1):
+        with contextlib.ExitStack() as stack:
+            groups = [stack.enter_context(Watchers(target, o.watchers, connections, streams)) for target in targets]
+            turns = [[group.measure() for group in groups] for _ in range(10 * o.turns)]
+        medians, lasts = ([statistics.median(map(pick, results)) for results in zip(*turns)]
+                          for pick in (statistics.median, max))
+        print(f"{connections:11} {streams:13} {medians[0]:6.1f} {lasts[0]:6.1f}  {medians[1]:6.1f} {lasts[1]:6.1f}   "
+              f"{medians[1] / medians[0]:.2f}", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("binary")
     parser.add_argument("--protocol", choices=["grpc", "json"], default="grpc")
-    parser.add_argument("--only", choices=REQUESTS)
+    parser.add_argument("--only", choices=[*REQUESTS, "fan-out"])
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--watchers", type=int, default=2000, help="a multiple of 20")
     o = parser.parse_args()
     with Etcd() as etcd, Cluster(o.binary, apps=APP) as ours:
         o.body = pathlib.Path(ours.directory, "body")
@@ -89,9 +151,13 @@ def main():
         targets = [Target(etcd.clients[leader], [process.pid for process in etcd.processes]),
                    Target(ours.wait_settled().http, [node.node_pid() for node in ours.nodes])]
         print(f"etcd {etcd.post(leader, '/v3/maintenance/status', {})['version']}, {o.protocol}, {o.clients} clients")
-        print("request   etcd/s   ours/s   etcd µs   ours µs   throughput ratio")
-        for name in [o.only] if o.only else REQUESTS:
+        names = [name for name in REQUESTS if o.only in (None, name)]
+        if names:
+            print("request   etcd/s   ours/s   etcd µs   ours µs   throughput ratio")
+        for name in names:
             report(name, targets, o)
+        if o.only in (None, "fan-out") and o.protocol == "grpc":
+            report_fan_out(targets, o)
 
 
 if __name__ == "__main__":

@@ -187,6 +187,26 @@ class SingleNode(GrpcTest):
         latest = self.put(b"other")
         wait_until(lambda: revision_of(call.receive()) >= latest, 60, "a progress notification")
 
+    def test_many_watches_of_a_stream_receive_each_event_once_and_in_order(self):
+        """Small changes are sent without the watches' tasks, unless the window is full or other events precede them."""
+        call = self.connect(self.node.http).open("Watch")
+        for number in range(100):
+            call.send(create_request={"key": b"many/", "range_end": b"many0", "prev_kv": number % 2 == 1}).receive()
+        pair = [{"request_put": {"key": key}} for key in (b"many/b", b"many/c")]
+        for sizes in [10], [3000], [3000, 10, 3000], [20000, 10], [10, None, 10, 10]:
+            written = [revision_of(self.client.call("Txn", success=pair)) if size is None else self.put(b"many/a", b"x" * size)
+                       for size in sizes]
+            seen = {number: [] for number in range(100)}
+            for _ in range(100 * len(written)):
+                response = call.receive()
+                number, event = response.get("watch_id", 0), response["events"][0]
+                seen[number].append(event["kv"]["mod_revision"])
+                self.assertEqual("prev_kv" in event, number % 2 == 1 and event["kv"]["version"] > 1)
+            self.assertEqual(seen, dict.fromkeys(seen, written))
+        call.send(end=True, cancel_request={})
+        self.assertTrue(call.receive()["canceled"])
+        call.stream.cancel()
+
     def test_slow_watcher_loses_no_event(self):
         slow = self.connect(self.node.http, window=100)
         call = slow.open("Watch").send(create_request={"key": b"slow/", "range_end": b"slow0"})

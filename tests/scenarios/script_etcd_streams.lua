@@ -33,7 +33,8 @@ local PRELUDE = [[
       table.insert(responses, describe(decoded))
     end
     local stream = { req = { format = "protobuf" }, receive = function() return requests:recv() end,
-      lock = function() end, write = write, send = write }
+      lock = function() end, write = write, send = write,
+      offer = function(_, a, b) return write(nil, protobuf.decode("WatchResponse", a .. b)) or true end }
     mk.task.spawn(require("etcd.watch").serve, stream, 1000)
     return function(request, ms)
       if request then requests:send(request) end
@@ -123,7 +124,8 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
   local watch = fakes.require("etcd.watch",
     { moonkeeper = api, ["etcd.messages"] = messages, ["moonkeeper.protobuf"] = protobuf })
   local requests, last = { { create_request = { key = "a" } } }, nil
-  mk.task.scope(watch.serve, { req = {}, receive = function() return table.remove(requests) end,
+  mk.task.scope(watch.serve, { req = { format = "json" },
+    receive = function() return table.remove(requests) end,
     lock = function() end, write = function(_, response) last = response end })
   t.eq({ starts, last.compact_revision }, { { 10, 20 }, 31 })
 end)

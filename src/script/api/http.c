@@ -271,6 +271,42 @@ static int core_http_send(lua_State *L)
     return send_chunk(L, LUA_OK, 0);
 }
 
+enum { OFFER_BYTES_MAX = 16 << 10 };
+
+/* http_offer(id, part, ...) -> true, or false if the send window is full or the stream is closed.
+ * Sends the parts as one chunk. Never yields, so any task may call it. */
+static int core_http_offer(lua_State *L)
+{
+    char chunk[OFFER_BYTES_MAX];
+    size_t size = 0;
+    for (int i = 2; i <= lua_gettop(L); i++) {
+        size_t part_size;
+        const char *part = luaL_checklstring(L, i, &part_size);
+        luaL_argcheck(L, part_size <= sizeof chunk - size, i, "chunk is too large");
+        memcpy(chunk + size, part, part_size);
+        size += part_size;
+    }
+    luaL_argcheck(L, size > 0, 2, "chunk is empty");
+    struct served *s = serve_find_stream(thread_app(L)->host, (uint64_t)luaL_checkinteger(L, 1));
+    const bool has_room = s != NULL && s->unread_bytes < STREAM_WINDOW_BYTES;
+    if (has_room) {
+        serve_chunk(s, bytes_of(chunk, size));
+    }
+    lua_pushboolean(L, has_room);
+    return 1;
+}
+
+/* http_stream_id() -> the ID of the current task's streaming response, or nil. */
+static int core_http_stream_id(lua_State *L)
+{
+    const struct served *s = serve_stream_of(task_require_waitable(L));
+    if (s == NULL) {
+        return 0;
+    }
+    lua_pushinteger(L, (lua_Integer)s->id);
+    return 1;
+}
+
 /* Expects the stream ID at stack index 1. */
 static int receive_message(lua_State *L, int status, lua_KContext ctx)
 {
@@ -334,7 +370,9 @@ void api_http_add(lua_State *L)
         {"http_route", core_http_route},
         {"http_unroute", core_http_unroute},
         {"http_stream", core_http_stream},
+        {"http_stream_id", core_http_stream_id},
         {"http_send", core_http_send},
+        {"http_offer", core_http_offer},
         {"http_receive", core_http_receive},
         {NULL, NULL},
     };
