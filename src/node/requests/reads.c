@@ -338,9 +338,10 @@ static void complete_if_room(struct node *n, struct pending_read *x, size_t room
 
 static struct kv_keys read_watched_keys(const struct pending_read *x, struct bytes args)
 {
-    struct reader prefix = reader_of(view_get(args, "prefix")), r = reader_of(slice_bytes(x->query));
+    struct reader prefix = reader_of(view_get(args, "prefix"));
+    struct reader r = reader_of(slice_bytes(x->query));
     struct kv_keys keys = {.prefix = read_str_or_bin(&prefix, SIZE_MAX)};
-    read_raw(&r);
+    read_raw(&r); /* The bounds follow the query. */
     keys.lo = read_str_or_bin(&r, SIZE_MAX);
     keys.hi = read_str_or_bin(&r, SIZE_MAX);
     return keys;
