@@ -125,21 +125,28 @@ end
 
 -- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
 -- so that evicted changes to other keys do not count as lost.
-local function read_changes(watch, from)
-  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key)
+local function read_changes(watch, from, last)
+  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last)
 end
 
-local function is_unchanged(watch, first, last)
-  local batch <close>, next_index, compacted = read_changes(watch, math.max(first, watch.from))
-  return batch and not compacted and (batch:next() or next_index) > last
+-- `answers` avoids repeating the request for watches of the same keys.
+local function is_unchanged(watch, first, last, answers)
+  local from = math.max(first, watch.from)
+  local question = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
+  if answers[question] == nil then
+    local batch <close>, next_index, compacted = read_changes(watch, from, last)
+    answers[question] = batch ~= nil and not compacted and not batch:next() and next_index > last
+  end
+  return answers[question]
 end
 
 -- Reports a gap to each watch that may need any of the lost log entries `first` through `last`.
 local function mark_gap_all(first, last)
+  local answers = {}
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
     core.reset_budget()
     local is_affected = not watch.closed and not watch.lost and wants_entry(watch, last)
-    if is_affected and not is_unchanged(watch, first, last) then
+    if is_affected and not is_unchanged(watch, first, last, answers) then
       core.call_atomic(mark_gap, watch, first - 1)
     end
   end

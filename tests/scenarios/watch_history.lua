@@ -115,6 +115,9 @@ local function install_snapshot(c, while_down)
   snapshot(c, leader)
   c:run_for(200)
   c:restart(victim)
+  local index = c:node(leader):status().snapshot.index
+  c:run_until(function() return c:node(victim):status().last_applied >= index end, 20000)
+  c:heal()
   catch_up(c, victim)
   c:run_for(500) -- The history is saved after the installation.
   return victim
@@ -174,6 +177,19 @@ t.describe("the key history", function()
     t.eq(changes(c, victim, first, "k"), table.concat(expected, " "))
     restart_all(c)
     t.eq(changes(c, victim, first, "k"), table.concat(expected, " "))
+  end, SIM)
+
+  t.it("still proves one key unchanged if its transfer fails", function()
+    local c <close> = start(3, 4 << 20)
+    local from, leader = set(c, "lock", 1) + 1, c:wait_leader().id
+    c:run_for(100)
+    local victim = install_snapshot(c, function()
+      set(c, "lock/b", 1)
+      delete(c, "lock/b")
+      c:drop(leader % 3 + 1, leader, 1, { type = "other" })
+    end)
+    t.eq({ changes(c, victim, from, "lock", "lock", "lock\0"), changes(c, victim, from, "lock/") },
+      { "", "compacted" })
   end, SIM)
 
   t.it("gives a gap only to the open watches whose changes a snapshot has replaced", function()

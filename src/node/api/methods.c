@@ -246,6 +246,7 @@ static void submit_read(const struct call *c, const struct machine_request *q,
     if (r.kind == READ_CHANGES) {
         write_str(&query, r.first_key);
         write_str(&query, r.end_key);
+        write_u64(&query, r.last_index);
     }
     r.query = buffer_bytes(&query);
     r.caller = *c->caller;
@@ -342,6 +343,7 @@ static void call_changes(const struct call *c, struct params *p)
     uint64_t timeout_us = params_timeout_us(p);
     struct bytes lo = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     struct bytes hi = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
+    uint64_t last = params_next(p) ? read_u64(&p->r) : 0;
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
         reject_params(c, NULL);
         return;
@@ -360,6 +362,7 @@ static void call_changes(const struct call *c, struct params *p)
                                       .watched_only = !has_prefix,
                                       .first_key = lo,
                                       .end_key = hi,
+                                      .last_index = last,
                                       .timeout_us =
                                           timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000});
     buffer_close(&args);
@@ -809,10 +812,11 @@ const struct node_method node_methods[] = {
      call_range_next, 0},
     {"range_close", "any", "cursor", "nil", "close a cursor before its last page", call_range_close,
      0},
-    {"changes", "any", "prefix, from, [timeout_ms], [first_key], [end_key]",
+    {"changes", "any", "prefix, from, [timeout_ms], [first_key], [end_key], [last]",
      "{changes = [{index, key, after, before}, ...], next}, or {compacted}",
      "list locally applied kv changes under a prefix, starting at index `from`. Waits for the "
-     "first change unless timeout_ms is 0. first_key and the exclusive end_key narrow the prefix. "
+     "first change unless timeout_ms is 0. first_key and the exclusive end_key narrow the prefix, "
+     "and no change after the index `last` is listed. "
      "next is the index to resume at. If changes to these keys may have been evicted, compacted is "
      "the first available index",
      call_changes, 0},

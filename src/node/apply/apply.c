@@ -68,6 +68,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     n->apply.last_applied = last_applied;
     kv_ranges_close_all(n);
     kv_history_import_end(n);
+    n->snapshot_take.is_history_unsaved = true;
     n->apply.cluster_time_ms = meta->cluster_time_ms;
     n->apply.wall_ms = meta->wall_ms;
     n->apply.fencing_token = 0;

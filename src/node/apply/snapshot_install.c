@@ -94,7 +94,6 @@ static void finish_install(struct node *n)
     apply_on_state_replaced(n, in->last.index, &in->meta);
     n->snapshot_take.log_bytes = 0;
     n->snapshot_take.apply_us = 0;
-    n->snapshot_take.is_history_unsaved = true;
     n->compacted_index = in->last.index;
     log_cache_reset(&n->log, in->last.index + 1);
     skip_truncate(n, 0); /* The log is now empty. */
@@ -193,7 +192,7 @@ static void publish_without_history(struct node *n, enum err cause)
 {
     log_info(n->ports.log, "cannot fetch the key history; it begins at the snapshot",
              log_text("err", err_name(cause)));
-    kv_history_import_drop_copy(n);
+    kv_history_import_give_up(n);
     publish(n);
 }
 

@@ -57,7 +57,7 @@ struct snapshot_take {
     uint64_t not_before_us;      /* Earliest time of the next automatic snapshot. */
     uint64_t retry_us;           /* Retry time after a failure, or 0. */
     uint32_t failures;           /* Consecutive failures. */
-    bool is_history_unsaved;     /* The kv history belongs to an installed snapshot. */
+    bool is_history_unsaved;     /* The kv history was replaced with the state. */
     bool renew;                  /* The current snapshot must be replaced. */
     raft_index not_before_index; /* No snapshots until replay reaches this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;

@@ -213,8 +213,11 @@ struct kv_history_position kv_history_seek(const struct kv_history *h, raft_inde
 
 void kv_history_init(struct kv_history *h, uint64_t bytes_max)
 {
-    *h = (struct kv_history){
-        .bytes_max = bytes_max, .pinned = KV_HISTORY_UNPINNED, .first = 1, .floor = 1};
+    *h = (struct kv_history){.bytes_max = bytes_max,
+                             .pinned = KV_HISTORY_UNPINNED,
+                             .first = 1,
+                             .summarized = 1,
+                             .floor = 1};
     TAILQ_INIT(&h->blocks);
     waiters_init(&h->polls);
     machine_kv_prefix(&h->prefix);
@@ -242,6 +245,7 @@ void kv_history_replace(struct kv_history *h, struct kv_history *from)
     h->blocks_count = from->blocks_count;
     h->bytes = from->bytes;
     h->first = from->first;
+    h->summarized = from->summarized;
     h->floor = from->floor;
     h->evicted = from->evicted;
     from->evicted = (struct kv_summary){0};
@@ -306,7 +310,8 @@ static raft_index skip_unchanged(struct node *n, const struct kv_history_query *
     if (kv_keys_are_single(&q->keys)) {
         from = skip_unchanged_key(n, q->keys.lo, from);
     }
-    if (from < h->first && kv_summary_last_change(&h->evicted, &q->keys) < from) {
+    if (from >= h->summarized && from < h->first &&
+        kv_summary_last_change(&h->evicted, &q->keys) < from) {
         return h->first;
     }
     return from;
@@ -356,7 +361,7 @@ static bool scan_change(struct history_scan *r, const struct kv_change *change,
                         struct kv_history_position rest)
 {
     bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
-                   ++r->visited > VISITED_MAX;
+                   ++r->visited > VISITED_MAX || (r->q->last != 0 && change->index > r->q->last);
     if (r->last != change->index && is_full) {
         r->next = change->index;
         return false;

@@ -4,8 +4,8 @@
  * them. Evicted changes leave a trace in a summary, which lets a watch resume from before the
  * history if its keys have not changed. kv_history_copy.h preserves both across restarts.
  *
- * Invariant: floor <= first. The blocks contain every change from `first` on, and the summary
- * covers every change in [floor, first). */
+ * Invariant: floor <= summarized <= first. The blocks contain every change from `first` on, and the
+ * summary covers every change in [summarized, first). */
 #ifndef MK_NODE_REQUESTS_KV_HISTORY_H
 #define MK_NODE_REQUESTS_KV_HISTORY_H
 
@@ -37,7 +37,8 @@ struct kv_history {
     uint64_t recorded_bytes; /* Total size of all changes so far, including evicted ones. */
     raft_index pinned;       /* Changes from this index on are not evicted. */
     raft_index first;        /* The history is complete from this index on. */
-    raft_index floor;        /* Nothing is known about earlier entries. */
+    raft_index summarized;
+    raft_index floor; /* The cluster has not been restored from a backup since this index. */
     struct kv_summary evicted;
     struct buffer prefix; /* State key prefix of kv records. */
     struct buffer scratch;
@@ -96,6 +97,7 @@ bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
  * list is empty if a long run of changes had no match. */
 struct kv_history_query {
     raft_index from;
+    raft_index last; /* If not 0, the reply may end after this entry. */
     struct kv_keys keys;
     /* If not NULL, omit keys that the scripts in this script host are not watching. */
     struct script_host *watcher;

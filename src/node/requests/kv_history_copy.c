@@ -40,8 +40,9 @@ void kv_history_write_last(const struct node *n, struct buffer *out)
 
 static void write_head(const struct kv_history *h, struct buffer *out)
 {
-    write_array(out, 3);
+    write_array(out, 4);
     write_u64(out, h->floor);
+    write_u64(out, h->summarized);
     write_u64(out, h->first);
     kv_summary_write(&h->evicted, out);
 }
@@ -70,7 +71,7 @@ void kv_history_export_close(struct store_changes *changes)
 
 /* ---- Import ---------------------------------------------------------------------------------- */
 
-void kv_history_import_drop_copy(struct node *n)
+static void drop_copy(struct node *n)
 {
     struct kv_history_import *in = &n->history_import;
     if (in->copy != NULL) {
@@ -84,7 +85,7 @@ void kv_history_import_drop_copy(struct node *n)
 
 void kv_history_import_close(struct node *n)
 {
-    kv_history_import_drop_copy(n);
+    drop_copy(n);
     buffer_close(&n->history_import.last_changes);
     n->history_import.last = 0;
 }
@@ -99,24 +100,38 @@ void kv_history_import_begin(struct node *n, raft_index last, struct bytes last_
 static struct kv_history *start_empty_copy(struct node *n)
 {
     struct kv_history_import *in = &n->history_import;
-    kv_history_import_drop_copy(n);
+    drop_copy(n);
     in->copy = NEW(struct kv_history);
     kv_history_init(in->copy, n->options.history_bytes_max);
-    in->copy->floor = in->copy->first = in->last + 1;
+    in->copy->floor = in->copy->summarized = in->copy->first = in->last + 1;
     return in->copy;
+}
+
+void kv_history_import_give_up(struct node *n)
+{
+    const struct kv_history_import *in = &n->history_import;
+    raft_index floor = in->copy != NULL ? in->copy->floor : in->last + 1;
+    if (node_last_pos(n).index > 0) { /* A new member does not know how the cluster began. */
+        floor = min_u64(floor, n->history.floor);
+    }
+    start_empty_copy(n)->floor = floor;
 }
 
 static enum err import_head(struct node *n, struct bytes head)
 {
     struct kv_history *copy = start_empty_copy(n);
     struct reader r = reader_of(head);
-    read_array_of(&r, 3);
-    const raft_index floor = read_u64(&r), first = read_u64(&r);
+    read_array_of(&r, 4);
+    const raft_index floor = read_u64(&r), summarized = read_u64(&r), first = read_u64(&r);
     kv_summary_read(&r, &copy->evicted);
+    if (reader_end(&r) != ERR_OK || floor == 0 || floor > summarized || summarized > first) {
+        return ERR_INVALID;
+    }
     copy->first = min_u64(first, copy->first);
+    copy->summarized = min_u64(summarized, copy->first);
     copy->floor = min_u64(floor, copy->first);
     n->history_import.index = copy->first;
-    return floor > 0 && floor <= first ? reader_end(&r) : ERR_INVALID;
+    return ERR_OK;
 }
 
 static enum err import_changes(struct node *n, struct bytes piece)
@@ -155,7 +170,7 @@ void kv_history_import_file(struct node *n)
     struct errmsg errmsg = {""};
     enum err e = store_read_changes(n->store, on_file_piece, n, &errmsg);
     if (e != ERR_OK) {
-        kv_history_import_drop_copy(n);
+        drop_copy(n);
     }
     if (e != ERR_OK && e != ERR_NOT_FOUND) {
         log_warn(n->ports.log, "cannot load the key history; it begins at the snapshot",
@@ -172,6 +187,7 @@ static void import_last_changes(struct kv_history_import *in)
     }
     const uint32_t count = read_array(&r);
     in->copy->first = in->last;
+    in->copy->summarized = min_u64(in->copy->summarized, in->last);
     in->copy->floor = min_u64(in->copy->floor, in->last);
     for (uint32_t i = 0; i + 2 < count && r.err == ERR_OK; i += 3) {
         struct kv_change change = {.index = in->last};

@@ -2,8 +2,9 @@
  * Private to src/node.
  *
  * Snapshots are identical on all nodes, but histories are not. A copy is therefore kept in a
- * separate file, or is fetched from the sender of a snapshot. It consists of a head, [floor, first,
- * summary], followed by pieces that contain whole changes in the format of the history's blocks.
+ * separate file, or is fetched from the sender of a snapshot. It consists of a head, [floor,
+ * summarized, first, summary], followed by pieces that contain whole changes in the format of the
+ * history's blocks.
  *
  * A copy is valid for every snapshot up to its last index. Later changes are ignored, because the
  * node records them again when it applies the log, and in the summary they only cost precision.
@@ -36,8 +37,9 @@ void kv_history_export_close(struct store_changes *changes);
 void kv_history_import_begin(struct node *n, raft_index last, struct bytes last_changes);
 /* Imports the copy in the data directory, if it is usable. Blocks, so call it only at startup. */
 void kv_history_import_file(struct node *n);
-/* Discards an incomplete copy. */
-void kv_history_import_drop_copy(struct node *n);
+/* Ends a transfer that cannot be completed. The changes are lost, but the floor remains known, so
+ * a watch of one unchanged key can still resume. */
+void kv_history_import_give_up(struct node *n);
 /* Replaces the history with the imported one after the state has been replaced. */
 void kv_history_import_end(struct node *n);
 /* Accepts a zeroed object. */

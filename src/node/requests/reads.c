@@ -336,15 +336,17 @@ static void complete_if_room(struct node *n, struct pending_read *x, size_t room
     }
 }
 
-static struct kv_keys read_watched_keys(const struct pending_read *x, struct bytes args)
+static struct kv_history_query read_history_query(const struct pending_read *x, struct bytes args)
 {
     struct reader prefix = reader_of(view_get(args, "prefix"));
     struct reader r = reader_of(slice_bytes(x->query));
-    struct kv_keys keys = {.prefix = read_str_or_bin(&prefix, SIZE_MAX)};
+    struct kv_history_query q = {.from = x->version,
+                                 .keys.prefix = read_str_or_bin(&prefix, SIZE_MAX)};
     read_raw(&r); /* The bounds follow the query. */
-    keys.lo = read_str_or_bin(&r, SIZE_MAX);
-    keys.hi = read_str_or_bin(&r, SIZE_MAX);
-    return keys;
+    q.keys.lo = read_str_or_bin(&r, SIZE_MAX);
+    q.keys.hi = read_str_or_bin(&r, SIZE_MAX);
+    q.last = read_u64(&r);
+    return q;
 }
 
 static void serve_changes(struct node *n, struct pending_read *x)
@@ -355,10 +357,9 @@ static void serve_changes(struct node *n, struct pending_read *x)
     enum err err = read_query(n, x, &query, &errmsg);
     const size_t room_bytes = room_for_result(x);
     if (err == ERR_OK) {
-        const struct kv_history_query q = {.from = x->version,
-                                           .keys = read_watched_keys(x, query.args),
-                                           .watcher = x->watched_only ? n->scripts : NULL,
-                                           .bytes_max = room_bytes};
+        struct kv_history_query q = read_history_query(x, query.args);
+        q.watcher = x->watched_only ? n->scripts : NULL;
+        q.bytes_max = room_bytes;
         if (!kv_history_read(n, &q, &n->apply.result)) {
             x->version = n->apply.last_applied + 1;
             bool reports_progress =

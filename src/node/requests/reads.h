@@ -30,7 +30,7 @@ struct pending_read {
     TAILQ_ENTRY(pending_read) link; /* Link in the batch. */
     struct read_batch *batch;
     enum read_kind kind;
-    /* [machine, name, args, user, credential], followed for READ_CHANGES by first_key and end_key. */
+    /* [machine, name, args, user, credential], followed for READ_CHANGES by its bounds. */
     struct slice query;
     struct wheel_timer deadline;
     struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
@@ -90,6 +90,7 @@ struct read_request {
     bool watched_only; /* READ_CHANGES: only the keys that this node's scripts are watching. */
     /* READ_CHANGES: bounds that narrow the prefix, and therefore need no permission. */
     struct bytes first_key, end_key;
+    raft_index last_index;      /* READ_CHANGES: last entry of interest, or 0. */
     struct kv_range_read range; /* READ_RANGE */
     uint64_t timeout_us;
     struct node_caller caller;
