@@ -6,7 +6,8 @@ Both clusters run three nodes on loopback with data on the same disk. h2load sen
 two leaders alternately, with one request in flight per connection. Values are 256 bytes. The etcd
 binary is taken from PATH.
 
-The fan-out test measures the time from a put until each of the watchers of its key has the event.
+The fan-out test measures the time from a put until each of the watchers of its key has the event. The
+lease test measures how many leases one keepalive stream can renew.
 
     ./do bench etcd_api [--protocol grpc|json] [--clients 32] [--seconds 3] [--turns 5] [--watchers 2000]"""
 import argparse
@@ -135,11 +136,33 @@ def report_fan_out(targets, o):
               f"{medians[1] / medians[0]:.2f}", flush=True)
 
 
+def measure_renewals(target, count):
+    """Returns the renewals per second of one keepalive stream that has `count` requests to answer."""
+    with contextlib.closing(EtcdClient(target.port)) as client:
+        call, ids = client.open("LeaseKeepAlive"), [client.call("LeaseGrant", TTL=600)["ID"] for _ in range(100)]
+        requests = b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids) * (count // 100)
+        start = time.perf_counter()
+        call.stream.write(requests)
+        for _ in range(count - 1):
+            call.stream.receive()  # Decoding would make the client the bottleneck.
+        assert call.receive()["TTL"] == 600
+        return count / (time.perf_counter() - start)
+
+
+def report_leases(targets, o):
+    """A client renews a lease three times per TTL."""
+    turns = [[measure_renewals(target, 10000) for target in targets] for _ in range(o.turns)]
+    rate, our_rate = map(statistics.median, zip(*turns))
+    ratios = sorted(ours / theirs for theirs, ours in turns)
+    print(f"leases with a 10 s TTL per stream: etcd {rate * 10 / 3:.0f}, ours {our_rate * 10 / 3:.0f}, "
+          f"ratio {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("binary")
     parser.add_argument("--protocol", choices=["grpc", "json"], default="grpc")
-    parser.add_argument("--only", choices=[*REQUESTS, "fan-out"])
+    parser.add_argument("--only", choices=[*REQUESTS, "fan-out", "leases"])
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--turns", type=int, default=5)
@@ -158,6 +181,8 @@ def main():
             report(name, targets, o)
         if o.only in (None, "fan-out") and o.protocol == "grpc":
             report_fan_out(targets, o)
+        if o.only in (None, "leases") and o.protocol == "grpc":
+            report_leases(targets, o)
 
 
 if __name__ == "__main__":
