@@ -1,22 +1,22 @@
 -- etcd: serves the etcd v3 API over gRPC and JSON on the same keys as mk.kv. See scripts/README.md
 -- for the differences from etcd.
 --
---   etcd.grpc       the gRPC protocol
---   etcd.json       the JSON gateway protocol
---   etcd.transport  call handling for both protocols
+--   etcd.grpc            the gRPC protocol
+--   etcd.json            the JSON gateway protocol
+--   etcd.transport       call handling for both protocols
 --   etcd.leader_monitor  the end of streams that require a leader
---   etcd.capacity   limits on the memory of streams, watches and calls
---   etcd.messages   errors and parts of responses
---   etcd.range      range reads and compaction
---   etcd.txn        put, delete and transactions
---   etcd.plan       execution of transactions
---   etcd.lease      leases
---   etcd.keepalive  renewal of leases
---   etcd.watch      watch streams
---   etcd.lock       locks
---   etcd.election   elections
---   etcd.health     the gRPC health service
---   etcd.cluster    members, status and authentication
+--   etcd.capacity        limits on the memory of streams, watches and calls
+--   etcd.messages        errors and parts of responses
+--   etcd.range           range reads and compaction
+--   etcd.txn             put, delete and transactions
+--   etcd.plan            execution of transactions
+--   etcd.lease           leases
+--   etcd.keepalive       renewal of leases
+--   etcd.watch           watch streams
+--   etcd.lock            locks
+--   etcd.election        elections
+--   etcd.health          the gRPC health service
+--   etcd.cluster         members, status and authentication
 local mk = require "moonkeeper"
 
 local config = mk.config.declare {
