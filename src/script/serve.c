@@ -719,8 +719,8 @@ void serve_close(struct script_host *host)
 {
     struct served_items left = STAILQ_HEAD_INITIALIZER(left);
     struct served *s, *next;
-    while (host->lanes.waiting != NULL) {
-        drop_waiting(host->lanes.waiting, ERR_SHUTDOWN, "script is shutting down");
+    HASH_ITER (hh, host->lanes.waiting, s, next) {
+        drop_waiting(s, ERR_SHUTDOWN, "script is shutting down");
     }
     deadline_clear(&host->deadlines, &host->dispatch_retry);
     STAILQ_CONCAT(&left, &host->deferred_http);

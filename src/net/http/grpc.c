@@ -408,7 +408,8 @@ static void start_call(struct grpc_stream *st, struct bytes in)
 static void deliver_messages(struct grpc_stream *st, struct bytes in)
 {
     struct bytes rest = in;
-    while (rest.size >= GRPC_PREFIX_BYTES + grpc_message_size(rest) && rest.data[0] == 0 &&
+    while (rest.size > 0 && rest.data[0] == 0 &&
+           rest.size >= GRPC_PREFIX_BYTES + grpc_message_size(rest) &&
            grpc_message_size(rest) <= st->limit.bytes_max) {
         grpc_message_take(&rest);
     }
