@@ -2,6 +2,8 @@
 
 #include <errno.h>
 #include <linux/sockios.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdlib.h>
@@ -546,7 +548,12 @@ static bool port_is_drained(void *socket)
     }
     /* Closing a socket that has unread input, such as a TLS session ticket, resets the connection.
      * With MSG_TRUNC, the kernel discards the data instead of copying it. */
-    if (recv(s->stream.fd, NULL, READ_BYTES_MAX, MSG_TRUNC) < 0 && errno != EAGAIN) {
+    (void)recv(s->stream.fd, NULL, READ_BYTES_MAX, MSG_TRUNC);
+    /* After a reset, the count of unacknowledged bytes never falls. */
+    struct tcp_info info;
+    socklen_t size = sizeof info;
+    if (getsockopt(s->stream.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 ||
+        info.tcpi_state == TCP_CLOSE) {
         return true;
     }
     int unacknowledged = 0;

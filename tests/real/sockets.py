@@ -345,6 +345,13 @@ class Sockets(unittest.TestCase):
         data, was_reset = read_all(self.accept(listener))
         self.assertTrue(was_reset and len(data) < 20000, len(data))
 
+    def test_sockets_that_the_peer_has_reset_do_not_count_toward_the_limit(self):
+        self.assertEqual(self.lua(f"""for _ = 1, 300 do
+              local s <close> = assert(mk.net.connect {self.serve(lambda connection: None)})
+              s:receive "*a"
+              s:send "QUIT"
+            end"""), [])
+
     def test_close_delivers_the_data_despite_unread_input(self):
         listener, address = self.listen()
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
