@@ -25,7 +25,7 @@ from virtual_ip import SECONDS, checked, create_cluster, process_tree  # noqa: E
 
 SENTINEL = 26379
 GROUPS = {PORT: "moonkeeper", 6380: "Sentinel", 6381: "Sentinel, min-replicas-to-write"}
-SETTINGS = {6380: "", 6381: "min-replicas-to-write 1\nmin-replicas-max-lag 5\n"}
+SETTINGS = {6380: "", 6381: "min-replicas-to-write 1\nmin-replicas-max-lag 3\n"}
 DOWN_AFTER_MS = 5000  # equal to the example's ttl_ms
 FAULT_SECONDS, CLIENT_TIMEOUT = 15, 0.25
 
@@ -93,7 +93,8 @@ class Experiment:
     def start_client(self, port, name, host):
         sentinels = [host.host] if name == "near" else [other.host for other in self.hosts.others(host)]
         argv = [sys.executable, os.path.abspath(__file__), BINARY, "--client", str(port), name, *sentinels]
-        return subprocess.Popen(host.command(argv) if name == "near" else argv, stdout=subprocess.PIPE, text=True)
+        return subprocess.Popen(host.command(argv) if name == "near" else argv, stdout=subprocess.PIPE, text=True,
+                                pipesize=1 << 20)
 
     def run_trial(self, fault):
         """Returns the outage of the outside client in seconds and the number of lost writes, by port."""

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Runs lua/examples/redis with real Redis servers on three hosts. Requires root."""
+import contextlib
 import os
 import shutil
 import sys
@@ -8,7 +9,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from redis_servers import ADDRESS, PORT, Connection, ask, start_example  # noqa: E402
+from redis_servers import ADDRESS, PORT, Connection, RedisError, ask, start_example  # noqa: E402
 from virtual_ip import SECONDS, ArpProber, create_cluster  # noqa: E402
 
 PASSWORD = "swordfish"
@@ -26,18 +27,20 @@ class Failover(unittest.TestCase):
 
     def write(self, among=None):
         """Waits for a primary with the earlier values, and has a new value replicated. Returns the primary."""
+        self.written.append(f"value{len(self.written)}")
+
         def try_write():
             primary = self.servers.find_primary(among)
-            serves = primary and self.arp.responders(ADDRESS) == {primary.name}
-            return serves and ask(ADDRESS, PORT, "DBSIZE", password=PASSWORD) and primary
+            if not primary or self.arp.responders(ADDRESS) != {primary.name}:
+                return None
+            with contextlib.suppress(OSError, RedisError), Connection(ADDRESS, PORT, PASSWORD, 10) as redis:
+                redis.call("SADD", "values", self.written[-1])
+                self.assertEqual(sorted(redis.call("SMEMBERS", "values")), self.written)
+                redis.call("WAIT", len(among or self.hosts.nodes) - 1, 0)
+                return primary
+            return None
 
-        primary = wait_until(try_write, SECONDS, "the primary to have the address")
-        with Connection(ADDRESS, PORT, PASSWORD, SECONDS) as redis:
-            self.assertEqual(redis.call("LRANGE", "values", 0, -1), self.written)
-            self.written.append(f"value{len(self.written)}")
-            redis.call("RPUSH", "values", self.written[-1])
-            redis.call("WAIT", len(among or self.hosts.nodes) - 1, 0)
-        return primary
+        return wait_until(try_write, SECONDS, "a replicated write")
 
     def test_data_survives_a_crash_of_redis_a_crash_of_the_node_and_a_partition(self):
         first = self.write()

@@ -11,8 +11,10 @@ local config = mk.config.declare {
   ttl_ms = { type = "integer", min = 3000, default = 5000 },
 }
 
-local PRIMARY = "redis/primary" -- in moonkeeper: { node, host } of the latest primary
+local PRIMARY = "redis/primary" -- the host of the primary, for as long as there is one
+local SAFE_EPOCH = "redis/epoch" -- the latest epoch that has reached a replica
 local EPOCH = "moonkeeper:epoch" -- in Redis: the fencing token of the primary that the data comes from
+local HOST = mk.info().addr:match "^%[?(.-)%]?:%d+$"
 local ip = config.address:match "^[^/]*"
 local REMOVE_ADDRESS = { "ip", "address", "flush", "dev", config.interface, "to", ip }
 local ANNOUNCE = { "sh", "-c", '"$MOONKEEPER_PROGRAM" announce "$@"', "announce", ip, config.interface }
@@ -31,75 +33,101 @@ local function run(argv)
   return nil, ("cannot run %s: %s"):format(argv[1], err or result.stderr)
 end
 
--- ---- the primary ---------------------------------------------------------------------------------
+local function read(key) return (mk.kv.get(key, { read = "local" })) end
 
--- Promoting a server that has restarted without its data would erase the data of the others.
-local function has_data(redis)
+-- Promoting a server that has restarted with old data, or with none, would erase the data of the others.
+local function has_current_data(redis, safe_epoch)
   local epoch, err = redis:call("GET", EPOCH)
-  if epoch ~= false then return epoch, err end
-  local primary, failure = mk.kv.get(PRIMARY, { read = "local" })
-  if primary or failure then return nil, "Redis has not received the data of the primary" end
+  if epoch == nil then return nil, err end
+  if tonumber(epoch or 0) < (safe_epoch or 0) then return nil, "Redis lacks the data of the last primary" end
   return true
 end
 
--- Returns the reason why this host can no longer be the primary.
+-- ---- the primary ---------------------------------------------------------------------------------
+
+local function promote(redis, held)
+  local safe_epoch, failure = mk.kv.get(SAFE_EPOCH)
+  if not safe_epoch and failure then return nil, failure end
+  local ok, err = has_current_data(redis, safe_epoch)
+  if ok then ok, err = redis:call("REPLICAOF", "NO", "ONE") end
+  if ok then redis:call("SET", EPOCH, held.token) end -- If Redis refuses writes, supervise() tries again.
+  if ok then ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease }) end
+  if ok then ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface } end
+  if ok then ok, err = run(ANNOUNCE) end
+  return ok, err
+end
+
+-- Returns the reason why the server is no longer a primary. Refusing commands, as it does when its memory is
+-- full, is not such a reason, because its replicas would do the same.
+local function supervise(redis, held)
+  while true do
+    local info = redis:replication()
+    if info and info.role ~= "master" then return "Redis has become a replica" end
+    local is_stored = redis:call("SET", EPOCH, held.token) -- FLUSHALL may have deleted it.
+    if is_stored and read(SAFE_EPOCH) ~= held.token and (redis:call("WAIT", 1, 1000) or 0) > 0 then
+      mk.kv.set(SAFE_EPOCH, held.token, { fence = held })
+    end
+    -- This command blocks for two seconds, but fails at once if the server exits or is demoted.
+    local _, err, is_refused = redis:call("XREAD", "BLOCK", 2000, "STREAMS", "moonkeeper:unused", "$")
+    if is_refused then mk.task.sleep(200) elseif err then return err end
+  end
+end
+
 local function lead(held)
   -- The cleanup runs in reverse order, so clients lose the address before the server is demoted.
   mk.exec.defer(DEMOTE, { env = { REDISCLI_AUTH = config.password }, timeout_ms = 300 })
   mk.exec.defer(REMOVE_ADDRESS)
-
-  local redis = connect(3000)
-  local host = mk.info().addr:match "^%[?(.-)%]?:%d+$"
-  local ok, err = has_data(redis)
-  if ok then ok, err = redis:call("REPLICAOF", "NO", "ONE") end
-  if ok then ok, err = redis:call("SET", EPOCH, held.token) end
-  if ok then ok, err = mk.kv.set(PRIMARY, { node = mk.info().id, host = host }, { fence = held }) end
-  if ok then ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface } end
-  if ok then ok, err = run(ANNOUNCE) end
-  while ok ~= nil do
-    -- This command blocks for two seconds, but fails at once if the server exits or is demoted.
-    ok, err = redis:call("BLPOP", "moonkeeper:unused", 2)
-    if ok ~= nil then ok, err = redis:call("SET", EPOCH, held.token) end -- FLUSHALL may have deleted it.
-  end
-  return tostring(err)
+  local redis = connect(2000 + config.ttl_ms)
+  local ok, err = promote(redis, held)
+  held:fail(ok and supervise(redis, held) or tostring(err))
 end
 
 local singleton
 local checker, is_clean = connect(), false
 
 local function check()
-  local err
+  local info, err
   if not is_clean then is_clean, err = run(REMOVE_ADDRESS) end -- It may be left over from a killed guardian.
-  if not is_clean then return false, err end
-  if singleton:held() then return checker:call "PING" end
-  return has_data(checker)
+  if is_clean then info, err = checker:replication() end
+  if not info or singleton:held() then return info, err end
+  -- The link is also down during a failover, but then the primary's lease ends first.
+  local down_s = tonumber(info.master_link_down_since_seconds or 0)
+  if (down_s < 0 or down_s * 1000 > 2 * config.ttl_ms) and read(PRIMARY) then
+    return false, "Redis does not replicate from the primary"
+  end
+  return has_current_data(checker, read(SAFE_EPOCH))
 end
 
 -- A former primary can have the highest offset, but its writes since the failover are void.
 local function rank()
   local redis = connect() -- Calls of this function can overlap.
-  local epoch, info = redis:call("GET", EPOCH), redis:replication()
-  if epoch == nil or not info then return nil end
-  return { tonumber(epoch or 0), tonumber(info.master_repl_offset) }
+  local epoch, keys, info = redis:call("GET", EPOCH), redis:call "DBSIZE", redis:replication()
+  if epoch == nil or not keys or not info then return nil end
+  return { tonumber(epoch or 0), math.min(keys, 1), tonumber(info.master_repl_offset) }
 end
 
-singleton = mk.singleton("redis", function(held) held:fail(lead(held)) end,
-  { check = check, rank = rank, ttl_ms = config.ttl_ms, renew_ms = config.ttl_ms // 5, grace_ms = 100 })
+singleton = mk.singleton("redis", lead, { check = check, fall = config.ttl_ms // 1000, rank = rank,
+  ttl_ms = config.ttl_ms, renew_ms = config.ttl_ms // 5, grace_ms = 100 })
 
 -- ---- the replicas --------------------------------------------------------------------------------
 
 local follower = connect()
 
-mk.health.monitor(function()
-  local primary, info = mk.kv.get(PRIMARY, { read = "local" }), follower:replication()
-  if not primary or not info or singleton:held() then return {} end -- check() reports a server that is down.
-  local host, port = primary.host, config.port
-  if primary.node == mk.info().id then host, port = "127.0.0.1", 0 end -- No successor is known yet.
-  local ok, err = true, "the link is down"
-  if info.master_host ~= host or tonumber(info.master_port) ~= port then
-    ok, err = follower:call("REPLICAOF", host, port)
+local function follow_primary()
+  local host, port, info = read(PRIMARY), config.port, follower:replication()
+  if not info or singleton:held() then return end
+  if not host or host == HOST then
+    if info.role ~= "master" then return end
+    host, port = "127.0.0.1", 0 -- A promotion has arrived after its lease, or the cleanup did not run.
   end
-  if ok and info.master_link_status == "up" then return {} end
-  return { replica = { severity = "warning", after_ms = 30000, remedy = "see the log of Redis",
-    cause = ("Redis does not replicate from %s: %s"):format(primary.node, err or "connecting") } }
+  if info.master_host ~= host or tonumber(info.master_port) ~= port then
+    follower:call("REPLICAOF", host, port) -- If this fails, the link stays down, and check() reports it.
+  end
+end
+
+mk.health.monitor(function()
+  follow_primary()
+  local is_healthy, reason = singleton:is_healthy()
+  if is_healthy or not reason then return {} end
+  return { redis = { severity = "warning", after_ms = 10000, cause = reason, remedy = "see Redis's log" } }
 end, { prefix = PRIMARY })

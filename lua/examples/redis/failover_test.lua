@@ -16,23 +16,32 @@ end
 
 local function bulk(text) return text and ("$%d\r\n%s\r\n"):format(#text, text) or "$-1\r\n" end
 
--- A server is { host, port, epoch, offset, has_address, is_down }. It is a primary if it has no host.
-local function execute(c, server, words)
+-- A server is { host, port, epoch, offset, has_address, link_down_s, is_down, is_full, is_frozen }. It is a
+-- primary if it has no host, and does not replicate while it is frozen.
+local function execute(c, servers, server, words)
   local name = words[1]
   if name == "REPLICAOF" then
     server.host, server.port = words[2] ~= "NO" and words[2] or nil, words[3]
     return "+OK\r\n"
   end
-  if name == "PING" then return "+PONG\r\n" end
   if name == "GET" then return bulk(server.epoch) end
+  if name == "DBSIZE" then return ":1\r\n" end
   if name == "INFO" then
-    return bulk(("master_host:%s\r\nmaster_port:%s\r\nmaster_link_status:up\r\nmaster_repl_offset:%d\r\n")
-      :format(server.host or "", server.port or "", server.offset))
+    return bulk(("role:%s\r\nmaster_host:%s\r\nmaster_port:%s\r\nmaster_repl_offset:%d\r\n%s")
+      :format(server.host and "slave" or "master", server.host or "", server.port or "", server.offset,
+        server.link_down_s and "master_link_down_since_seconds:" .. server.link_down_s or ""))
   end
-  if name == "BLPOP" then c:run_for(500) end
-  if server.host then return "-READONLY\r\n" end
-  if name == "SET" then server.epoch = words[3] end
-  return name == "SET" and "+OK\r\n" or "*-1\r\n"
+  if name == "SET" then
+    if server.host or server.is_full then return "-the write is refused\r\n" end
+    server.epoch = words[3]
+    return "+OK\r\n"
+  end
+  c:run_for(500) -- WAIT and XREAD block.
+  if name == "XREAD" then return "*-1\r\n" end
+  for _, other in ipairs(servers) do
+    if other ~= server and other.epoch == server.epoch then return ":1\r\n" end
+  end
+  return ":0\r\n"
 end
 
 local function find_primary(servers)
@@ -52,7 +61,7 @@ local function start()
       if upstream and not upstream.host and not server.is_frozen then
         server.epoch, server.offset = upstream.epoch, upstream.offset
       end
-      local reply = execute(c, server, words)
+      local reply = execute(c, servers, server, words)
       if server.is_down then return end
       connection:send(reply)
     end
@@ -105,11 +114,12 @@ t.it("prefers current data to the void writes of a former primary", function()
   local c <close>, servers = start()
   local old = wait_steady(c, servers)
   c:run_for(3000)
-  servers[old].offset, servers[old].is_frozen = 9000, true
+  servers[old].offset = 9000
   for id = 1, 3 do servers[id].is_frozen = true end
   c:crash(old)
   c:run_for(1000)
   local second = find_primary(servers)
+  t.ok(servers[old].host, "the cleanup has demoted the old primary")
   local third = 6 - old - second
   servers[third].is_frozen = false
   c:restart(old)
@@ -119,15 +129,26 @@ t.it("prefers current data to the void writes of a former primary", function()
   t.eq(find_primary(servers), third)
 end, { seeds = 3 })
 
-t.it("does not promote a server that has lost its data", function()
+t.it("does not promote a server with old data until the operator accepts it", function()
   local c <close>, servers = start()
   wait_steady(c, servers)
-  for _, server in ipairs(servers) do server.host, server.port, server.epoch = "127.0.0.1", "0", nil end
+  c:run_for(3000)
+  for _, server in ipairs(servers) do server.host, server.port, server.epoch = "127.0.0.1", "0", "1" end
   c:run_for(20000)
   t.eq(find_primary(servers), nil)
-  t.ok(c:propose("kv", "delete", { key = "redis/primary" }))
+  t.ok(c:propose("kv", "delete", { key = "redis/epoch" }))
   wait_steady(c, servers)
 end, { timeout_ms = 200000 })
+
+t.it("keeps a primary that refuses writes, and reports a replica without a link", function()
+  local c <close>, servers = start()
+  local primary = wait_steady(c, servers)
+  local replica = primary % 3 + 1
+  servers[primary].is_full, servers[replica].link_down_s = true, 60
+  c:run_for(25000)
+  t.eq(find_primary(servers), primary)
+  t.match(t.ok(c:node(replica):status()).problems[1].cause, "does not replicate")
+end)
 
 t.it("has one primary after any faults", function()
   local c <close>, servers = start()

@@ -12,7 +12,7 @@ local function read_reply(socket)
   if kind == "+" then return rest end
   if kind == ":" then return tonumber(rest) end
   if rest == "-1" then return false end
-  if kind ~= "$" then return nil, "Redis replied " .. line end
+  if kind ~= "$" then return nil, "Redis replied " .. line, kind == "-" end
   local data
   data, err = socket:receive(tonumber(rest) + 2)
   return data and data:sub(1, -3), err
@@ -32,7 +32,7 @@ local function connect(self)
   return ok, err
 end
 
--- Returns the reply to a command, or nil and an error.
+-- Returns the reply to a command, or nil, an error and whether Redis has refused the command.
 function Client:call(...)
   -- After a failed or canceled call, the connection may still deliver the old reply.
   local was_usable = self.is_usable
@@ -41,10 +41,9 @@ function Client:call(...)
     local ok, err = connect(self)
     if not ok then return nil, tostring(err) end
   end
-  local reply, err = exchange(self.socket, ...)
-  if reply == nil then return nil, tostring(err) end
-  self.is_usable = true
-  return reply
+  local reply, err, is_refused = exchange(self.socket, ...)
+  self.is_usable = reply ~= nil or is_refused
+  return reply, err and tostring(err), is_refused
 end
 
 -- Returns the fields of INFO REPLICATION, or nil and an error.
