@@ -30,12 +30,13 @@ local function announce(token)
   if code ~= "NOERROR" and code ~= "NXDOMAIN" then error("the query failed with " .. code, 0) end
 
   local unchanged = { TOKEN_NAME, dns.TXT, dns.NONE } -- The record must not exist.
-  if answers[1] then
+  if answers[1] and answers[1].type == dns.TXT then
     local stored = tonumber(answers[1].data:sub(2))
     if not stored or stored > token then error(TOKEN_NAME .. " has a newer or invalid token", 0) end
     unchanged = { TOKEN_NAME, dns.TXT, dns.IN, 0, answers[1].data }
   end
-  code = dns.ask(config.server, KEY, dns.UPDATE, { config.zone, dns.SOA }, { unchanged }, {
+  local no_alias = { config.name, dns.CNAME, dns.NONE } -- The server would silently ignore the address.
+  code = dns.ask(config.server, KEY, dns.UPDATE, { config.zone, dns.SOA }, { unchanged, no_alias }, {
     { config.name, dns.A, dns.ANY }, -- The class ANY deletes.
     { config.name, dns.A, dns.IN, config.ttl_s, parse_ipv4(address) },
     { TOKEN_NAME, dns.TXT, dns.ANY },

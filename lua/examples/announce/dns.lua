@@ -2,7 +2,8 @@
 -- HMAC-SHA256 (RFC 8945). A record is { name, type, class, ttl, data }.
 local mk = require "moonkeeper"
 
-local dns = { A = 1, SOA = 6, TXT = 16, IN = 1, NONE = 254, ANY = 255, QUERY = 0, UPDATE = 5 << 11 }
+local dns = { A = 1, CNAME = 5, SOA = 6, TXT = 16, IN = 1, NONE = 254, ANY = 255,
+  QUERY = 0, UPDATE = 5 << 11 }
 
 local TSIG, FUDGE_S = 250, 300
 local CODES = { [0] = "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "YXDOMAIN",

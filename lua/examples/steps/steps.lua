@@ -13,6 +13,7 @@ local mk = require "moonkeeper"
 ---@field delay_ms integer? Delay before the first attempt. Default: 0.
 
 local RETRY_MS, RETRY_MAX_MS, ATTEMPTS = 10000, 3600000, 5
+local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 16384, 400
 
 local function find_step(steps, name)
   for i, step in ipairs(steps) do
@@ -31,13 +32,21 @@ local function save(job, version, progress, key)
   local ops = { { op = "set", key = key or job.key, value = progress } }
   if key then table.insert(ops, { op = "delete", key = job.key }) end
   local conditions = { compare = { { key = job.key, version = version } }, fence = job.held }
+  local _ <close> = setmetatable({}, { __close = function() mk.health.clear(job.key) end })
   while true do
     local results, err = mk.kv.txn(ops, conditions)
     if results then return results[1].version end
     if err.code == "conflict" then return nil end
-    mk.log.warn("cannot save the job", { job = job.key, err = tostring(err) })
+    mk.health.report(job.key, { severity = "warning", cause = ("cannot save %s: %s"):format(job.key, err) })
     mk.task.sleep(1000)
   end
+end
+
+-- A result that cannot be saved is an error of its step, and must not affect other jobs.
+local function attempt(step, context)
+  local result = step.run(context)
+  if #assert(mk.msgpack.encode { result }) > RESULT_BYTES_MAX then error("the result exceeds 16 KiB", 0) end
+  return result
 end
 
 -- Makes one transition: starts the job, waits, gives up, or makes an attempt.
@@ -55,12 +64,14 @@ local function advance(job, progress, version)
   progress.attempt, progress.error = progress.attempt + 1, "the attempt was interrupted"
   version = save(job, version, progress)
   if not version then return end
-  local ok, result = pcall(step.run, { id = job.id, results = progress.results, token = job.held.token })
+  local ok, result = pcall(attempt, step, { id = job.id, results = progress.results, token = job.held.token })
   if not ok then
     mk.task.checkpoint() -- Raises the error again if it was a cancellation.
     mk.log.warn("step failed", { job = job.key, step = step.name, err = tostring(result) })
     local delay_ms = math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
-    progress.error, progress.due_ms = tostring(result), mk.time.cluster_time_ms() + math.floor(delay_ms)
+    local message = tostring(result)
+    if #message > ERROR_BYTES_MAX then message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)" end
+    progress.error, progress.due_ms = message, mk.time.cluster_time_ms() + math.floor(delay_ms)
     return save(job, version, progress)
   end
   progress.results[step.name] = result
