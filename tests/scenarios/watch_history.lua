@@ -182,6 +182,7 @@ t.describe("the key history", function()
   t.it("still proves one key unchanged if its transfer fails", function()
     local c <close> = start(3, 4 << 20)
     local from, leader = set(c, "lock", 1) + 1, c:wait_leader().id
+    catch_up(c, leader % 3 + 1)
     c:run_for(100)
     local victim = install_snapshot(c, function()
       set(c, "lock/b", 1)
