@@ -139,10 +139,9 @@ include(GNUInstallDirs)
 install(TARGETS moonkeeper)
 install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta) # Editor annotations.
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
-foreach(page CONTRIBUTING.md README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
-             conf/REFERENCE.md conf/dashboard.png conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
-             conf/service.lua conf/vip.lua conf/systemd/vip.conf scripts/README.md tests/README.md tests/report.png SECURITY.md
-             COMPATIBILITY.md)
+file(GLOB manual_pages CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}
+     *.md lua/*.md lua/*.png lua/reference/*.md scripts/*.md conf/*.md conf/*.png conf/guide/*.md conf/patroni/*)
+foreach(page ${manual_pages} conf/service.lua conf/vip.lua conf/systemd/vip.conf)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()

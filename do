@@ -28,6 +28,7 @@ Usage: ./do COMMAND
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
       --seconds N       Set the duration per fuzzer
   reference             Regenerate the reference documentation
+  docs                  Check all links, and build the manual as a site in build/manual/
   mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
       --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
@@ -291,6 +292,13 @@ do_fuzz() {
     [ "$failed" -eq 0 ]
 }
 
+do_docs() {
+    install_packages python3 mkdocs
+    tests/lint/manual.py --build build/manual
+    log "Open build/manual/index.html. Searching requires a web server:"
+    log "    python3 -m http.server --bind 127.0.0.1 --directory build/manual"
+}
+
 do_reference() {
     do_build
     exec python3 tests/lint/reference.py build/moonkeeper
@@ -315,10 +323,8 @@ do_package() {
     revision=$(git rev-list --count HEAD 2>/dev/null || echo 1) # a later commit is an upgrade
     maintainer="${DEBFULLNAME:-moonkeeper} <${DEBEMAIL:-moonkeeper@$(uname -n)}>"
     rm -rf "$dir"
-    mkdir -p "$tree/tests"
-    cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md CONTRIBUTING.md ARCHITECTURE.md SECURITY.md \
-        COMPATIBILITY.md LICENSE src lua scripts conf "$tree"
-    cp tests/README.md tests/report.png "$tree/tests"
+    mkdir -p "$tree"
+    cp -R CMakeLists.txt CMakePresets.json ./*.md LICENSE src lua scripts conf "$tree"
     mv "$tree/conf/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"
     sed "s/@MAINTAINER@/$maintainer/" "$tree/debian/control.in" >"$tree/debian/control"
@@ -343,6 +349,7 @@ endurance) do_endurance "$@" ;;
 mutate) do_mutate "$@" ;;
 fuzz) do_fuzz "$@" ;;
 reference) do_reference ;;
+docs) do_docs ;;
 package) do_package "$@" ;;
 clean) rm -rf build build-* ;;
 help | -h | --help) usage ;;

@@ -3,7 +3,7 @@
 --   moonkeeper dev -c conf/backup.lua
 --   moonkeeper backup --verify /tmp/FILE
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/backup.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -3,7 +3,7 @@
 --   moonkeeper dev -c conf/cron.lua
 --   moonkeeper cron list
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/cron.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -4,7 +4,7 @@
 --   etcdctl --endpoints 127.0.0.1:7119 put foo bar
 --   moonkeeper kv get foo
 --
--- See scripts/README.md for the differences from etcd. `dev` overrides the IDs, addresses and
+-- See scripts/etcd.md for the differences from etcd. `dev` overrides the IDs, addresses and
 -- directories. In production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -46,7 +46,7 @@ return {
 
   -- Alternatively, the secret can be supplied in a file or in MOONKEEPER_SECRET. In that case, a deadline
   -- (bootstrap_until) is required, after which a node with an empty data directory needs a join token.
-  -- See "Bootstrapping and joining with start" in README.md.
+  -- See "Bootstrapping and joining with start" in guide/setup.md.
   -- secret_file = "/run/secrets/bootstrap",
   -- bootstrap_until = "2027-01-31T12:00:00Z",
   -- join_token_file = "/run/secrets/join",
@@ -83,7 +83,7 @@ return {
   data_dir = "data/n1",
 
   -- The range of the randomized election timeout, and the heartbeat interval. The interval should be at most
-  -- a third of the minimum timeout. See "Choosing timeouts" in README.md.
+  -- a third of the minimum timeout. See guide/timeouts.md.
   election_ms = { 1000, 1200 },
   heartbeat_ms = 100,
 

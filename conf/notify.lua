@@ -5,7 +5,7 @@
 --   moonkeeper transfer
 --   moonkeeper kv list notify/
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/notify.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -4,7 +4,7 @@
 --   curl -X POST -d hello 'http://127.0.0.1:7129/req?age=1'
 --   moonkeeper kv list request/
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/request.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -5,7 +5,7 @@
 --   moonkeeper tasks submit --label gpu --exclusive -- sleep 5
 --   moonkeeper tasks list
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/tasks.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

@@ -4,7 +4,7 @@
 --   moonkeeper transfer
 --   moonkeeper kv list worker/
 --
--- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- See scripts/worker.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
 return {
   cluster = "demo",

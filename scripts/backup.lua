@@ -1,4 +1,4 @@
--- backup: scheduled backups of the cluster state. See scripts/README.md for settings and
+-- backup: scheduled backups of the cluster state. See scripts/backup.md for settings and
 -- guarantees.
 --
 -- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and then runs

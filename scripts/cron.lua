@@ -1,4 +1,4 @@
--- cron: runs each scheduled job once per slot across the cluster. See scripts/README.md for
+-- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for
 -- settings, keys and guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
 -- A slot is a point in time at which a job is scheduled to run. The leader processes slots in order and

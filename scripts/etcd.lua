@@ -1,4 +1,4 @@
--- etcd: serves the etcd v3 API over gRPC and JSON on the same keys as mk.kv. See scripts/README.md
+-- etcd: serves the etcd v3 API over gRPC and JSON on the same keys as mk.kv. See scripts/etcd.md
 -- for the differences from etcd.
 --
 --   etcd.grpc            the gRPC protocol

@@ -1,5 +1,5 @@
 -- notify: delivers election, term, quorum, membership and health events, and changes to keys, to a
--- webhook or a program. See scripts/README.md for settings, keys and guarantees.
+-- webhook or a program. See scripts/notify.md for settings, keys and guarantees.
 --
 -- Every node records the events that it observes under a deterministic key, and the first write
 -- wins. The leader delivers each event and records the outcome:

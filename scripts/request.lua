@@ -1,5 +1,5 @@
 -- request: replicates HTTP requests received by any node. A request such as POST /req?age=1 gets
--- status 200 once it is durable on a majority. See scripts/README.md for settings, keys and
+-- status 200 once it is durable on a majority. See scripts/request.md for settings, keys and
 -- guarantees.
 local mk = require "moonkeeper"
 

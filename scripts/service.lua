@@ -1,5 +1,5 @@
 -- service: runs groups of virtual IP addresses and systemd units, each on at most one healthy node. See
--- scripts/README.md for settings and guarantees. bundled:vip uses the same modules.
+-- scripts/service.md for settings and guarantees. bundled:vip uses the same modules.
 --
 --   service.group       shared settings, and the singleton of a group
 --   service.holder      starting, keeping and stopping a group on the node that holds it

@@ -1,4 +1,4 @@
--- tasks: a task queue that distributes work to nodes with free slots. See scripts/README.md for
+-- tasks: a task queue that distributes work to nodes with free slots. See scripts/tasks.md for
 -- settings, keys and guarantees.
 --
 -- The entire state of a task is stored in the key tasks/task/ID, and every change is a compare-and-swap:

@@ -1,4 +1,4 @@
--- worker: supervises programs that must run as a single instance in the cluster. See scripts/README.md for
+-- worker: supervises programs that must run as a single instance in the cluster. See scripts/worker.md for
 -- settings, keys and guarantees.
 --
 -- A worker that exits is restarted with exponential backoff. After repeated failures, it moves to another

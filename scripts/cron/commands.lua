@@ -1,5 +1,5 @@
 -- The `moonkeeper cron` subcommands. They run in the client process and communicate with the
--- bundled script through its keys (see scripts/README.md).
+-- bundled script through its keys (see scripts/cron.md).
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"

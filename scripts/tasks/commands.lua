@@ -1,5 +1,5 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process and communicate with the
--- bundled script through its keys (see scripts/README.md).
+-- bundled script through its keys (see scripts/tasks.md).
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"

@@ -77,7 +77,7 @@ static void visit_user(struct bytes user, struct restore_review *out)
     add_name(&out->users, get_string(user, "name"));
 }
 
-/* The keys and records of cron and tasks are documented in scripts/README.md. */
+/* The keys and records of cron and tasks are documented in scripts/cron.md and tasks.md. */
 static void visit_job(struct bytes item, struct restore_review *out)
 {
     struct bytes job = view_get(item, "value"), name = get_string(job, "name");

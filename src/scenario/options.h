@@ -4,7 +4,7 @@
 
 #include "scenario/target.h"
 
-/* Parses a MessagePack map, applying the defaults in tests/README.md. seed is the test's seed. The
+/* Parses a MessagePack map, applying the defaults in lua/TESTING.md. seed is the test's seed. The
  * caller must close *out even on failure. Errors: INVALID. */
 enum err options_read(struct bytes map, uint64_t seed, struct target_options *out,
                       struct errmsg *errmsg);

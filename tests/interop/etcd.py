@@ -2,7 +2,7 @@
 """Differential test: sends the same random requests to etcd and to bundled:etcd, over JSON and gRPC.
 
 MK_SEED sets the seed and MK_ETCD_SECONDS the duration. The permitted differences are
-documented in scripts/README.md and removed by normalize()."""
+documented in scripts/etcd.md and removed by normalize()."""
 import contextlib
 import http.client
 import json

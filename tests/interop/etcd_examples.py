@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the etcd client examples and the migration commands of scripts/README.md, with TLS and a user."""
+"""Runs the etcd client examples and the migration commands of scripts/etcd.md, with TLS and a user."""
 import contextlib
 import os
 import pathlib
@@ -18,14 +18,14 @@ from etcd_grpc import EtcdClient  # noqa: E402
 from postgres import Etcd  # noqa: E402
 from secured import secured_cluster, users  # noqa: E402
 
-PAGE = pathlib.Path(__file__).resolve().parents[2] / "scripts/README.md"
+PAGE = pathlib.Path(__file__).resolve().parents[2] / "scripts/etcd.md"
 GOPATH = pathlib.Path("/usr/share/gocode")
 SYSTEM_PYTHON = "/usr/bin/python3"  # Debian's packages are not installed for other interpreters.
 PREFIX = {"key": b"/app/", "range_end": b"/app0"}
 
 
 def code_blocks(heading, language):
-    section = PAGE.read_text().split(f"\n### {heading}\n")[1].split("\n### ")[0]
+    section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return [textwrap.dedent(block) for block in re.findall(rf"```{language}\n(.*?) *```", section, re.S)]
 
 

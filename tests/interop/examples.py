@@ -166,7 +166,7 @@ class Haproxy(Example):
             f"listen web\n  bind {self.directory}/web.sock\n" + "".join(f"  server n{i} 127.0.0.1:{i}\n" for i in (1, 2, 3)))
         self.spawn("haproxy", "-db", "-q", "-f", self.directory / "haproxy.cfg")
         wait_until(lambda: self.state("n1"), TIMEOUT, "HAProxy")
-        source = re.search(r"## Sockets.*?```lua\n(.*?)```", (LUA / "REFERENCE.md").read_text(), re.S)[1]
+        source = re.search(r"```lua\n(.*?)```", (LUA / "reference/sockets.md").read_text(), re.S)[1]
         self.assertLess(source.count("\n"), 15)
         (self.directory / "hook.lua").write_text(source.replace("/run/haproxy", str(self.directory)))
         self.deploy(self.directory / "hook.lua")

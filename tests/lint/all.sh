@@ -76,6 +76,7 @@ check headers headers
 check layers tests/lint/layers.sh
 check forbidden tests/lint/forbidden.sh
 check released tests/lint/released.sh
+check links tests/lint/manual.py
 check luacheck lua
 check luacheck-node lua_in_nodes
 check python python

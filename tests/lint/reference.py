@@ -12,6 +12,7 @@ Also generates the event declarations for the Lua language server, and the signa
 `moonkeeper lint` checks.
 
 With --check, fails if a page is out of date instead of rewriting it."""
+import glob
 import json
 import os
 import re
@@ -21,7 +22,7 @@ import textwrap
 
 WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
-PAGES = [os.path.join("lua", "REFERENCE.md"), os.path.join("conf", "REFERENCE.md")]
+PAGES = [*sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)), os.path.join("conf", "REFERENCE.md")]
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")
 SIGNATURES = os.path.join(ROOT, "lua", "moonkeeper", "lint", "signatures.lua")

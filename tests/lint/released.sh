@@ -47,12 +47,11 @@ documented_names() {
     sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/s/^- \**`\([^`( ]*\).*/\1/p' | sort -u
 }
 
+# check_names PATH...: the reference consists of those of the paths that a commit has.
 check_names() {
-    for page in lua/REFERENCE.md conf/REFERENCE.md; do
-        removed=$(git show "$commit:$page" | documented_names |
-            grep -vxF "$(documented_names <"$page")" | paste -sd ' ')
-        [ -z "$removed" ] || fail "$page no longer documents these names from $release: $removed"
-    done
+    removed=$(git grep -h '' "$commit" -- "$@" | documented_names |
+        grep -vxF "$(git grep -h '' -- "$@" | documented_names)" | paste -sd ' ')
+    [ -z "$removed" ] || fail "$1 no longer documents these names from $release: $removed"
 }
 
 while read -r release commit; do
@@ -61,7 +60,8 @@ while read -r release commit; do
     elif git cat-file -e "$commit" 2>/dev/null; then
         check_machines
         check_cluster_version
-        check_names
+        check_names lua/REFERENCE.md lua/reference
+        check_names conf/REFERENCE.md
     else
         fail "cannot find commit $commit of release $release; run git fetch --unshallow"
     fi

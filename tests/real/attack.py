@@ -35,7 +35,7 @@ from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 60))
-MEMORY_MAX_MIB = 3 * 64 + 280 + 128  # See "State quota" in conf/README.md. The last term is for bundled:etcd.
+MEMORY_MAX_MIB = 3 * 64 + 280 + 128  # See "State quota" in conf/guide/limits.md. The last term is for bundled:etcd.
 DISK_MAX_MIB = 1024  # See "Disk usage".
 LEASE_SECONDS = 10
 MEGABYTE = "x" * 1000000

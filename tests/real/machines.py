@@ -12,7 +12,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 60
-REFERENCE = pathlib.Path(__file__).parent / ".." / ".." / "lua" / "REFERENCE.md"
+REFERENCE = pathlib.Path(__file__).parent / ".." / ".." / "lua" / "reference" / "state-machines.md"
 USERS = """
 return {
   name = "accounts", version = 1,

@@ -264,10 +264,10 @@ class Formats(Runner):
 
 
 class Readme(Runner):
-    """Runs the examples in tests/README.md."""
+    """Runs the examples in lua/TESTING.md."""
 
     def test_every_example_passes(self):
-        self.check(os.path.join("tests", "README.md"), 4)
+        self.check(os.path.join("lua", "TESTING.md"), 4)
 
     def check(self, page, least):
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", page)) as f:

@@ -61,7 +61,7 @@ local function advance(job, progress, version)
   if wait_ms > 0 then return mk.task.sleep(math.min(wait_ms, 10000)) end
 
   -- The attempt is recorded first, so that a step that crashes its host is not repeated forever.
-  progress.attempt, progress.error = progress.attempt + 1, "the attempt was interrupted"
+  progress.attempt, progress.error = progress.attempt + 1, "still running, or interrupted"
   version = save(job, version, progress)
   if not version then return end
   local ok, result = pcall(attempt, step, { id = job.id, results = progress.results, token = job.held.token })

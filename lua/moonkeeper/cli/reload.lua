@@ -55,7 +55,7 @@ return {
   synopsis = "reload [--all] [--force]", run = run,
   about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. If a script "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
-    .. "in progress. See lua/REFERENCE.md for the state that is preserved across a reload.",
+    .. "in progress. See lua/reference/reloading.md for the state that is preserved across a reload.",
   flags = {
     { "all", false, "reload every node, one at a time, and stop at the first failure", "a" },
     { "force", false, "also restart applications whose code is unchanged" },

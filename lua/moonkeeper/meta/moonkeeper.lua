@@ -625,7 +625,7 @@ function mk.kv.protect(prefix, opts) end
 ---@param opts mk.WatchOptions?
 ---@return mk.Watch watch, mk.Error? err
 function mk.kv.watch(prefix, opts) end
--- Creates or resumes a [durable subscription](#durable-subscriptions) and calls fn(changes, lead)
+-- Creates or resumes a [durable subscription](kv.md#durable-subscriptions) and calls fn(changes, lead)
 -- on the leader for each batch. Removing the hook stops delivery but keeps the subscription. In an
 -- `as_user` route, the call fails with `denied`.
 ---@param name string up to 48 letters, digits, `_`, `-` and `.`
@@ -833,7 +833,7 @@ function mk.singleton(name, fn, opts) end
 ---@class mk.ExecOptions: mk.Options
 ---@field env table<string, string>? Variables added to the node's environment.
 ---@field cwd string? Working directory.
----@field user string? [Account](../conf/README.md#running-programs-as-other-users) to run as.
+---@field user string? [Account](../../conf/guide/other-users.md) to run as.
 ---@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Has no effect with `user`, or if the node runs as root. Default: true.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
@@ -901,7 +901,7 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult? result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Registers a [cleanup command](#cleanup-commands) for the enclosing singleton, `mk.lock.with` or
+-- Registers a [cleanup command](singletons.md#cleanup-commands) for the enclosing singleton, `mk.lock.with` or
 -- `lease:run`. Raises an error on failure. `timeout_ms` limits each attempt and defaults to 200.
 ---@async
 ---@param argv string[]
@@ -938,7 +938,7 @@ mk.job = {}
 ---@field max_output integer? Maximum bytes captured per stream. Default: 1 MiB.
 
 -- Returns a schema for `mk.config.declare` that combines the
--- [shared job settings](../scripts/README.md#settings-of-a-job) with the script's own, which take
+-- [shared job settings](../../scripts/README.md#settings-of-a-job) with the script's own, which take
 -- precedence.
 ---@param own table<string, mk.ConfigRule>
 ---@param selected string[]? names of the shared settings to include; defaults to all
@@ -1605,7 +1605,7 @@ function mk.health.on_trial_end(fn) end
 ---@class mk.history
 mk.history = {}
 
---- Adds an event to the cluster's [event history](../conf/README.md#event-history) without waiting.
+--- Adds an event to the cluster's [event history](../../conf/guide/monitoring.md#event-history) without waiting.
 --- If an event with the same kind, subject and severity keeps recurring within 15 minutes, the fourth and
 --- later occurrences are merged into one record.
 --- An app can record 200 events per second on each node; further events are dropped.

@@ -387,7 +387,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "test FILE|DIR... | --swarm  [--seed N] [--seeds N] [--real]",
         .description =
-            "Run cluster and script tests written in Lua (see tests/README.md). Simulated runs "
+            "Run cluster and script tests written in Lua (see lua/TESTING.md). Simulated runs "
             "are\n"
             "deterministic. A failure prints the seed, the last events and a command to reproduce "
             "it.\n\n"

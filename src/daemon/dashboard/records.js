@@ -1,4 +1,4 @@
-// Helpers for the records of the bundled scripts, which scripts/README.md describes. Users can write
+// Helpers for the records of the bundled scripts, which scripts/*.md describe. Users can write
 // them, so any field can be missing or have another type.
 import { toText } from "./dom.js";
 import { details, quote } from "./widgets.js";

@@ -126,7 +126,14 @@ static void documentation_examples_run(void **state)
 {
     (void)state;
     assert_true(run_examples_of("lua/TUTORIAL.md") >= 4);
-    assert_true(run_examples_of("lua/REFERENCE.md") >= 10);
+    glob_t pages;
+    assert_int_equal(glob("lua/reference/*.md", 0, NULL, &pages), 0);
+    int count = 0;
+    for (size_t i = 0; i < pages.gl_pathc; i++) {
+        count += run_examples_of(pages.gl_pathv[i]);
+    }
+    globfree(&pages);
+    assert_true(count >= 10);
 }
 
 static void stubs_match_api(void **state)
