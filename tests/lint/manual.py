@@ -1,0 +1,109 @@
+#!/usr/bin/env python3
+"""Checks the links of all Markdown files, and optionally builds the manual: manual.py [--build DIRECTORY]
+
+MkDocs 1.4 checks neither anchors nor links to other kinds of files, so the check is done here. The
+navigation of the site is derived from MANUAL.md."""
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+INDEX = "MANUAL.md"
+USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/reference/")
+LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
+
+
+def read_prose(page):
+    return re.sub(r"(?ms)^ *```.*?^ *```", "", (ROOT / page).read_text())
+
+
+def list_anchors(page):
+    headings = re.findall(r"(?m)^#+ (.*)", read_prose(page))
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def list_links(page):
+    """Returns the target, relative to the root, and the anchor of each local link."""
+    links = [link.partition("#") for link in LINK.findall(re.sub(r"`[^`\n]*`", "", read_prose(page)))]
+    return [(os.path.normpath(os.path.join(os.path.dirname(page), path)) if path else page, anchor)
+            for path, _, anchor in links]
+
+
+def find_errors(pages):
+    anchors = {page: list_anchors(page) for page in pages}
+    for page in pages:
+        for target, anchor in list_links(page):
+            if not (ROOT / target).exists():
+                yield f"{page}: cannot find {target}"
+            elif anchor and anchor not in anchors.get(target, ()):
+                yield f"{page}: {target} has no heading #{anchor}"
+    listed = {target for index in (INDEX, "lua/REFERENCE.md") for target, _ in list_links(index)}
+    for page in pages:
+        if USER_PAGES.match(page) and page not in listed:
+            yield f"{page}: add the page to {INDEX} or lua/REFERENCE.md"
+
+
+def list_entries(page, text):
+    """Converts a Markdown list of links to MkDocs' navigation. The Lua reference is an index itself."""
+    entries = []
+    for title, path in re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", text):
+        target = os.path.join(os.path.dirname(page), path)
+        is_index = target == "lua/REFERENCE.md"
+        entries.append({title: [{"Overview": target}, *list_entries(target, read_prose(target))] if is_index else target})
+    return entries
+
+
+def make_navigation():
+    navigation = [{"Contents": INDEX}]
+    for section in read_prose(INDEX).split("\n## ")[1:]:
+        own, *groups = section.split("\n### ")
+        navigation.append({section.split("\n")[0]: list_entries(INDEX, own) + [
+            {group.split("\n")[0]: list_entries(INDEX, group)} for group in groups]})
+    return navigation
+
+
+def indent_list_contents(text):
+    """Python-Markdown requires four spaces where CommonMark accepts the width of the list marker."""
+    lines, extra = [], 0
+    for is_code, part in zip([False, True] * len(text), re.split(r"(?ms)(^```.*?^```$)", text)):
+        for line in part.splitlines(keepends=True):
+            marker = None if is_code else re.match(r"(- |\d+\. )", line)
+            if marker or line[0] not in " \n":
+                extra = 4 - len(marker[0]) if marker else 0
+            lines.append(" " * extra + line if line[0] == " " else line)
+    return "".join(lines)
+
+
+def build(pages, site):
+    with tempfile.TemporaryDirectory() as directory:
+        source = pathlib.Path(directory, "source")
+        for path in {*pages, *(target for page in pages for target, _ in list_links(page))}:
+            (source / path).parent.mkdir(parents=True, exist_ok=True)
+            if path in pages:
+                (source / path).write_text(indent_list_contents((ROOT / path).read_text()))
+            elif (ROOT / path).is_file():
+                shutil.copy(ROOT / path, source / path)
+        # JSON is a subset of YAML. The theme would load its syntax highlighter from the network.
+        config = pathlib.Path(directory, "mkdocs.yml")
+        config.write_text(json.dumps({
+            "site_name": "moonkeeper", "docs_dir": str(source), "site_dir": os.path.abspath(site), "nav": make_navigation(),
+            "use_directory_urls": False, "theme": {"name": "mkdocs", "highlightjs": False}}))
+        return subprocess.run(["mkdocs", "build", "--quiet", "--strict", "--config-file", config]).returncode
+
+
+def main():
+    if len(sys.argv) != 1 and (len(sys.argv) != 3 or sys.argv[1] != "--build"):
+        sys.exit(__doc__.splitlines()[0])
+    pages = sorted(str(path.relative_to(ROOT)) for pattern in ("*.md", *(name + "/**/*.md" for name in (
+        "conf", "lua", "scripts", "src", "tests"))) for path in ROOT.glob(pattern) if "node_modules" not in path.parts)
+    errors = list(find_errors(pages))
+    sys.exit("\n".join(errors) or (build(pages, sys.argv[2]) if sys.argv[1:] else 0))
+
+
+if __name__ == "__main__":
+    main()
