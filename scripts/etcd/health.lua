@@ -25,13 +25,23 @@ end
 
 -- All watches share one request to the node, so that their number does not affect it.
 local latest, expires_ms = nil, 0
-local poll_slot = mk.task.channel(1)
-local POLLING = setmetatable({}, { __close = function() poll_slot:recv(0) end })
+local is_polling, polled = false, mk.task.event()
+-- This also runs in a canceled task, which cannot use a channel.
+local POLLING = setmetatable({}, {
+  __close = function()
+    is_polling = false
+    polled:set()
+  end,
+})
 
 local function poll_status()
-  poll_slot:send(true)
-  local _ <close> = POLLING
+  while is_polling do
+    polled:clear()
+    polled:wait()
+  end
   if mk.time.now_ms() >= expires_ms then
+    is_polling = true
+    local _ <close> = POLLING
     latest = read_status()
     expires_ms = mk.time.now_ms() + POLL_MS
   end

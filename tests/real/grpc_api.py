@@ -282,10 +282,10 @@ class Locks(GrpcTest):
     def test_waiters_follow_a_client_side_holder_in_order(self):
         holder, *others = leases = [self.lease() for _ in range(4)][::-1]
         self.client.call("Put", key=self.key(holder), lease=holder)
-        for lease, call in zip(leases, [self.enqueue(lease) for lease in others]):
+        for lease, successor, call in zip(leases, others, [self.enqueue(lease) for lease in others]):
             released = revision_of(self.client.call("Unlock", key=self.key(lease)))
             response = call.receive()
-            self.assertEqual(response["key"], self.key(lease - 1))
+            self.assertEqual(response["key"], self.key(successor))
             self.assertGreaterEqual(revision_of(response), released)
 
     def test_canceled_waiter_leaves_the_queue(self):
@@ -348,6 +348,11 @@ class Locks(GrpcTest):
         self.assertEqual(self.client.call("HealthWatch", service="other"), {"status": "SERVICE_UNKNOWN"})
         with self.assert_status(5, "unknown service"):
             self.client.call("HealthCheck", service="other")
+
+    def test_canceled_health_watch_does_not_block_later_ones(self):
+        for _ in range(20):
+            self.client.open("HealthWatch").send(end=True).stream.cancel()
+        self.assertIn("status", self.client.call("HealthWatch"))
 
 
 class ShortHistory(GrpcTest):
