@@ -64,6 +64,7 @@ end
 ---@field state "joining"|"waiting"|"settled" A settled place is not removed when its call ends.
 ---@field written integer? Revision at which this call wrote the key.
 ---@field created integer? Creation revision of the key, which determines its position.
+---@field has_predecessor boolean? Whether this call has seen a key ahead of its own.
 
 -- Removes the key of a call that has failed or was canceled. The client may already have repeated the call on
 -- another node, and may even own the lock. The key is therefore removed only if no other call has written it.
@@ -72,8 +73,12 @@ end
 local function leave(place)
   if place.state == "settled" then return end
   local is_untouched = { key = place.key, version = place.written, changes = not place.written and 1 or nil }
-  local delete = { op = "delete", key = place.key }
-  core.notify("propose", "kv", "txn", { compare = { is_untouched }, ops = { delete } },
+  local compare, delete = { is_untouched }, { op = "delete", key = place.key }
+  -- An older key may belong to the owner, who has merely repeated its call.
+  if place.written and not place.has_predecessor then
+    table.insert(compare, { key = place.key, created = place.written })
+  end
+  core.notify("propose", "kv", "txn", { compare = compare, ops = { delete } },
     { timeout_ms = place.written and LEAVE_TIMEOUT_MS })
 end
 
@@ -141,6 +146,7 @@ function lock.acquire(request, value, req, respond)
   end
   check_place(place, LOCAL_READ)
   if find_predecessor(place).item then
+    place.has_predecessor = true
     return function() return finish(wait_for_turn(place, req)) end
   end
   return finish(check_place(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
