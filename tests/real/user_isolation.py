@@ -145,8 +145,10 @@ class UserIsolation(unittest.TestCase):
         for i in range(1200):  # A connection starts only 128 calls of each method at a time.
             calls.append(client.open(f"/r/{i // 100}", metadata))
             calls[-1].write(prefixed(b""), end=True)
+        while not (rejected := [call for call in calls if call.ended]):
+            client.read_frame()
         with self.assertRaisesRegex(GrpcError, "status 14: .*limits.client_bytes"):
-            calls[-1].receive()
+            rejected[0].receive()
         self.assertEqual(self.get("/r/resume", self.other)[0], 200)
         self.assertEqual([call.receive() for call in calls[:500]], [None] * 500)
 
