@@ -40,9 +40,10 @@ struct descriptors descriptors_allocate(uint32_t clients_wanted, uint32_t http_w
     if (limit < wanted) {
         d.clients = min_u32(d.clients, limit * CLIENTS_SHARE / 16);
         d.accepted = min_u32(d.accepted, limit * ACCEPTED_SHARE / 16);
-        const uint32_t others = d.clients + d.accepted + OWN_MAX, share = limit * HTTP_SHARE / 16;
-        d.http = min_u32(d.http, limit > others + share ? limit - others : share);
         d.sockets = min_u32(d.sockets, limit * SOCKETS_SHARE / 16);
+        const uint32_t others = d.clients + d.accepted + d.sockets + OWN_MAX;
+        const uint32_t share = limit * HTTP_SHARE / 16;
+        d.http = min_u32(d.http, limit > others + share ? limit - others : share);
     }
     return d;
 }
