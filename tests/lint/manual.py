@@ -88,11 +88,13 @@ def build(pages, site):
                 (source / path).write_text(indent_list_contents((ROOT / path).read_text()))
             elif (ROOT / path).is_file():
                 shutil.copy(ROOT / path, source / path)
+        (source / "tables.css").write_text(".rst-content table.docutils td { white-space: normal; }\n")
         # JSON is a subset of YAML. The theme would load its syntax highlighter from the network.
         config = pathlib.Path(directory, "mkdocs.yml")
         config.write_text(json.dumps({
             "site_name": "moonkeeper", "docs_dir": str(source), "site_dir": os.path.abspath(site), "nav": make_navigation(),
-            "use_directory_urls": False, "theme": {"name": "mkdocs", "highlightjs": False}}))
+            "use_directory_urls": False, "extra_css": ["tables.css"],
+            "theme": {"name": "readthedocs", "highlightjs": False}}))
         return subprocess.run(["mkdocs", "build", "--quiet", "--strict", "--config-file", config]).returncode
 
 
