@@ -9,13 +9,13 @@
 #include <string.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
-#include <sys/pidfd.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include "base/assert.h"
 #include "base/min.h"
+#include "os/process/pidfd.h"
 #include "os/process/supervisor.h"
 
 enum { GRACEFUL_STOP_MIN_US = 500000, ORPHAN_POLL_MS = 100 };
@@ -350,7 +350,7 @@ static struct lifetime open_lifetime_fd(void)
     bool use_stdin =
         fstat(STDIN_FILENO, &file) == 0 && !S_ISREG(file.st_mode) && !is_stdin_at_eof();
     return use_stdin ? (struct lifetime){.fd = STDIN_FILENO, .is_stdin = true}
-                     : (struct lifetime){.fd = pidfd_open(getppid(), 0)};
+                     : (struct lifetime){.fd = pidfd_of(getppid())};
 }
 
 static bool is_lifetime_over(const struct lifetime *l)

@@ -7,7 +7,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/pidfd.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -17,6 +16,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/bytes.h"
+#include "os/process/pidfd.h"
 
 enum { LINE_BYTES_MAX = 1 << 16, EXIT_CANNOT_RUN = 127 };
 
@@ -39,7 +39,7 @@ static void on_pidfd_ready(evutil_socket_t fd, short what, void *ctx)
 struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*exit_cb)(void *ctx),
                                         void *ctx)
 {
-    int fd = pidfd_open(pid, 0);
+    int fd = pidfd_of(pid);
     if (fd < 0) {
         return NULL;
     }
@@ -63,9 +63,9 @@ void process_watch_free(struct process_watch *w)
 void process_kill_and_wait(pid_t pid)
 {
     enum { TIMEOUT_MS = 2000 };
-    struct pollfd pidfd = {.fd = pidfd_open(pid, 0), .events = POLLIN};
+    struct pollfd pidfd = {.fd = pidfd_of(pid), .events = POLLIN};
     if (pidfd.fd >= 0) {
-        pidfd_send_signal(pidfd.fd, SIGKILL, NULL, 0);
+        pidfd_kill(pidfd.fd, SIGKILL);
         poll(&pidfd, 1, TIMEOUT_MS);
         close(pidfd.fd);
     }
