@@ -159,8 +159,8 @@ install(FILES conf/systemd/hardening.conf DESTINATION lib/systemd/system/moonkee
 install(FILES conf/systemd/sysusers.conf DESTINATION lib/sysusers.d RENAME moonkeeper.conf)
 install(FILES conf/systemd/tmpfiles.conf DESTINATION lib/tmpfiles.d RENAME moonkeeper.conf)
 if(NOT CMAKE_CROSSCOMPILING)
-    add_custom_command(OUTPUT moonkeeper.1 moonkeeper.bash moonkeeper.zsh DEPENDS moonkeeper conf/manual.sh
-                       COMMAND ${CMAKE_SOURCE_DIR}/conf/manual.sh $<TARGET_FILE:moonkeeper> > moonkeeper.1
+    add_custom_command(OUTPUT moonkeeper.1 moonkeeper.bash moonkeeper.zsh DEPENDS moonkeeper
+                       COMMAND moonkeeper manual roff > moonkeeper.1
                        COMMAND moonkeeper completion bash > moonkeeper.bash
                        COMMAND moonkeeper completion zsh > moonkeeper.zsh)
     add_custom_target(manual ALL DEPENDS moonkeeper.1 moonkeeper.bash moonkeeper.zsh)

@@ -378,7 +378,12 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     }
     if (*exit_code == EXIT_OK && p.help) {
         size_t own = usage->flags_count;
-        help_usage(usage, p.flags + own, p.flags_count - own);
+        const struct help_visitor *visitor = cli->help_visitor;
+        if (visitor != NULL) {
+            visitor->on_usage(visitor->ctx, usage, p.flags + own, p.flags_count - own);
+        } else {
+            help_usage(usage, p.flags + own, p.flags_count - own);
+        }
         return -1;
     }
     if (*exit_code == EXIT_OK) {

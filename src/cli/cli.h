@@ -13,6 +13,8 @@
 
 enum output { OUTPUT_TABLE, OUTPUT_JSON, OUTPUT_SIMPLE };
 
+struct help_visitor;
+
 /* Global options, from flags and the environment. */
 struct cli {
     const char *program;    /* shell-quoted argv[0], used in suggested commands */
@@ -28,6 +30,8 @@ struct cli {
     const char *log_format; /* NULL if unset */
     bool color;             /* on stdout */
     bool color_err;         /* on stderr */
+    /* Receives the declaration of the subcommand in place of --help output; NULL: print it. */
+    const struct help_visitor *help_visitor;
 };
 
 /* ---- flags ---------------------------------------------------------------------------------- */
@@ -56,6 +60,9 @@ struct cli_action {
 struct usage {
     const char *synopsis;    /* "put KEY VALUE" */
     const char *description; /* description; see help.h for formatting */
+    /* Space-separated keywords for the first argument, which shell completion offers; may be NULL.
+     * The subcommand validates the argument itself. */
+    const char *keywords;
     const struct flag *flags;
     size_t flags_count;
     const struct cli_action *actions;
@@ -120,6 +127,7 @@ cli_subcommand_fn cmd_ui, cmd_version, cmd_help;
 cli_subcommand_fn cmd_lua;
 
 struct cli_subcommand {
+    const char *group; /* heading in the overview; the rows of a group are adjacent */
     const char *name;
     const char *synopsis;
     const char *summary;

@@ -8,8 +8,11 @@
 static void print_overview(void)
 {
     puts("moonkeeper: a coordination node that you script in Lua.\n\n"
-         "Usage: moonkeeper COMMAND [flags]\n");
+         "Usage: moonkeeper COMMAND [flags]");
     for (size_t i = 0; i < cli_subcommands_count; i++) {
+        if (i == 0 || cli_subcommands[i].group != cli_subcommands[i - 1].group) {
+            printf("\n%s:\n", cli_subcommands[i].group);
+        }
         printf("  %-36s %s\n", cli_subcommands[i].synopsis, cli_subcommands[i].summary);
     }
     puts("\n"
@@ -27,29 +30,31 @@ static void print_overview(void)
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
     char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
-    if (word != NULL) {
+    const struct topic *topic = NULL;
+    if (word != NULL && strcmp(word, "help") != 0) {
         for (size_t i = 0; i < cli_subcommands_count; i++) {
-            if (strcmp(cli_subcommands[i].name, word) == 0 && cli_subcommands[i].run != cmd_help) {
+            if (strcmp(cli_subcommands[i].name, word) == 0) {
                 char help[] = "--help";
                 char *args[] = {word, help, NULL};
                 cli->subcommand = cli_subcommands[i].name;
                 return cli_subcommands[i].run(cli, 2, args);
             }
         }
-        const struct topic *topic = topic_find(word);
-        const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
-                                    .description = "Show help for a command or topic.",
-                                    .arguments_max = 1};
-        int exit_code;
-        if (topic == NULL && strcmp(word, "help") != 0) {
+        topic = topic_find(word);
+        if (topic == NULL) {
             return cli_unknown_subcommand(cli, word);
         }
-        if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
-            return exit_code;
-        }
-        if (topic != NULL) {
-            return topic_print(cli, topic);
-        }
+    }
+    const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
+                                .description = "Show help for a command or topic.",
+                                .arguments_max = 1};
+    int exit_code;
+    /* Without arguments, the overview is printed even if the environment is invalid. */
+    if (argc > 1 && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    if (topic != NULL) {
+        return topic_print(cli, topic);
     }
     print_overview();
     return EXIT_OK;

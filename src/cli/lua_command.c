@@ -170,6 +170,7 @@ static int run_definition(lua_State *L, int argc, char **argv)
     const struct usage usage = {
         .synopsis = string_field(L, definition, "synopsis"),
         .description = string_field(L, definition, "about"),
+        .keywords = string_field(L, definition, "keywords"),
         .flags = set.flags,
         .flags_count = set.count,
         .arguments_min = min,

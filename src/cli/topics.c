@@ -160,20 +160,25 @@ void topic_row(struct topic_rows *rows, const char *name, const char *detail,
     write_text(&rows->json, description);
 }
 
+void topic_encode(const struct topic *topic, struct buffer *out)
+{
+    struct topic_rows rows = {.as_text = false};
+    topic->list(&rows);
+    write_array(out, rows.count);
+    buffer_add_bytes(out, buffer_bytes(&rows.json));
+    buffer_close(&rows.json);
+}
+
 int topic_print(const struct cli *cli, const struct topic *topic)
 {
-    struct topic_rows rows = {.as_text = cli->output != OUTPUT_JSON};
-    if (rows.as_text) {
+    if (cli->output != OUTPUT_JSON) {
         printf("moonkeeper help %s: %s\n\n", topic->name, topic->summary);
-        topic->list(&rows);
+        topic->list(&(struct topic_rows){.as_text = true});
         return EXIT_OK;
     }
-    topic->list(&rows);
-    struct buffer all = {0};
-    write_array(&all, rows.count);
-    buffer_add_bytes(&all, buffer_bytes(&rows.json));
-    int exit_code = client_print(cli, buffer_bytes(&all));
-    buffer_close(&all);
-    buffer_close(&rows.json);
+    struct buffer rows = {0};
+    topic_encode(topic, &rows);
+    int exit_code = client_print(cli, buffer_bytes(&rows));
+    buffer_close(&rows);
     return exit_code;
 }

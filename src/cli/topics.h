@@ -5,6 +5,7 @@
 
 #include <stddef.h>
 
+struct buffer;
 struct cli;
 
 /* Collects rows, each with a name, a detail (may be "") and a description. */
@@ -22,6 +23,8 @@ extern const size_t topics_count;
 
 /* Returns the named topic, or NULL. */
 const struct topic *topic_find(const char *name);
+/* Appends the rows as a MessagePack array of [name, detail, description]. */
+void topic_encode(const struct topic *topic, struct buffer *out);
 int topic_print(const struct cli *cli, const struct topic *topic);
 
 #endif

@@ -8,8 +8,8 @@ Generated text is enclosed in "<!-- KIND: NAME -->" and "<!-- end -->". KIND sel
     metrics     the metrics declared in a C file
     commands    the commands and queries of a built-in state machine
 
-Also generates the event declarations for the Lua language server, and the signatures that
-`moonkeeper lint` checks.
+Also generates conf/COMMANDS.md, the event declarations for the Lua language server, and the
+signatures that `moonkeeper lint` checks.
 
 With --check, fails if a page is out of date instead of rewriting it."""
 import glob
@@ -23,6 +23,7 @@ import textwrap
 WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 PAGES = [*sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)), os.path.join("conf", "REFERENCE.md")]
+COMMANDS = os.path.join(ROOT, "conf", "COMMANDS.md")
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")
 SIGNATURES = os.path.join(ROOT, "lua", "moonkeeper", "lint", "signatures.lua")
@@ -297,6 +298,7 @@ def main():
     events = {name.rstrip(" *"): rest for name, *rest in topic_rows(binary, "hook-events")}
     outputs = {DECLARATIONS: with_event_overloads(source, events), EVENTS: event_declarations(events, classes),
                SIGNATURES: signatures(classes, functions)}
+    outputs[COMMANDS] = subprocess.check_output([binary, "manual", "markdown"], text=True)
     for page in PAGES:
         path = os.path.join(ROOT, page)
         outputs[path] = re.sub(r"<!-- (functions|topic|metrics|commands): (.+?) -->.*?<!-- end -->", fill, read(path),

@@ -428,13 +428,18 @@ class Offline(unittest.TestCase):
 
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout
-        for line, expected in (("moonkeeper sta", "start status"), ("moonkeeper kv p", "put"),
-                               ("moonkeeper dev --no", "--nodes"), ("moonkeeper machines l", "list load")):
+        for line, expected in (
+                ("sta", "start status"), ("--v", "--version"), ("kv ", "get put del list watch"), ("kv get ", ""),
+                ("dev --no", "--nodes"), ("machines l", "list load"), ("apps lo", "logs log-level"),
+                ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv del --pre", "--prefix"),
+                ("members re", "remove replace"), ("members remove ", ""), ("runner ", "serve recover"),
+                ("backup ", ""), ("help pro", "propose problems"), ("start --test", ""), ("status --ti", "--timeout"),
+                ("-e ", ""), ("-e host : 7117 --timeout = 1s kv p", "put"), ("lock a -- ls --", "")):
             words = line.split(" ")
-            done = subprocess.run(["bash", "-c", f'{script}\nCOMP_WORDS=({line.strip()}); COMP_CWORD={len(words) - 1}; '
-                                   f'_moonkeeper "{BINARY}"; echo "${{COMPREPLY[*]}}"'],
+            done = subprocess.run(["bash", "-c", f'{script}\nCOMP_WORDS=("$0" "$@"); COMP_CWORD=$#; '
+                                   '_moonkeeper; echo "${COMPREPLY[*]}"', "moonkeeper", *words],
                                   stdout=subprocess.PIPE, text=True, timeout=30, env=environment())
-            self.assertEqual(done.stdout.strip(), expected)
+            self.assertEqual(done.stdout, expected + "\n", line)
         self.assertIn("#compdef moonkeeper", moonkeeper("completion", "zsh").stdout)
         self.assert_fails(USAGE, "completion", "fish", messages=["bash or zsh"])
 

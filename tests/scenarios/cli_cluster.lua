@@ -607,16 +607,43 @@ exit 1
 ]]
 end)
 
-t.it("completion lists subcommands and their actions", function()
-  local cli = fake_cli.new({}, { subcommands = function()
-    return { { name = "kv", summary = "the node's keys", synopsis = "kv get|put ..." },
-      { name = "status", summary = "show", synopsis = "status" } }
-  end })
-  cli:run("completion bash", "completion zsh", "completion fish")
+local function new_cli_with_declarations()
+  local get = { name = "get", summary = "read", synopsis = "kv get KEY", actions = {},
+    about = "Reads <KEY>\n.in *one* step:\n  kv get a\\b\n\nDone.",
+    flags = { { name = "read", letter = "r", value_name = "LEVEL", help = "consistency" } } }
+  local kv = { group = "Data", name = "kv", summary = "the node's keys", synopsis = "kv ...", about = "Keys.",
+    flags = {}, global_flags = { { name = "help", help = "show help" } }, actions = { get } }
+  local topic = { name = "errors", summary = "codes", rows = { { "io", "8", "disk" }, { "ok", "", "none" } } }
+  return fake_cli.new({}, {
+    subcommands = function() return { kv } end,
+    topics = function() return { topic } end,
+    version = function() return "1.0" end,
+  })
+end
+
+-- tests/real/bad_input.py runs the bash script.
+t.it("completion quotes summaries and rejects other shells", function()
+  local cli = new_cli_with_declarations()
+  cli:run("completion zsh", "completion fish")
   local text = table.concat(cli.out.parts)
-  for _, expected in ipairs { 'compgen -W "kv status"', '2,kv) COMPREPLY=($(compgen -W "get put"',
-    [['kv:the node'\''s keys']], "3,kv) compadd -- get put ;;", 'unsupported shell "fish"' } do
+  for _, expected in ipairs { [['kv:the node'\''s keys']], "'moonkeeper kv') words_next='get'",
+    "flags='--read' value_flags='--read -r'", 'unsupported shell "fish"' } do
     t.ok(text:find(expected, 1, true), expected)
   end
-  t.eq(text:find ",status%)", nil)
+end)
+
+t.it("manual escapes text and preserves indented lines", function()
+  local cli = new_cli_with_declarations()
+  cli:run("manual roff", "manual markdown", "manual html")
+  local text = table.concat(cli.out.parts)
+  for _, expected in ipairs {
+    ".PP\nReads <KEY>\n\\&.in *one* step:\n.PP\n.RS 2\n.nf\n  kv get a\\eb\n.fi\n.RE\n.PP\nDone.\n",
+    ".TP\n\\fB\\-r, \\-\\-read LEVEL\\fR\nconsistency\n",
+    ".TP\n\\fBio  8\\fR\ndisk\n.TP\n\\fBok\\fR\nnone\n",
+    "- `kv get`: read\n\n#### kv get\n",
+    "Reads &lt;KEY> .in \\*one\\* step:\n\n```text\n  kv get a\\b\n```\n\nDone.\n",
+    'unsupported format "html"',
+  } do
+    t.ok(text:find(expected, 1, true), expected)
+  end
 end)

@@ -1,85 +1,146 @@
--- moonkeeper completion: generates shell completion scripts. Subcommands and actions come from the
--- subcommand table; flags are extracted from the help output at completion time.
+-- moonkeeper completion: generates shell completion scripts from the declarations of the subcommands.
 local cli = require "moonkeeper.cli"
+
+-- Both shells run this code. They complete file names if there are no candidates.
+local COMMON = [=[
+# Sets `words_next` to the words that can follow the command $1. Also sets `flags`, and `value_flags` to
+# the flags that take a value. After an operand, the flags of the command remain in effect.
+_moonkeeper_select() {
+    case $1 in
+    @cases@
+    *) words_next= ;;
+    esac
+}
+
+# Takes the current word and the arguments that precede it. Sets `candidates` and `command`.
+_moonkeeper_find_candidates() {
+    local current=$1 word is_value= words_next flags value_flags
+    shift
+    candidates= command=moonkeeper
+    _moonkeeper_select "$command"
+    for word in "$@"; do
+        if [[ $word == [=:]* ]]; then
+            is_value=1 # bash splits --flag=VALUE and HOST:PORT into three words.
+        elif [[ -n $is_value ]]; then
+            is_value=
+        elif [[ $word == -- ]]; then
+            return
+        elif [[ " $value_flags @global_value_flags@ " == *" $word "* ]]; then
+            is_value=1
+        elif [[ $word != -* ]]; then
+            command="$command $word"
+            _moonkeeper_select "$command"
+        fi
+    done
+    if [[ -n $is_value ]]; then
+        return
+    elif [[ $current == -* ]]; then
+        candidates="$flags @global_flags@"
+    else
+        candidates=$words_next
+    fi
+}
+]=]
 
 local BASH = [=[
 # bash completion: eval "$(moonkeeper completion bash)"
+
+]=] .. COMMON .. [=[
+
 _moonkeeper() {
-    local word=${COMP_WORDS[COMP_CWORD]} subcommand=${COMP_WORDS[1]}
-    COMPREPLY=()
-    if [ "$COMP_CWORD" -eq 1 ]; then
-        COMPREPLY=($(compgen -W "@names@" -- "$word"))
-        return
-    fi
-    if [ "${word#-}" != "$word" ]; then
-        COMPREPLY=($(compgen -W "$("$1" help "$subcommand" 2>/dev/null |
-            grep -o -- '--[a-z][a-z-]*' | sort -u)" -- "$word"))
-        return
-    fi
-    case $COMP_CWORD,$subcommand in
-    @cases@
-    2,help) COMPREPLY=($(compgen -W "@names@" -- "$word")) ;;
-    esac
+    local candidates command current=${COMP_WORDS[COMP_CWORD]}
+    _moonkeeper_find_candidates "$current" "${COMP_WORDS[@]:1:COMP_CWORD-1}"
+    COMPREPLY=($(compgen -W "$candidates" -- "$current"))
 }
 complete -o default -F _moonkeeper moonkeeper]=]
 
 local ZSH = [=[
 #compdef moonkeeper
 # zsh completion: eval "$(moonkeeper completion zsh)"
+
+]=] .. COMMON .. [=[
+
 _moonkeeper() {
-    local -a subcommands flags
-    subcommands=(
+    local candidates command
+    local -a subcommands=(
         @summaries@
     )
-    if (( CURRENT == 2 )); then
+    _moonkeeper_find_candidates "$words[CURRENT]" "${(@)words[2,CURRENT-1]}"
+    if [[ -n $candidates && $command == moonkeeper && $words[CURRENT] != -* ]]; then
         _describe subcommand subcommands
-        return
+    else
+        compadd -- ${=candidates} || _files
     fi
-    if [[ $words[CURRENT] == -* ]]; then
-        flags=(${(f)"$($words[1] help $words[2] 2>/dev/null |
-            grep -o -- '--[a-z][a-z-]*' | sort -u)"})
-        compadd -- $flags
-        return
-    fi
-    case $CURRENT,$words[2] in
-    @cases@
-    3,help) _describe subcommand subcommands ;;
-    *) _files ;;
-    esac
 }
-compdef _moonkeeper moonkeeper]=]
 
-local SHELLS = {
-  bash = { template = BASH, case = '2,%s) COMPREPLY=($(compgen -W "%s" -- "$word")) ;;' },
-  zsh = { template = ZSH, case = "3,%s) compadd -- %s ;;" },
-}
+# When this file is loaded from $fpath, it is the body of the first call.
+if [[ $funcstack[1] == _moonkeeper ]]; then
+    _moonkeeper "$@"
+else
+    compdef _moonkeeper moonkeeper
+fi]=]
+
+local TEMPLATES = { bash = BASH, zsh = ZSH }
 
 local function quote(text) return "'" .. text:gsub("'", [['\'']]) .. "'" end
 
--- Extracts "get put del" from a synopsis such as "kv get|put|del ...". Returns nil if there are no actions.
-local function extract_actions(synopsis)
-  local choices = synopsis:match "^%S+ (%S*|%S*)"
-  return choices and choices:gsub("[|%[%]]", " ")
+local function join_names(list)
+  local names = {}
+  for i, element in ipairs(list) do names[i] = element.name end
+  return table.concat(names, " ")
+end
+
+-- Returns the long form of every flag, and all forms of the flags that take a value.
+local function join_flags(flags)
+  local all, with_value = {}, {}
+  for i, flag in ipairs(flags) do
+    all[i] = "--" .. flag.name
+    if flag.value_name then
+      table.insert(with_value, all[i])
+      if flag.letter then table.insert(with_value, "-" .. flag.letter) end
+    end
+  end
+  return table.concat(all, " "), table.concat(with_value, " ")
+end
+
+local function format_case(command, words_next, flags)
+  return ("'%s') words_next='%s' flags='%s' value_flags='%s' ;;")
+    :format(command, words_next, join_flags(flags))
+end
+
+local function list_cases(subcommands)
+  local names = join_names(subcommands)
+  local cases = { format_case("moonkeeper", names, { { name = "version" } }) }
+  for _, subcommand in ipairs(subcommands) do
+    local command = "moonkeeper " .. subcommand.name
+    local words_next = subcommand.keywords or join_names(subcommand.actions)
+    if subcommand.name == "help" then words_next = names .. " " .. join_names(cli.topics()) end
+    table.insert(cases, format_case(command, words_next, subcommand.flags))
+    for _, action in ipairs(subcommand.actions) do
+      table.insert(cases, format_case(command .. " " .. action.name, action.keywords or "", action.flags))
+    end
+  end
+  return cases
 end
 
 local function run(args)
-  local shell = SHELLS[args[1]]
+  local template = TEMPLATES[args[1]]
     or cli.usage_error(('unsupported shell "%s": must be bash or zsh'):format(args[1]))
-  local names, summaries, cases = {}, {}, {}
-  for i, subcommand in ipairs(cli.subcommands()) do
-    names[i], summaries[i] = subcommand.name, quote(subcommand.name .. ":" .. subcommand.summary)
-    local actions = extract_actions(subcommand.synopsis)
-    if actions then cases[#cases + 1] = shell.case:format(subcommand.name, actions) end
+  local subcommands, summaries = cli.subcommands(), {}
+  for i, subcommand in ipairs(subcommands) do
+    summaries[i] = quote(subcommand.name .. ":" .. subcommand.summary)
   end
-  local script = shell.template:gsub("@(%a+)@", {
-    names = table.concat(names, " "),
+  local global_flags, global_value_flags = join_flags(subcommands[1].global_flags)
+  local script = template:gsub("@([%a_]+)@", {
+    cases = table.concat(list_cases(subcommands), "\n    "),
+    global_flags = global_flags,
+    global_value_flags = global_value_flags,
     summaries = table.concat(summaries, "\n        "),
-    cases = table.concat(cases, "\n    "),
   })
   print(script)
 end
 
 return {
-  synopsis = "completion bash|zsh", min = 1, run = run,
+  synopsis = "completion bash|zsh", min = 1, run = run, keywords = cli.keywords(TEMPLATES),
   about = 'Print a shell completion script:\n  eval "$(moonkeeper completion bash)"',
 }

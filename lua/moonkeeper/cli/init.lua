@@ -168,6 +168,14 @@ end
 
 -- ---- definitions ---------------------------------------------------------------------------------
 
+-- Returns the keys of a table in the format of the `keywords` field of a definition.
+function cli.keywords(handlers)
+  local names = {}
+  for name in pairs(handlers) do names[#names + 1] = name end
+  table.sort(names)
+  return table.concat(names, " ")
+end
+
 -- Returns the definition of a subcommand, with the defaults of its actions filled in.
 function cli.load_command(name)
   local is_built_in = cli.embedded_file(("moonkeeper/cli/%s.lua"):format(name))

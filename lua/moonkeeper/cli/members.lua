@@ -114,6 +114,7 @@ end
 
 return {
   synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]", max = 3, run = run,
+  keywords = cli.keywords(ACTIONS),
   about = [[
 List the members known to the contacted node, or make one membership change and
 print the members once it is committed.

@@ -44,6 +44,7 @@ end
 
 return {
   synopsis = "snapshot save|status|resync", min = 1, run = run,
+  keywords = cli.keywords(actions),
   about = [[
   save     Snapshot the contacted node's applied state, waiting up to --timeout.
   status   Show the latest snapshot and the retained log range.

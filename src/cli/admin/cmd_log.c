@@ -458,6 +458,7 @@ int cmd_log(struct cli *cli, int argc, char **argv)
     };
     const struct usage usage = {
         .synopsis = "log DIR | log skip INDEX",
+        .keywords = "skip",
         .description =
             "Show the term, vote, log segments, entries and snapshots in a data directory.\n"
             "All log checksums are verified; --verify also checks the snapshots. A torn final\n"

@@ -48,6 +48,7 @@ int cmd_runner(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "runner serve USER | runner recover",
+        .keywords = "serve recover",
         .description =
             "Runs programs under the current account for a node that runs as USER. Only systemd "
             "starts this command. To allow an account, run systemctl enable --now "

@@ -57,6 +57,7 @@ int bindings_open(lua_State *L)
     lua_newtable(L);
     luaL_setfuncs(L, bindings_admin_functions, 0);
     luaL_setfuncs(L, bindings_app_functions, 0);
+    luaL_setfuncs(L, bindings_declaration_functions, 0);
     luaL_setfuncs(L, bindings_rpc_functions, 0);
     luaL_setfuncs(L, bindings_schedule_functions, 0);
     luaL_setfuncs(L, bindings_terminal_functions, 0);

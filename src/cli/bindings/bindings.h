@@ -44,7 +44,7 @@ struct buffer *bindings_encode(lua_State *L, int index);
 void bindings_set_text(lua_State *L, const char *key, const char *text);
 
 extern const luaL_Reg bindings_admin_functions[], bindings_app_functions[],
-    bindings_rpc_functions[], bindings_schedule_functions[], bindings_terminal_functions[],
-    bindings_value_functions[];
+    bindings_declaration_functions[], bindings_rpc_functions[], bindings_schedule_functions[],
+    bindings_terminal_functions[], bindings_value_functions[];
 
 #endif

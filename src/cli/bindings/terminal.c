@@ -108,20 +108,6 @@ static int core_exit(lua_State *L)
     return bindings_exit(L, (int)luaL_checkinteger(L, 1));
 }
 
-/* subcommands() -> array of { name, synopsis, summary } */
-static int core_subcommands(lua_State *L)
-{
-    lua_newtable(L);
-    for (size_t i = 0; i < cli_subcommands_count; i++) {
-        lua_newtable(L);
-        bindings_set_text(L, "name", cli_subcommands[i].name);
-        bindings_set_text(L, "synopsis", cli_subcommands[i].synopsis);
-        bindings_set_text(L, "summary", cli_subcommands[i].summary);
-        lua_rawseti(L, -2, (lua_Integer)i + 1);
-    }
-    return 1;
-}
-
 /* nearest(word, names) -> closest match | nil */
 static int core_nearest(lua_State *L)
 {
@@ -210,7 +196,6 @@ const luaL_Reg bindings_terminal_functions[] = {
     {"print", core_print},
     {"print_error", core_print_error},
     {"read_argument", core_read_argument},
-    {"subcommands", core_subcommands},
     {"table", core_table},
     {"usage_error", core_usage_error},
     {"write_data", core_write_data},

@@ -1,0 +1,167 @@
+-- moonkeeper manual: generates the manual page and conf/COMMANDS.md from the declarations of the subcommands.
+local cli = require "moonkeeper.cli"
+
+local COLUMNS = 100
+
+local INTRODUCTION = "Flags may appear anywhere before a -- argument. Most flags that take a value can also "
+  .. "be set in the environment, such as MOONKEEPER_ENDPOINTS for --endpoints. A flag overrides its variable."
+
+-- ---- formats -------------------------------------------------------------------------------------
+-- A format has the functions heading(level, text), paragraph(text), verbatim(text) and item(term, text), and
+-- the separator of blocks. Each function returns text without a final line feed.
+
+local roff = { separator = "\n" }
+
+local function escape_roff(text)
+  local escaped = text:gsub("[\\'`-]", { ["\\"] = "\\e", ["'"] = "\\(aq", ["`"] = "\\(ga", ["-"] = "\\-" })
+  return (escaped:gsub("%f[^\n\0]%.", "\\&.")) -- A line that starts with a period would be a request.
+end
+
+function roff.heading(level, text)
+  if level == 1 then return ".SH " .. escape_roff(text:upper()) end
+  return ".SS " .. escape_roff(text)
+end
+
+function roff.paragraph(text) return ".PP\n" .. escape_roff(text) end
+
+function roff.verbatim(text) return ".PP\n.RS 2\n.nf\n" .. escape_roff(text) .. "\n.fi\n.RE" end
+
+function roff.item(term, text) return (".TP\n\\fB%s\\fR\n%s"):format(escape_roff(term), escape_roff(text)) end
+
+local markdown = { separator = "\n\n" }
+
+local function escape_markdown(text) return (text:gsub("[\\`*[]", "\\%0"):gsub("<", "&lt;")) end
+
+-- Appends the words of `text` to `first`, and indents the following lines.
+local function wrap(first, text, indent)
+  local lines = { first }
+  for word in text:gmatch "%S+" do
+    local line = lines[#lines]
+    local would_start_block = word:find "^[-+#>]$" or word:find "^%d+%.$"
+    if line == "" then
+      lines[#lines] = word
+    elseif #line + 1 + #word <= COLUMNS or would_start_block then
+      lines[#lines] = line .. " " .. word
+    else
+      lines[#lines + 1] = indent .. word
+    end
+  end
+  return table.concat(lines, "\n")
+end
+
+function markdown.heading(level, text) return ("#"):rep(level + 1) .. " " .. text end
+
+function markdown.paragraph(text) return wrap("", escape_markdown(text), "") end
+
+function markdown.verbatim(text) return "```text\n" .. text .. "\n```" end
+
+function markdown.item(term, text) return wrap(("- `%s`:"):format(term), escape_markdown(text), "  ") end
+
+-- ---- contents ------------------------------------------------------------------------------------
+
+local Page = {}
+Page.__index = Page
+
+local function new_page(format, header) return setmetatable({ format = format, header }, Page) end
+
+function Page:add(kind, ...) self[#self + 1] = self.format[kind](...) end
+
+function Page:print() print(table.concat(self, self.format.separator)) end
+
+-- Adds a description. As in --help, indented lines keep their layout and other lines form paragraphs.
+function Page:add_description(text)
+  local blocks, block = {}, nil
+  for line in text:gmatch "[^\n]*" do
+    local kind = line:find "^ " and "verbatim" or "paragraph"
+    if line == "" then
+      block = nil
+    elseif block and block.kind == kind then
+      table.insert(block, line)
+    else
+      block = { kind = kind, line }
+      table.insert(blocks, block)
+    end
+  end
+  for _, lines in ipairs(blocks) do self:add(lines.kind, table.concat(lines, "\n")) end
+end
+
+function Page:add_list(list, describe)
+  local items = {}
+  for i, element in ipairs(list) do items[i] = self.format.item(describe(element)) end
+  if #items > 0 then self[#self + 1] = table.concat(items, "\n") end
+end
+
+local function describe_flag(flag)
+  local term = "--" .. flag.name
+  if flag.letter then term = ("-%s, %s"):format(flag.letter, term) end
+  if flag.value_name then term = term .. " " .. flag.value_name end
+  return term, flag.help
+end
+
+local function describe_topic_row(row)
+  local name, detail, description = table.unpack(row)
+  if detail == "" then return name, description end
+  return name .. "  " .. detail, description
+end
+
+function Page:add_command(level, name, command)
+  self:add("heading", level, name)
+  self:add("verbatim", "moonkeeper " .. command.synopsis)
+  self:add_description(command.about)
+  self:add_list(command.flags, describe_flag)
+  self:add_list(command.actions, function(action) return name .. " " .. action.name, action.summary end)
+  for _, action in ipairs(command.actions) do
+    self:add_command(level + 1, name .. " " .. action.name, action)
+  end
+end
+
+function Page:add_commands()
+  local subcommands, group = cli.subcommands(), nil
+  self:add("heading", 1, "Global flags")
+  self:add("paragraph", INTRODUCTION)
+  self:add_list(subcommands[1].global_flags, describe_flag)
+  for _, subcommand in ipairs(subcommands) do
+    if subcommand.group ~= group then
+      group = subcommand.group
+      self:add("heading", 1, group)
+    end
+    self:add_command(2, subcommand.name, subcommand)
+  end
+end
+
+local writers = {}
+
+function writers.roff()
+  local page = new_page(roff, ('.TH MOONKEEPER 1 "" "moonkeeper %s"\n.ad l\n.nh'):format(cli.version()))
+  page:add("heading", 1, "Name")
+  table.insert(page, "moonkeeper \\- a coordination node that you script in Lua")
+  page:add("heading", 1, "Synopsis")
+  page:add("paragraph", "moonkeeper COMMAND [flags]")
+  page:add_commands()
+  for _, topic in ipairs(cli.topics()) do
+    page:add("heading", 1, topic.name)
+    page:add("paragraph", ("moonkeeper help %s: %s"):format(topic.name, topic.summary))
+    page:add_list(topic.rows, describe_topic_row)
+  end
+  page:print()
+end
+
+-- Omits the help topics, which the other reference pages contain.
+function writers.markdown()
+  local page = new_page(markdown, "# Command reference\n\n"
+    .. "<!-- Generated by `./do reference` from the declarations of the subcommands. Do not edit. -->")
+  page:add_commands()
+  page:print()
+end
+
+local function run(args)
+  local write = writers[args[1]]
+    or cli.usage_error(('unsupported format "%s": must be roff or markdown'):format(args[1]))
+  write()
+end
+
+return {
+  synopsis = "manual roff|markdown", min = 1, run = run, keywords = cli.keywords(writers),
+  about = "Print the reference of all commands as a manual page or as Markdown:\n"
+    .. "  moonkeeper manual roff | man -l -",
+}
