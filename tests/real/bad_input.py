@@ -74,6 +74,22 @@ class Start(unittest.TestCase):
         wait_until(ready, 10, "ready")
         return process
 
+    def test_mapped_peer_port_is_reported_with_its_remedy(self):
+        listen = f'"127.0.0.1:{self.ports[1]}"'
+        settings = dict(peer=listen, host='"127.0.0.2"',
+                        members='{ { id = "n1", peer = "127.0.0.2:2" }, { id = "n2", peer = "127.0.0.1:1" } }')
+
+        def check(**changes):
+            done = moonkeeper("start", "--check", "-c", self.config(**settings, **changes))
+            self.assertEqual(done.returncode, OK, done.stderr)
+            return done.stdout
+        self.assertRegex(check(), r"but members\[1\].peer is 127.0.0.2:2,.* Set advertise.peer")
+        self.assertNotIn("warning", check(advertise='{ peer = "127.0.0.2:2" }'))
+        # The node starts, because the entry may be outdated and an existing cluster may admit the node.
+        self.start_node(self.config(**settings))
+        with open(os.path.join(self.directory, "log")) as log:
+            self.assertIn("Set advertise.peer", log.read())
+
     def test_node_rejects_a_misspelled_function_in_code_that_does_not_run(self):
         script = os.path.join(self.directory, "a.lua")
         with open(script, "w") as f:

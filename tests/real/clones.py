@@ -95,6 +95,7 @@ class Addresses(ClusterTest):
         address = self.move(node)
         node.start()
         self.await_quarantine(node, "address_mismatch", f"members update {node.name} {address}")
+        self.await_quarantine(node, "address_mismatch", "set advertise.peer")
         self.assertNotIn("recover", moonkeeper("status", env={"MOONKEEPER_DATA_DIR": node.data}).stdout)
         self.assertNotIn("script started", pathlib.Path(node.log).read_text())
         self.assertNotIn(address, self.run_ok(self.leader, "members"))

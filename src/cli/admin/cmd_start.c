@@ -249,6 +249,10 @@ static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
 static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
+    struct errmsg conflict = {""};
+    if (first_start_find_address_conflict(&s->first, &s->config, &conflict)) {
+        buffer_add_format(&notes, "  warning: %s\n", conflict.text);
+    }
     int exit_code = check_apps(s->cli, s->config_path, &s->config, false, &notes);
     if (exit_code == EXIT_OK) {
         printf("%s: ok (node %s of cluster %s)\n"
@@ -301,6 +305,10 @@ static int start(struct start *s)
         return cli_fail(s->cli, ERR_IO, errmsg.text, "a different --data-dir");
     }
     open_log(s);
+    struct errmsg conflict = {""};
+    if (first_start_find_address_conflict(&s->first, &s->config, &conflict)) {
+        log_warn(&s->log, "contradictory peer addresses", log_text("err", conflict.text));
+    }
     /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the
      * node falls back to the last good source. */
     if ((s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||

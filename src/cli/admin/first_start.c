@@ -191,6 +191,27 @@ enum err first_start_check(const struct first_start *f, const struct config *c,
     return ERR_OK;
 }
 
+bool first_start_find_address_conflict(const struct first_start *f, const struct config *c,
+                                       struct errmsg *out)
+{
+    /* A sole member registers the address that it advertises. */
+    if (!f->is_new || f->is_joining || c->members_count < 2) {
+        return false;
+    }
+    for (uint32_t i = 0; i < c->members_count; i++) {
+        const struct config_member *m = &c->members[i];
+        if (strcmp(m->id, c->id) == 0 && strcmp(m->peer, c->address) != 0) {
+            err_format(out, ERR_INVALID,
+                       "this node advertises %s but members[%u].peer is %s, so a new cluster "
+                       "would quarantine it. Set advertise.peer and members[%u].peer to the "
+                       "address at which other nodes reach it",
+                       c->address, i + 1, m->peer, i + 1);
+            return true;
+        }
+    }
+    return false;
+}
+
 static void erase(char *text)
 {
     if (text != NULL) {

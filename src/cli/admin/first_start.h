@@ -33,6 +33,11 @@ enum err first_start_load(const struct config *c, int64_t now_ms, struct first_s
  * INVALID. */
 enum err first_start_check(const struct first_start *f, const struct config *c,
                            const struct addresses *addresses, struct errmsg *errmsg);
+/* Returns true and describes the conflict if a new node advertises another address than its entry in
+ * `members`, in which case the cluster that it bootstraps would quarantine it. This is not an error:
+ * the node may instead be admitted by an existing cluster, which ignores the entry. */
+bool first_start_find_address_conflict(const struct first_start *f, const struct config *c,
+                                       struct errmsg *out);
 void first_start_close(struct first_start *f);
 
 #endif

@@ -144,7 +144,8 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
             message, ERR_STUCK,
             "this node is registered at %s but advertises %s. If it has moved, run moonkeeper "
             "members update %s %s on another member (without a quorum: with --offline on every "
-            "host). If it is a clone, stop it; otherwise correct its configuration",
+            "host). If it is a clone, stop it; otherwise set advertise.peer to the registered "
+            "address",
             members_address(n, n->id), n->peer_address, n->name, n->peer_address);
         return QUARANTINE_ADDRESS_MISMATCH;
     }
