@@ -15,6 +15,7 @@ local lock = {}
 
 local DEFAULT_TTL = 60 -- seconds, as in etcd
 local RETRY_MS = 100
+local JOIN_TIMEOUT_MS = 5000
 local LEAVE_TIMEOUT_MS = 60000 -- outlasts an election
 local UNKNOWN, UNAVAILABLE = 2, 14
 local LOCAL_READ = { read = "local" }
@@ -30,8 +31,8 @@ function lock.lease_of(id, req)
 end
 
 --- Proposes a kv command. In these services, etcd reports a missing lease with the status UNKNOWN.
-function lock.propose(command, args)
-  local result, err = messages.request("propose", command, args)
+function lock.propose(command, args, opts)
+  local result, err = messages.request("propose", command, args, opts)
   if err and err.reason == "lease_not_found" then
     messages.fail(UNKNOWN, "etcdserver: requested lease not found")
   end
@@ -62,6 +63,7 @@ end
 ---@field key string
 ---@field lease integer
 ---@field state "joining"|"waiting"|"settled" A settled place is not removed when its call ends.
+---@field join_until_ms integer Time at which the node gives up writing the key.
 ---@field written integer? Revision at which this call wrote the key.
 ---@field created integer? Creation revision of the key, which determines its position.
 ---@field has_predecessor boolean? Whether this call has seen a key ahead of its own.
@@ -78,17 +80,21 @@ local function leave(place)
   if place.written and not place.has_predecessor then
     table.insert(compare, { key = place.key, created = place.written })
   end
-  core.notify("propose", "kv", "txn", { compare = compare, ops = { delete } },
-    { timeout_ms = place.written and LEAVE_TIMEOUT_MS })
+  -- A key with one write is ours only if our write precedes the removal, which must not outlast it.
+  local timeout_ms = place.written and LEAVE_TIMEOUT_MS or place.join_until_ms - core.now_ms() - RETRY_MS
+  if timeout_ms <= 0 then return end
+  core.notify("propose", "kv", "txn", { compare = compare, ops = { delete } }, { timeout_ms = timeout_ms })
 end
 
 -- Writes the key even if it exists, which keeps its position and protects it from leave().
 local function join(request, value, req)
   local prefix, id = lock.prefix_of(request), lock.lease_of(request.lease, req)
   local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
-  local place = { prefix = prefix, key = key, lease = id, state = "joining" }
+  local place = { prefix = prefix, key = key, lease = id, state = "joining",
+    join_until_ms = core.now_ms() + JOIN_TIMEOUT_MS }
   mk.task.defer(function() leave(place) end)
-  local result, err = messages.try(lock.propose, "set", { key = place.key, value = value, lease = id })
+  local result, err = messages.try(lock.propose, "set", { key = place.key, value = value, lease = id },
+    { timeout_ms = JOIN_TIMEOUT_MS })
   if err then
     place.state = "settled" -- If the key exists, another call may have written it.
     error(err, 0)
@@ -97,14 +103,26 @@ local function join(request, value, req)
   return place
 end
 
--- Returns the revision at which the key was still in its place, or raises an error.
+local function fail_expired() messages.fail(UNKNOWN, "mutex: session is expired") end
+
+-- Returns the revision at which the key was still in its place and the key's version, or raises an error.
 local function check_place(place, opts)
   local own = lock.find({ key = place.key, keys_only = true }, opts)
   place.created = place.created or own.item and own.item.created
-  if not own.item or own.item.created ~= place.created then
-    messages.fail(UNKNOWN, "mutex: session is expired")
-  end
-  return own.index
+  if not own.item or own.item.created ~= place.created then fail_expired() end
+  return own.index, own.item.version
+end
+
+-- Returns the revision at which a call without a predecessor has become the owner. If an abandoned call has
+-- written the key since, its leave() could still remove it, so the key is written once more.
+local function take_ownership(place, opts)
+  local revision, version = check_place(place, opts)
+  if version == place.written then return revision end
+  local result = lock.propose("txn", { compare = { { key = place.key, created = place.created } },
+    ops = { { op = "set", key = place.key, keep_value = true, keep_lease = true } },
+    otherwise = mk.array {} })
+  if not result.succeeded then fail_expired() end
+  return result.index
 end
 
 -- A local read is sufficient, because no key can join ahead of one that the node has applied.
@@ -132,7 +150,7 @@ local function wait_for_turn(place, req)
     lock.retry(wait_for_change, found.item.key, found.index + 1)
     found = lock.retry(find_predecessor, place)
   end
-  return lock.retry(check_place, place) -- The lease may have ended in the meantime.
+  return lock.retry(take_ownership, place) -- The lease may have ended in the meantime.
 end
 
 --- Joins a queue. Returns respond(place, header) if the caller is the owner, and otherwise a function that
@@ -149,7 +167,7 @@ function lock.acquire(request, value, req, respond)
     place.has_predecessor = true
     return function() return finish(wait_for_turn(place, req)) end
   end
-  return finish(check_place(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
+  return finish(take_ownership(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
 end
 
 -- ---- requests ------------------------------------------------------------------------------------
