@@ -95,6 +95,8 @@ for name, method in pairs(methods) do
   for _, path in ipairs(method) do by_json_path[path] = method end
 end
 
+leader_monitor.observe()
+mk.on("leader_elected", leader_monitor.observe, { name = "leader_monitor" })
 mk.task.spawn(leader_monitor.run)
 
 -- The handlers reject unauthenticated clients themselves, with the errors that etcd clients expect.

@@ -8,6 +8,13 @@ local leader_monitor = {}
 local POLL_MS = 500
 
 local tasks_by_stream, has_streams = {}, mk.task.event()
+local has_had_leader = false
+
+--- Call at startup and after each election.
+function leader_monitor.observe() has_had_leader = has_had_leader or mk.raft.status().leader_id ~= nil end
+
+--- Returns true if the node has had a leader since it started, and has been without one for seconds.
+function leader_monitor.has_lost_leader() return has_had_leader and (mk.health.status() or {}).is_stale end
 
 --- Arranges to set stream.has_lost_leader and to cancel the current task when the node is stale.
 function leader_monitor.add(stream)

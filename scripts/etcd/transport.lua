@@ -30,7 +30,10 @@ function transport.admit(method, req)
   req.task = core.current()
   req.query = nil -- No method has parameters, and a stream would retain them.
   if not req.authenticated and not method.is_public then reject_unauthenticated(req) end
-  if req.requires_leader and not mk.raft.status().leader_id then messages.raise { code = "not_leader" } end
+  if not req.requires_leader or mk.raft.status().leader_id then return end
+  -- The Go client gives up a watch for good after "no leader", which must not happen at a restart.
+  if method.unary or leader_monitor.has_lost_leader() then messages.raise { code = "not_leader" } end
+  messages.fail(14, "cannot open the stream yet: the cluster is electing a leader")
 end
 
 -- Waits until the client can take more data. A task that blocked with a chunk in hand would keep it in the

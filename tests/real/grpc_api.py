@@ -314,6 +314,16 @@ class Locks(GrpcTest):
         self.assertEqual(repeated.receive()["key"], self.key(waiter))
         self.wait_version(waiter, 2)
 
+    def test_new_owner_protects_its_key_from_a_later_writer(self):
+        """The Put stands for an abandoned call on a slow node, whose removal requires its own version."""
+        holder, waiter = self.lease(), self.lease()
+        self.enqueue(holder)
+        call = self.enqueue(waiter)
+        self.client.call("Put", key=self.key(waiter), lease=waiter)
+        self.client.call("Unlock", key=self.key(holder))
+        self.assertEqual(call.receive()["key"], self.key(waiter))
+        self.assertEqual(self.client.call("Range", key=self.key(waiter))["kvs"][0]["version"], 3)
+
     def test_waiter_whose_lease_has_ended_gets_an_error(self):
         holder, locker, candidate, browser = (self.lease() for _ in range(4))
         self.enqueue(holder)
@@ -432,6 +442,19 @@ class LeaderLoss(GrpcTest):
                 with self.assert_status(14, "cannot verify the token yet"):
                     client.call(method, **fields)
             self.assertEqual(https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503)
+
+    def test_restarted_node_lets_a_watch_that_requires_a_leader_retry(self):
+        with Cluster(BINARY, n=2, apps=APP) as cluster:
+            wait_ready(cluster)
+            for node in cluster.nodes:
+                node.kill(guardian=True)
+            node.start()
+            wait_until(lambda: node.status() and node.http_request("GET", "/version")[0] == 200, 60, "the script")
+            client = self.connect(node.http)
+            client.metadata["hasleader"] = "true"
+            with self.assert_status(14, "electing a leader"):
+                client.call("Watch", create_request={"key": b"a"})
+            node.kill(guardian=True)
 
 
 class Startup(GrpcTest):
