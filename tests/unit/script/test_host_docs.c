@@ -1,5 +1,7 @@
 /* Checks that the examples in the tutorial and the reference run, and that the editor stubs match
  * the API. Must run from the root of the source tree. */
+#include <glob.h>
+
 #include "fake_files.h"
 #include "fake_http.h"
 #include "fake_processes.h"
