@@ -1,7 +1,7 @@
 /* Method table shared by RPC clients, scripts, HTTP and peers.
  *
- * To add a method, add a row and a handler in methods.c. The row drives usage errors, forwarding
- * rules, `moonkeeper help methods` and the reference documentation. */
+ * To add a method, add a row in methods.c and a handler (handlers.h). The row drives usage errors,
+ * forwarding rules, `moonkeeper help methods` and the reference documentation. */
 #ifndef MK_NODE_API_METHODS_H
 #define MK_NODE_API_METHODS_H
 

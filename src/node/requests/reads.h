@@ -81,7 +81,7 @@ struct reads {
 struct read_request {
     enum read_kind kind;
     enum read_level level;
-    /* Encoded by write_query() in methods.c; empty for reads that have no arguments. */
+    /* Encoded by write_query() in api/state_methods.c; empty for reads without arguments. */
     struct bytes query;
     raft_index index;   /* Minimum index to wait for, or 0. */
     bool awaits_change; /* Block until the result's version differs from version. */

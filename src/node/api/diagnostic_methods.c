@@ -1,0 +1,106 @@
+/* Methods that report on a node and its scripts. */
+#include "node/api/handlers.h"
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+enum { STATUS_TIMEOUT_US = 1000000 };
+
+void method_status(const struct call *c, struct params *p)
+{
+    struct node *n = c->n;
+    struct bytes name =
+        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
+    raft_id member;
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    if (!call_find_member(c, name, &member)) {
+        return;
+    }
+    if (member == 0 || member == n->id) {
+        struct buffer out = {0};
+        node_status(n, &out);
+        call_reply_buffer(c, &out);
+        return;
+    }
+    const struct peer_link *o = peers_find(n, member);
+    if (o == NULL || !o->up) {
+        call_reply_status(c, ERR_UNREACHABLE, "not connected to the target node");
+        return;
+    }
+    if (share_id_of(c->caller->user) == SHARE_EXEMPT ? peer_rpc_is_full(n)
+                                                     : peer_rpc_is_half_full(n)) {
+        call_reply_status(c, ERR_BUSY, NULL);
+        return;
+    }
+    peer_rpc_request(n, member, "status", (struct bytes){0}, STATUS_TIMEOUT_US, c->caller->reply,
+                     c->caller->ctx);
+}
+
+void method_health(const struct call *c, struct params *p)
+{
+    (void)p;
+    const struct user *u = c->caller->user;
+    struct buffer out = {0};
+    health_write(c->n, u == NULL || user_has_permission(u, "observe", (struct bytes){0}), &out);
+    call_reply_buffer(c, &out);
+}
+
+void method_whoami(const struct call *c, struct params *p)
+{
+    (void)p;
+    const struct user *u = c->caller->user;
+    struct buffer out = {0};
+    write_str(&out, u != NULL ? u->name : bytes_of_string(""));
+    call_reply_buffer(c, &out);
+}
+
+void method_inspect(const struct call *c, struct params *p)
+{
+    (void)p;
+    script_messages_inspect(c->n, c->method->name, c->params, c->caller);
+}
+
+void method_hooks(const struct call *c, struct params *p)
+{
+    bool has_member = params_next(p);
+    if (has_member) {
+        (void)read_str_or_bin(&p->r, MEMBER_NAME_MAX);
+    }
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    if (has_member) {
+        method_inspect(c, p);
+        return;
+    }
+    if (c->n->scripts == NULL) {
+        struct buffer out = {0};
+        write_array(&out, 0);
+        call_reply_buffer(c, &out);
+        return;
+    }
+    struct slice hooks = script_host_hooks(c->n->scripts);
+    call_reply(c, &(struct node_reply){.err = ERR_OK, .result = slice_bytes(hooks)});
+    slice_close(&hooks);
+}
+
+void method_events(const struct call *c, struct params *p)
+{
+    struct bytes member =
+        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : bytes_of_string(c->n->name);
+    struct bytes version =
+        params_next(p) ? read_str_or_bin(&p->r, COMMAND_NAME_MAX) : bytes_of_string("");
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    struct buffer params = {0};
+    write_array(&params, 2);
+    write_str(&params, member);
+    write_str(&params, version);
+    script_messages_inspect(c->n, c->method->name, buffer_bytes(&params), c->caller);
+    buffer_close(&params);
+}

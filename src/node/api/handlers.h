@@ -1,0 +1,54 @@
+/* Handlers of the rows in the method table (methods.c), which documents their parameters.
+ *
+ * A handler runs after the method's permission has been checked. It causes exactly one reply,
+ * either directly or by passing the caller to the subsystem that completes the request. */
+#ifndef MK_NODE_API_HANDLERS_H
+#define MK_NODE_API_HANDLERS_H
+
+#include "node/api/call.h"
+#include "node/api/methods.h"
+#include "node/api/params.h"
+
+/* state_methods.c */
+void method_propose(const struct call *c, struct params *p);
+void method_query(const struct call *c, struct params *p);
+void method_range(const struct call *c, struct params *p);
+void method_range_next(const struct call *c, struct params *p);
+void method_range_close(const struct call *c, struct params *p);
+void method_changes(const struct call *c, struct params *p);
+void method_load(const struct call *c, struct params *p);
+void method_machines(const struct call *c, struct params *p);
+void method_read_index(const struct call *c, struct params *p);
+void method_barrier(const struct call *c, struct params *p);
+
+/* member_methods.c */
+void method_members(const struct call *c, struct params *p);
+void method_members_add(const struct call *c, struct params *p);
+void method_members_update(const struct call *c, struct params *p);
+void method_members_promote(const struct call *c, struct params *p);
+void method_members_remove(const struct call *c, struct params *p);
+void method_members_replace(const struct call *c, struct params *p);
+void method_members_invite(const struct call *c, struct params *p);
+void method_members_join(const struct call *c, struct params *p);
+
+/* leader_methods.c */
+void method_transfer(const struct call *c, struct params *p);
+void method_step_down(const struct call *c, struct params *p);
+void method_lead(const struct call *c, struct params *p);
+
+/* storage_methods.c */
+void method_snapshot(const struct call *c, struct params *p);
+void method_snapshot_read(const struct call *c, struct params *p);
+void method_state_read(const struct call *c, struct params *p);
+void method_snapshot_resync(const struct call *c, struct params *p);
+void method_log_skip(const struct call *c, struct params *p);
+
+/* diagnostic_methods.c */
+void method_status(const struct call *c, struct params *p);
+void method_health(const struct call *c, struct params *p);
+void method_whoami(const struct call *c, struct params *p);
+void method_inspect(const struct call *c, struct params *p);
+void method_hooks(const struct call *c, struct params *p);
+void method_events(const struct call *c, struct params *p);
+
+#endif

@@ -1,0 +1,86 @@
+/* Methods that move or delegate leadership. */
+#include "node/api/handlers.h"
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+void method_transfer(const struct call *c, struct params *p)
+{
+    struct node *n = c->n;
+    struct bytes name =
+        params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
+    uint64_t timeout_us = params_timeout_us(p);
+    bool is_urgent = params_next(p) && read_bool(&p->r);
+    raft_id target;
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    if (!call_find_member(c, name, &target)) {
+        return;
+    }
+    if (node_is_leader(n)) {
+        transfer_begin(n, target, timeout_us, c->caller->reply, c->caller->ctx);
+        if (is_urgent) {
+            transfer_hurry(n);
+        }
+        return;
+    }
+    const struct peer_link *o = peers_find(n, raft_leader(n->raft));
+    if (o == NULL || !o->up) {
+        call_reply_status(c, ERR_NOT_LEADER, "no leader is available");
+        return;
+    }
+    if (peer_rpc_is_full(n)) {
+        call_reply_status(c, ERR_BUSY, NULL);
+        return;
+    }
+    struct buffer params = {0};
+    write_array(&params, is_urgent ? 3 : 2); /* Release 0.2 rejects a third parameter. */
+    if (name.size > 0) {
+        write_str(&params, name);
+    } else {
+        write_nil(&params);
+    }
+    write_u64(&params, timeout_us / 1000);
+    if (is_urgent) {
+        write_bool(&params, true);
+    }
+    /* The leader normally runs the same apps as this node, with the same grace periods. */
+    peer_rpc_request_mutating(n, o->id, "transfer", buffer_bytes(&params),
+                              timeout_us + transfer_grace_us(n), c->caller->reply, c->caller->ctx);
+    buffer_close(&params);
+}
+
+void method_step_down(const struct call *c, struct params *p)
+{
+    (void)p;
+    struct node *n = c->n;
+    if (!node_is_leader(n)) {
+        call_reply_status(c, ERR_NOT_LEADER, NULL);
+        return;
+    }
+    struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
+                               .now_us = node_now(n),
+                               .step_down = {.reason = RAFT_STEP_DOWN_REQUESTED}};
+    node_turn(n, &event);
+    call_reply_status(c, n->turn_result, NULL);
+}
+
+void method_lead(const struct call *c, struct params *p)
+{
+    uint64_t holder = params_next(p) ? read_u64(&p->r) : 0;
+    bool has_word = params_next(p);
+    bool done = has_word && bytes_is(read_str_or_bin(&p->r, 16), "done");
+    struct buffer result = {0};
+    if (!params_end(p) || holder == 0 || has_word != done) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    enum err err = delegated_lease_request(c->n, holder, done, &result);
+    if (err == ERR_OK) {
+        call_reply_buffer(c, &result);
+    } else {
+        call_reply_status(
+            c, err, "too many processes hold a delegated leader lease; stop one or retry later");
+    }
+}
