@@ -9,7 +9,7 @@
 #include "base/min.h"
 #include "script/api/api.h"
 #include "script/app.h"
-#include "script/debug/log_history.h"
+#include "script/debug/log_buffer.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
@@ -79,7 +79,7 @@ struct script_host *script_host_new(const struct script_options *options)
     host->node_version = copy_or_empty(options->node.version);
     host->node_cluster = copy_or_empty(options->node.cluster);
     host->started_us = host_now_us(host);
-    host->log_history = log_history_new();
+    host->log_buffer = log_buffer_new();
     TAILQ_INIT(&host->apps);
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
@@ -145,7 +145,7 @@ void script_host_free(struct script_host *host)
     slice_close(&host->published_metrics);
     problems_close(&host->published_problems);
     pthread_mutex_destroy(&host->publish_lock);
-    log_history_free(host->log_history);
+    log_buffer_free(host->log_buffer);
     free(host->node_id);
     free(host->node_addr);
     free(host->node_version);

@@ -200,7 +200,7 @@ struct script_host {
     uint64_t task_ids;
     uint64_t runs;
     _Atomic uint64_t current_run; /* see script_host_current_run() */
-    struct log_history *log_history;
+    struct log_buffer *log_buffer;
 
     /* Preemption state; see preempt.h. running and tick are shared with a signal handler on the
      * same thread. */

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/debug/log_history.h"
+#include "script/debug/log_buffer.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "wire/reason.h"
@@ -178,7 +178,7 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
                                       .message = message,
                                       .fields = fields,
                                       .fields_count = fields_count};
-    log_history_add(host->log_history, &record);
+    log_buffer_add(host->log_buffer, &record);
     log_write(host->options.log, level, message, fields, fields_count);
 }
 

@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "script/app.h"
-#include "script/debug/log_history.h"
+#include "script/debug/log_buffer.h"
 #include "script/debug/task_info.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
@@ -83,7 +83,7 @@ static enum err list_logs(struct script_host *host, struct reader *params, struc
     query.after = epoch == host->started_us ? after : 0;
     write_map(out, 5);
     write_text(out, "lines");
-    struct log_page page = log_history_read(host->log_history, &query, out);
+    struct log_page page = log_buffer_read(host->log_buffer, &query, out);
     write_text(out, "epoch");
     write_u64(out, host->started_us);
     write_text(out, "next");

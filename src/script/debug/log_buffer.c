@@ -1,4 +1,4 @@
-#include "script/debug/log_history.h"
+#include "script/debug/log_buffer.h"
 
 #include <stdlib.h>
 #include <string.h>
@@ -27,32 +27,32 @@ struct source {
     uint64_t discarded_seq; /* newest discarded line, or 0 */
 };
 
-struct log_history {
+struct log_buffer {
     TAILQ_HEAD(line_list, line) lines; /* all apps, oldest first */
     SLIST_HEAD(, source) sources;
     size_t size_bytes;
     uint64_t last_seq;
 };
 
-struct log_history *log_history_new(void)
+struct log_buffer *log_buffer_new(void)
 {
-    struct log_history *h = NEW(struct log_history);
-    TAILQ_INIT(&h->lines);
-    return h;
+    struct log_buffer *lb = NEW(struct log_buffer);
+    TAILQ_INIT(&lb->lines);
+    return lb;
 }
 
-void log_history_free(struct log_history *h)
+void log_buffer_free(struct log_buffer *lb)
 {
-    for (struct line *line = TAILQ_FIRST(&h->lines), *next; line != NULL; line = next) {
+    for (struct line *line = TAILQ_FIRST(&lb->lines), *next; line != NULL; line = next) {
         next = TAILQ_NEXT(line, link);
         free(line);
     }
-    for (struct source *s = SLIST_FIRST(&h->sources), *next; s != NULL; s = next) {
+    for (struct source *s = SLIST_FIRST(&lb->sources), *next; s != NULL; s = next) {
         next = SLIST_NEXT(s, link);
         free(s->app);
         free(s);
     }
-    free(h);
+    free(lb);
 }
 
 /* ---- encoding -------------------------------------------------------------------------------- */
@@ -118,10 +118,10 @@ static void write_record(struct buffer *line, const struct log_record *record)
 
 /* ---- storage --------------------------------------------------------------------------------- */
 
-static struct source *ensure_source(struct log_history *h, const char *app)
+static struct source *ensure_source(struct log_buffer *lb, const char *app)
 {
     struct source *s;
-    SLIST_FOREACH (s, &h->sources, link) {
+    SLIST_FOREACH (s, &lb->sources, link) {
         if (strcmp(s->app, app) == 0) {
             return s;
         }
@@ -129,40 +129,40 @@ static struct source *ensure_source(struct log_history *h, const char *app)
     s = NEW(struct source);
     s->app = alloc_string(app);
     STAILQ_INIT(&s->lines);
-    SLIST_INSERT_HEAD(&h->sources, s, link);
+    SLIST_INSERT_HEAD(&lb->sources, s, link);
     return s;
 }
 
-static void discard_line(struct log_history *h)
+static void discard_line(struct log_buffer *lb)
 {
-    struct source *largest = SLIST_FIRST(&h->sources), *s;
-    SLIST_FOREACH (s, &h->sources, link) {
+    struct source *largest = SLIST_FIRST(&lb->sources), *s;
+    SLIST_FOREACH (s, &lb->sources, link) {
         largest = s->size_bytes > largest->size_bytes ? s : largest;
     }
     struct line *line = STAILQ_FIRST(&largest->lines);
     STAILQ_REMOVE_HEAD(&largest->lines, source_link);
-    TAILQ_REMOVE(&h->lines, line, link);
+    TAILQ_REMOVE(&lb->lines, line, link);
     largest->discarded_seq = line->seq;
     largest->size_bytes -= sizeof *line + line->size;
-    h->size_bytes -= sizeof *line + line->size;
+    lb->size_bytes -= sizeof *line + line->size;
     free(line);
 }
 
-void log_history_add(struct log_history *h, const struct log_record *record)
+void log_buffer_add(struct log_buffer *lb, const struct log_record *record)
 {
-    struct source *source = ensure_source(h, record->app);
+    struct source *source = ensure_source(lb, record->app);
     struct buffer encoded = {0};
     write_record(&encoded, record);
     struct line *line = alloc_bytes(sizeof *line + encoded.size);
-    *line = (struct line){.source = source, .seq = ++h->last_seq, .size = encoded.size};
+    *line = (struct line){.source = source, .seq = ++lb->last_seq, .size = encoded.size};
     memcpy(line->encoded, encoded.data, encoded.size);
     buffer_close(&encoded);
-    TAILQ_INSERT_TAIL(&h->lines, line, link);
+    TAILQ_INSERT_TAIL(&lb->lines, line, link);
     STAILQ_INSERT_TAIL(&source->lines, line, source_link);
     source->size_bytes += sizeof *line + line->size;
-    h->size_bytes += sizeof *line + line->size;
-    while (h->size_bytes > LOG_HISTORY_BYTES_MAX) {
-        discard_line(h);
+    lb->size_bytes += sizeof *line + line->size;
+    while (lb->size_bytes > LOG_BUFFER_BYTES_MAX) {
+        discard_line(lb);
     }
 }
 
@@ -173,12 +173,12 @@ static bool is_selected(const struct source *source, const struct log_query *que
     return query->app[0] == 0 || strcmp(source->app, query->app) == 0;
 }
 
-static const struct line *find_first_line(const struct log_history *h,
+static const struct line *find_first_line(const struct log_buffer *lb,
                                           const struct log_query *query)
 {
     const struct line *first = NULL, *line;
     uint64_t count = 0;
-    TAILQ_FOREACH_REVERSE(line, &h->lines, line_list, link)
+    TAILQ_FOREACH_REVERSE(line, &lb->lines, line_list, link)
     {
         if (line->seq <= query->after || count == query->tail) {
             break;
@@ -189,12 +189,12 @@ static const struct line *find_first_line(const struct log_history *h,
     return first;
 }
 
-struct log_page log_history_read(const struct log_history *h, const struct log_query *query,
-                                 struct buffer *out)
+struct log_page log_buffer_read(const struct log_buffer *lb, const struct log_query *query,
+                                struct buffer *out)
 {
     struct buffer lines = {0};
     uint32_t count = 0;
-    const struct line *line = find_first_line(h, query);
+    const struct line *line = find_first_line(lb, query);
     for (; line != NULL && lines.size < PAGE_BYTES; line = TAILQ_NEXT(line, link)) {
         if (is_selected(line->source, query)) {
             buffer_add(&lines, line->encoded, line->size);
@@ -205,10 +205,10 @@ struct log_page log_history_read(const struct log_history *h, const struct log_q
     buffer_add_bytes(out, buffer_bytes(&lines));
     buffer_close(&lines);
 
-    struct log_page page = {.next = line != NULL ? line->seq - 1 : h->last_seq,
+    struct log_page page = {.next = line != NULL ? line->seq - 1 : lb->last_seq,
                             .has_more = line != NULL};
     const struct source *s;
-    SLIST_FOREACH (s, &h->sources, link) {
+    SLIST_FOREACH (s, &lb->sources, link) {
         page.has_gap |= is_selected(s, query) && s->discarded_seq > query->after;
     }
     return page;

@@ -1,13 +1,13 @@
 /* Recent log lines of apps, for `moonkeeper apps logs`. Used only on the script thread.
  *
- * Lines are kept by app name, so they survive reloads. When the history is full, the app that uses
+ * Lines are kept by app name, so they survive reloads. When the buffer is full, the app that uses
  * the most memory loses its oldest line; a verbose app therefore cannot displace a quiet one. */
-#ifndef MK_SCRIPT_DEBUG_LOG_HISTORY_H
-#define MK_SCRIPT_DEBUG_LOG_HISTORY_H
+#ifndef MK_SCRIPT_DEBUG_LOG_BUFFER_H
+#define MK_SCRIPT_DEBUG_LOG_BUFFER_H
 
 #include "base/log.h"
 
-enum { LOG_HISTORY_BYTES_MAX = 2 << 20 };
+enum { LOG_BUFFER_BYTES_MAX = 2 << 20 };
 
 struct log_record {
     const char *app;
@@ -30,14 +30,14 @@ struct log_page {
     bool has_gap; /* matching lines after query.after have been discarded */
 };
 
-struct log_history *log_history_new(void);
-void log_history_free(struct log_history *h);
+struct log_buffer *log_buffer_new(void);
+void log_buffer_free(struct log_buffer *lb);
 
 /* Copies a line. Text beyond 16 KiB per line is replaced with a marker. */
-void log_history_add(struct log_history *h, const struct log_record *record);
+void log_buffer_add(struct log_buffer *lb, const struct log_record *record);
 /* Appends an array of {time_ms, level, app, message, fields}, oldest first. The array is limited to
  * about 128 KiB. */
-struct log_page log_history_read(const struct log_history *h, const struct log_query *query,
-                                 struct buffer *out);
+struct log_page log_buffer_read(const struct log_buffer *lb, const struct log_query *query,
+                                struct buffer *out);
 
 #endif
