@@ -17,7 +17,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/json_text.h"
-#include "net/http/streams.h"
+#include "net/http/connections.h"
 #include "net/socket.h"
 #include "wire/writer.h"
 
@@ -55,7 +55,7 @@ struct http_server {
     const struct log *log;
     struct evhttp *http;
     struct evconnlistener *listener; /* owned by evhttp */
-    struct http_streams *streams;
+    struct http_connections *connections;
     struct tls_plaintext_handler plaintext_handler;
     struct address address;
     LIST_HEAD(, http_call) calls;
@@ -172,7 +172,7 @@ static void dispatch_request(struct http_server *s, struct evhttp_request *reque
     call->server = s;
     call->request = request;
     LIST_INSERT_HEAD(&s->calls, call, entry);
-    http_streams_begin_call(s->streams, request_stream(request), call);
+    http_connections_begin_call(s->connections, request_stream(request), call);
     struct evbuffer *body = evhttp_request_get_input_buffer(request);
     size_t size = call->body_bytes = evbuffer_get_length(body);
     struct http_request r = {
@@ -331,16 +331,16 @@ void http_write_headers(const struct http_call *call, struct buffer *out)
 
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX])
 {
-    struct bufferevent *connection = connection_of(call);
+    struct bufferevent *bev = connection_of(call);
     snprintf(out, ADDRESS_TEXT_MAX, "%s",
-             connection != NULL ? http_streams_remote(call->server->streams, connection) : "");
+             bev != NULL ? http_connections_remote(call->server->connections, bev) : "");
     return out;
 }
 
 bool http_is_from_owner(const struct http_call *call)
 {
-    struct bufferevent *connection = connection_of(call);
-    return connection != NULL && http_streams_is_from_owner(call->server->streams, connection);
+    struct bufferevent *bev = connection_of(call);
+    return bev != NULL && http_connections_is_from_owner(call->server->connections, bev);
 }
 
 struct http_credentials http_credentials(const struct http_call *call)
@@ -349,8 +349,9 @@ struct http_credentials http_credentials(const struct http_call *call)
     if (connection == NULL) {
         return (struct http_credentials){0};
     }
-    return (struct http_credentials){http_header(call, "Authorization"),
-                                     http_streams_certificate(call->server->streams, connection)};
+    return (struct http_credentials){
+        http_header(call, "Authorization"),
+        http_connections_certificate(call->server->connections, connection)};
 }
 
 bool http_is_open(const struct http_call *call)
@@ -366,7 +367,7 @@ bool http_is_open(const struct http_call *call)
 bool http_is_closing(const struct http_call *call)
 {
     struct bufferevent *connection = connection_of(call);
-    return connection == NULL || http_streams_is_closing(call->server->streams, connection);
+    return connection == NULL || http_connections_is_closing(call->server->connections, connection);
 }
 
 void http_on_disconnect(struct http_call *call,
@@ -386,15 +387,15 @@ static bool admit_grpc(struct http_server *s, struct grpc_call *grpc, share_id u
     grpc->user = s->options.authenticator != NULL ? user : SHARE_EXEMPT;
     /* The connection remains unauthenticated if the user has too many connections. */
     return grpc->user == SHARE_UNAUTHENTICATED ||
-           http_streams_user(s->streams, grpc->connection) != SHARE_UNAUTHENTICATED;
+           http_connections_user(s->connections, grpc->connection) != SHARE_UNAUTHENTICATED;
 }
 
 bool http_admit(struct http_call *call, share_id user)
 {
     struct http_server *s = call->server;
-    bool has_slot = call->is_grpc
-                        ? admit_grpc(s, &call->grpc, user)
-                        : http_streams_admit(s->streams, request_stream(call->request), user);
+    bool has_slot =
+        call->is_grpc ? admit_grpc(s, &call->grpc, user)
+                      : http_connections_admit(s->connections, request_stream(call->request), user);
     /* Closing its connection would not free an admitted request, so the limit applies here. */
     return has_slot && (call->body_bytes <= BUDGET_SMALL_BYTES || http_user(call) == SHARE_EXEMPT ||
                         !budget_is_spent(http_account(call)));
@@ -413,7 +414,7 @@ share_id http_user(const struct http_call *call)
     }
     return call->request == NULL
                ? SHARE_UNAUTHENTICATED
-               : http_streams_user(call->server->streams, request_stream(call->request));
+               : http_connections_user(call->server->connections, request_stream(call->request));
 }
 
 /* ---- responses ------------------------------------------------------------------------------- */
@@ -423,7 +424,7 @@ static struct evhttp_request *detach_request(struct http_call *call)
 {
     struct evhttp_request *request = call->request;
     if (request != NULL) {
-        http_streams_end_call(call->server->streams, request_stream(request));
+        http_connections_end_call(call->server->connections, request_stream(request));
         call->request = NULL;
     }
     return request;
@@ -573,7 +574,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
         socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
         struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
         evbuffer_drain(body, evbuffer_get_length(body));
-        http_streams_release(call->server->streams, stream);
+        http_connections_release(call->server->connections, stream);
         evhttp_send_reply_start(call->request, status, NULL);
     }
 }
@@ -651,14 +652,14 @@ static struct bufferevent *new_stream(struct event_base *base, void *ctx)
     /* evhttp keeps reading during a response, so limit buffering to one full request. */
     bufferevent_setwatermark(stream, EV_READ, 0,
                              (size_t)s->options.header_bytes_max + s->options.body_bytes_max);
-    http_streams_add(s->streams, stream);
+    http_connections_add(s->connections, stream);
     return stream;
 }
 
 static void on_plaintext(void *ctx, struct bufferevent *stream, struct bytes first)
 {
     struct http_server *s = ctx;
-    http_streams_reject(s->streams, stream, first);
+    http_connections_reject(s->connections, stream, first);
 }
 
 static void set_accepting(void *ctx, bool wanted)
@@ -688,12 +689,12 @@ static void on_accept_failed(struct evconnlistener *listener, void *ctx)
 static void resume_accepting(void *ctx)
 {
     struct http_server *s = ctx;
-    http_streams_update_accepting(s->streams);
+    http_connections_update_accepting(s->connections);
 }
 
-static struct http_streams *new_streams(struct loop *loop, struct http_server *s)
+static struct http_connections *new_connections(struct loop *loop, struct http_server *s)
 {
-    const struct http_streams_options options = {
+    const struct http_connections_options options = {
         .connections_max = s->options.connections_max,
         .budget = s->options.budget,
         .request_ms = s->options.request_ms,
@@ -708,7 +709,7 @@ static struct http_streams *new_streams(struct loop *loop, struct http_server *s
         .on_grpc_call = on_grpc_call,
         .ctx = s,
     };
-    return http_streams_new(loop, &options, s->log);
+    return http_connections_new(loop, &options, s->log);
 }
 
 static struct evhttp *new_http(struct loop *loop, struct http_server *s)
@@ -753,7 +754,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     s->grpc_streams.capacity = (uint64_t)GRPC_STREAMS_PER_CONNECTION * s->options.connections_max;
     LIST_INIT(&s->calls);
     s->plaintext_handler = (struct tls_plaintext_handler){.ctx = s, .callback = on_plaintext};
-    s->streams = new_streams(loop, s);
+    s->connections = new_connections(loop, s);
     s->http = new_http(loop, s);
     struct evhttp_bound_socket *socket = evhttp_accept_socket_with_handle(s->http, fd);
     if (socket == NULL) {
@@ -761,7 +762,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
         e = err_format(errmsg, ERR_IO, "cannot accept HTTP connections on %s",
                        address_text(&bound, text));
         evhttp_free(s->http);
-        http_streams_free(s->streams);
+        http_connections_free(s->connections);
         close(fd);
         free(s);
         return e;
@@ -787,7 +788,7 @@ void http_server_close(struct http_server *s)
         next = LIST_NEXT(call, entry);
         unlink_call(call); /* The owner still completes the call. */
     }
-    http_streams_free(s->streams);
+    http_connections_free(s->connections);
     free(s);
 }
 

@@ -38,7 +38,7 @@ struct http_server_options {
     uint32_t public_bytes_max; /* [8 KiB] body size limit for unauthenticated clients */
     uint32_t timeout_s;        /* [60] idle timeout */
     uint32_t request_ms;       /* [30000] time limit for receiving a request */
-    uint32_t connections_max;  /* [2048] see streams.h for the eviction policy */
+    uint32_t connections_max;  /* [2048] see connections.h for the eviction policy */
 };
 
 enum http_method {

@@ -14,8 +14,8 @@
  *
  * evhttp owns the connections. This module closes a connection by shutting down its socket, which
  * causes evhttp to free it. */
-#ifndef MK_NET_HTTP_STREAMS_H
-#define MK_NET_HTTP_STREAMS_H
+#ifndef MK_NET_HTTP_CONNECTIONS_H
+#define MK_NET_HTTP_CONNECTIONS_H
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -30,9 +30,9 @@
 #include "net/http/grpc.h"
 #include "os/loop.h"
 
-struct http_streams;
+struct http_connections;
 
-struct http_streams_options {
+struct http_connections_options {
     uint32_t connections_max;
     struct budget *budget; /* may be NULL */
     uint32_t request_ms;   /* time limit for receiving a request */
@@ -53,33 +53,35 @@ struct http_streams_options {
     void *ctx;
 };
 
-struct http_streams *http_streams_new(struct loop *loop, const struct http_streams_options *options,
-                                      const struct log *log);
+struct http_connections *http_connections_new(struct loop *loop,
+                                              const struct http_connections_options *options,
+                                              const struct log *log);
 /* Call after evhttp_free(). */
-void http_streams_free(struct http_streams *set);
+void http_connections_free(struct http_connections *set);
 
 /* Reevaluates whether to accept connections. */
-void http_streams_update_accepting(struct http_streams *set);
+void http_connections_update_accepting(struct http_connections *set);
 /* Starts tracking a connection before evhttp takes ownership. */
-void http_streams_add(struct http_streams *set, struct bufferevent *stream);
+void http_connections_add(struct http_connections *set, struct bufferevent *bev);
 /* Tells a plaintext client that TLS is required. The caller closes the connection. */
-void http_streams_reject(struct http_streams *set, struct bufferevent *stream, struct bytes first);
+void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
+                             struct bytes first);
 /* Records that a complete request is awaiting its response. */
-void http_streams_begin_call(struct http_streams *set, struct bufferevent *stream, void *call);
+void http_connections_begin_call(struct http_connections *set, struct bufferevent *bev, void *call);
 /* These implement http_admit(), http_user() and http_is_closing(). */
-bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
-share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
-bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
+bool http_connections_admit(struct http_connections *set, struct bufferevent *bev, share_id user);
+share_id http_connections_user(struct http_connections *set, struct bufferevent *bev);
+bool http_connections_is_closing(struct http_connections *set, struct bufferevent *bev);
 /* Returns the client's address, or "" if it is unknown. */
-const char *http_streams_remote(struct http_streams *set, struct bufferevent *stream);
+const char *http_connections_remote(struct http_connections *set, struct bufferevent *bev);
 /* Returns true if the client is a local process running as root or as the node's user. */
-bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *stream);
+bool http_connections_is_from_owner(struct http_connections *set, struct bufferevent *bev);
 /* Returns the client's certificate, which may be invalid, or NULL. */
-const struct client_certificate *http_streams_certificate(struct http_streams *set,
-                                                          struct bufferevent *bev);
+const struct client_certificate *http_connections_certificate(struct http_connections *set,
+                                                              struct bufferevent *bev);
 /* Stops counting a request body that was freed when streaming began. */
-void http_streams_release(struct http_streams *set, struct bufferevent *stream);
+void http_connections_release(struct http_connections *set, struct bufferevent *bev);
 /* Records that the response is complete. */
-void http_streams_end_call(struct http_streams *set, struct bufferevent *stream);
+void http_connections_end_call(struct http_connections *set, struct bufferevent *bev);
 
 #endif

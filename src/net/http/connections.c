@@ -1,0 +1,795 @@
+#include "net/http/connections.h"
+
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/queue.h>
+#include <sys/socket.h>
+
+#include <event2/buffer.h>
+#include <event2/event.h>
+#include <event2/http.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/hash_table.h"
+#include "base/log_limit.h"
+#include "base/min.h"
+#include "net/address.h"
+#include "net/http/grpc_socket.h"
+#include "net/linger.h"
+#include "net/peer_user.h"
+#include "net/socket.h"
+#include "net/tls/server.h"
+#include "net/wrong_port.h"
+#include "wire/http2_preface.h"
+#include "wire/http_framing.h"
+
+enum {
+    SWEEP_US = 1000000,
+    GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US,
+    READ_AHEAD_BYTES = 32 << 10, /* request headers and one TLS record */
+    ARRIVALS_MAX = 32,           /* accepts per loop round; evhttp has no limit of its own */
+};
+
+struct connection {
+    struct http_connections *set;
+    struct bufferevent *bev; /* owned by the evhttp connection */
+    UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
+    bool attached;           /* close callback installed */
+    void *call;              /* current request, or NULL */
+    bool evicted;            /* shut down and excluded from the totals */
+    bool rejected;           /* further input is ignored */
+    struct http_framing framing;
+    struct buffer authorization; /* filled by framing */
+    bool has_certificate;
+    struct client_certificate certificate;
+    struct evhttp_connection *http; /* set by attach_connections() */
+    share_id user;
+    struct share_claim slot; /* in set->slots */
+    struct budget_account *account;
+    struct budget_charge buffers;
+    bool revoked;                 /* the user was removed while a request was pending */
+    bool closing;                 /* the client has sent EOF while a request was pending */
+    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    uint64_t since_us;            /* start of the idle period or partial request */
+    uint64_t progress_us;         /* time of the last write progress */
+    size_t received_bytes;        /* current request */
+    size_t unsent_bytes;
+    /* Peak of unsent_bytes since it was zero. A response is freed only when all of it is sent. */
+    size_t unsent_peak_bytes;
+    char remote[ADDRESS_TEXT_MAX]; /* set on first use */
+    enum http_protocol protocol;
+    /* HTTP/2 only. */
+    struct grpc_socket *grpc;
+    uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
+    struct grpc_usage usage;    /* latest report */
+    uint64_t buffering_us;      /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
+};
+
+struct http_connections {
+    struct http_connections_options options;
+    struct clock_port clock;
+    const struct log *log;
+    struct connection *by_bev;
+    struct loop *loop;
+    struct share_pool slots; /* connections per user */
+    uint64_t users_version;  /* authenticator version at the last sweep */
+    uint64_t sweep_us;       /* earliest time of the next sweep */
+    struct loop_timer *timer;
+    struct event *attach_event;
+    uint32_t arrivals; /* accepts since the last attach pass */
+    struct grpc_steps *grpc_steps;
+    struct lingering *lingering; /* rejected connections being drained */
+    struct log_limit warnings;
+};
+
+static uint64_t now_us(const struct http_connections *set)
+{
+    return clock_now_us(&set->clock);
+}
+
+static uint32_t connection_count(const struct http_connections *set)
+{
+    return HASH_COUNT(set->by_bev);
+}
+
+static struct connection *find(struct http_connections *set, struct bufferevent *bev)
+{
+    struct connection *c;
+    HASH_FIND_PTR(set->by_bev, &bev, c);
+    return c;
+}
+
+static bool has_calls(const struct connection *c)
+{
+    return c->call != NULL || c->usage.calls > 0;
+}
+
+static void update_charge(struct connection *c)
+{
+    size_t output_bytes = c->grpc != NULL ? c->unsent_bytes : c->unsent_peak_bytes;
+    budget_charge_set(&c->buffers, c->account, c->evicted ? 0 : c->received_bytes + output_bytes);
+}
+
+/* ---- users ---------------------------------------------------------------------------------- */
+
+static void set_user(struct connection *c, share_id user)
+{
+    const struct http_connections_options *o = &c->set->options;
+    size_t body_bytes_max = user == SHARE_UNAUTHENTICATED ? o->public_bytes_max : o->body_bytes_max;
+    share_release(&c->slot);
+    c->user = user;
+    c->account = budget_account(o->budget, user);
+    update_charge(c);
+    evhttp_connection_set_max_body_size(c->http, (ev_ssize_t)body_bytes_max);
+}
+
+/* Returns false and leaves the connection unauthenticated if the user has too many connections. */
+static bool charge_connection(struct connection *c, share_id user)
+{
+    if (c->user == user && user != SHARE_UNAUTHENTICATED) {
+        return true;
+    }
+    set_user(c, user);
+    bool admitted = share_acquire(&c->set->slots, user, 1, &c->slot);
+    if (!admitted) {
+        set_user(c, SHARE_UNAUTHENTICATED);
+    }
+    return admitted;
+}
+
+static struct http_credentials credentials_of(const struct connection *c, const char *authorization)
+{
+    return (struct http_credentials){authorization, c->has_certificate ? &c->certificate : NULL};
+}
+
+static share_id identify(struct connection *c)
+{
+    const struct authenticator *a = c->set->options.authenticator;
+    return a->identify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)));
+}
+
+/* Raises the body size limit if the request has valid credentials. This runs before evhttp sees
+ * the end of the headers, where it would reject a large body with 413. */
+static void authenticate_early(struct connection *c)
+{
+    if (c->user == SHARE_UNAUTHENTICATED && c->call == NULL &&
+        c->received_bytes + c->framing.left > c->set->options.public_bytes_max) {
+        share_id user = identify(c);
+        if (user != SHARE_UNAUTHENTICATED) {
+            (void)charge_connection(c, user);
+        }
+    }
+}
+
+/* Treats the connections of removed users as unauthenticated. */
+static void revalidate_users(struct http_connections *set)
+{
+    const struct authenticator *a = set->options.authenticator;
+    if (a == NULL || a->version(a->ctx) == set->users_version) {
+        return;
+    }
+    set->users_version = a->version(a->ctx);
+    for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
+        if (c->attached && c->user != SHARE_UNAUTHENTICATED && identify(c) != c->user) {
+            set_user(c, SHARE_UNAUTHENTICATED);
+            c->revoked = has_calls(c);
+            c->since_us = now_us(set);
+            c->token_deadline_us = c->since_us + GRPC_TOKEN_TIMEOUT_US;
+        }
+    }
+}
+
+/* Unread input means that the node is slow, not the client. In that case the deadline is extended,
+ * up to the normal request timeout. */
+static bool missed_authentication_deadline(struct connection *c, uint64_t now)
+{
+    char byte;
+    /* An HTTP/2 client can always have a call open, so no activity extends this deadline. */
+    if (c->user == SHARE_UNAUTHENTICATED && c->grpc != NULL && now > c->token_deadline_us) {
+        return true;
+    }
+    if (c->user != SHARE_UNAUTHENTICATED || (has_calls(c) && !c->revoked)) {
+        return false;
+    }
+    if (c->call == NULL && c->unsent_bytes == 0 &&
+        now - c->since_us < (uint64_t)c->set->options.request_ms * 1000 &&
+        recv(bufferevent_getfd(c->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
+        c->progress_us = now;
+    }
+    uint64_t active_us = c->progress_us > c->since_us ? c->progress_us : c->since_us;
+    return now - active_us > AUTHENTICATION_TIMEOUT_US;
+}
+
+bool http_connections_admit(struct http_connections *set, struct bufferevent *bev, share_id user)
+{
+    struct connection *c = find(set, bev);
+    if (c == NULL || set->options.authenticator == NULL) {
+        return true;
+    }
+    return charge_connection(c, user);
+}
+
+share_id http_connections_user(struct http_connections *set, struct bufferevent *bev)
+{
+    const struct connection *c = find(set, bev);
+    return c != NULL ? c->user : SHARE_UNAUTHENTICATED;
+}
+
+bool http_connections_is_closing(struct http_connections *set, struct bufferevent *bev)
+{
+    const struct connection *c = find(set, bev);
+    return c == NULL || c->closing;
+}
+
+/* ---- eviction -------------------------------------------------------------------------------- */
+
+static void shut_down(struct connection *c)
+{
+    c->received_bytes = c->unsent_bytes = 0;
+    c->evicted = true;
+    update_charge(c);
+    shutdown(bufferevent_getfd(c->bev), SHUT_RDWR);
+}
+
+static void evict(struct connection *c, const char *reason)
+{
+    struct http_connections *set = c->set;
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "closed an HTTP connection", log_text("reason", reason),
+                 log_text("client", http_connections_remote(set, c->bev)),
+                 log_u64("connections", connection_count(set)),
+                 log_u64("suppressed", set->warnings.last_suppressed));
+    }
+    shut_down(c);
+}
+
+/* Returns the connection with the earliest since(), ignoring those for which it is 0.
+ * Administrators are chosen last. */
+static struct connection *find_oldest(struct http_connections *set,
+                                      uint64_t (*since)(const struct connection *c))
+{
+    struct connection *found[2] = {NULL, NULL};
+    for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
+        struct connection **best = &found[c->user == SHARE_EXEMPT];
+        uint64_t at = c->evicted || !c->attached ? 0 : since(c);
+        if (at != 0 && (*best == NULL || at < since(*best))) {
+            *best = c;
+        }
+    }
+    return found[0] != NULL ? found[0] : found[1];
+}
+
+static uint64_t unauthenticated_since(const struct connection *c)
+{
+    return has_calls(c) || c->user != SHARE_UNAUTHENTICATED ? 0 : c->since_us;
+}
+
+static uint64_t unserved_since(const struct connection *c)
+{
+    return has_calls(c) ? 0 : c->since_us;
+}
+
+/* A gRPC stream may wait indefinitely for its first message. */
+static uint64_t incomplete_since(const struct connection *c)
+{
+    return c->call != NULL || c->grpc != NULL || c->received_bytes == 0 ? 0 : c->since_us;
+}
+
+/* Selects connections that have buffered a large incomplete request, or that have sent more input
+ * while a request is pending. */
+static uint64_t buffering_since(const struct connection *c)
+{
+    size_t bytes =
+        c->call == NULL ? c->received_bytes : evbuffer_get_length(bufferevent_get_input(c->bev));
+    uint64_t since_us = c->grpc != NULL ? c->buffering_us : c->since_us;
+    return bytes > BUDGET_SMALL_BYTES ? since_us : 0;
+}
+
+/* Selects connections that must be closed to free memory. */
+static uint64_t over_budget_since(const struct connection *c)
+{
+    if (c->buffers.bytes <= BUDGET_SMALL_BYTES || !budget_is_spent(c->account)) {
+        return 0;
+    }
+    bool has_output = c->buffers.bytes - c->received_bytes > BUDGET_SMALL_BYTES;
+    uint64_t since_us = has_output ? c->progress_us : buffering_since(c);
+    bool must_close =
+        since_us != 0 && budget_requires_eviction(c->account, now_us(c->set) - since_us);
+    return must_close ? since_us : 0;
+}
+
+static void enforce_budget(struct http_connections *set)
+{
+    struct connection *c;
+    while ((c = find_oldest(set, over_budget_since)) != NULL) {
+        budget_report_eviction(set->options.budget, c->user, http_connections_remote(set, c->bev));
+        shut_down(c);
+    }
+}
+
+/* May evict any connection, including this one. */
+static void charge_and_enforce(struct connection *c)
+{
+    size_t before = c->buffers.bytes;
+    update_charge(c);
+    if (c->buffers.bytes > before && c->buffers.bytes > BUDGET_SMALL_BYTES &&
+        budget_is_exceeded(c->account)) {
+        enforce_budget(c->set);
+    }
+}
+
+static void enforce_input_limits(struct connection *c)
+{
+    if (c->user == SHARE_UNAUTHENTICATED &&
+        c->received_bytes > c->set->options.public_bytes_max + READ_AHEAD_BYTES) {
+        evict(c, "too much data before authentication");
+    }
+    charge_and_enforce(c);
+}
+
+/* ---- HTTP/2 ---------------------------------------------------------------------------------- */
+
+/* Authenticates the connection, and returns the message size limit for the new stream. */
+static struct grpc_message_limit on_grpc_headers(void *ctx, const struct grpc_stream *stream)
+{
+    struct connection *c = ctx;
+    const struct http_connections_options *o = &c->set->options;
+    const char *token = grpc_stream_header(stream, "authorization");
+    bool has_credentials = token != NULL || c->has_certificate;
+    if (c->user == SHARE_UNAUTHENTICATED && has_credentials) {
+        buffer_clear(&c->authorization);
+        buffer_add_bytes(&c->authorization, bytes_of_string(token != NULL ? token : ""));
+        share_id user = identify(c);
+        if (user != SHARE_UNAUTHENTICATED && charge_connection(c, user)) {
+            c->revoked = false;
+        }
+    }
+    const struct authenticator *a = o->authenticator;
+    bool is_public = a != NULL && (!has_credentials || c->user == SHARE_UNAUTHENTICATED);
+    return (struct grpc_message_limit){
+        .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
+        .is_provisional = is_public && !a->can_verify_http(a->ctx, credentials_of(c, token)),
+    };
+}
+
+static void on_grpc_call(void *ctx, struct grpc_stream *stream, struct bytes message)
+{
+    const struct connection *c = ctx;
+    c->set->options.on_grpc_call(c->set->options.ctx, c->bev, stream, message);
+}
+
+static void on_grpc_output(void *ctx)
+{
+    const struct connection *c = ctx;
+    grpc_socket_schedule(c->grpc);
+}
+
+/* Only calls and response data count as activity, so pings cannot postpone an eviction. */
+static bool on_grpc_usage(void *ctx, const struct grpc_usage *usage)
+{
+    struct connection *c = ctx;
+    uint64_t now = now_us(c->set);
+    if (c->evicted) {
+        return false;
+    }
+    if (usage->ended_calls != c->usage.ended_calls) {
+        c->since_us = now;
+    }
+    if (usage->sent_bytes != c->usage.sent_bytes ||
+        (c->unsent_bytes == 0 && c->user != SHARE_UNAUTHENTICATED)) {
+        c->progress_us = now;
+    }
+    if (c->received_bytes <= BUDGET_SMALL_BYTES) {
+        c->buffering_us = now;
+    }
+    c->usage = *usage;
+    c->received_bytes = usage->received_bytes;
+    c->unsent_bytes = usage->unsent_bytes;
+    enforce_input_limits(c);
+    return !c->evicted;
+}
+
+static void on_grpc_end(void *ctx, const char *reason)
+{
+    struct connection *c = ctx;
+    if (reason != NULL) {
+        evict(c, reason);
+    }
+    evhttp_connection_free(c->http); /* This calls on_closed(). */
+}
+
+/* Takes over the I/O of an HTTP/2 connection before evhttp has consumed any input. */
+static void detect_protocol(struct connection *c, struct evbuffer *in)
+{
+    uint8_t first[HTTP2_PREFACE_BYTES_MAX];
+    size_t size = (size_t)evbuffer_copyout(in, first, sizeof first);
+    const struct http2_preface preface = http2_preface_detect(bytes_of(first, size));
+    c->protocol = preface.protocol;
+    if (c->protocol != HTTP_PROTOCOL_2) {
+        return;
+    }
+    evbuffer_drain(in, preface.offset);
+    c->progress_us = c->since_us;
+    c->token_deadline_us = now_us(c->set) + GRPC_TOKEN_TIMEOUT_US;
+    c->grpc = grpc_socket_new(&(struct grpc_socket_options){
+        .steps = c->set->grpc_steps,
+        .bev = c->bev,
+        .user = &c->user,
+        .encrypted = c->set->options.encrypted,
+        .session = {.header_bytes_max = c->set->options.header_bytes_max,
+                    .run = preface.run,
+                    .ctx = c,
+                    .on_headers = on_grpc_headers,
+                    .on_call = on_grpc_call,
+                    .on_output = on_grpc_output},
+        .on_usage = on_grpc_usage,
+        .on_end = on_grpc_end,
+    });
+}
+
+/* ---- forwarding ------------------------------------------------------------------------------ */
+
+/* Sends a wrong-port hint if the first bytes are not HTTP. */
+static void send_wrong_port_hint(const struct connection *c, struct evbuffer *in)
+{
+    uint8_t first[4];
+    ev_ssize_t size = evbuffer_copyout(in, first, sizeof first);
+    if (size > 0 && (first[0] < 'A' || first[0] > 'Z') && !c->set->options.encrypted) {
+        wrong_port_reply(
+            &(struct stream){.fd = bufferevent_getfd(c->bev)}, bytes_of(first, (size_t)size),
+            "this is the HTTP port of a moonkeeper node; RPC clients must use the client port");
+    }
+}
+
+/* Replaces the trailing bytes with an invalid line, so that evhttp serves earlier requests,
+ * responds with 400 and closes. */
+static void inject_bad_request(struct connection *c, struct evbuffer *in, size_t bytes)
+{
+    struct evbuffer *good = evbuffer_new();
+    ASSERT(good != NULL);
+    evbuffer_remove_buffer(in, good, evbuffer_get_length(in) - bytes);
+    evbuffer_drain(in, bytes);
+    evbuffer_add_buffer(in, good);
+    evbuffer_add(in, "?\r\n", 3);
+    evbuffer_free(good);
+    bufferevent_disable(c->bev, EV_READ);
+}
+
+/* Sends 400 directly and suppresses evhttp's response, which would misreport a malformed body as
+ * too large. */
+static void reject_body(struct connection *c)
+{
+    static const char reply[] =
+        "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+    if (c->unsent_bytes == 0 && !c->set->options.encrypted) {
+        int fd = bufferevent_getfd(c->bev);
+        (void)send(fd, reply, sizeof reply - 1, MSG_NOSIGNAL);
+        shutdown(fd, SHUT_WR);
+    }
+}
+
+static void log_rejection(struct http_connections *set, const char *reason)
+{
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "HTTP request rejected", log_text("reason", reason),
+                 log_u64("suppressed", set->warnings.last_suppressed));
+    }
+}
+
+void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
+                             struct bytes first)
+{
+    struct connection *c = find(set, bev);
+    if (c != NULL) {
+        c->rejected = true;
+        log_rejection(set, "client did not use TLS");
+        wrong_port_reply(&(struct stream){.fd = bufferevent_getfd(bev)}, first,
+                         "this is the HTTP port of a moonkeeper node and requires TLS: use "
+                         "https:// instead of http://");
+    }
+}
+
+/* Validates the last new_bytes of the input. */
+static void check_framing(struct connection *c, struct evbuffer *in, size_t new_bytes)
+{
+    struct evbuffer_iovec part;
+    struct evbuffer_ptr at;
+    const char *reason = NULL;
+    size_t line_bytes = 0, request_bytes = 0;
+    while (new_bytes > 0 && reason == NULL) {
+        evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - new_bytes, EVBUFFER_PTR_SET);
+        evbuffer_peek(in, -1, &at, &part, 1);
+        size_t size = part.iov_len < new_bytes ? part.iov_len : new_bytes;
+        reason = http_framing_feed(&c->framing, bytes_of(part.iov_base, size), &line_bytes,
+                                   &request_bytes);
+        new_bytes -= size;
+    }
+    if (reason == NULL) {
+        return;
+    }
+    c->rejected = true;
+    send_wrong_port_hint(c, in);
+    log_rejection(c->set, reason);
+    bool is_whole = request_bytes + new_bytes <= evbuffer_get_length(in);
+    if (!is_whole && c->framing.state > FRAMING_HEADER) {
+        reject_body(c);
+    }
+    inject_bad_request(c, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
+}
+
+static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
+{
+    struct connection *c = ctx;
+    loop_limit_client_events(c->set->loop);
+    if (c->evicted || c->rejected || info->n_added == 0) {
+        return;
+    }
+    size_t unchecked_bytes = info->n_added;
+    if (c->protocol == HTTP_PROTOCOL_UNKNOWN) {
+        unchecked_bytes = evbuffer_get_length(in);
+        c->has_certificate =
+            c->has_certificate ||
+            (c->set->options.encrypted && tls_server_verify_client(c->bev, &c->certificate));
+        detect_protocol(c, in);
+    }
+    if (c->protocol == HTTP_PROTOCOL_2) {
+        return;
+    }
+    if (c->protocol == HTTP_PROTOCOL_1) {
+        check_framing(c, in, unchecked_bytes);
+    }
+    if (c->received_bytes == 0) {
+        c->since_us = now_us(c->set);
+    }
+    c->received_bytes += info->n_added;
+    authenticate_early(c);
+    enforce_input_limits(c);
+}
+
+static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info, void *ctx)
+{
+    struct connection *c = ctx;
+    struct http_connections *set = c->set;
+    loop_limit_client_events(set->loop);
+    if (c->evicted || c->grpc != NULL) {
+        return;
+    }
+    if (c->unsent_bytes == 0 || info->n_deleted > 0) {
+        c->progress_us = now_us(set);
+    }
+    c->unsent_bytes = evbuffer_get_length(out);
+    c->unsent_peak_bytes = c->unsent_bytes > 0 ? max_u64(c->unsent_peak_bytes, c->unsent_bytes) : 0;
+    charge_and_enforce(c);
+}
+
+/* ---- connection tracking --------------------------------------------------------------------- */
+
+static void remove_connection(struct connection *c)
+{
+    budget_charge_set(&c->buffers, NULL, 0);
+    share_release(&c->slot);
+    buffer_close(&c->authorization);
+    HASH_DEL(c->set->by_bev, c);
+    free(c);
+}
+
+static void on_closed(struct evhttp_connection *connection, void *ctx)
+{
+    (void)connection;
+    struct connection *c = ctx;
+    struct http_connections *set = c->set;
+    void *call = c->call;
+    loop_limit_client_events(set->loop);
+    int rest = c->rejected ? fcntl(bufferevent_getfd(c->bev), F_DUPFD_CLOEXEC, 0) : -1;
+    if (rest >= 0) { /* The client may still be sending the rejected request. */
+        lingering_add(set->lingering, rest);
+    }
+    evbuffer_remove_cb(bufferevent_get_input(c->bev), on_input, c);
+    evbuffer_remove_cb(bufferevent_get_output(c->bev), on_output, c);
+    grpc_socket_free(c->grpc);
+    remove_connection(c);
+    loop_timer_set(set->timer, 0);
+    if (call != NULL) {
+        set->options.on_disconnect(set->options.ctx, call);
+    }
+}
+
+/* Installs close callbacks on new connections, before any input is read. This is deferred because
+ * evhttp creates the connection after the bufferevent, and exposes it only as the callback
+ * argument. */
+static void attach_connections(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct http_connections *set = ctx;
+    for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
+        void *connection = NULL;
+        if (!c->attached) {
+            bufferevent_getcb(c->bev, NULL, NULL, NULL, &connection);
+            ASSERT(connection != NULL);
+            evhttp_connection_set_closecb(connection, on_closed, c);
+            /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
+            socket_set_no_delay(bufferevent_getfd(c->bev));
+            socket_set_notsent_lowat(bufferevent_getfd(c->bev), SOCKET_CLIENT_UNSENT_BYTES);
+            if (set->options.encrypted) {
+                tls_server_throttle_handshake(c->bev, set->loop);
+            }
+            c->http = connection;
+            set_user(c, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
+            c->attached = true;
+        }
+    }
+    set->arrivals = 0;
+    http_connections_update_accepting(set);
+}
+
+/* Keeps accepting at the limit if another connection can be evicted. */
+void http_connections_update_accepting(struct http_connections *set)
+{
+    bool can_accept =
+        set->arrivals < ARRIVALS_MAX && (connection_count(set) < set->options.connections_max ||
+                                         find_oldest(set, unserved_since) != NULL);
+    set->options.accept(set->options.ctx, can_accept);
+}
+
+static void check_connection(struct connection *c, uint64_t now)
+{
+    const struct http_connections_options *o = &c->set->options;
+    uint64_t since_us = incomplete_since(c);
+    if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
+        evict(c, "request timed out");
+    } else if (c->has_certificate && c->certificate.problem == NULL && !c->evicted &&
+               clock_wall_ms(&c->set->clock) >= c->certificate.expires_ms) {
+        evict(c, "the client certificate has expired"); /* The client may have a newer one. */
+    } else if (missed_authentication_deadline(c, now)) {
+        shut_down(c); /* not logged: idle health check connections end this way */
+    } else if (c->call != NULL && !c->closing && (bufferevent_get_enabled(c->bev) & EV_READ) == 0 &&
+               socket_peer_closed(bufferevent_getfd(c->bev))) {
+        c->closing = true; /* evhttp does not read while a request is pending */
+        o->closing(o->ctx);
+    }
+}
+
+/* Runs periodically, and whenever a connection has closed. */
+static void sweep(void *ctx)
+{
+    struct http_connections *set = ctx;
+    revalidate_users(set);
+    uint64_t now = now_us(set);
+    if (now >= set->sweep_us) {
+        set->sweep_us = now + SWEEP_US;
+        for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
+            check_connection(c, now);
+        }
+        enforce_budget(set);
+    }
+    http_connections_update_accepting(set);
+    if (connection_count(set) > 0) {
+        loop_timer_set(set->timer, set->sweep_us - now);
+    }
+}
+
+void http_connections_add(struct http_connections *set, struct bufferevent *bev)
+{
+    if (connection_count(set) == 0) {
+        loop_timer_set(set->timer, SWEEP_US);
+    }
+    struct connection *c = NEW(struct connection);
+    c->set = set;
+    c->bev = bev;
+    c->framing.authorization = &c->authorization;
+    c->since_us = now_us(set);
+    evbuffer_add_cb(bufferevent_get_input(bev), on_input, c);
+    evbuffer_add_cb(bufferevent_get_output(bev), on_output, c);
+    if (connection_count(set) >= set->options.connections_max) {
+        struct connection *old = find_oldest(set, unauthenticated_since);
+        old = old != NULL ? old : find_oldest(set, unserved_since);
+        if (old != NULL) {
+            evict(old, "too many connections");
+        }
+    }
+    HASH_ADD_PTR(set->by_bev, bev, c);
+    event_active(set->attach_event, EV_TIMEOUT, 0);
+    set->arrivals++;
+    http_connections_update_accepting(set);
+}
+
+void http_connections_begin_call(struct http_connections *set, struct bufferevent *bev, void *call)
+{
+    struct connection *c = find(set, bev);
+    if (c != NULL) {
+        c->call = call;
+    }
+}
+
+bool http_connections_is_from_owner(struct http_connections *set, struct bufferevent *bev)
+{
+    struct connection *c = find(set, bev);
+    if (c != NULL && !c->owner_checked) {
+        c->is_owner = peer_is_owner(bufferevent_getfd(bev));
+        c->owner_checked = true;
+    }
+    return c != NULL && c->is_owner;
+}
+
+const struct client_certificate *http_connections_certificate(struct http_connections *set,
+                                                              struct bufferevent *bev)
+{
+    const struct connection *c = find(set, bev);
+    return c != NULL && c->has_certificate ? &c->certificate : NULL;
+}
+
+const char *http_connections_remote(struct http_connections *set, struct bufferevent *bev)
+{
+    struct connection *c = find(set, bev);
+    struct socket_address a = {.size = sizeof a.storage};
+    if (c != NULL && c->remote[0] == 0 &&
+        getpeername(bufferevent_getfd(bev), (struct sockaddr *)&a.storage, &a.size) == 0) {
+        socket_address_text(&a, c->remote);
+    }
+    return c != NULL ? c->remote : "";
+}
+
+void http_connections_release(struct http_connections *set, struct bufferevent *bev)
+{
+    struct connection *c = find(set, bev);
+    if (c != NULL) {
+        c->received_bytes = 0;
+        update_charge(c);
+    }
+}
+
+void http_connections_end_call(struct http_connections *set, struct bufferevent *bev)
+{
+    struct connection *c = find(set, bev);
+    if (c == NULL) {
+        return;
+    }
+    c->call = NULL;
+    c->revoked = c->closing = false;
+    if (c->user == SHARE_UNAUTHENTICATED) {
+        share_release(&c->slot);
+    }
+    c->since_us = now_us(set);
+    if (!c->evicted) { /* Any buffered input belongs to the next request. */
+        c->received_bytes = evbuffer_get_length(bufferevent_get_input(bev));
+        update_charge(c);
+    }
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct http_connections *http_connections_new(struct loop *loop,
+                                              const struct http_connections_options *options,
+                                              const struct log *log)
+{
+    struct http_connections *set = NEW(struct http_connections);
+    set->options = *options;
+    set->clock = loop_clock();
+    set->log = log;
+    set->loop = loop;
+    set->slots.capacity = options->connections_max;
+    set->timer = loop_timer_new(loop, sweep, set);
+    set->lingering = lingering_new(loop);
+    set->grpc_steps = grpc_steps_new(loop);
+    set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
+    ASSERT(set->attach_event != NULL);
+    event_priority_set(set->attach_event, 0);
+    return set;
+}
+
+void http_connections_free(struct http_connections *set)
+{
+    if (set == NULL) {
+        return;
+    }
+    struct connection *c, *next;
+    HASH_ITER (hh, set->by_bev, c, next) {
+        remove_connection(c);
+    }
+    loop_timer_free(set->timer);
+    event_free(set->attach_event);
+    lingering_free(set->lingering);
+    grpc_steps_free(set->grpc_steps);
+    free(set);
+}
