@@ -8,6 +8,7 @@
 #include "base/alloc.h"
 #include "daemon/eval.h"
 #include "net/rpc/server.h"
+#include "wire/map.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -61,7 +62,7 @@ static enum err handle_state(struct control_request *a)
     raft_term term = raft_current_term(core);
     raft_id leader = raft_leader(core);
     bool leads = raft_role(core) == RAFT_LEADER;
-    write_map(&a->out, leader != 0 ? 7 : 6);
+    struct open_map map = map_begin(&a->out);
     write_text(&a->out, "role");
     write_text(&a->out, raft_role_name(raft_role(core)));
     put_u64(a, "term", term);
@@ -73,6 +74,7 @@ static enum err handle_state(struct control_request *a)
     put_u64(a, "commit_index", raft_commit_index(core));
     put_u64(a, "last_applied", node_last_applied(a->node));
     put_u64(a, "last_index", raft_last_index(core));
+    map_end(map);
     return ERR_OK;
 }
 
@@ -80,11 +82,12 @@ static enum err handle_vote(struct control_request *a)
 {
     struct raft_status status;
     raft_status(node_raft(a->node), &status);
-    write_map(&a->out, status.vote != 0 ? 2 : 1);
+    struct open_map map = map_begin(&a->out);
     put_u64(a, "term", status.term);
     if (status.vote != 0) {
         put_node(a, "voted_for", status.vote);
     }
+    map_end(map);
     return ERR_OK;
 }
 
@@ -101,7 +104,7 @@ static enum err handle_log(struct control_request *a)
     bool known =
         node_log_entry(a->node, index, &cached_term, &body) && entry_decode(body, &e) == ERR_OK;
     struct bytes command = known ? node_test_entry_command(&e) : (struct bytes){0};
-    write_map(&a->out, 1u + known + (command.data != NULL));
+    struct open_map map = map_begin(&a->out);
     put_u64(a, "term", term);
     if (known) {
         write_text(&a->out, "kind");
@@ -111,6 +114,7 @@ static enum err handle_log(struct control_request *a)
         write_text(&a->out, "bytes");
         write_bin(&a->out, command);
     }
+    map_end(map);
     return ERR_OK;
 }
 

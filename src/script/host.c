@@ -19,6 +19,7 @@
 #include "script/serve.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 /* Limits on a single script_host_run() call. */
@@ -426,7 +427,7 @@ static bool shutdown_hooks_done(const struct script_host *host)
 
 static void write_hook(struct buffer *out, const struct hook *hook)
 {
-    write_map(out, 12);
+    struct open_map map = map_begin(out);
     write_text(out, "app");
     write_text(out, hook->app->name);
     write_text(out, "event");
@@ -454,6 +455,7 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     }
     write_text(out, "dropped");
     write_u64(out, hook->dropped);
+    map_end(map);
 }
 
 /* The name of a removed hook may have been reused. */
@@ -494,7 +496,7 @@ static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
     const bool is_stopping = app->phase == APP_STOPPING;
-    write_map(out, 15u + is_stopping + (app->drain.size > 0) + (app->workers.size > 0));
+    struct open_map map = map_begin(out);
     write_text_field(out, "app", app->name);
     write_text_field(out, "kind", app_kind_names[app->kind]);
     write_u64_field(out, "version", version.number);
@@ -536,6 +538,7 @@ static void write_app(struct buffer *out, const struct app *app)
         write_text(out, "workers");
         write_raw(out, slice_bytes(app->workers));
     }
+    map_end(map);
 }
 
 static struct slice describe_apps(const struct script_host *host)

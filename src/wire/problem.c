@@ -6,6 +6,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 const struct problem_kind problem_kinds[PROBLEM_COUNT] = {
@@ -132,7 +133,8 @@ void problems_write(const struct problems *list, struct buffer *out)
 {
     write_array(out, list->count);
     for (uint32_t i = 0; i < list->count; i++) {
-        write_map(out, PROBLEM_FIELDS);
+        struct open_map map = map_begin(out);
         problem_write_fields(&list->at[i], out);
+        map_end(map);
     }
 }

@@ -65,7 +65,6 @@ const struct problem *problems_find_critical(const struct problems *list);
 void problems_close(struct problems *list);
 
 /* Writes the map entries code, severity, subject, cause and remedy, without a map header. */
-enum { PROBLEM_FIELDS = 5 };
 void problem_write_fields(const struct problem *problem, struct buffer *out);
 /* Writes the list as a MessagePack array of maps. */
 void problems_write(const struct problems *list, struct buffer *out);

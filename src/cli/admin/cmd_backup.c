@@ -17,6 +17,7 @@
 #include "cli/utc.h"
 #include "os/posix_fs.h"
 #include "os/private_tmp.h"
+#include "wire/map.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -278,7 +279,7 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     struct buffer out = {0};
     char cluster[17];
     snprintf(cluster, sizeof cluster, "%016" PRIx64, found->cluster_id);
-    write_map(&out, 8);
+    struct open_map map = map_begin(&out);
     write_text_field(&out, "file", path);
     write_text_field(&out, "cluster", cluster);
     write_u64_field(&out, "index", found->last.index);
@@ -291,6 +292,7 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     for (uint32_t i = 0; i < found->members.count; i++) {
         write_text(&out, found->members.at[i].name);
     }
+    map_end(map);
     int exit_code = client_print(cli, buffer_bytes(&out));
     buffer_close(&out);
     return exit_code;

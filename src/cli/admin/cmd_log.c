@@ -16,6 +16,7 @@
 #include "os/posix_fs.h"
 #include "store/inspect.h"
 #include "wire/entry.h"
+#include "wire/map.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -111,13 +112,14 @@ static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
         record_corruption(s, snapshot->errmsg.text);
     }
     struct buffer *out = &s->snapshots;
-    write_map(out, 6);
+    struct open_map map = map_begin(out);
     write_text_field(out, "file", snapshot->file);
     write_u64_field(out, "index", snapshot->info.last.index);
     write_u64_field(out, "term", snapshot->info.last.term);
     write_u64_field(out, "bytes", snapshot->info.bytes);
     write_u64_field(out, "pairs", snapshot->info.pairs);
     put_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
+    map_end(map);
     if (s->cli->output == OUTPUT_TABLE && corrupt) {
         printf("snapshot  %s: corrupt\n", snapshot->file);
     } else if (s->cli->output == OUTPUT_TABLE) {
@@ -168,7 +170,7 @@ static void on_entry(void *ctx, const struct inspected_entry *given)
     s->entries_count++;
     if (s->cli->output == OUTPUT_JSON) {
         struct buffer *out = &s->entries;
-        write_map(out, 11);
+        struct open_map map = map_begin(out);
         write_u64_field(out, "index", given->index);
         write_u64_field(out, "term", given->term);
         write_text_field(out, "kind", kind_label(e.kind));
@@ -180,6 +182,7 @@ static void on_entry(void *ctx, const struct inspected_entry *given)
         write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
         write_text_field(out, "file", given->file);
         write_u64_field(out, "offset", given->offset);
+        map_end(map);
         return;
     }
     char time_text[UTC_TEXT_BYTES];
@@ -284,12 +287,13 @@ static void write_segments(const struct log_report *s, struct buffer *out)
     for (size_t i = 0; i < s->found->segments_count; i++) {
         struct inspected_segment segment;
         inspect_segment(s->inspection, i, &segment);
-        write_map(out, 5);
+        struct open_map map = map_begin(out);
         write_text_field(out, "file", segment.file);
         write_u64_field(out, "first_index", segment.first_index);
         write_u64_field(out, "entries", segment.count);
         write_u64_field(out, "used_bytes", segment.end_bytes);
         write_u64_field(out, "file_bytes", segment.file_bytes);
+        map_end(map);
     }
 }
 
@@ -320,7 +324,7 @@ static int print_json(const struct log_report *s)
     char uuid[UUID_TEXT_BYTES], vote[17];
     uuid_format(f->identity.uuid, uuid);
     snprintf(vote, sizeof vote, "%016" PRIx64, f->vote);
-    write_map(&out, s->verify ? 13 : 14);
+    struct open_map map = map_begin(&out);
     write_text_field(&out, "verdict", verdict(s));
     write_text_field(&out, "cluster", f->identity.cluster_name);
     write_text_field(&out, "node", f->identity.node_name);
@@ -346,6 +350,7 @@ static int print_json(const struct log_report *s)
         write_array(&out, (uint32_t)s->entries_count);
         buffer_add_bytes(&out, buffer_bytes(&s->entries));
     }
+    map_end(map);
     int exit_code = client_print(s->cli, buffer_bytes(&out));
     buffer_close(&out);
     return exit_code;

@@ -14,6 +14,7 @@
 #include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 static void print_survivor(const struct survivor *s)
@@ -37,12 +38,13 @@ static void print_survivor(const struct survivor *s)
 static int print_json(const struct cli *cli, const struct survivor *s)
 {
     struct buffer out = {0};
-    write_map(&out, 5);
+    struct open_map map = map_begin(&out);
     write_text_field(&out, "cluster", s->cluster);
     write_text_field(&out, "node", s->name);
     write_u64_field(&out, "last_term", s->last.term);
     write_u64_field(&out, "last_index", s->last.index);
     write_u64_field(&out, "time_ms", (uint64_t)s->wall_ms);
+    map_end(map);
     int exit_code = client_print(cli, buffer_bytes(&out));
     buffer_close(&out);
     return exit_code;

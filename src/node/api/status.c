@@ -4,6 +4,7 @@
 
 #include "node/health/backlogs.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
 
@@ -70,7 +71,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         uint64_t round_trip_us = is_leader && p->round_trip_us > 0
                                      ? p->round_trip_us
                                      : transport_round_trip_us(n->ports.transport, p->id);
-        write_map(out, 9);
+        struct open_map map = map_begin(out);
         write_text_field(out, "id", members_name(n, p->id));
         put_u64_or_nil(out, "match", is_leader, p->match);
         put_u64_or_nil(out, "next", is_leader, p->next);
@@ -86,6 +87,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         write_bool_field(out, "online", o != NULL && o->up);
         put_link_error(n, out, p->id);
         put_duplicate(n, out, p->id);
+        map_end(map);
     }
 }
 
@@ -96,12 +98,13 @@ static void put_state(struct node *n, struct buffer *out)
     snprintf(text, sizeof text, "%016llx%016llx", (unsigned long long)hash.hi,
              (unsigned long long)hash.lo);
     write_text(out, "state");
-    write_map(out, 4);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "entries", state_count(n->state));
     write_u64_field(out, "bytes", state_bytes(n->state));
     write_text_field(out, "hash", text);
     write_text(out, "quota");
     quota_write_status(n, out);
+    map_end(map);
 }
 
 /* Writes the reason why this node has not joined a cluster, or nil. */
@@ -119,11 +122,12 @@ static void put_wait_reason(struct node *n, struct buffer *out)
 static void put_stalls(const struct node *n, struct buffer *out)
 {
     write_text(out, "stalls");
-    write_map(out, 4);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "disk_us", health_disk_stall_us(n));
     write_u64_field(out, "commit_us", n->health.commit.duration_us);
     write_u64_field(out, "apply_us", n->health.apply.duration_us);
     write_u64_field(out, "scripts_us", n->health.scripts.duration_us);
+    map_end(map);
 }
 
 static void put_health(struct node *n, struct buffer *out)
@@ -150,12 +154,13 @@ static void put_stuck(const struct node *n, struct buffer *out)
         write_nil(out);
         return;
     }
-    write_map(out, 5);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "index", s->at);
     write_text_field(out, "machine", s->machine);
     write_text_field(out, "reason", reasons[s->reason]);
     write_u64_field(out, "times", s->reason == STUCK_CRASHED ? s->crashes : 0);
     write_text_field(out, "message", s->text);
+    map_end(map);
 }
 
 /* Writes the last detected divergence, or nil. */
@@ -167,7 +172,7 @@ static void put_divergence(const struct node *n, struct buffer *out)
         write_nil(out);
         return;
     }
-    write_map(out, 4);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "index", a->diverged_index);
     write_text_field(out, "machine", a->machine);
     write_text(out, "nodes");
@@ -176,6 +181,7 @@ static void put_divergence(const struct node *n, struct buffer *out)
         write_text(out, members_name(n, a->diverged[i]));
     }
     write_text_field(out, "message", a->text);
+    map_end(map);
 }
 
 static void put_disk(struct node *n, struct buffer *out)
@@ -183,13 +189,14 @@ static void put_disk(struct node *n, struct buffer *out)
     struct store_status disk;
     store_status(n->store, &disk);
     write_text(out, "disk");
-    write_map(out, 6);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "batches", disk.batches);
     write_u64_field(out, "writes", disk.writes);
     write_u64_field(out, "bytes", disk.bytes);
     write_u64_field(out, "queued", disk.queued_writes);
     write_bool_field(out, "full", disk.full);
     write_bool_field(out, "failed", disk.failed);
+    map_end(map);
 }
 
 /* Writes the snapshot status. age_ms is the age of the snapshot's last entry. */
@@ -205,7 +212,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_text(out, "snapshot");
     struct store_status disk;
     store_status(n->store, &disk);
-    write_map(out, 8);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "index", s->last.index);
     write_u64_field(out, "term", s->last.term);
     write_u64_field(out, "bytes", s->bytes);
@@ -215,6 +222,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_u64_field(out, "first_index", n->compacted_index + 1);
     /* On-disk size of the log entries that follow the snapshot. */
     write_u64_field(out, "log_bytes", disk.log_bytes);
+    map_end(map);
 }
 
 /* Writes the application list from script_host_apps(). */
@@ -259,7 +267,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 38);
+    struct open_map map = map_begin(out);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -303,4 +311,5 @@ void node_status(struct node *n, struct buffer *out)
     put_apps(n, out);
     write_bool_field(out, "deployed_apps",
                      n->scripts != NULL && script_host_runs_deployed_apps(n->scripts));
+    map_end(map);
 }

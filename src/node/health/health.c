@@ -1,6 +1,7 @@
 #include "node/health/backlogs.h"
 #include "node/health/margins.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
 
@@ -70,7 +71,7 @@ void health_write(struct node *n, bool with_problems, struct buffer *out)
 {
     struct problems problems = {0};
     node_check_health(n, &problems);
-    write_map(out, with_problems ? 4 : 3);
+    struct open_map map = map_begin(out);
     write_bool_field(out, "ready", problems_find_critical(&problems) == NULL);
     write_bool_field(out, "has_leader", health_has_leader(n));
     write_bool_field(out, "is_stale", node_stale_reason(n) != NULL);
@@ -78,6 +79,7 @@ void health_write(struct node *n, bool with_problems, struct buffer *out)
         write_text(out, "problems");
         problems_write(&problems, out);
     }
+    map_end(map);
     problems_close(&problems);
 }
 

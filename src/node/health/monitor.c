@@ -1,5 +1,6 @@
 #include "base/min.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { INTERVAL_US_MIN = 500000, HEARTBEATS_PER_SAMPLE = 5 };
@@ -46,9 +47,10 @@ static void announce(struct node *n, const struct problem *p, bool resolved)
 {
     log_change(n, p, resolved);
     struct buffer fields = {0};
-    write_map(&fields, PROBLEM_FIELDS + 1);
+    struct open_map map = map_begin(&fields);
     problem_write_fields(p, &fields);
     write_bool_field(&fields, "resolved", resolved);
+    map_end(map);
     hook_events_emit(n, "health_change", raft_current_term(n->raft), buffer_bytes(&fields));
     buffer_close(&fields);
 }

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 /* Formats a key in hexadecimal. An absent key yields "". */
@@ -20,7 +21,7 @@ static const char *key_text(const uint8_t key[MEMBER_KEY_BYTES], char out[2 * ME
 static void put_member(struct node *n, struct buffer *out, const struct membership_member *m)
 {
     char key[2 * MEMBER_KEY_BYTES + 1];
-    write_map(out, 7);
+    struct open_map map = map_begin(out);
     write_text_field(out, "id", m->name);
     write_text_field(out, "peer", address_book_resolve(&n->address_book, m));
     write_text_field(out, "client", peers_client_address(n, m->id));
@@ -29,6 +30,7 @@ static void put_member(struct node *n, struct buffer *out, const struct membersh
     write_text_field(out, "key", key_text(m->key, key));
     write_text(out, "invited");
     write_nil(out);
+    map_end(map);
 }
 
 /* Writes an invitation, omitting its token. */
@@ -37,7 +39,7 @@ static void put_invitation(struct node *n, struct buffer *out,
 {
     int64_t left_ms = i->expires_ms - node_cluster_time_ms(n);
     bool has_token = membership_has_token(i);
-    write_map(out, 7);
+    struct open_map map = map_begin(out);
     write_text_field(out, "id", i->name);
     write_text_field(out, "peer", i->address);
     write_text_field(out, "client", "");
@@ -45,9 +47,11 @@ static void put_invitation(struct node *n, struct buffer *out,
     write_bool_field(out, "voter", false);
     write_text_field(out, "key", "");
     write_text(out, "invited"); /* Remaining uses and lifetime; zeros if there is no token. */
-    write_map(out, 2);
+    struct open_map invited = map_begin(out);
     write_u64_field(out, "hosts", has_token ? i->uses : 0);
     write_u64_field(out, "left_ms", has_token && left_ms > 0 ? (uint64_t)left_ms : 0);
+    map_end(invited);
+    map_end(map);
 }
 
 void member_list_write(struct node *n, struct buffer *out)

@@ -9,6 +9,7 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/exit_proof.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { MARGIN_US = 10000 }; /* Time allowed for killing the holder's processes. */
@@ -77,7 +78,7 @@ static struct delegated_lease *find_slot(struct node *n, uint64_t holder)
 
 static void write_reply(struct node *n, uint64_t duration_us, struct buffer *result)
 {
-    write_map(result, 7);
+    struct open_map map = map_begin(result);
     write_text(result, "is_leader");
     write_bool(result, duration_us > 0);
     write_text(result, "transferring");
@@ -96,6 +97,7 @@ static void write_reply(struct node *n, uint64_t duration_us, struct buffer *res
     write_u64(result, duration_us > 0 ? n->hook_events.ready_index : 0);
     write_text(result, "duration_us");
     write_u64(result, duration_us);
+    map_end(map);
 }
 
 static bool can_delegate(const struct node *n, const struct delegated_lease *lease, uint64_t holder)

@@ -4,6 +4,7 @@
 
 #include "base/assert.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -102,8 +103,9 @@ void quota_check_health(struct node *n, struct problems *out)
 
 void quota_write_status(const struct node *n, struct buffer *out)
 {
-    write_map(out, 3);
+    struct open_map map = map_begin(out);
     write_u64_field(out, "limit_bytes", n->quota.limits.limit_bytes);
     write_u64_field(out, "reserve_limit_bytes", n->quota.limits.reserve_limit_bytes);
     write_u64_field(out, "used_bytes", state_charged_bytes(n->state));
+    map_end(map);
 }

@@ -5,6 +5,7 @@
 #include "script/app.h"
 #include "script/debug/log_buffer.h"
 #include "script/debug/task_info.h"
+#include "wire/map.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -56,12 +57,13 @@ static enum err list_tasks(struct script_host *host, struct reader *params, stru
             count++;
         }
     }
-    write_map(out, 2);
+    struct open_map map = map_begin(out);
     write_text(out, "tasks");
     write_array(out, count);
     buffer_add_bytes(out, buffer_bytes(&tasks));
     write_text(out, "more");
     write_bool(out, task != NULL);
+    map_end(map);
     buffer_close(&tasks);
     return ERR_OK;
 }
@@ -81,7 +83,7 @@ static enum err list_logs(struct script_host *host, struct reader *params, struc
                           "app_logs takes member id, [app], [tail], [epoch], [after]");
     }
     query.after = epoch == host->started_us ? after : 0;
-    write_map(out, 5);
+    struct open_map map = map_begin(out);
     write_text(out, "lines");
     struct log_page page = log_buffer_read(host->log_buffer, &query, out);
     write_text(out, "epoch");
@@ -92,6 +94,7 @@ static enum err list_logs(struct script_host *host, struct reader *params, struc
     write_bool(out, page.has_more);
     write_text(out, "gap");
     write_bool(out, page.has_gap);
+    map_end(map);
     return ERR_OK;
 }
 

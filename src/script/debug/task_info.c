@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/text.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { FRAMES_MAX = 40, US_PER_MS = 1000 };
@@ -206,7 +207,7 @@ void task_info_write(const struct task *task, struct buffer *out)
     uint64_t due_us = task->alarm.at_us > now_us ? task->alarm.at_us - now_us : 0;
     struct stack_summary stack = {0};
     summarize_stack(task, &stack);
-    write_map(out, 13);
+    struct open_map map = map_begin(out);
     write_text(out, "id");
     write_u64(out, task->id);
     put_optional(out, "parent", task->parent != NULL, task->parent != NULL ? task->parent->id : 0);
@@ -224,5 +225,6 @@ void task_info_write(const struct task *task, struct buffer *out)
     put_optional(out, "due_ms", deadline_is_set(&task->alarm), due_us / US_PER_MS);
     write_text(out, "canceled");
     write_bool(out, task->canceled != ERR_OK);
+    map_end(map);
     buffer_close(&stack.traceback);
 }
