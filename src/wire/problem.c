@@ -10,8 +10,8 @@
 #include "wire/writer.h"
 
 const struct problem_kind problem_kinds[PROBLEM_COUNT] = {
-#define PROBLEM(name, code, severity, description, remedy) \
-    {code, SEVERITY_##severity, description, remedy},
+#define PROBLEM(name, code, severity, flags, description, remedy) \
+    {code, SEVERITY_##severity, flags, description, remedy},
 #include "wire/problem_codes.def"
 #undef PROBLEM
 };

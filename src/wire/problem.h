@@ -13,15 +13,23 @@ enum severity {
 const char *severity_name(enum severity severity);
 
 enum problem_code {
-#define PROBLEM(name, code, severity, description, remedy) PROBLEM_##name,
+#define PROBLEM(name, code, severity, flags, description, remedy) PROBLEM_##name,
 #include "wire/problem_codes.def"
 #undef PROBLEM
     PROBLEM_COUNT
 };
 
+enum {
+    /* Accompanies a normal start or election, so it is announced only if it persists. */
+    PROBLEM_FLAG_ROUTINE = 1,
+    /* Logged with a traceback where it occurs, so the health monitor does not log it again. */
+    PROBLEM_FLAG_LOGGED = 2,
+};
+
 struct problem_kind {
     const char *code;
     enum severity severity;
+    unsigned flags;
     const char *description;
     const char *remedy;
 };

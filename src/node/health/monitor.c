@@ -10,28 +10,22 @@ uint64_t health_interval_us(const struct node *n)
     return max_u64(INTERVAL_US_MIN, HEARTBEATS_PER_SAMPLE * n->options.raft.heartbeat_us);
 }
 
-/* Problems that accompany a routine start or election are announced only if they persist. */
 static bool is_announced(const struct node *n, const struct problem *p)
 {
-    switch (p->code) {
-    case PROBLEM_PEER_UNREACHABLE:
+    if (p->code == PROBLEM_PEER_UNREACHABLE) { /* Its severity rises if it persists. */
         return p->severity != SEVERITY_WARNING;
-    case PROBLEM_NOT_JOINED:
-    case PROBLEM_NO_LEADER:
-    case PROBLEM_CATCHING_UP:
-    case PROBLEM_APP_STARTING:
-        return p->age_us >= health_link_timeout_us(n);
-    default:
-        return true;
     }
+    if ((problem_kinds[p->code].flags & PROBLEM_FLAG_ROUTINE) != 0) {
+        return p->age_us >= health_link_timeout_us(n);
+    }
+    return true;
 }
 
 static void log_change(const struct node *n, const struct problem *p, bool resolved)
 {
     const char *code = problem_kinds[p->code].code;
-    if (p->code == PROBLEM_APP_FAILED || p->code == PROBLEM_RELOAD_FAILED ||
-        p->code == PROBLEM_SCRIPT_ERROR) {
-        return; /* The script host logs these errors with their tracebacks. */
+    if ((problem_kinds[p->code].flags & PROBLEM_FLAG_LOGGED) != 0) {
+        return;
     }
     if (resolved) {
         log_info(n->ports.log, "health problem resolved", log_text("code", code),
