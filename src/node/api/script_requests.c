@@ -72,6 +72,66 @@ static void report_quota(struct node *n, const struct script_request *request)
     buffer_close(&quota);
 }
 
+static void report_exit_hash(struct node *n, const struct script_request *request)
+{
+    reply_with(n, request, script_leases_write_exit_hash);
+}
+
+static void report_cleanup_proof(struct node *n, const struct script_request *request)
+{
+    reply_with(n, request, script_leases_write_cleanup_proof);
+}
+
+static void record_leader_idle(struct node *n, const struct script_request *request)
+{
+    transfer_leader_idle(n);
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
+}
+
+static void request_shutdown(struct node *n, const struct script_request *request)
+{
+    if (n->ports.want_shutdown != NULL) {
+        n->ports.want_shutdown(n->ports.ctx);
+    }
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
+}
+
+static void forward_message_reply(struct node *n, const struct script_request *request)
+{
+    script_messages_reply(n, slice_bytes(request->params));
+}
+
+/* A script-only request that completes before its handler returns. */
+struct immediate_method {
+    const char *name;
+    void (*handle)(struct node *n, const struct script_request *request);
+    /* Permission that a task needs if it acts for a user, or NULL. */
+    const char *permission;
+    /* The request belongs to the script runtime, so it is served even if the user was removed. */
+    bool ignores_user;
+};
+
+static const struct immediate_method immediate_methods[] = {
+    {.name = "commit_resume", .handle = resume_feed, .ignores_user = true},
+    {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
+    {.name = "shutdown", .handle = request_shutdown, .permission = "admin"},
+    {.name = "message_reply", .handle = forward_message_reply},
+    {.name = "user_of", .handle = find_user},
+    {.name = "quota", .handle = report_quota},
+    {.name = "exit_hash", .handle = report_exit_hash},
+    {.name = "cleanup_proof", .handle = report_cleanup_proof},
+};
+
+static const struct immediate_method *find_immediate_method(const char *name)
+{
+    for (size_t i = 0; i < sizeof immediate_methods / sizeof immediate_methods[0]; i++) {
+        if (strcmp(name, immediate_methods[i].name) == 0) {
+            return &immediate_methods[i];
+        }
+    }
+    return NULL;
+}
+
 /* Finds the user whose permissions apply to a request. A named user is looked up on every request,
  * because a timer can fire after its user has been removed. Errors: DENIED; see also
  * node_find_user_by_name(). */
@@ -86,9 +146,6 @@ static enum err authorize(struct node *n, const struct script_request *request, 
     enum err e = out->name.size > 0 ? node_find_user_by_name(n, out->name, out, errmsg) : ERR_OK;
     if (e == ERR_OK && out->added_ms != added_ms) {
         e = err_format(errmsg, ERR_DENIED, "the user has been removed");
-    }
-    if (e == ERR_OK && strcmp(request->method, "shutdown") == 0) {
-        e = user_require(out, "admin", (struct bytes){0}, errmsg);
     }
     return e;
 }
@@ -125,30 +182,16 @@ void node_script_request(struct node *n, struct script_request *request_take)
     struct script_request *request = request_take;
     struct user user = {0};
     struct errmsg errmsg = {""};
-    bool as_user = request->principal.size > 0;
+    const struct immediate_method *method = find_immediate_method(request->method);
+    bool as_user = request->principal.size > 0 && (method == NULL || !method->ignores_user);
     enum err e = as_user ? authorize(n, request, &user, &errmsg) : ERR_OK;
-    if (strcmp(request->method, "commit_resume") == 0) {
-        resume_feed(n, request);
-    } else if (strcmp(request->method, "leader_idle") == 0) {
-        transfer_leader_idle(n);
-        script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
-    } else if (e != ERR_OK) {
+    if (e == ERR_OK && as_user && method != NULL && method->permission != NULL) {
+        e = user_require(&user, method->permission, (struct bytes){0}, &errmsg);
+    }
+    if (e != ERR_OK) {
         script_host_reply(n->scripts, request->id, e, errmsg.text, (struct slice){0});
-    } else if (strcmp(request->method, "shutdown") == 0) {
-        if (n->ports.want_shutdown != NULL) {
-            n->ports.want_shutdown(n->ports.ctx);
-        }
-        script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
-    } else if (strcmp(request->method, "message_reply") == 0) {
-        script_messages_reply(n, slice_bytes(request->params));
-    } else if (strcmp(request->method, "user_of") == 0) {
-        find_user(n, request);
-    } else if (strcmp(request->method, "quota") == 0) {
-        report_quota(n, request);
-    } else if (strcmp(request->method, "exit_hash") == 0) {
-        reply_with(n, request, script_leases_write_exit_hash);
-    } else if (strcmp(request->method, "cleanup_proof") == 0) {
-        reply_with(n, request, script_leases_write_cleanup_proof);
+    } else if (method != NULL) {
+        method->handle(n, request);
     } else {
         dispatch_method(n, request, as_user ? &user : NULL);
     }
