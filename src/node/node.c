@@ -450,41 +450,77 @@ static void flush(struct node *n)
     }
 }
 
-void node_round_end(struct node *n)
+/* Passes the commands, membership changes and reads of this round to the core or to the leader. */
+static void submit_requests(struct node *n)
 {
-    n->round_wanted = false;
-    if (!n->started) {
-        return;
-    }
-    check_leader_change(n);
-    /* Replicate before writing locally; followers are on the critical path. */
+    /* Hold back local writes until the messages have been sent, because the followers are on the
+     * critical path. The writes of this phase then share one sync. */
     store_cork(n->store, true);
+    /* A version entry precedes the commands, so that they already follow the new rules. */
     cluster_version_round(n);
+    /* Commands that now fit into their send windows join this round's batch. */
     proposals_admit_waiting(n);
     batch_round(n);
     change_round(n);
-    roster_round(n);
+    roster_round(n); /* Examines the log, to which the previous calls may have appended. */
     reads_round(n);
     flush(n);
     store_cork(n->store, false);
+}
+
+/* Advances the state, and then updates what depends on the last applied index. Returns true if more
+ * work is ready. */
+static bool advance_state(struct node *n)
+{
+    /* No entry is applied during an installation, so the snapshot comes first. */
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
+    /* These two calls decide whether reads may be served: catching up releases the reads that have
+     * waited since startup, and entering quarantine fails all requests. */
     catch_up_round(n);
     quarantine_review(n);
+    /* A stuck node prefers its own snapshot. Rolling back to it cancels a download. */
     stuck_round(n);
     resync_round(n);
-    machine_timers_round(n);
-    more |= reads_serve(n);
-    node_flush_replies(n);
-    flush(n); /* Send replies before doing background work. */
+    machine_timers_round(n); /* The applied commands may have moved the timers. */
+    return more;
+}
+
+/* Performs the work that no reply of this round depends on. Returns true if more work is ready. */
+static bool run_background_work(struct node *n)
+{
     script_leases_round(n);
+    /* Closing a cursor releases old versions of the state, which can then be reclaimed. */
     kv_ranges_round(n);
-    more |= state_defragment(n->state);
+    /* Defragmentation invalidates borrowed keys and values, so no query may be running. */
+    bool more = state_defragment(n->state);
     more |= state_reclaim(n->state, RECLAIM_CHUNKS);
+    /* Deliver entries to commit hooks before compaction can discard them. */
     commit_feed_pump(n);
     snapshot_take_round(n);
     snapshot_compact(n);
+    return more;
+}
+
+/* The phases are ordered by latency: first the work that other nodes and the disk can continue in
+ * parallel, then the replies, and then everything else. */
+void node_round_end(struct node *n)
+{
+    n->round_wanted = false; /* Cleared first, because any step can request another round. */
+    if (!n->started) {
+        return;
+    }
+    /* Requests are routed to n->leader, so it must be current before they are submitted. */
+    check_leader_change(n);
+    submit_requests(n);
+    bool more = advance_state(n);
+    more |= reads_serve(n); /* Includes the reads that waited for the entries just applied. */
+    node_flush_replies(n);
+    flush(n); /* Send replies before doing background work. */
+    more |= run_background_work(n);
+    /* A shutdown waits for pending requests, which this round may have completed. */
     shutdown_advance(n);
+    /* Publish the view last, so that it includes all changes of this round. */
     if (n->view_stale) {
         n->view_stale = false;
         hook_events_publish_view(n);
