@@ -18,7 +18,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
-ELECTION_MIN_MS, ELECTION_MAX_MS = 150, 300  # For tests that block scripts for longer than a lease.
+ELECTION_MIN_MS, ELECTION_MAX_MS = 1000, 1200
 LONG_MS = 5000, 10000  # Keeps a single node from losing its lease on a loaded host.
 
 SCRIPT = """
@@ -85,14 +85,16 @@ end, { grace_ms = 500 })
 # Blocks all scripts of the node for at least a second in an uninterruptible C call.
 SPINNER = """
 local mk = require "moonkeeper"
-local list = {}
-for i = 1, 800000 do
-  list[i] = i * 7919 % 1000003
+local list, text = {}, ("x"):rep(1 << 20)
+local texts = { text .. "a", text .. "b" }
+for i = 1, 400000 do
+  list[i] = texts[i % 2 + 1]
   if i % 50000 == 0 then mk.task.checkpoint() end -- Stay within the CPU budget.
 end
 mk.on("spin.now", function()
   mk.log.info("spinning")
-  table.sort(list, math.ult)
+  table.sort(list) -- Compares terabytes in one C call, which cannot be preempted.
+  mk.log.info("sorted")
 end)
 mk.while_leader("spinner", function()
   while not mk.kv.get("spin", { read = "local" }) do mk.task.sleep(20) end
@@ -185,10 +187,8 @@ def is_alive(pid):
 
 class ChildProcesses(unittest.TestCase):
     def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(),
-              election_ms=(1000, 1200)):
+              election_ms=(ELECTION_MIN_MS, ELECTION_MAX_MS)):
         extra = "election_ms = { %d, %d }, heartbeat_ms = 50," % election_ms
-        if spinner:  # Its C call must exceed the budget even on a fast host.
-            extra += " limits = { script_budget_ms = 100 },"
         self.cluster = cluster = Cluster(BINARY, n=n, extra=extra)
         cluster.flags = flags
         worker = os.path.join(cluster.directory, "worker.py")
@@ -264,7 +264,7 @@ class ChildProcesses(unittest.TestCase):
 
     def test_worker_dies_at_lease_expiry_while_scripts_are_blocked(self):
         """The deadline must be enforced outside the blocked script thread."""
-        cluster, lines = self.start(spinner=True, election_ms=(ELECTION_MIN_MS, ELECTION_MAX_MS))
+        cluster, lines = self.start(spinner=True)
         node, token, _ = self.next_group(lines, set())
         client = Client(f"127.0.0.1:{node.client}", 5)
         client.call("propose", "kv", "set", {"key": "spin", "value": 1})
@@ -277,15 +277,10 @@ class ChildProcesses(unittest.TestCase):
         for pid in others:
             os.kill(pid, signal.SIGSTOP)
         frozen_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
-        killed = wait_until(lambda: logged("CPU time limit"), 120, "the spinning script to be killed")
-        spun_until_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
-        for pid in others:
-            os.kill(pid, signal.SIGCONT)
+        wait_until(lambda: not any(map(is_alive, lines.pids(token))), 30, "the worker to be killed")
+        self.assertIsNone(logged("sorted") or logged("script error"), "the scripts are no longer blocked")
         last_ms = lines.spans()[token][2]
-        print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen, scripts blocked for "
-              f"{spun_until_ms - frozen_ms:.1f} ms", end="", file=sys.stderr)
-        self.assertEqual(killed["msg"], "script error")
-        self.assertGreater(spun_until_ms, frozen_ms + 2 * ELECTION_MIN_MS, "the scripts were not blocked long enough")
+        print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen", end="", file=sys.stderr)
         self.assertLess(last_ms, frozen_ms + ELECTION_MIN_MS)
 
     def test_children_die_with_their_node(self):

@@ -81,16 +81,15 @@ class Dev(unittest.TestCase):
                   while true do
                     mk.kv.set("count", (mk.kv.get("count") or 0) + 1, { fence = lead.token })
                   end
-                end)""")
+                end, { grace_ms = 60000 })""")
         self.start(script)
         self.data()
         endpoints = ["-e", f"127.0.0.1:{self.port}"]
         wait_until(lambda: moonkeeper("kv", "get", "count", *endpoints).returncode == 0, 20, "work")
-        begin = time.monotonic()
         self.output_offset = len(self.output())
         self.process.send_signal(signal.SIGINT)
+        # A shutdown that waited for its deadline would outlast the grace period, and thus this limit.
         self.assertEqual(self.process.wait(20), 0)
-        self.assertLess(time.monotonic() - begin, 1.5)  # below the timeout for shutdown hooks
         self.assert_clean_shutdown(3)
 
     def test_changed_scripts_and_modules_are_reloaded(self):

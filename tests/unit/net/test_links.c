@@ -700,15 +700,15 @@ static void responsive_peer_stays_connected_and_reports_rtt(void **state)
     (void)state;
     struct links_options o = default_options(1);
     o.ping_after_ms = 2;
-    o.dead_after_ms = 40;
+    o.dead_after_ms = 1000; /* Longer than a loaded host suspends this process. */
     open_with(1, &o);
     open_node(2);
     dial(1, 2, port_of(2));
     run_until(loop, nodes[1].ups == 1);
-    run_for(loop, 120000);
+    run_for(loop, 1300000);
     assert_int_equal(nodes[1].downs, 0);
-    assert_true(stats_of(1, 2).round_trip_us > 0);
-    assert_true(stats_of(1, 2).round_trip_us < 20000);
+    /* Load can delay any single ping. */
+    run_until(loop, stats_of(1, 2).round_trip_us > 0 && stats_of(1, 2).round_trip_us < 20000);
 }
 
 struct slow_reader {

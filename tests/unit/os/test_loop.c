@@ -31,17 +31,18 @@ static void deadline_has_submillisecond_precision(void **state)
     (void)state;
     struct seen s = {.loop = loop_new()};
     loop_on_deadline(s.loop, record_time, &s);
-    uint64_t best_us = UINT64_MAX;
-    for (unsigned i = 1; i <= 10; i++) {
-        uint64_t due_us = now_us() + 1500 + i * 137;
+    /* A wait that is rounded up to whole milliseconds would always end 800 µs late. Load delays
+     * only some wakeups, so one punctual attempt is sufficient. */
+    enum { WAIT_US = 1200, LATENESS_MAX_US = 500, ATTEMPTS_MAX = 500 };
+    uint64_t lateness_us = UINT64_MAX;
+    for (unsigned i = 1; i <= ATTEMPTS_MAX && lateness_us >= LATENESS_MAX_US; i++) {
+        uint64_t due_us = now_us() + WAIT_US;
         loop_set_deadline(s.loop, due_us);
         run_until(s.loop, s.count == i);
         assert_true(s.at_us >= due_us);
-        best_us = s.at_us - due_us < best_us ? s.at_us - due_us : best_us;
+        lateness_us = s.at_us - due_us;
     }
-    /* Use the best attempt: load delays some wakeups, but a millisecond-resolution timer delays all
-     * of them. */
-    assert_true(best_us < 1000);
+    assert_true(lateness_us < LATENESS_MAX_US);
     loop_free(s.loop);
 }
 
