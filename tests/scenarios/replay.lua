@@ -54,7 +54,7 @@ t.describe("after a restart", function()
     t.eq(seen(c, old.id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
-  t.it("a watch reports the history before the snapshot as a gap", function()
+  t.it("a watch receives the history before the snapshot", function()
     local c <close> = t.cluster { scripts = SCRIPTS }
     c:start()
     c:wait_leader()
@@ -64,7 +64,7 @@ t.describe("after a restart", function()
     c:stop(1)
     c:start(1)
     local events = seen(c, 1)
-    t.eq({ events.watch, events.watch_from }, { "", "gapbsynced" })
+    t.eq({ events.watch, events.watch_from }, { "", "ab" })
   end, SIM)
 end)
 
