@@ -15,7 +15,6 @@ local lock = {}
 
 local DEFAULT_TTL = 60 -- seconds, as in etcd
 local RETRY_MS = 100
-local JOIN_TIMEOUT_MS = 5000
 local LEAVE_TIMEOUT_MS = 60000 -- outlasts an election
 local UNKNOWN, UNAVAILABLE = 2, 14
 local LOCAL_READ = { read = "local" }
@@ -31,8 +30,8 @@ function lock.lease_of(id, req)
 end
 
 --- Proposes a kv command. In these services, etcd reports a missing lease with the status UNKNOWN.
-function lock.propose(command, args, opts)
-  local result, err = messages.request("propose", command, args, opts)
+function lock.propose(command, args)
+  local result, err = messages.request("propose", command, args)
   if err and err.reason == "lease_not_found" then
     messages.fail(UNKNOWN, "etcdserver: requested lease not found")
   end
@@ -62,9 +61,8 @@ end
 ---@field prefix string
 ---@field key string
 ---@field lease integer
----@field state "joining"|"waiting"|"settled" A settled place is not removed when its call ends.
----@field join_until_ms integer Time at which the node gives up writing the key.
----@field written integer? Revision at which this call wrote the key.
+---@field is_owner boolean? An owner's key is not removed when its call ends.
+---@field written integer Revision at which this call wrote the key.
 ---@field created integer? Creation revision of the key, which determines its position.
 ---@field has_predecessor boolean? Whether this call has seen a key ahead of its own.
 
@@ -73,33 +71,23 @@ end
 -- Nothing waits for the removal, because a canceled task has little time. If it fails, the key remains until
 -- its lease ends.
 local function leave(place)
-  if place.state == "settled" then return end
-  local is_untouched = { key = place.key, version = place.written, changes = not place.written and 1 or nil }
-  local compare, delete = { is_untouched }, { op = "delete", key = place.key }
+  if place.is_owner then return end
+  local compare = { { key = place.key, version = place.written } }
   -- An older key may belong to the owner, who has merely repeated its call.
-  if place.written and not place.has_predecessor then
-    table.insert(compare, { key = place.key, created = place.written })
-  end
-  -- A key with one write is ours only if our write precedes the removal, which must not outlast it.
-  local timeout_ms = place.written and LEAVE_TIMEOUT_MS or place.join_until_ms - core.now_ms() - RETRY_MS
-  if timeout_ms <= 0 then return end
-  core.notify("propose", "kv", "txn", { compare = compare, ops = { delete } }, { timeout_ms = timeout_ms })
+  if not place.has_predecessor then table.insert(compare, { key = place.key, created = place.written }) end
+  core.notify("propose", "kv", "txn", { compare = compare, ops = { { op = "delete", key = place.key } } },
+    { timeout_ms = LEAVE_TIMEOUT_MS })
 end
 
--- Writes the key even if it exists, which keeps its position and protects it from leave().
+-- Writes the key even if it exists, which keeps its position and protects it from leave(). If the
+-- outcome is unknown, the key is left to its lease, because only the revision tells whose write it is. A
+-- client's cancellation does not interrupt this function; it takes effect when the call begins to wait.
 local function join(request, value, req)
   local prefix, id = lock.prefix_of(request), lock.lease_of(request.lease, req)
   local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
-  local place = { prefix = prefix, key = key, lease = id, state = "joining",
-    join_until_ms = core.now_ms() + JOIN_TIMEOUT_MS }
+  local written = lock.propose("set", { key = key, value = value, lease = id }).index
+  local place = { prefix = prefix, key = key, lease = id, written = written }
   mk.task.defer(function() leave(place) end)
-  local result, err = messages.try(lock.propose, "set", { key = place.key, value = value, lease = id },
-    { timeout_ms = JOIN_TIMEOUT_MS })
-  if err then
-    place.state = "settled" -- If the key exists, another call may have written it.
-    error(err, 0)
-  end
-  place.state, place.written = "waiting", result.index
   return place
 end
 
@@ -159,7 +147,7 @@ end
 function lock.acquire(request, value, req, respond)
   local place = join(request, value, req)
   local function finish(revision)
-    place.state = "settled"
+    place.is_owner = true
     return respond(place, messages.header(revision))
   end
   check_place(place, LOCAL_READ)
