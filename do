@@ -325,6 +325,7 @@ do_package() {
     rm -rf "$dir"
     mkdir -p "$tree"
     cp -R CMakeLists.txt CMakePresets.json ./*.md LICENSE src lua scripts conf "$tree"
+    cp --parents tests/README.md tests/bench/README.md "$tree"
     mv "$tree/conf/debian" "$tree/debian"
     cp LICENSE "$tree/debian/copyright"
     sed "s/@MAINTAINER@/$maintainer/" "$tree/debian/control.in" >"$tree/debian/control"
