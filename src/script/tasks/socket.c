@@ -87,19 +87,22 @@ void script_socket_abort(struct script_socket *s)
     }
 }
 
-void script_socket_close(struct script_socket *s, bool is_interrupted)
+bool script_socket_close(struct script_socket *s, bool is_interrupted)
 {
     if (is_interrupted && s->has_leased_data) {
         free_socket(s, true);
-    } else if (is_drained(s)) {
-        free_socket(s, false);
-    } else {
-        s->owner = s->has_leased_data ? s->owner : NULL;
-        s->is_draining = true;
-        s->until_us = min_u64(s->until_us, host_now_us(s->app->host) + DRAIN_US);
-        s->poll.fire = on_poll;
-        schedule_poll(s);
+        return true;
     }
+    if (is_drained(s)) {
+        free_socket(s, false);
+        return true;
+    }
+    s->owner = s->has_leased_data ? s->owner : NULL;
+    s->is_draining = true;
+    s->until_us = min_u64(s->until_us, host_now_us(s->app->host) + DRAIN_US);
+    s->poll.fire = on_poll;
+    schedule_poll(s);
+    return s->owner == NULL;
 }
 
 bool script_socket_close_by_task(struct task *owner)
@@ -108,18 +111,14 @@ bool script_socket_close_by_task(struct task *owner)
         return true;
     }
     bool is_interrupted = owner->canceled != ERR_OK || owner->outcome == TASK_WAS_KILLED;
-    struct script_socket *s, *next;
-    for (s = LIST_FIRST(&owner->app->sockets); s != NULL; s = next) {
+    bool is_done = true;
+    for (struct script_socket *s = LIST_FIRST(&owner->app->sockets), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        if (s->owner == owner && !s->is_draining) {
-            script_socket_close(s, is_interrupted);
+        if (s->owner == owner && (s->is_draining || !script_socket_close(s, is_interrupted))) {
+            is_done = false;
         }
     }
-    s = LIST_FIRST(&owner->app->sockets);
-    while (s != NULL && s->owner != owner) {
-        s = LIST_NEXT(s, link);
-    }
-    return s == NULL;
+    return is_done;
 }
 
 void script_socket_abort_under(const struct task *root)
