@@ -63,7 +63,7 @@ static void check_renewal_passes_backlog(bool is_on_leader, const struct user *u
     rig_await(c, &grant, SECOND);
 
     for (int i = 0; i < 2 * WRITES; i++) {
-        send_write(n, user, i < WRITES ? MEGABYTE : MEGABYTE >> (i - WRITES) % 20, &writes[i]);
+        send_write(n, user, (size_t)MEGABYTE >> (i < WRITES ? 0 : (i - WRITES) % 20), &writes[i]);
     }
     call_as(n, user, RENEWAL, &renewal);
     sim_process_after_event(cluster_host(c, host));
