@@ -67,17 +67,6 @@ static int on_result(lua_State *L, int status, lua_KContext ctx)
     return request_result(L);
 }
 
-static int on_done(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    if (request_result(L) == 2) {
-        return 2;
-    }
-    lua_pushboolean(L, true);
-    return 1;
-}
-
 /* Starts an operation and waits for its reply. */
 static int submit(lua_State *L, const struct files_request *request, lua_KFunction on_reply)
 {
@@ -117,7 +106,7 @@ static int fs_write(lua_State *L)
     luaL_argcheck(L, lua_gettop(L) <= 3, 4, "too many arguments");
     request.data = bytes_of(data, size);
     request.mode = check_mode(L, 3);
-    return submit(L, &request, on_done);
+    return submit(L, &request, request_on_done);
 }
 
 /* fs.stat(path) -> {type, size, mode, modified_ms} | nil, err */
@@ -140,7 +129,7 @@ static int fs_list(lua_State *L)
 /* fs.remove(path) -> true | nil, err */
 static int fs_remove(lua_State *L)
 {
-    return submit_path(L, FILES_REMOVE, check_path(L, 1), on_done);
+    return submit_path(L, FILES_REMOVE, check_path(L, 1), request_on_done);
 }
 
 void api_fs_add(lua_State *L)

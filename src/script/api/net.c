@@ -77,18 +77,6 @@ static enum err check_leases(struct script_host *host, const struct task *owner,
     return ERR_OK;
 }
 
-/* Returns true, or nil and an error. */
-static int on_completed(lua_State *L, int status, lua_KContext ctx)
-{
-    (void)status;
-    (void)ctx;
-    if (request_result(L) == 2) {
-        return 2;
-    }
-    lua_pushboolean(L, true);
-    return 1;
-}
-
 /* ---- connecting ------------------------------------------------------------------------------ */
 
 /* socket_connect(record, owner, host, port, is_datagram, until_ms, lease_ms) -> true | nil, err
@@ -131,7 +119,7 @@ static int core_socket_connect(lua_State *L)
     }
     script_socket_add(app, owner, port->connect(port->ctx, call, &spec))->is_datagram =
         spec.is_datagram;
-    return request_await(L, until_us, on_completed);
+    return request_await(L, until_us, request_on_done);
 }
 
 /* socket_start_tls(id, server_name, ca_file?, cert_file?, key_file?, verifies, until_ms)
@@ -154,7 +142,7 @@ static int core_socket_start_tls(lua_State *L)
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
     get_port(L)->start_tls(s->handle, call, &tls);
-    return request_await(L, until_us, on_completed);
+    return request_await(L, until_us, request_on_done);
 }
 
 /* ---- transferring data ----------------------------------------------------------------------- */

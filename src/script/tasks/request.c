@@ -78,6 +78,17 @@ int request_result(lua_State *L)
     return decode_result(L, NULL);
 }
 
+int request_on_done(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    if (request_result(L) == 2) {
+        return 2;
+    }
+    lua_pushboolean(L, true);
+    return 1;
+}
+
 static int on_records(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;

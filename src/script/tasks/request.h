@@ -26,6 +26,8 @@ int request_await(lua_State *L, uint64_t until_us, lua_KFunction k);
 /* Pushes the result or nil, err, and returns the count. Raises an error if the task was canceled.
  * Stack: [-0, +1 or +2]. */
 int request_result(lua_State *L);
+/* A continuation for a request without a result. Returns true, or nil and an error. */
+int request_on_done(lua_State *L, int status, lua_KContext ctx);
 
 /* Delivers a reply to the waiting task. Takes ownership of message and result. */
 void request_complete(struct script_host *host, uint64_t id, enum err err, char *message_take,
