@@ -398,6 +398,11 @@ static pid_t start_owner(struct tracker *tracker, const char *script, uint64_t l
         }
     }
     tracker_wait_started(tracker);
+    if (signal_number == SIGSTOP) { /* A running owner would kill the orphans itself. */
+        int status;
+        assert_int_equal(waitpid(owner, &status, WUNTRACED), owner);
+        assert_true(WIFSTOPPED(status));
+    }
     return owner;
 }
 
@@ -525,7 +530,7 @@ static void program_dies_with_supervisor_while_owner_is_stopped(void **state)
     while (readlink(inherited, target, sizeof target) > 0) {
         usleep(1000);
     }
-    kill(second, SIGSTOP); /* Now only the kernel can kill the program. */
+    suspend(second); /* Now only the kernel can kill the program. */
     kill(supervisor, SIGKILL);
     tracker_wait_exited(&tracker);
     kill(second, SIGCONT);
