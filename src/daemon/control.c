@@ -317,7 +317,6 @@ enum err daemon_control_open(const struct daemon_control_options *options,
         return e;
     }
     c->eval = daemon_eval_new(options->loop, options->host);
-    atomic_store(&options->page->next, GUARDIAN_WAIT);
     *out = c;
     return ERR_OK;
 }

@@ -3,9 +3,7 @@
  *
  * It implements the "control" methods in src/scenario/target.h, plus "events". That call never
  * returns; each hook event is sent as an "event" notification with [time_us (CLOCK_BOOTTIME), name,
- * term, fields].
- *
- * With --test-control, the guardian waits for SIGHUP before restarting a crashed node. */
+ * term, fields]. */
 #ifndef MK_DAEMON_CONTROL_H
 #define MK_DAEMON_CONTROL_H
 
@@ -14,7 +12,6 @@
 #include "config/config.h"
 #include "node/node.h"
 #include "os/loop.h"
-#include "port/guardian_page.h"
 #include "script/script.h"
 
 #define DAEMON_CONTROL_SOCKET "control"
@@ -27,7 +24,6 @@ struct daemon_control_options {
     const char *data_dir;
     struct node *node;
     struct script_host *host;
-    struct guardian_page *page;
     const struct log *log;
 };
 

@@ -548,7 +548,6 @@ static enum err open_control(struct daemon *d, struct errmsg *errmsg)
         .data_dir = d->config->data_dir,
         .node = d->node,
         .host = d->test->control ? daemon_scripts_host(d->scripts) : NULL,
-        .page = d->host->page,
         .log = d->log,
     };
     return d->test->control ? daemon_control_open(&options, &d->control, errmsg) : ERR_OK;

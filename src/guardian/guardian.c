@@ -370,7 +370,7 @@ static void on_node_exit(struct guardian *g, int status)
                                exit_status == GUARDIAN_EXIT_STORAGE || !g->ever_ready);
     if (is_final || next == GUARDIAN_EXIT || g->stop_requests > 0) {
         request_exit(g, exit_status);
-    } else if (next == GUARDIAN_WAIT) {
+    } else if (g->options->manual_restart) {
         g->start_due_us = UINT64_MAX;
     } else {
         schedule_restart(g, status);

@@ -37,6 +37,7 @@ struct guardian_options {
     /* CPU time limit for one state machine activity (crashes.h). Default: 5 s. */
     uint64_t work_cpu_max_us;
     const struct dial_map *dial; /* Address overrides for exit notices. */
+    bool manual_restart;         /* For tests: a crashed node stays down until SIGHUP. */
     /* Entry point of the node process. Returns its exit status. */
     int (*node)(void *ctx, const struct guardian_host *host);
     void *ctx;

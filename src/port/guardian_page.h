@@ -32,7 +32,6 @@ struct guardian_peer {
 enum guardian_next {
     GUARDIAN_RESTART = 0,
     GUARDIAN_EXIT, /* Exit with the node's status, because a restart would fail again. */
-    GUARDIAN_WAIT, /* Wait for SIGHUP (restart) or SIGTERM. Used by tests. */
 };
 
 /* Current state machine activity: either the index of the entry being applied or one of these

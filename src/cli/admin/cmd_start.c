@@ -30,7 +30,7 @@ struct start {
     const char *config_path, *overlay_path;
     const char *id, *peer, *host, *client, *http, *data_dir;
     const char *secret_file, *bootstrap_until, *join_token_file;
-    bool insecure, no_guardian, run_check;
+    bool insecure, no_guardian, manual_restart, run_check;
     bool is_installed; /* using the default configuration path */
     struct first_start first;
     const char *dial, *http_override;
@@ -225,6 +225,7 @@ static int run_guarded(struct start *s)
         .log = &s->log,
         .data_dir = s->config.data_dir,
         .dial = &s->test.dial,
+        .manual_restart = s->manual_restart,
         .node = run_node,
         .ctx = s,
     };
@@ -346,10 +347,11 @@ int cmd_start(struct cli *cli, int argc, char **argv)
          &s.no_guardian},
         /* Used by moonkeeper dev to override --config. */
         {"overlay", 0, "FILE", NULL, &s.overlay_path, NULL},
-        /* Used by scenario tests on real processes. */
+        /* Used by tests on real processes. */
         {"test-control", 0, NULL, NULL, NULL, &s.test.control},
         {"test-dial", 0, "ID=HOST:PORT,...", NULL, &s.dial, NULL},
         {"test-http", 0, "HOST:PORT", NULL, &s.http_override, NULL},
+        {"test-manual-restart", 0, NULL, NULL, NULL, &s.manual_restart},
         {"test-poison", 0, "TEXT", NULL, &s.test.poison, NULL},
     };
     const struct usage usage = {

@@ -273,6 +273,7 @@ static enum err start_guardian(struct host *h, struct errmsg *errmsg)
                                 "-c",
                                 h->config,
                                 "--test-control",
+                                "--test-manual-restart",
                                 "--test-dial",
                                 buffer_text(&dial),
                                 "--test-http",

@@ -35,6 +35,7 @@ struct shared {
     _Atomic int holder_pid;
     uint8_t incarnations[8][16];
     bool new_guardian[8];
+    bool manual_restart;
     int proxy_status; /* see crash_with_proxy() */
 };
 
@@ -65,7 +66,8 @@ static pid_t run(int (*node)(void *ctx, const struct guardian_host *host))
 {
     pid_t pid = fork();
     if (pid == 0) {
-        const struct guardian_options options = {.node = node};
+        const struct guardian_options options = {.node = node,
+                                                 .manual_restart = shared->manual_restart};
         _exit(guardian_run(&options));
     }
     assert_true(pid > 0);
@@ -208,11 +210,10 @@ static int fail_permanently(void *ctx, const struct guardian_host *host)
     return 1;
 }
 
-static int crash_with_restart_deferred(void *ctx, const struct guardian_host *host)
+static int crash_on_first_start(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     if (record_start(host) == 1) {
-        atomic_store(&host->page->next, GUARDIAN_WAIT);
         become_ready(host);
         raise(SIGKILL);
     }
@@ -389,7 +390,8 @@ static void permanent_failure_stops_guardian(void **state)
 static void deferred_restart_waits_for_request(void **state)
 {
     (void)state;
-    pid_t guardian = run(crash_with_restart_deferred);
+    shared->manual_restart = true;
+    pid_t guardian = run(crash_on_first_start);
     EVENTUALLY(shared->node != 0);
     EVENTUALLY(process_state(shared->node) == 'X'); /* reaped */
     nanosleep(&(struct timespec){.tv_nsec = 20 * BACKOFF_MIN_US * 1000L}, NULL);
