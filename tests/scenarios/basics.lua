@@ -330,6 +330,17 @@ t.describe("a partition", function()
 end)
 
 t.describe("a cluster", function()
+  t.it("has settled when the first leader is reported", function(mode)
+    local c <close> = t.cluster { n = 3, mode = mode, election_ms = { 10000, 11000 },
+      scripts = { "tests/scenarios/scripts/slow_start.lua" } }
+    c:start()
+    local leader = c:wait_leader(30000)
+    for _, node in ipairs(c:nodes()) do
+      t.ok(follows(node, leader))
+      t.eq(node:status().apps[1].state, "running")
+    end
+  end, { modes = { "real" } })
+
   t.it("reports the cause of a startup failure", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode, scripts = { "tests/scenarios/scripts/nowhere.lua" } }
     local started, message = pcall(c.start, c)

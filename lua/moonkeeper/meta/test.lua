@@ -536,7 +536,9 @@ function Cluster:run_for(ms) end
 ---@param message string?
 ---@return T
 function Cluster:run_until(pred, timeout_ms, message) end
----Waits for a leader that has committed its no-op entry. Fails the test on timeout.
+---Waits for a leader that has committed its no-op entry. Fails the test on timeout. In real mode, the
+---first call also waits until all running members follow that leader and have started their apps,
+---unless a fault precedes it.
 ---@async
 ---@param timeout_ms number? Default: 5000.
 ---@param opts { among: integer[]? }?

@@ -35,6 +35,12 @@ local function must(...)
   return result
 end
 
+-- Injects a fault that may keep a running node from following the leader.
+local function disturb(c, request, ...)
+  c.is_starting = false
+  must(request, c.number, ...)
+end
+
 -- Sleeps between polls. The interval grows to 0.1% of the elapsed wait, so that waiting for a
 -- simulated week takes little CPU time.
 local function poll_delay(c, start_ms)
@@ -55,6 +61,7 @@ function Cluster.new(options, mode)
     mode = mode,
     poll_ms = mode == "sim" and 1 or 20,
     timeout_scale = core.config().timeout_scale, -- multiplier from --timeout-scale
+    is_starting = mode == "real", -- until the first leader is known or the test disturbs the cluster
     members = {},
     isolated = {},
     cuts = {},
@@ -99,11 +106,11 @@ function Cluster:crash(id, opts)
   if opts and opts.host then self:node(id).power_lost_ms = core.now_ms() end
 end
 
-function Cluster:pause(id) must("cluster_pause", self.number, self:node(id).id, true) end
+function Cluster:pause(id) disturb(self, "cluster_pause", self:node(id).id, true) end
 
-function Cluster:resume(id) must("cluster_pause", self.number, self:node(id).id, false) end
+function Cluster:resume(id) disturb(self, "cluster_pause", self:node(id).id, false) end
 
-function Cluster:wipe(id) must("cluster_wipe", self.number, self:node(id).id) end
+function Cluster:wipe(id) disturb(self, "cluster_wipe", self:node(id).id) end
 
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
 -- application, or nil and an error.
@@ -141,7 +148,7 @@ local function is_cut(c, from, to)
 end
 
 local function update_link(c, from, to)
-  must("cluster_cut", c.number, from, to, is_cut(c, from, to))
+  disturb(c, "cluster_cut", from, to, is_cut(c, from, to))
 end
 
 local function check_link(c, from, to)
@@ -230,7 +237,7 @@ function Cluster:delay(from, to, min_ms, max_ms, opts)
   check.ms("delay(from, to, min_ms, max_ms, opts)", "min_ms", min_ms)
   check.ms("delay(from, to, min_ms, max_ms, opts)", "max_ms", max_ms or min_ms)
   each_link(self, from, to, function(f, t)
-    must("cluster_delay", self.number, f, t, { min_ms = min_ms, max_ms = max_ms or min_ms,
+    disturb(self, "cluster_delay", f, t, { min_ms = min_ms, max_ms = max_ms or min_ms,
       type = opts.type, probability = opts.probability })
   end)
 end
@@ -239,7 +246,7 @@ function Cluster:drop(from, to, p, opts)
   opts = check.options("drop", opts) or {}
   check.probability("drop(from, to, p, opts)", "p", p)
   each_link(self, from, to, function(f, t)
-    must("cluster_drop", self.number, f, t, { p = p, type = opts.type, count = opts.count })
+    disturb(self, "cluster_drop", f, t, { p = p, type = opts.type, count = opts.count })
   end)
 end
 
@@ -255,7 +262,7 @@ function Cluster:set_wall(id, wall_ms)
 end
 
 function Cluster:disk(id, kind, opts)
-  must("cluster_disk", self.number, self:node(id).id, kind, check.options("disk", opts) or {})
+  disturb(self, "cluster_disk", self:node(id).id, kind, check.options("disk", opts) or {})
 end
 
 -- Mocks -------------------------------------------------------------------------------------------
@@ -394,6 +401,22 @@ local function describe(c)
   return table.concat(lines, "\n")
 end
 
+-- Returns true if all running members follow the leader and have started their apps. Real nodes start
+-- at different speeds, and one that has not heard from the first leader can still replace it.
+local function has_settled(c, leader)
+  local term = leader:term()
+  for id = 1, c.n do
+    local status = c.members[id]:status()
+    if status then
+      if status.leader ~= tostring(leader) or status.term ~= term then return false end
+      for _, app in ipairs(status.apps) do
+        if app.state == "starting" then return false end
+      end
+    end
+  end
+  return true
+end
+
 -- Waits for a leader that has committed its no-op entry.
 function Cluster:wait_leader(timeout_ms, opts)
   timeout_ms = check.ms("wait_leader(timeout_ms, opts)", "timeout_ms", timeout_ms or LEADER_TIMEOUT_MS)
@@ -401,11 +424,14 @@ function Cluster:wait_leader(timeout_ms, opts)
   local among = check_among(self, "wait_leader", opts)
   local start_ms = core.now_ms()
   local end_ms = start_ms + timeout_ms
+  local leader
   repeat
-    local found = try("cluster_leader", self.number, among, true)
-    if found then return self.members[found] end
+    leader = self.members[try("cluster_leader", self.number, among, true)]
+    if leader and (not self.is_starting or has_settled(self, leader)) then break end
     poll_delay(self, start_ms)
   until core.now_ms() > end_ms
+  self.is_starting = false
+  if leader then return leader end -- A main chunk may wait for the test, so settling is not required.
   expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe(self)))
 end
 
@@ -479,6 +505,7 @@ local function change_members(c, method, opts, ...)
   local timeout_ms = opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS
   local leader = c:leader()
   if not leader then return nil, core.error("not_leader", "there is no leader") end
+  c.is_starting = false
   local params = core.array { ... }
   params[#params + 1] = timeout_ms
   return try("node_call", c.number, leader.id, method, params)
