@@ -82,8 +82,9 @@ t.describe("Figure 7", function()
 end)
 
 -- Figure 8: S1 to S5 are nodes 1 to 5. A LARGE entry fills an append message, so the next entry is
--- sent separately.
+-- sent separately. Stage (c) must act between these two messages, which only simulation can guarantee.
 t.describe("Figure 8", function()
+  local SIM = { modes = { "sim" }, seeds = 10, timeout_ms = 120000 }
   local LARGE = ("x"):rep(1 << 20)
 
   -- (a): Leader S1 replicates an entry only to S2. Returns the entry's index and term.
@@ -132,8 +133,8 @@ t.describe("Figure 8", function()
     t.eq(lab.committed(c, index), 0)
   end
 
-  local function figure_8(mode)
-    local c = t.cluster { n = 5, mode = mode, prevote = false, check_quorum = false,
+  local function figure_8()
+    local c = t.cluster { n = 5, prevote = false, check_quorum = false,
       fast_failover = false, latency_ms = { 100, 100 }, election_ms = { 1000, 2000 } }
     local index, old_term = stage_a(c)
     local s5_term = stage_b(c, index, old_term)
@@ -141,8 +142,8 @@ t.describe("Figure 8", function()
     return c, index, old_term, s5_term
   end
 
-  t.it("(d): an entry from an older term can be overwritten even on a majority", function(mode)
-    local c, index, _, s5_term = figure_8(mode)
+  t.it("(d): an entry from an older term can be overwritten even on a majority", function()
+    local c, index, _, s5_term = figure_8()
     local _ <close> = c
     c:crash(1)
     c:heal()
@@ -153,10 +154,10 @@ t.describe("Figure 8", function()
     commit(c, 5, "of S5", 5)
     for id = 1, 5 do t.eq(c:node(id):log(index).term, s5_term, "the entry's term on n" .. id) end
     c:check()
-  end, BOTH)
+  end, SIM)
 
-  t.it("(e): committing an entry from the current term commits all earlier entries", function(mode)
-    local c, index, old_term = figure_8(mode)
+  t.it("(e): committing an entry from the current term commits all earlier entries", function()
+    local c, index, old_term = figure_8()
     local _ <close> = c
     c:drop(1, 3, 0, { type = "append" })
     c:run_until(function() return c:node(1):commit_index() > index end, 10000, "S1 commits both")
@@ -172,5 +173,5 @@ t.describe("Figure 8", function()
     commit(c, 3, "of S3", 4)
     t.eq(s5:log(index).term, old_term)
     c:check()
-  end, BOTH)
+  end, SIM)
 end)

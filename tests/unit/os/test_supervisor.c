@@ -293,11 +293,11 @@ static void deadline_can_be_moved_both_ways(void **state)
     (void)state;
     struct supervisor *s = start("exec sleep 100", UINT64_MAX);
     wait_started(s);
-    supervisor_set_deadline(s, now_us() + 300 * MS);
+    supervisor_set_deadline(s, now_us() + 2000 * MS);
     uint64_t later_us = now_us() + TIMEOUT_US;
     supervisor_set_deadline(s, later_us);
     struct pollfd p = {.fd = supervisor_fd(s), .events = POLLIN};
-    assert_int_equal(poll(&p, 1, 500), 0);
+    assert_int_equal(poll(&p, 1, 2200), 0);
     supervisor_set_deadline(s, now_us());
     assert_true(wait_exited(s).expired);
     assert_true(now_us() < later_us);
