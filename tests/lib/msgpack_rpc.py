@@ -38,7 +38,7 @@ def pack(v):
 
 
 class Incomplete(Exception):
-    pass
+    """The data is truncated. The argument is a lower bound on the size of the value."""
 
 
 class _Reader:
@@ -47,7 +47,7 @@ class _Reader:
 
     def take(self, n):
         if self.at + n > len(self.data):
-            raise Incomplete
+            raise Incomplete(self.at + n)
         self.at += n
         return self.data[self.at - n:self.at]
 
@@ -137,6 +137,18 @@ class Client:
         self.sock.sendall(pack([0, self.msgid, method, list(params)]))
         return self.msgid
 
+    def fill_buffer(self, size):
+        """Reads until the buffer has this size. Parsing after every read would take quadratic time."""
+        buffer = bytearray(self.buffer)
+        try:
+            while len(buffer) < size:
+                data = self.sock.recv(65536)
+                if not data:
+                    raise ConnectionError("the node closed the connection")
+                buffer += data
+        finally:
+            self.buffer = bytes(buffer)
+
     def wait(self, msgid, timeout=TIMEOUT):
         self.sock.settimeout(timeout)
         while msgid not in self.replies:
@@ -145,13 +157,8 @@ class Client:
                 self.buffer = self.buffer[used:]
                 assert kind == 1
                 self.replies[reply_id] = (error, result)
-                continue
-            except Incomplete:
-                pass
-            data = self.sock.recv(65536)
-            if not data:
-                raise ConnectionError("the node closed the connection")
-            self.buffer += data
+            except Incomplete as incomplete:
+                self.fill_buffer(*incomplete.args)
         error, result = self.replies.pop(msgid)
         if error is not None:
             raise RpcError(error)

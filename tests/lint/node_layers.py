@@ -4,6 +4,7 @@
 A layer may reference only symbols that are defined in the same or an earlier layer. The check reads
 object files because all layers include the same header for struct node."""
 import os
+import re
 import subprocess
 import sys
 
@@ -13,9 +14,10 @@ LAYERS = ["node/core", "node/events", "node/requests", "node/membership", "node/
 ALLOWED = {"node_turn"}
 
 
-def list_symbols(path, option):
-    output = subprocess.check_output(["nm", "--extern-only", "--portability", option, path], text=True)
-    return {line.split()[0] for line in output.splitlines()}
+def list_symbols(objects, option):
+    """Returns a list of (path, symbol)."""
+    output = subprocess.check_output(["nm", "--extern-only", "--portability", "--print-file-name", option, *objects], text=True)
+    return re.findall(r"^(.*): (\S+)", output, re.MULTILINE)
 
 
 def layer_of(path):
@@ -26,13 +28,13 @@ def layer_of(path):
 
 
 def main(objects):
-    owners = {name: layer_of(path) for path in objects for name in list_symbols(path, "--defined-only")}
+    owners = {name: layer_of(path) for path, name in list_symbols(objects, "--defined-only")}
     if not ALLOWED <= owners.keys():
         return "cannot find the symbols of src/node in the object files"
     return "\n".join(
         f"{path.rpartition('/src/')[2]}: {name} belongs to the higher layer {LAYERS[owners[name]]}"
-        for path in objects for name in sorted(list_symbols(path, "--undefined-only") - ALLOWED)
-        if owners.get(name, 0) > layer_of(path)) or 0
+        for path, name in list_symbols(objects, "--undefined-only")
+        if name not in ALLOWED and owners.get(name, 0) > layer_of(path)) or 0
 
 
 if __name__ == "__main__":

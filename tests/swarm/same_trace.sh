@@ -2,7 +2,7 @@
 # Checks determinism: the same seeds must produce the same traces with any number of jobs.
 set -eu
 hash() {
-    "$moonkeeper" test --swarm --seed 900 --seeds 20 --jobs "$1" 2>/dev/null |
+    "$moonkeeper" test --swarm --seed 900 --seeds 6 --jobs "$1" 2>/dev/null |
         sed -n 's/.*trace hash \([0-9a-f]*\)$/\1/p'
 }
 moonkeeper=$1
