@@ -16,7 +16,7 @@ import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
+from cluster import ProductionCluster  # noqa: E402
 from msgpack_rpc import Client, pack  # noqa: E402
 from releases import SOURCE, extract_source  # noqa: E402
 
@@ -25,7 +25,7 @@ from releases import SOURCE, extract_source  # noqa: E402
 
 def measure(server, client):
     """Returns the writes per second and the single-client latency (ms) of a new three-node cluster."""
-    with Cluster(server) as cluster:
+    with ProductionCluster(server) as cluster:
         endpoint = f"127.0.0.1:{cluster.wait_settled().client}"
         result = json.loads(subprocess.check_output([client, "bench", "--for", "1s", "-o", "json", "-e", endpoint]))
     return result["many_clients"]["writes_per_s"], result["one_client"]["p50_ms"]
@@ -115,7 +115,7 @@ def write_bursts(client, count):
 
 def count_writes(build, profiles, round_clock):
     """Counts the instructions of all threads of three real nodes."""
-    cluster = Cluster(build / "moonkeeper", extra=SETTINGS)
+    cluster = ProductionCluster(build / "moonkeeper", extra=SETTINGS)
     cluster.wrapper = ["env", f"LD_PRELOAD={round_clock}", *callgrind(f"{cluster.directory}/%p", "--instr-atstart=no")]
     cluster.flags = ["--no-guardian"]  # valgrind cannot run the memory holder.
 

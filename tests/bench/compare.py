@@ -26,7 +26,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, free_ports, wait_until  # noqa: E402
+from cluster import ProductionCluster, free_ports, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 VALUE = b"v" * 256
@@ -35,7 +35,7 @@ UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 
 def our_cluster(build):
-    return Cluster(os.path.join(build, "moonkeeper"))
+    return ProductionCluster(os.path.join(build, "moonkeeper"))
 
 
 def report(text):

@@ -23,7 +23,7 @@ import sys
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import VALUE, Cluster, Etcd, wait_until  # noqa: E402
+from compare import VALUE, ProductionCluster, Etcd, wait_until  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import METHODS, TO_JSON, EtcdClient, convert, encode  # noqa: E402
 from grpc_client import DATA, prefixed  # noqa: E402
@@ -168,7 +168,7 @@ def main():
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--watchers", type=int, default=2000, help="a multiple of 20")
     o = parser.parse_args()
-    with Etcd() as etcd, Cluster(o.binary, apps=APP) as ours:
+    with Etcd() as etcd, ProductionCluster(o.binary, apps=APP) as ours:
         o.body = pathlib.Path(ours.directory, "body")
         leader = wait_until(lambda: (etcd.leader(),) if etcd.leader() is not None else None, 20, "etcd's leader")[0]
         targets = [Target(etcd.clients[leader], [process.pid for process in etcd.processes]),

@@ -16,7 +16,7 @@ import sys
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import Cluster, Etcd, wait_until  # noqa: E402
+from compare import ProductionCluster, Etcd, wait_until  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 
@@ -53,7 +53,7 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--rounds", type=int, default=5)
     o = parser.parse_args()
-    with Cluster(o.binary, apps=APP) as ours:
+    with ProductionCluster(o.binary, apps=APP) as ours:
         node = ours.wait_settled()
         wait_until(lambda: all(member["http"] for member in node.status()["members"]), 20, "the HTTP addresses")
         report("moonkeeper", [measure_ms(node.http, [ours.binary, "-e", node.address(), "run", "--"]) for _ in range(o.rounds)])

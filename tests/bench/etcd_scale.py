@@ -21,7 +21,7 @@ import time
 
 LIB = pathlib.Path(__file__).resolve().parents[1] / "lib"
 sys.path.insert(0, str(LIB))
-from cluster import Cluster, Node, raise_file_limit, wait_until  # noqa: E402
+from cluster import ProductionCluster, Node, raise_file_limit, wait_until  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from secured import secured_cluster, users  # noqa: E402
@@ -61,7 +61,7 @@ def renew(stream, ids):
 
 
 def check_leases(o, node_type):
-    with Cluster(o.binary, apps=APP, node_type=node_type) as cluster, contextlib.ExitStack() as stack:
+    with ProductionCluster(o.binary, apps=APP, node_type=node_type) as cluster, contextlib.ExitStack() as stack:
         leader = cluster.wait_settled()
         wait_until(lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes), 60, "scripts")
         clients = [stack.enter_context(contextlib.closing(EtcdClient(leader.http)))
@@ -105,7 +105,7 @@ def run_fleet(clients, ids):
 
 def check_fleet(o, node_type):
     raise_file_limit()
-    with secured_cluster(node_type=node_type) as cluster, contextlib.ExitStack() as stack:
+    with secured_cluster(node_type=node_type, election_ms=None) as cluster, contextlib.ExitStack() as stack:
         leader = cluster.wait_leader()
         token = users(leader, "add", "fleet", "--write", "fleet/")
         clients = {node: [] for node in cluster.nodes}

@@ -16,7 +16,7 @@ import sys
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import ProductionCluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 CONNECTIONS, DEPTH = 16, 256
@@ -69,7 +69,7 @@ def sized_row(args, name, voters=3, value_bytes=256, keys=10000):
     """Preloads the keys, measures the cluster and prints one row."""
     depth = max(1, min(DEPTH, IN_FLIGHT_BYTES // CONNECTIONS // value_bytes))
     shape = {"value_bytes": value_bytes, "keys": keys}
-    with Cluster(args.binary, n=voters) as c:
+    with ProductionCluster(args.binary, n=voters) as c:
         leader = leader_of(c)
         load(args, leader, CONNECTIONS, depth, **{**shape, "requests": keys, "seconds": 3600})
         many = load(args, leader, CONNECTIONS, depth, **shape)
@@ -95,7 +95,7 @@ def keys(args):
 
 
 def clients(args):
-    with Cluster(args.binary) as c:
+    with ProductionCluster(args.binary) as c:
         leader = leader_of(c)
         for count in (1, 100, 1000):
             r = load(args, leader, count, 1)
@@ -106,7 +106,7 @@ def restart(args):
     """Measures log replay time after all nodes are killed, with snapshots disabled."""
     for entries in (10_000, 100_000, 1_000_000):
         entries //= args.divisor
-        with Cluster(args.binary, extra="snapshot = { entries = 0, bytes = 0 },") as c:
+        with ProductionCluster(args.binary, extra="snapshot = { entries = 0, bytes = 0 },") as c:
             load(args, leader_of(c), CONNECTIONS, DEPTH, requests=entries, seconds=3600)
             for node in c.nodes:
                 node.kill(guardian=True)

@@ -18,7 +18,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import VALUE, Client, Cluster, Etcd, run_load, wait_until  # noqa: E402
+from compare import VALUE, Client, ProductionCluster, Etcd, run_load, wait_until  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 
 # Each script counts the events that it receives. The route appears after all hooks and watches.
@@ -56,7 +56,7 @@ def cluster_with(binary, source):
     path = os.path.join(directory, "bench.lua")
     with open(path, "w", encoding="utf-8") as f:
         f.write(PROLOGUE + source + EPILOGUE)
-    with Cluster(binary, directory=directory, apps=f'{{ script = "{path}" }}') as cluster:
+    with ProductionCluster(binary, directory=directory, apps=f'{{ script = "{path}" }}') as cluster:
         wait_until(lambda: all(x.http_request("GET", "/count")[0] == 200 for x in cluster.nodes), 60, "the script")
         yield cluster
 
@@ -94,7 +94,7 @@ def alternate(pairs, first, second):
 
 def report_throughput(options, case):
     description, receives_writes, source = CASES[case]
-    with cluster_with(options.binary, source) as scripted, Cluster(options.binary) as plain:
+    with cluster_with(options.binary, source) as scripted, ProductionCluster(options.binary) as plain:
         results = alternate(options.pairs, lambda: measure_load(scripted, options.seconds, receives_writes),
                             lambda: measure_load(plain, options.seconds))
     ratios = [a[0] / b[0] for a, b in results]

@@ -20,7 +20,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import Client, Cluster, free_ports, wait_until  # noqa: E402
+from compare import Client, ProductionCluster, free_ports, wait_until  # noqa: E402
 from hooks import alternate  # noqa: E402
 
 NPM_PACKAGES = ["bullmq@6.9.0", "ioredis@6.2.0"]
@@ -38,7 +38,7 @@ class TaskQueue:
     def __init__(self, binary):
         directory = tempfile.mkdtemp(prefix="moonkeeper-")
         pathlib.Path(directory, "handlers.lua").write_text("return { empty = function() end }", encoding="ascii")
-        self.cluster = Cluster(binary, NODES, directory, apps=f"""{{ script = "bundled:tasks", config = {{
+        self.cluster = ProductionCluster(binary, NODES, directory, apps=f"""{{ script = "bundled:tasks", config = {{
             slots = {SLOTS}, handlers_dir = "{directory}", kinds = {{
               empty = {{ handler = "handlers.empty", labels = {{ "open" }} }},
               program = {{ argv = {{ "true" }}, labels = {{ "open" }} }} }} }} }}""")
@@ -195,7 +195,7 @@ def measure_cron(options):
     with tempfile.TemporaryDirectory(prefix="moonkeeper-") as starts:
         jobs = ", ".join(f'{{ name = "job{i}", schedule = "{schedules[i >= CRON_DUE]}", tz = "UTC", '
                          f'argv = {{ "mktemp", "{starts}/{i}.XXXXXX" }} }}' for i in range(CRON_JOBS))
-        with Cluster(options.binary, NODES, apps=f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}'):
+        with ProductionCluster(options.binary, NODES, apps=f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}'):
             while len(os.listdir(starts)) < CRON_DUE and time.time() < due + 60:
                 time.sleep(0.5)
             time.sleep(5)  # A duplicate would have to start in this time to be noticed.

@@ -15,7 +15,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
+from cluster import ProductionCluster  # noqa: E402
 from command import BINARY  # noqa: E402
 from postgres import Etcd, Server, Writer, wait_streaming, wait_successor  # noqa: E402
 
@@ -50,7 +50,7 @@ def measure(directory, rounds, **where):
 
 
 def on_moonkeeper(rounds):
-    with Cluster(BINARY, 1, apps='{ script = "bundled:etcd" }') as cluster:
+    with ProductionCluster(BINARY, 1, apps='{ script = "bundled:etcd" }') as cluster:
         cluster.wait_leader()
         return measure(cluster.directory, rounds, endpoints=f"127.0.0.1:{cluster.nodes[0].client}")
 

@@ -17,7 +17,7 @@ import statistics
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, raise_file_limit  # noqa: E402
+from cluster import ProductionCluster, raise_file_limit  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import SETTINGS, bearer, https, rpc, users  # noqa: E402
 
@@ -169,7 +169,7 @@ def main():
     args = parser.parse_args()
     raise_file_limit()
     apps = '{ script = "bundled:etcd" }' if args.gateway else ""
-    with Cluster(os.path.abspath(args.binary), n=1, extra=SETTINGS + "limits = { pending = 131072 },", apps=apps) as cluster:
+    with ProductionCluster(os.path.abspath(args.binary), n=1, extra=SETTINGS + "limits = { pending = 131072 },", apps=apps) as cluster:
         node = cluster.wait_leader()
         bench = Bench(node, args.repeat)
         if args.watchers:

@@ -16,7 +16,7 @@ import threading
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import ProductionCluster, wait_until  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 
@@ -76,7 +76,7 @@ def main():
     p.add_argument("binary")
     p.add_argument("--megabytes", type=int, default=200)
     args = p.parse_args()
-    with Cluster(args.binary, extra=CONFIG) as c:
+    with ProductionCluster(args.binary, extra=CONFIG) as c:
         leader = c.wait_leader()
         fill(leader, args.megabytes)
         load = Load(c.nodes)

@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster  # noqa: E402
+from cluster import ProductionCluster  # noqa: E402
 
 BINARY = os.path.abspath(sys.argv[1])
 ROUNDS = int(sys.argv[2]) if len(sys.argv) > 2 else 15
@@ -38,7 +38,7 @@ def measure(cluster):
 
 
 def main():
-    with Cluster(BINARY, extra=TLS) as tls, Cluster(BINARY) as plain:
+    with ProductionCluster(BINARY, extra=TLS) as tls, ProductionCluster(BINARY) as plain:
         memory = [max(x.private_kib() for x in c.nodes) for c in (tls, plain) if c.wait_settled()]
         pairs = [(measure(tls), measure(plain)) for _ in range(ROUNDS)]
     for i, (what, unit) in enumerate((("many clients", "writes/s"), ("one client", "ms/write"),

@@ -12,7 +12,7 @@ import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from browser import Browser  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import ProductionCluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from secured import SETTINGS, rpc, users  # noqa: E402
 from ui_command import serve_ui  # noqa: E402
@@ -59,7 +59,7 @@ class Dashboard(unittest.TestCase):
 
     def start(self, n):
         """Starts a cluster with some work, and opens the dashboard as an administrator."""
-        self.cluster = self.enterContext(Cluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
+        self.cluster = self.enterContext(ProductionCluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
         self.node = self.cluster.wait_settled(TIMEOUT)
         self.token = users(self.node, "add", "operator", "--admin")
         index = self.node.status(TIMEOUT)["commit_index"]  # Until a follower applies it, the token is unknown.
@@ -284,7 +284,7 @@ class Dashboard(unittest.TestCase):
             self.assertFalse(os.path.exists(os.path.join(self.cluster.directory, "x")), command)
 
     def test_a_node_serves_the_dashboard(self):
-        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)
+        node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
         self.browser.open(f"http://127.0.0.1:{node.http}/")
         self.expect(".tiles", "Leader n1 .* 1 of 1")
         self.browser.evaluate("""window.send = fetch;  // Only one request of each refresh fails.
@@ -297,7 +297,7 @@ class Dashboard(unittest.TestCase):
         self.expect(".tiles", "Leader Unknown")
 
     def test_a_delayed_refresh_is_not_shown_as_live(self):
-        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled(TIMEOUT)
+        node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
         self.browser.open(f"http://127.0.0.1:{node.http}/")
         self.expect("#connection", "live")
         self.browser.evaluate("""fetch = () => new Promise(() => {  // Hangs, and stops the clock 2 s later.

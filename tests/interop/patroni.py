@@ -11,7 +11,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import ProductionCluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from postgres import BIN, Etcd, Server, Writer, wait_streaming, wait_successor  # noqa: E402
 
@@ -25,7 +25,7 @@ FAILURES = (("all primary processes", ALL), ("PostgreSQL", ("postgres",)), ("Pat
 @unittest.skipUnless(os.geteuid() == 0, "requires root to run PostgreSQL as the postgres user")
 class PatroniTest(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }')
+        self.cluster = ProductionCluster(BINARY, apps='{ script = "bundled:etcd" }')
         self.cluster.__enter__()
         self.cluster.wait_settled()
         os.chmod(self.cluster.directory, 0o755)

@@ -18,6 +18,14 @@ from msgpack_rpc import Client, RpcError
 TIMEOUT = 60  # seconds
 STARTUP_PROBLEMS = "app_starting", "catching_up", "no_quorum", "peer_unreachable"
 
+# Values for the election_ms parameter of Cluster. With the stable timeout, only a crash, a shutdown or a
+# transfer changes the leader, even on a busy host.
+STABLE_ELECTION_MS = 10000, 11000
+# For a test that waits for a timeout, such as after a host failure, or restarts a majority of the guardians.
+SHORT_ELECTION_MS = 2000, 2400
+# For a test that lets a leader's lease expire. The work has a second to stop before a successor can start.
+LEASE_ELECTION_MS = 5000, 5500
+
 _reserved = []
 
 
@@ -60,14 +68,15 @@ def raise_file_limit():
 
 def wait_until(condition, seconds, what):
     """Polls condition() and returns its first true value. Raises AssertionError on timeout."""
-    end = time.monotonic() + seconds
+    start = time.monotonic()
     while True:
         value = condition()
         if value:
             return value
-        if time.monotonic() > end:
+        elapsed = time.monotonic() - start
+        if elapsed > seconds:
             raise AssertionError(f"timed out after {seconds} s waiting for {what}")
-        time.sleep(0.002)
+        time.sleep(max(0.002, elapsed / 50))  # Long waits must leave the CPUs to other tests.
 
 
 LOG_LINES = 25  # Lines printed per node when a test fails.
@@ -80,13 +89,23 @@ class Node:
         self.data = os.path.join(cluster.directory, name)
         self.config = os.path.join(cluster.directory, name + ".lua")
         self.log = os.path.join(cluster.directory, name + ".log")
-        self.process = None
+        self.process = None  # the guardian
+        self.is_killed = False  # True while the guardian waits for start().
 
     def start(self):
+        """Starts the guardian or, after kill(), tells it to restart the node. Does not wait for the node."""
+        was_killed, self.is_killed = self.is_killed, False
+        if was_killed and self.is_running():
+            self.process.send_signal(signal.SIGHUP)
+            return
+        restart = [] if self.cluster.auto_restart else ["--test-manual-restart"]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                [*self.cluster.wrapper, self.cluster.binary, "start", "-c", self.config, *self.cluster.flags],
+                [*self.cluster.wrapper, self.cluster.binary, "start", "-c", self.config, *restart, *self.cluster.flags],
                 stdout=log, stderr=log)
+
+    def is_running(self):
+        return self.process is not None and self.process.poll() is None and not self.is_killed
 
     def guardian_pid(self):
         return self.process.pid
@@ -105,8 +124,9 @@ class Node:
         return None
 
     def kill(self, guardian=False):
-        """Sends SIGKILL to the node. With guardian=True, kills the guardian first so that it
-        cannot send an exit notice."""
+        """Sends SIGKILL to the node and returns its PID. The node stays down until start(), unless the
+        cluster has auto_restart. With guardian=True, kills the guardian first so that it cannot send an
+        exit notice."""
         pid = self.node_pid()
         if guardian:
             os.kill(self.guardian_pid(), signal.SIGKILL)
@@ -117,6 +137,10 @@ class Node:
                 pass
         if guardian:
             self.process.wait()
+        elif not self.cluster.auto_restart:
+            # Until the guardian has reaped the node, it would take the SIGHUP of start() for a reload.
+            wait_until(lambda: not os.path.exists(f"/proc/{pid}"), TIMEOUT, f"{self.name} to exit")
+            self.is_killed = True
         return pid
 
     def stop(self, seconds=20):
@@ -173,9 +197,19 @@ class Node:
 
 
 class Cluster:
-    """A cluster of n nodes. Only the `first` nodes are initial members and start automatically."""
+    """A cluster of n nodes. Only the `first` nodes are initial members and start automatically.
 
-    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, node_type=Node):
+    By default, the test controls every change of leader: entering the context waits until the cluster has
+    settled, the election timeout is long, and a node that exits stays down.
+
+    extra         Further settings, as fields of a Lua table.
+    election_ms   The range of the election timeout, or None for the default of the product.
+    auto_restart  Whether the guardian restarts a node that has crashed.
+    settle        Whether entering the context calls wait_settled()."""
+
+    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, node_type=Node, *,
+                 election_ms=STABLE_ELECTION_MS, auto_restart=False, settle=True):
+        self.auto_restart, self.settle = auto_restart, settle
         self.first = first or n
         self.binary = os.path.abspath(binary)
         self.directory = directory or tempfile.mkdtemp(prefix="moonkeeper-")
@@ -183,7 +217,7 @@ class Cluster:
         self.nodes = [
             node_type(self, f"n{i + 1}", ports[3 * i], ports[3 * i + 1], ports[3 * i + 2])
             for i in range(n)]
-        self.extra = extra
+        self.extra = ("election_ms = { %d, %d }, " % election_ms if election_ms else "") + extra
         self.flags = []  # extra flags for `moonkeeper start`
         self.wrapper = []  # command that runs the binary, such as a profiler
         self.tls = "tls = { loopback = true" in extra
@@ -203,12 +237,14 @@ class Cluster:
 
     def __enter__(self):
         """Starts the initial members and waits until they respond, at which point all ports are
-        open."""
+        open, and by default until they have settled."""
         try:
             for x in self.nodes[:self.first]:
                 x.start()
             for x in self.nodes[:self.first]:
                 wait_until(x.status, TIMEOUT, f"{x.name} to respond")
+            if self.settle:
+                self.wait_settled(among=self.nodes[:self.first])
         except BaseException:
             self.__exit__(*sys.exc_info())
             raise
@@ -274,7 +310,7 @@ class Cluster:
         """Waits until all running nodes have applied the entries that `source` has applied."""
         index = source.status()["last_applied"]
         for x in self.nodes:
-            if x is not source and x.process is not None and x.process.poll() is None:
+            if x is not source and x.is_running():
                 wait_until(lambda: (status := x.status()) and status["last_applied"] >= index, TIMEOUT,
                            f"{x.name} to apply entry {index}")
 
@@ -284,6 +320,13 @@ class Cluster:
         self.wait_leader(among=others)
         wait_until(lambda: not any(peer["online"] for x in others for peer in x.status()["peers"]
                                    if peer["id"] == stopped.name), TIMEOUT, f"{stopped.name} to be offline")
+
+
+class ProductionCluster(Cluster):
+    """A cluster with the timeouts and restarts of production, for benchmarks and tests of failover."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, election_ms=None, auto_restart=True, **options)
 
 
 def is_contesting(status, leader):

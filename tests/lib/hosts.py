@@ -149,6 +149,8 @@ def network_of(pid):
 class Network(Cluster):
     """Delays and drops the packets between the hosts on the bridge."""
 
+    auto_restart = True
+
     def others(self, *some):
         return [x for x in self.nodes if x not in some]
 

@@ -26,7 +26,6 @@ SETTINGS = settings()
 def secured_cluster(extra="", apps="", tls="", **options):
     with Cluster(BINARY, extra=settings(tls) + extra, apps='{ script = "bundled:etcd" }, ' + apps,
                  **options) as cluster:
-        cluster.wait_settled()
         wait_until(lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
                    TIMEOUT, "all nodes to be ready")
         yield cluster

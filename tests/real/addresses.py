@@ -8,13 +8,13 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 
 class Addresses(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY)
+        self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
         self.cluster.wait_settled()
 
@@ -80,7 +80,7 @@ class LongNames(unittest.TestCase):
 
     def test_wildcard_listener_keeps_its_advertised_address(self):
         """Peers cannot connect to 0.0.0.0."""
-        with Cluster(BINARY, n=1, extra="insecure = true,") as cluster:
+        with Cluster(BINARY, n=1, extra="insecure = true,", election_ms=SHORT_ELECTION_MS) as cluster:
             node = cluster.nodes[0]
             node.stop()
             with open(node.config) as f:

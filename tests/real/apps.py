@@ -11,7 +11,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import secured  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
 
@@ -185,7 +185,7 @@ class Apps(unittest.TestCase):
         self.assertFalse(b"swordfish" in log or "swordfish" in self.cli("events").stdout)
 
     def test_restored_cluster_runs_the_app_and_keeps_its_subscription(self):
-        self.create(n=1)
+        self.create(n=1, election_ms=SHORT_ELECTION_MS)
         self.start()
         self.write("app/init.lua", SERVER + "mk.kv.subscribe('orders', 'orders/', print)")
         self.deploy(self.script)
@@ -201,7 +201,7 @@ class Apps(unittest.TestCase):
         self.assertIn("subscriptions delete orders", self.cli("apps", "remove", "app").stderr)
 
     def test_broken_versions_exit_with_the_reason(self):
-        self.create(n=1)
+        self.create(n=1, auto_restart=True)
         self.start()
         self.deploy(self.script)
         crash = f'mk.task.spawn(mk.exec.run, {{ "sh", "-c", "kill -9 {self.node.node_pid()}" }})'

@@ -32,6 +32,7 @@ from command import main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
+from scheduling import serial, suite  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 60))
@@ -257,6 +258,8 @@ def repeat_concurrently(actions, renewals, seconds):
         return max(run.result() for run in renewers + runs)  # Raises the first failure.
 
 
+@suite("long")
+@serial
 class Attack(unittest.TestCase):
     def populate(self, node, token):
         """Returns the revision of a large deletion."""
@@ -284,7 +287,7 @@ class Attack(unittest.TestCase):
         script = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
         script.write(SINGLETON)
         script.flush()
-        cluster = self.enterContext(secured_cluster(apps=f'{{ name = "work", script = "{script.name}" }}'))
+        cluster = self.enterContext(secured_cluster(apps=f'{{ name = "work", script = "{script.name}" }}', election_ms=None))
         leader = cluster.wait_settled()
         admin = users(leader, "add", "boss", "--admin")
         reader = users(leader, "add", "reader", "--read", "app/")

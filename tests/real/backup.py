@@ -11,7 +11,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
@@ -52,7 +52,7 @@ class FailingProxy:
 
 class Backup(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra="snapshot = { entries = 0, bytes = 0 },").__enter__()
+        self.cluster = Cluster(BINARY, extra="snapshot = { entries = 0, bytes = 0 },", election_ms=SHORT_ELECTION_MS).__enter__()
         self.leader = self.cluster.wait_settled()
         self.file = os.path.join(self.cluster.directory, "state.backup")
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
@@ -226,7 +226,7 @@ class Restore(unittest.TestCase):
     """Rebuilds a cluster from one node. disaster.py covers the same with keys and tokens."""
 
     def setUp(self):
-        self.cluster = Cluster(BINARY).__enter__()
+        self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS).__enter__()
         self.leader = self.cluster.wait_settled()
         self.file = os.path.join(self.cluster.directory, "state.backup")
         self.version = self.put("before", "1")["version"]

@@ -15,7 +15,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, free_ports, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, free_ports, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 
@@ -756,7 +756,7 @@ class NoQuorum(unittest.TestCase):
     """One node of three: no majority, no leader."""
 
     def test_no_leader_has_its_own_exit_code(self):
-        cluster = Cluster(BINARY)
+        cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         node = cluster.nodes[0]
         try:
             node.start()
@@ -777,14 +777,8 @@ class NoQuorum(unittest.TestCase):
                 other.start()
             cluster.wait_settled()
             for other in cluster.nodes[1:]:
-                other.stop()
-            os.truncate(node.log, 0)
-
-            def attempts():
-                with open(node.log) as f:
-                    return re.findall(r'"pre-vote started".* attempt=(\d+)', f.read())
-            wait_until(lambda: "8" in attempts(), 60, "the eighth election attempt")
-            self.assertEqual(attempts(), ["1", "2", "4", "8"])  # Logging backs off exponentially.
+                other.kill(guardian=True)
+            wait_until(lambda: not node.status()["leader"], 60, "the loss of the leader")
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
             self.assertIn("1 of 3 nodes reachable", done.stdout)

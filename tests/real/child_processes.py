@@ -14,23 +14,21 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import node_log  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import LEASE_ELECTION_MS, SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
-from msgpack_rpc import Client, RpcError  # noqa: E402
-
-ELECTION_MIN_MS, ELECTION_MAX_MS = 1000, 1200
-LONG_MS = 5000, 10000  # Keeps a single node from losing its lease on a loaded host.
+from msgpack_rpc import Client  # noqa: E402
+from scheduling import slow  # noqa: E402
 
 SCRIPT = """
 local mk = require "moonkeeper"
 mk.while_leader("worker", function(lead)
   while true do
-    local p = assert(mk.exec.spawn({ %r, %r, %r }, { stdout = "drop", stop_ms = 1000 }))
+    local p = assert(mk.exec.spawn({ %r, %r, %r }, { stdout = "drop", stop_ms = 10000 }))
     p:wait()
     mk.task.sleep(10)
   end
-end, { grace_ms = 1500 })
+end, { grace_ms = 15000 })
 """
 
 # The equivalent configuration for bundled:worker.
@@ -60,9 +58,7 @@ UNRESPONSIVE = """
 local mk = require "moonkeeper"
 mk.while_leader("worker", function(lead)
   for _ = 1, 8 do
-    mk.task.spawn(function() -- Restart the worker if the lease lapses on a loaded host.
-      while true do mk.exec.run({ %r, %r, %r, "crowd" }, { stdout = "drop", stop_ms = 5000 }) end
-    end)
+    mk.task.spawn(mk.exec.run, { %r, %r, %r, "crowd" }, { stdout = "drop", stop_ms = 5000 })
   end
   mk.task.sleep(1000000)
 end, { grace_ms = 100 })
@@ -139,7 +135,7 @@ while not stopping:
         print("the daemon works", flush=True)
         if "once" in sys.argv:
             os._exit(0)
-    time.sleep(0.02 if "crowd" in sys.argv else 0.002)
+    time.sleep(0.1 if "crowd" in sys.argv else 0.01)
 os.write(fd, b"%s %s stopped 0\\n" % (name.encode(), token.encode()))
 """
 
@@ -184,10 +180,8 @@ def is_alive(pid):
 
 
 class ChildProcesses(unittest.TestCase):
-    def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(),
-              election_ms=(ELECTION_MIN_MS, ELECTION_MAX_MS)):
-        extra = "election_ms = { %d, %d }, heartbeat_ms = 50," % election_ms
-        self.cluster = cluster = Cluster(BINARY, n=n, extra=extra)
+    def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(), election_ms=LEASE_ELECTION_MS):
+        self.cluster = cluster = Cluster(BINARY, n=n, election_ms=election_ms, auto_restart=True)
         cluster.flags = flags
         worker = os.path.join(cluster.directory, "worker.py")
         script = os.path.join(cluster.directory, "script.lua")
@@ -262,7 +256,7 @@ class ChildProcesses(unittest.TestCase):
 
     def test_worker_dies_at_lease_expiry_while_scripts_are_blocked(self):
         """The deadline must be enforced outside the blocked script thread."""
-        cluster, lines = self.start(spinner=True)
+        cluster, lines = self.start(spinner=True, election_ms=SHORT_ELECTION_MS)
         node, token, _ = self.next_group(lines, set())
         client = Client(f"127.0.0.1:{node.client}", 5)
         client.call("propose", "kv", "set", {"key": "spin", "value": 1})
@@ -279,7 +273,7 @@ class ChildProcesses(unittest.TestCase):
         self.assertIsNone(logged("sorted") or logged("script error"), "the scripts are no longer blocked")
         last_ms = lines.spans()[token][2]
         print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen", end="", file=sys.stderr)
-        self.assertLess(last_ms, frozen_ms + ELECTION_MIN_MS)
+        self.assertLess(last_ms, frozen_ms + SHORT_ELECTION_MS[0])
 
     def test_children_die_with_their_node(self):
         cluster, lines = self.start()
@@ -300,10 +294,10 @@ class ChildProcesses(unittest.TestCase):
         self.assertFalse(any(is_alive(pid) for _, _, pid, _ in lines.working()))
 
     def test_descendants_exit_before_the_next_run(self):
-        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1, election_ms=LONG_MS))
+        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1))
 
     def test_descendants_exit_without_a_guardian(self):
-        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1, election_ms=LONG_MS, flags=["--no-guardian"]))
+        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1, flags=["--no-guardian"]))
 
     def test_suspended_leader_loses_its_worker(self):
         cluster, lines = self.start()
@@ -319,29 +313,20 @@ class ChildProcesses(unittest.TestCase):
 
     def test_transfer_waits_until_unresponsive_workers_are_killed(self):
         """The workers and all their descendants must exit before another node becomes leader."""
-        cluster, lines = self.start(source=UNRESPONSIVE, election_ms=(600, 1200))
-        tokens, done = set(), False
-        while not done:
-            name, token, _, _ = self.wait_for_new_worker(lines, tokens)
-            tokens.add(token)
-            node = next(n for n in cluster.nodes if n.name == name)
-            wait_until(lambda: len(lines.pids(token)) >= UNRESPONSIVE_PIDS or max(lines.spans()) > token, 60, "all processes")
-            client = Client(f"127.0.0.1:{node.client}", 30)
-            try:
-                client.call("transfer", None, 20000, timeout=25.0)
-                done = True
-            except RpcError as error:  # Starting so many processes can cost the node its leadership.
-                print(f"\n    {error}", end="", file=sys.stderr)
-                self.assertLess(len(tokens), 10)
-                continue
-            finally:
-                client.close()
-            self.assertEqual([pid for pid in lines.pids(token) if is_alive(pid)], [])
+        cluster, lines = self.start(source=UNRESPONSIVE)
+        node = cluster.wait_leader()
+        token = wait_until(lambda: next((token for token in lines.spans() if len(lines.pids(token)) >= UNRESPONSIVE_PIDS), None),
+                           60, "all processes")
+        with contextlib.closing(Client(node.address(), 30)) as client:
+            client.call("transfer", None, 20000, timeout=25.0)
+        self.assertEqual([pid for pid in lines.pids(token) if is_alive(pid)], [])
         self.assert_no_overlap(lines)
 
+    @slow
     def test_no_overlap_under_process_failures(self):
         self.check_victims(*self.start(source=RESTARTING))
 
+    @slow
     def test_no_overlap_under_process_failures_on_a_single_node(self):
         """A single node keeps its fencing token after a suspension longer than its lease."""
         self.check_victims(*self.start(source=RESTARTING, n=1))

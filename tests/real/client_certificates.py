@@ -20,6 +20,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 from secured import SETTINGS, TIMEOUT, bearer, request, secured_cluster, users  # noqa: E402
 
 WHO = 'require("moonkeeper").http.route("GET", "/who", function(req) return { body = req.user or "nobody" } end,' \
@@ -27,6 +28,7 @@ WHO = 'require("moonkeeper").http.route("GET", "/who", function(req) return { bo
 LARGE = b"x" * 100000  # more than an unauthenticated client may send
 
 
+@cpu_bound
 class ClientCertificates(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -16,6 +16,7 @@ from command import main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 from secured import TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 BUDGET_MIB, SCRIPT_MIB = 32, 16  # bundled:etcd gets twice the configured heap.
@@ -116,6 +117,7 @@ class ClientMemory(unittest.TestCase):
         self.await_spent_budget()
         self.assert_other_user_is_served()
 
+    @cpu_bound
     def test_streams_do_not_retain_decoded_requests(self):
         create = {"create_request": {"key": base64.b64encode(b"app/x").decode()}}
         padding = {"create_request": {"key": base64.b64encode(b"denied").decode(), "filters": [0] * 1800}}

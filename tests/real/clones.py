@@ -11,7 +11,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, Node, free_ports, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, Node, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 
@@ -51,7 +51,7 @@ def forward(source, target):
 
 class ClusterTest(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY)
+        self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         script = pathlib.Path(self.cluster.directory, "app.lua")
         script.write_text('require("moonkeeper").log.info("script started")')
         self.apps = f'{{ script = "{script}" }}'

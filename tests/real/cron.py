@@ -8,7 +8,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 
@@ -30,8 +30,8 @@ def is_alive(pid):
 
 
 class Cron(unittest.TestCase):
-    def start(self, jobs, n=3):
-        self.cluster = Cluster(BINARY, n=n)
+    def start(self, jobs, **options):
+        self.cluster = Cluster(BINARY, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         self.out = os.path.join(self.cluster.directory, "out")
         listed = ", ".join(jobs(self.out))
@@ -62,7 +62,6 @@ class Cron(unittest.TestCase):
             self.assertEqual(done.returncode, 0, done.stderr)
         first = wait_until(lambda: len(self.starts()) == 2 and self.starts(), 10, "two runs")
         self.assertTrue(all(is_alive(pid) for _, _, pid in first))
-        old = self.cluster.wait_leader()  # The leader may have changed on a loaded host.
         old.kill()
         others = [x for x in self.cluster.nodes if x is not old]
         new = self.cluster.wait_leader(among=others)
@@ -97,7 +96,7 @@ class Cron(unittest.TestCase):
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
 
     def test_records_can_be_read_without_a_quorum(self):
-        node = self.start(lambda out: [job("nightly", out)], n=2)
+        node = self.start(lambda out: [job("nightly", out)], n=2, election_ms=SHORT_ELECTION_MS)
         wait_until(lambda: self.listed(node, "nightly"), 20, "the job")
         wait_until(lambda: self.cron(node, "run", "nightly").returncode == 0, 20, "the request")
         wait_until(lambda: self.history(node, "nightly"), 20, "the run")
@@ -123,7 +122,8 @@ class Cron(unittest.TestCase):
         done = moonkeeper("kv", "put", "cron/jobs/nightly", json.dumps(state), "--json", "-e",
                           f"127.0.0.1:{node.client}")
         self.assertEqual(done.returncode, 0, done.stderr)
-        node.kill(guardian=False)
+        node.kill()
+        node.start()
         wait_until(lambda: self.history(node, "nightly"), 10, "the slot")
 
         def log():
@@ -177,4 +177,5 @@ class Cron(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
 
 
-main()
+if __name__ == "__main__":
+    main()

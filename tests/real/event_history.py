@@ -58,6 +58,8 @@ class EventHistory(unittest.TestCase):
         leader = cluster.wait_settled(TIMEOUT)
         leader.kill()
         wait_until(lambda: f"{leader.name} crashed (cause: crash)" in followed(), TIMEOUT, "the leader change")
+        leader.start()
+        cluster.wait_settled()
         lines = followed().splitlines()
         for node in cluster.nodes:
             if node is not leader:

@@ -60,8 +60,6 @@ class Failover(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        # A killed process exits only after its disk write completes. Long timeouts ensure that the
-        # exit proof still arrives before an election starts.
         cls.cluster = c = Cluster(BINARY)
         path = os.path.join(c.directory, "events.lua")
         with open(path, "w") as f:
@@ -82,6 +80,7 @@ class Failover(unittest.TestCase):
         cls.write("a")
         first.kill()
         cls.wait_leader_after_term(cls.first_term)
+        first.start()
         cls.write("b")
         second = c.wait_settled()
         term = second.status()["term"]
@@ -117,7 +116,7 @@ class Failover(unittest.TestCase):
     @classmethod
     def wait_leader_after_term(cls, term):
         def same():
-            seen = [x.status() for x in cls.cluster.nodes if x.process.poll() is None]
+            seen = [x.status() for x in cls.cluster.nodes if x.is_running()]
             views = {(s["leader"], s["term"]) for s in seen if s}
             leader, now = next(iter(views), ("", 0))
             return None not in seen and len(views) == 1 and leader and now > term

@@ -11,7 +11,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 30
@@ -29,7 +29,8 @@ def variables(**settings):
 
 class FirstStart(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra="tls = { loopback = true }, tokens = true,")
+        self.cluster = Cluster(BINARY, extra="tls = { loopback = true }, tokens = true,", election_ms=SHORT_ELECTION_MS,
+                               auto_restart=True)
         self.secret_file = pathlib.Path(self.cluster.directory, "secret")
         self.secret_file.write_text(SECRET + "\n")
 

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Checks that a graceful shutdown of the leader causes no client error and no election timeout.
 
-Unlike guardian.py, this test uses production timeouts, connects clients to every node and
-stops the leader repeatedly."""
+Unlike guardian.py, this test connects clients to every node and stops the leader repeatedly."""
 import os
 import pathlib
 import sys
@@ -12,11 +11,10 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import node_log  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 
-ELECTION_MIN_MS = 1000  # The default.
 STOPS = 5
 WRITERS = 3
 
@@ -43,7 +41,7 @@ class Writer(threading.Thread):
 
 class GracefulShutdown(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY)
+        self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
 
     def tearDown(self):
@@ -56,8 +54,7 @@ class GracefulShutdown(unittest.TestCase):
 
     def test_client_fails_over_from_a_node_without_a_leader(self):
         leader = self.cluster.wait_settled()
-        with Cluster(BINARY) as other:
-            other.wait_settled()  # A candidate could still win with a vote that it has received.
+        with Cluster(BINARY, election_ms=SHORT_ELECTION_MS) as other:
             isolated = other.nodes[0]
             for x in other.nodes[1:]:
                 x.kill(guardian=True)
@@ -73,7 +70,8 @@ class GracefulShutdown(unittest.TestCase):
             order = self.cluster.nodes[number:] + self.cluster.nodes[:number]
             addresses = ",".join(f"127.0.0.1:{x.client}" for x in order)
             while not stop.is_set():
-                done.append(moonkeeper("propose", "kv", "create", '{"prefix":"once/","value":1}', "-e", addresses))
+                done.append(moonkeeper("propose", "kv", "create", '{"prefix":"once/","value":1}', "-e", addresses,
+                                       "--timeout", "25s"))
         self.cluster.wait_settled()
         stop, done = threading.Event(), []
         threads = [threading.Thread(target=write, args=(i,)) for i in range(3)]
@@ -104,7 +102,7 @@ class GracefulShutdown(unittest.TestCase):
         for number in range(STOPS):
             begin_ms = time.monotonic() * 1000
             self.assertEqual(leader.stop(), 0)
-            before, leader = leader, c.wait_leader(2, [x for x in c.nodes if x is not leader])
+            before, leader = leader, c.wait_leader(among=[x for x in c.nodes if x is not leader])
             self.assertEqual(leader.status()["term"], term + number + 1)
             before.start()
             wait_until(lambda: self.caught_up(before, leader), 10, f"{before.name} to rejoin")
@@ -117,7 +115,7 @@ class GracefulShutdown(unittest.TestCase):
               f" {sum(w.client.retries for w in writers)} retries", file=sys.stderr)
         # Use the median, because a busy disk can stall single writes. assert_transfers_logged()
         # verifies that no election timeout occurred.
-        self.assertLess(sorted(gaps)[STOPS // 2], ELECTION_MIN_MS)
+        self.assertLess(sorted(gaps)[STOPS // 2], SHORT_ELECTION_MS[0])
         self.assert_transfers_logged(term)
         self.assert_no_lost_writes(writers)
 

@@ -12,7 +12,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import node_log  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
 from etcd_gateway import Gateway, text  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
@@ -407,7 +407,7 @@ class ShortHistory(GrpcTest):
 
 class LeaderLoss(GrpcTest):
     def test_only_streams_that_require_a_leader_end(self):
-        with Cluster(BINARY, n=2, apps=APP) as cluster:
+        with Cluster(BINARY, n=2, apps=APP, election_ms=SHORT_ELECTION_MS) as cluster:
             wait_ready(cluster)
             strict, patient = (self.connect(cluster.nodes[0].http) for _ in range(2))
             strict.metadata["hasleader"] = "true"
@@ -459,7 +459,7 @@ class LeaderLoss(GrpcTest):
 
 class Startup(GrpcTest):
     def test_calls_are_retryable_until_the_scripts_have_started(self):
-        cluster = Cluster(BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },")
+        cluster = Cluster(BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },", settle=False)
         script = pathlib.Path(cluster.directory, "slow.lua")
         script.write_text("while true do end")
         cluster.set_apps(f'{{ script = "{script}" }}')
@@ -467,7 +467,7 @@ class Startup(GrpcTest):
             self.connect(cluster.nodes[0].http, token="not yet known").call("Range", key=b"a")
 
     def test_calls_are_retryable_until_the_deployed_apps_are_known(self):
-        with Cluster(BINARY, n=2) as cluster:
+        with Cluster(BINARY, n=2, election_ms=SHORT_ELECTION_MS) as cluster:
             node = cluster.wait_leader(60)
             deployment = moonkeeper("apps", "deploy", "etcd", "bundled:etcd", "--trial", "0", timeout=120,
                                     env={"MOONKEEPER_DATA_DIR": node.data})

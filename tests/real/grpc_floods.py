@@ -15,10 +15,11 @@ import grpc_client as h2  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient, delimited, encode  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 from secured import TLS, secured_cluster, users  # noqa: E402
 
 # A long election timeout tolerates a busy test host. MK_ATTACK_SECONDS selects the default.
-TIMING = "" if "MK_ATTACK_SECONDS" in os.environ else "election_ms = { 3000, 3200 },"
+ELECTION_MS = None if "MK_ATTACK_SECONDS" in os.environ else (3000, 3200)
 PING = h2.frame(h2.PING, 0, 0, bytes(8))
 # A user is disconnected above 32 MiB, and may have 2,048 long-lived calls.
 LIMITS = "limits = { client_bytes = 48 << 20, http_clients = 1024 },"
@@ -31,6 +32,7 @@ end, { permission = "public" })
 """
 
 
+@cpu_bound
 class Floods(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -38,7 +40,7 @@ class Floods(unittest.TestCase):
         script.write(ENDLESS_CALL)
         script.flush()
         app = f'{{ name = "endless", script = "{script.name}" }}'
-        cls.node = cls.enterClassContext(secured_cluster(TIMING + LIMITS, app)).wait_leader()
+        cls.node = cls.enterClassContext(secured_cluster(LIMITS, app, election_ms=ELECTION_MS)).wait_leader()
         cls.token = users(cls.node, "add", "reader", "--read", "a")
         cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
         cls.addClassCleanup(cls.admin.close)

@@ -15,10 +15,11 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, wait_until  # noqa: E402
 from command import main, moonkeeper  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 from secured import secured_cluster, users  # noqa: E402
 
 KILLS = int(os.environ.get("MK_KILLS", "4"))
@@ -142,6 +143,7 @@ class Workload:
         return wait_until(lambda: self.try_on(next(nodes), follow), TIMEOUT, "the last event")
 
 
+@cpu_bound
 class LeaderCrashes(unittest.TestCase):
     def wait_progress(self, workload, tasks):
         writes, ranges = len(workload.acknowledged) + OPERATIONS_PER_TERM, len(workload.range_values) + 1
@@ -164,8 +166,7 @@ class LeaderCrashes(unittest.TestCase):
                     self.wait_progress(workload, clients + watchers)
                     leader, is_host_failure = cluster.wait_leader(TIMEOUT), kill % 2 == 1
                     leader.kill(guardian=is_host_failure)
-                    if is_host_failure:
-                        leader.start()
+                    leader.start()
                 self.wait_progress(workload, clients + watchers)
             finally:
                 workload.stopping.set()
@@ -189,7 +190,7 @@ class LeaderCrashes(unittest.TestCase):
 
     def test_history_is_linearizable_and_watches_lose_no_event(self):
         print(f"MK_SEED={SEED}", file=sys.stderr)
-        with secured_cluster() as cluster:
+        with secured_cluster(election_ms=SHORT_ELECTION_MS) as cluster:
             workload = Workload(cluster)
             for records in self.run_workload(cluster, workload):
                 self.check_events(workload, records)

@@ -14,12 +14,11 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import STABLE_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
-SLOW = "election_ms = { 4000, 6000 }, heartbeat_ms = 100,"
-TIMEOUT = 2  # seconds, half of the shortest election timeout
+TIMEOUT = STABLE_ELECTION_MS[0] / 2000  # seconds, half of the shortest election timeout
 
 
 def is_alive(pid):
@@ -32,29 +31,30 @@ def is_alive(pid):
 
 
 class Crashes(unittest.TestCase):
-    def setUp(self):
-        self.cluster = Cluster(BINARY, extra=SLOW)
-        self.cluster.__enter__()
-        self.leader = self.cluster.wait_settled()
-        self.others = [x for x in self.cluster.nodes if x is not self.leader]
+    def test_killed_leader_is_replaced_before_the_timeout_and_rejoins(self):
+        with Cluster(BINARY) as cluster:
+            leader = cluster.wait_leader()
+            leader.kill()
+            successor = cluster.wait_leader(TIMEOUT)
+            self.assertIsNone(leader.node_pid())
+            leader.start()
+            cluster.wait_settled()
+            self.assertIsNot(successor, leader)
+            self.assertEqual(leader.status()["role"], "follower")
 
-    def tearDown(self):
-        self.cluster.__exit__(None, None, None)
-
-    def test_killed_leader_is_replaced_before_the_timeout_and_restarts(self):
-        # The guardian may still be connecting to its peers.
-        wait_until(lambda: all(x.status() for x in self.cluster.nodes), 10, "all nodes to respond")
-        old = self.leader.kill()
-        self.cluster.wait_leader(TIMEOUT, among=self.others)
-        pid = wait_until(self.leader.node_pid, TIMEOUT, "the node to restart")
-        self.assertNotEqual(pid, old)
-        wait_until(lambda: (self.leader.status() or {}).get("role") == "follower", 10, "a follower")
+    def test_killed_node_is_restarted(self):
+        with Cluster(BINARY, n=1, auto_restart=True) as cluster:
+            node, = cluster.nodes
+            old = node.kill()
+            wait_until(lambda: node.node_pid() not in (None, old), TIMEOUT, "the node to restart")
+            cluster.wait_settled()
 
     def test_a_node_dies_with_its_guardian(self):
-        pid = self.leader.node_pid()
-        os.kill(self.leader.guardian_pid(), signal.SIGKILL)
-        self.leader.process.wait()
-        wait_until(lambda: not is_alive(pid), 5, "the node to exit")
+        with Cluster(BINARY, n=1) as cluster:
+            node, = cluster.nodes
+            pid = node.node_pid()
+            node.process.kill()
+            wait_until(lambda: not is_alive(pid), TIMEOUT, "the node to exit")
 
 
 class Writer(threading.Thread):
@@ -86,7 +86,7 @@ class Writer(threading.Thread):
 
 class GracefulShutdown(unittest.TestCase):
     def test_leadership_transfers_without_client_errors(self):
-        with Cluster(BINARY, extra=SLOW) as cluster:
+        with Cluster(BINARY) as cluster:
             leader = cluster.wait_settled()
             others = [x for x in cluster.nodes if x is not leader]
             writer = Writer(others[0])
@@ -146,7 +146,7 @@ class Systemd(unittest.TestCase):
             f.write("for i = 1, 3000000 do end\nerror('no such luck')\n")
         os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
-            with Cluster(BINARY, n=1, apps=f'{{ name = "late", script = "{path}" }}') as cluster:
+            with Cluster(BINARY, n=1, apps=f'{{ name = "late", script = "{path}" }}', settle=False) as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
                 app, = cluster.nodes[0].status()["apps"]
                 self.assertEqual((app["app"], app["state"]), ("late", "failed"))
@@ -169,7 +169,7 @@ class Systemd(unittest.TestCase):
         notify.settimeout(10)
         os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
-            with Cluster(BINARY, n=1, apps=f'{{ name = "slow", script = "{path}" }}') as cluster:
+            with Cluster(BINARY, n=1, apps=f'{{ name = "slow", script = "{path}" }}', settle=False) as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
                 self.assertEqual(cluster.nodes[0].status()["id"], "n1")
                 cluster.nodes[0].process.terminate()

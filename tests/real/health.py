@@ -10,7 +10,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 60
@@ -27,7 +27,7 @@ def read(path):
 
 class Health(unittest.TestCase):
     def start(self, n):
-        self.cluster = Cluster(BINARY, n=n)
+        self.cluster = Cluster(BINARY, n=n, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
         self.cluster.wait_settled(TIMEOUT)
         return self.cluster.nodes

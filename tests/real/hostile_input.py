@@ -16,6 +16,7 @@ from etcd_gateway import Gateway, Watch, text  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 
 APPS = '{ script = "bundled:etcd", config = { stall_timeout_ms = 2000 } }, { script = "bundled:request" }'
 BINARY_KEY = text(b"\xff\xc3")
@@ -32,6 +33,7 @@ VALUES = {
 }
 
 
+@cpu_bound
 class HostileInput(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -191,8 +191,8 @@ class InitAndJoin(unittest.TestCase):
 
     def wait_members(self, **voters):
         def members():
-            return {m["id"]: m["voter"] for m in json.loads(self.run_on(self.hosts.nodes[1], "members", "-o", "json"))
-                    if not m["invited"]}
+            done = self.hosts.nodes[1].moonkeeper("members", "-o", "json")  # Fails until the host has joined.
+            return done.returncode == 0 and {m["id"]: m["voter"] for m in json.loads(done.stdout) if not m["invited"]}
         wait_until(lambda: members() == voters, 30, f"the members to be {voters}")
 
     def test_grow_cluster_and_replace_a_disk(self):

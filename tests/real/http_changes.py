@@ -10,7 +10,7 @@ import unittest
 from urllib.parse import quote
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import raise_file_limit, Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, raise_file_limit, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 
 STREAMS = 1000
@@ -55,7 +55,7 @@ class EventSource:
 class Changes(unittest.TestCase):
     def setUp(self):
         raise_file_limit()
-        self.cluster = Cluster(BINARY, n=1)
+        self.cluster = Cluster(BINARY, n=1, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()
 
@@ -71,7 +71,7 @@ class Changes(unittest.TestCase):
         return self.request("PUT", "/kv/" + quote(key), value)["index"]
 
     def test_log_replay_is_not_streamed(self):
-        with Cluster(BINARY, n=2) as cluster:
+        with Cluster(BINARY, n=2, election_ms=SHORT_ELECTION_MS) as cluster:
             self.node = cluster.wait_leader()
             self.put("old")
             for node in cluster.nodes:

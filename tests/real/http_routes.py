@@ -364,6 +364,7 @@ class Starting(unittest.TestCase):
                     connection.close()
             for _ in range(3):
                 node.kill()
+                node.start()
                 statuses = set()
                 while statuses <= {None, 503}:
                     statuses.add(request("/late"))
@@ -378,7 +379,7 @@ class LiveEvents(WithCluster):
         watcher = next(x for x in self.cluster.nodes if x not in (self.leader, self.follower))
         stream = self.watch(watcher)
         term = self.leader.status()["term"]
-        self.leader.kill(guardian=True)  # A node that restarts at once could win again.
+        self.leader.kill()
         self.assertNotEqual(self.until_elected(stream, term + 1)["fields"]["leader_id"], self.leader.name)
 
 

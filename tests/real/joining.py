@@ -15,8 +15,8 @@ import unittest.mock
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import free_port_base, wait_until  # noqa: E402
+from command import BINARY, main  # noqa: E402
 
-BINARY = None
 OK, ERROR = 0, 1
 
 
@@ -226,5 +226,4 @@ class Joining(unittest.TestCase):
 
 
 if __name__ == "__main__":
-    BINARY = os.path.abspath(sys.argv.pop(1))
-    unittest.main()
+    main()

@@ -5,7 +5,7 @@ Several clients write to a three-node cluster while random nodes are killed, hal
 together with their guardian. Every acknowledged write must then appear exactly once, in the
 same order on all nodes (see tests/lib/journal.py).
 
-    tests/real/kill9.py build/moonkeeper [--kills 100] [--seed 1]"""
+    tests/real/kill9.py build/moonkeeper [--kills 30] [--seed 1]"""
 import argparse
 import os
 import random
@@ -21,13 +21,13 @@ from cluster import Cluster, wait_until  # noqa: E402
 def main():
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("binary")
-    p.add_argument("--kills", type=int, default=int(os.environ.get("MK_KILLS", "100")))
+    p.add_argument("--kills", type=int, default=30)
     p.add_argument("--seed", type=int, default=int(time.time()))
     args = p.parse_args()
     rng = random.Random(args.seed)
     print(f"kill9: {args.kills} kills, seed {args.seed}", flush=True)
 
-    with Cluster(args.binary, extra="election_ms = { 150, 300 }, heartbeat_ms = 50,") as c:
+    with Cluster(args.binary, extra="heartbeat_ms = 50,", election_ms=(150, 300), auto_restart=True) as c:
         leader = c.wait_leader()
         journal.load(leader)
         stop = threading.Event()

@@ -7,14 +7,14 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
 
 class KvWatch(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY)
+        self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
         self.cluster.wait_settled()
 

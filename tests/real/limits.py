@@ -11,12 +11,14 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 CONNECTIONS, PENDING = 16, 16384
 WAITING_QUERY = ["kv", "get", {"key": "app/x"}, {"changed_from": 0, "timeout_ms": 600000}]
 
 
+@cpu_bound
 class Limits(unittest.TestCase):
     @classmethod
     def setUpClass(cls):

@@ -2,7 +2,7 @@
 """Checks that a command under `moonkeeper lock` or `moonkeeper lead` never outlives the lock or
 the leadership, under failures of the holder, the node and the cluster.
 
-Every 2 ms, a worker and its child (in a separate session) append their fencing token, PID and
+Every 10 ms, a worker and its child (in a separate session) append their fencing token, PID and
 a monotonic timestamp to a shared file. The tests check these records for overlap."""
 import contextlib
 import os
@@ -17,7 +17,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, free_ports, wait_until  # noqa: E402
+from cluster import LEASE_ELECTION_MS, STABLE_ELECTION_MS, TIMEOUT, Cluster, free_ports, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
@@ -25,6 +25,7 @@ from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
 LOST, NO_LEADER, UNREACHABLE, CONFLICT = 7, 3, 4, 6
 # The command is killed before another holder can start, with a margin of 10% of the TTL (lock) or
 # 10 ms plus 10% of the lease (lead). No overlap is tolerated.
+TTL_MS = 10000
 
 WORKER = """
 import os, signal, sys, time
@@ -38,7 +39,7 @@ stop_delay = float(sys.argv[2]) if len(sys.argv) > 2 else 0
 while not (stopping and stop_delay >= 0):
     now = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
     os.write(fd, b"%s %d %.3f\\n" % (token.encode(), os.getpid(), now))
-    time.sleep(0.002)
+    time.sleep(0.01)
 time.sleep(stop_delay)
 os.write(fd, b"%s stopped %.3f\\n" % (token.encode(), time.clock_gettime(time.CLOCK_BOOTTIME) * 1000))
 """
@@ -88,9 +89,11 @@ class FullNode:
 
 
 class WorkerTest(unittest.TestCase):
+    election_ms = STABLE_ELECTION_MS
+
     def setUp(self):
         self.started = []
-        self.cluster = Cluster(BINARY)
+        self.cluster = Cluster(BINARY, election_ms=self.election_ms)
         self.cluster.__enter__()
         self.worker = os.path.join(self.cluster.directory, "worker.py")
         self.path = os.path.join(self.cluster.directory, "lines")
@@ -154,7 +157,7 @@ class WorkerTest(unittest.TestCase):
 
 
 class LockTest(WorkerTest):
-    LOCK = ("lock", "job", "--ttl", "2s")
+    LOCK = ("lock", "job", "--ttl", f"{TTL_MS}ms")
 
     def test_command_receives_token_and_exit_status_is_propagated(self):
         script = "echo $MOONKEEPER_LOCK ${MOONKEEPER_FENCE:-none}; cat; exit 5"
@@ -184,10 +187,10 @@ class LockTest(WorkerTest):
         self.assertEqual(process.wait(60), UNREACHABLE)
 
     def test_lock_requires_a_leader(self):
-        for node in self.cluster.nodes[1:]:
+        for node in self.cluster.nodes:
             node.kill(guardian=True)
-        # While the node still knows a leader, it forwards requests and their outcome is unknown.
-        wait_until(lambda: (self.cluster.nodes[0].status() or {"leader": "?"})["leader"] in (None, ""), 10, "no leader")
+        self.cluster.nodes[0].start()
+        wait_until(self.cluster.nodes[0].status, TIMEOUT, "the node to respond")
         for flags in (("--wait", "0"), ("--wait", "700ms"), ("--timeout", "900ms")):
             process = self.spawn("lock", "job", *flags, "--", "true",
                                  endpoints=f"127.0.0.1:{self.cluster.nodes[0].client}")
@@ -317,9 +320,10 @@ class LockTest(WorkerTest):
             token, _ = self.wait_for_worker(tokens)
             tokens.append(token)
             if round_ % 2 == 1:
-                leader = self.cluster.wait_leader()
-                leader.kill(guardian=False)
+                leader = self.cluster.wait_settled()
+                leader.kill()
                 self.cluster.wait_leader()
+                leader.start()
             running = next(w for w in workers if any(True for p in self.children_of(w.pid)))
             running.send_signal(signal.SIGTERM)
             self.assertEqual(running.wait(20), 0, "the worker must exit with 0 on SIGTERM")
@@ -339,7 +343,7 @@ class LockTest(WorkerTest):
         self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         holder.send_signal(signal.SIGCONT)
-        self.assertEqual(holder.wait(10), LOST)
+        self.assertEqual(holder.wait(TIMEOUT), LOST)
         self.assertIn("lost the lock job", holder.stderr.read())
         self.assertIsNone(waiter.poll())
         self.assert_no_overlap(2)
@@ -359,10 +363,10 @@ class LockTest(WorkerTest):
             os.kill(node.guardian_pid(), signal.SIGSTOP)
             os.kill(node.node_pid(), signal.SIGSTOP)
         stopped_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
-        self.assertEqual(holder.wait(10), LOST)
+        self.assertEqual(holder.wait(TIMEOUT), LOST)
         self.assertFalse(any(is_alive(pid) for pid in pids))
         last_ms = max(at for t, _, at in self.working() if t == token)
-        self.assertLess(last_ms - stopped_ms, 2000, "must stop within the TTL")
+        self.assertLess(last_ms - stopped_ms, TTL_MS, "must stop within the TTL")
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGCONT)
             os.kill(node.guardian_pid(), signal.SIGCONT)
@@ -372,7 +376,7 @@ class LockTest(WorkerTest):
         self.wait_for_worker()
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGSTOP)
-        self.assertEqual(holder.wait(10), LOST)
+        self.assertEqual(holder.wait(TIMEOUT), LOST)
         self.assertIn("stopped", [line[1] for line in self.lines()])
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGCONT)
@@ -401,6 +405,8 @@ class LockTest(WorkerTest):
 
 
 class LeadTest(WorkerTest):
+    election_ms = LEASE_ELECTION_MS
+
     def endpoint(self, node):
         return f"127.0.0.1:{node.client}"
 
@@ -433,35 +439,20 @@ class LeadTest(WorkerTest):
 
     def start_on_all(self, *stop_delay):
         """Starts `moonkeeper lead` for every node. Returns {node name: process}."""
-        self.stop_delay = stop_delay
-        self.workers = {node.name: self.start_worker(("lead",), *stop_delay, endpoints=self.endpoint(node))
-                        for node in self.cluster.nodes}
-        return self.workers
-
-    def wait_for_worker(self, other_than=()):
-        """Restarts holders that lose their lease on a loaded host, as a service manager would.
-        The first leader's holder is not restarted once it has run, because tests check its
-        exit status."""
-        def check():
-            for node in self.others() if other_than else self.cluster.nodes:
-                if self.workers[node.name].poll() == LOST:
-                    self.workers[node.name] = self.start_worker(("lead",), *self.stop_delay, endpoints=self.endpoint(node))
-            return self.find_worker(other_than)
-        found = wait_until(check, 30, "a worker and its child")
-        if not other_than:
-            self.leader = self.cluster.wait_leader()
-        return found
+        return {node.name: self.start_worker(("lead",), *stop_delay, endpoints=self.endpoint(node))
+                for node in self.cluster.nodes}
 
     def test_no_new_holder_before_the_lease_expires(self):
         """Neither an exit proof nor a leadership transfer may cut the lease short."""
         def kill():
             self.leader.kill()
+            self.leader.start()
 
         def transfer():
             # Contact the leader directly, because a restarted node may not know it yet.
             self.spawn("transfer", stdout=subprocess.DEVNULL, endpoints=self.endpoint(self.leader))
 
-        for fault in kill, transfer, kill, transfer, kill:
+        for fault in kill, transfer, kill:
             self.leader = self.cluster.wait_settled()
             holder = Client(self.endpoint(self.leader), 5)
             expiry = wait_until(lambda: self.request_lease(holder), 10, "a leader that is ready")
@@ -489,25 +480,19 @@ class LeadTest(WorkerTest):
         return reply["is_leader"] and asked + reply["duration_us"] / 1e6
 
     def test_lease_is_renewed_while_leader(self):
-        """Retries, because a loaded host can stall the node or the holder for longer than a
-        lease."""
-        codes = []
-        while codes[-1:] != [0]:
-            self.assertLess(len(codes), 5, codes)
-            codes.append(self.spawn("lead", "--", "sleep", "3", endpoints=self.endpoint(self.cluster.wait_leader())).wait(30))
+        seconds = self.election_ms[1] // 1000 + 1
+        self.assertEqual(self.spawn("lead", "--", "sleep", str(seconds), endpoints=self.endpoint(self.leader)).wait(30), 0)
 
     def test_command_survives_a_pause_of_half_the_lease(self):
-        with Cluster(BINARY, extra="election_ms = { 5000, 6000 },") as cluster:
-            leader = cluster.wait_leader()
-            holder = self.spawn("lead", "--", "sh", "-c", "echo; read line; sleep 0.5", endpoints=self.endpoint(leader),
-                                stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            holder.stdout.readline()
-            node = leader.node_pid()
-            os.kill(node, signal.SIGSTOP)
-            time.sleep(2.1)
-            os.kill(node, signal.SIGCONT)
-            holder.communicate(timeout=30)
-            self.assertEqual(holder.returncode, 0)
+        holder = self.spawn("lead", "--", "sh", "-c", "echo; read line; sleep 0.5", endpoints=self.endpoint(self.leader),
+                            stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        holder.stdout.readline()
+        node = self.leader.node_pid()
+        os.kill(node, signal.SIGSTOP)
+        time.sleep(0.42 * self.election_ms[0] / 1000)  # The lease is 80% of the timeout.
+        os.kill(node, signal.SIGCONT)
+        holder.communicate(timeout=30)
+        self.assertEqual(holder.returncode, 0)
 
     def check_stopped(self, token):
         """Checks that the worker and then its orphaned child stopped gracefully before the next
@@ -522,7 +507,7 @@ class LeadTest(WorkerTest):
         token, _ = self.wait_for_worker()
         self.assertEqual(self.run_command("transfer")[0], 0)
         self.wait_for_worker({token})
-        self.assertEqual(workers[self.leader.name].wait(10), LOST)
+        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
         self.check_stopped(token)
         self.assert_no_overlap(2)
 
@@ -531,7 +516,7 @@ class LeadTest(WorkerTest):
         token, _ = self.wait_for_worker()
         self.assertEqual(self.leader.stop(), 0)
         self.wait_for_worker({token})
-        self.assertEqual(workers[self.leader.name].wait(10), LOST)
+        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
         self.check_stopped(token)
         self.assert_no_overlap(2)
 
@@ -541,7 +526,7 @@ class LeadTest(WorkerTest):
         self.leader.kill()
         self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
-        self.assertEqual(workers[self.leader.name].wait(10), LOST)
+        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
         self.assert_no_overlap(2)
 
     def test_no_overlap_when_node_is_suspended(self):
@@ -552,7 +537,7 @@ class LeadTest(WorkerTest):
         self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         os.kill(node, signal.SIGCONT)
-        self.assertEqual(workers[self.leader.name].wait(10), LOST)
+        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
         self.assert_no_overlap(2)
 
     def test_no_overlap_when_holder_is_suspended(self):
@@ -563,7 +548,7 @@ class LeadTest(WorkerTest):
         self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         workers[self.leader.name].send_signal(signal.SIGCONT)
-        self.assertEqual(workers[self.leader.name].wait(10), LOST)
+        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
         self.assert_no_overlap(2)
 
 

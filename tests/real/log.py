@@ -8,7 +8,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 WRITES = 40
@@ -28,7 +28,7 @@ def contents(directory):
 class Log(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster(BINARY, n=1)
+        cls.cluster = Cluster(BINARY, n=1, election_ms=SHORT_ELECTION_MS)
         with cls.cluster as cluster:
             node = cluster.nodes[0]
             cluster.wait_leader()
@@ -155,7 +155,7 @@ class Log(unittest.TestCase):
         self.assertFalse(os.path.exists(self.data + "/nothing"))
 
     def test_concurrent_with_a_writing_node(self):
-        with Cluster(BINARY, n=1) as cluster:
+        with Cluster(BINARY, n=1, election_ms=SHORT_ELECTION_MS) as cluster:
             node = cluster.nodes[0]
             cluster.wait_leader()
             end = threading.Event()

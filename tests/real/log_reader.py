@@ -27,7 +27,7 @@ end)
 
 class LogReader(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, n=1)
+        self.cluster = Cluster(BINARY, n=1, auto_restart=True)
         script = os.path.join(self.cluster.directory, "talk.lua")
         with open(script, "w", encoding="utf-8") as f:
             f.write(NOISY_SCRIPT)

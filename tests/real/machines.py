@@ -8,7 +8,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 60
@@ -29,7 +29,7 @@ APP = 'local mk = require "moonkeeper"\nassert(mk.sm.load "ids.sm.lua")\n'
 
 class Machines(unittest.TestCase):
     def start(self, n):
-        self.cluster = self.enterContext(Cluster(BINARY, n=n))
+        self.cluster = self.enterContext(Cluster(BINARY, n=n, election_ms=SHORT_ELECTION_MS))
         self.cluster.wait_settled(TIMEOUT)
         self.node = self.cluster.nodes[0]
 

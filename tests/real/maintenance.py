@@ -15,6 +15,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
+from scheduling import suite  # noqa: E402
 from virtual_ip import SECONDS, ArpProber, checked, create_cluster  # noqa: E402
 
 ADDRESS = "10.0.0.100"
@@ -39,6 +40,7 @@ def poll(condition, what):
     wait_until(lambda: condition() or time.sleep(0.1), SECONDS, what)
 
 
+@suite("long")
 class Maintenance(unittest.TestCase):
     def setUp(self):
         self.hosts = self.enterContext(Hosts(BINARY))

@@ -12,7 +12,7 @@ import unittest
 from pathlib import Path
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError, pack, unpack_first  # noqa: E402
 
@@ -114,7 +114,7 @@ def forgeries(victim, sender):
 
 class PeerAuthentication(unittest.TestCase):
     def create(self, count, first):
-        self.cluster = Cluster(BINARY, n=count, first=first, extra=TLS + SECRET)
+        self.cluster = Cluster(BINARY, n=count, first=first, extra=TLS + SECRET, election_ms=SHORT_ELECTION_MS)
         self.attacker = Attacker(self.cluster.directory)
         return self.cluster.nodes
 

@@ -10,7 +10,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 
@@ -55,7 +55,7 @@ def all_stuck(c):
 
 
 def test_skip_when_all_nodes_are_stuck(binary):
-    c = Cluster(binary)
+    c = Cluster(binary, election_ms=SHORT_ELECTION_MS, auto_restart=True)
     c.flags = ["--test-poison", "deadly"]
     with c:
         leader = c.wait_settled()
@@ -117,7 +117,7 @@ def test_skip_when_all_nodes_are_stuck(binary):
 
 
 def test_resync_when_one_node_is_stuck(binary):
-    with Cluster(binary) as c:
+    with Cluster(binary, election_ms=SHORT_ELECTION_MS, auto_restart=True) as c:
         victim = c.nodes[2]
         c.wait_settled()
         victim.stop()
@@ -142,4 +142,5 @@ def main():
         test(binary)
 
 
-main()
+if __name__ == "__main__":
+    main()

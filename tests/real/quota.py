@@ -6,7 +6,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
@@ -25,7 +25,7 @@ def propose(client, command, machine="kv", **args):
 
 class Quota(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, n=1, extra="tokens = true,")
+        self.cluster = Cluster(BINARY, n=1, extra="tokens = true,", election_ms=SHORT_ELECTION_MS)
         self.cluster.set_apps(CRON)
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()

@@ -16,6 +16,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
+from scheduling import cpu_bound, slow  # noqa: E402
 
 READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|show)\b")
 FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
@@ -116,19 +117,26 @@ class Recipe:
                     self.expect(command, expected.strip())
 
 
+@slow
 class Recipes(unittest.TestCase):
     def check(self, text, deploys):
         with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(Recipe(text, deploys)) as recipe:
             recipe.run()
 
-    def test_recipes_produce_the_documented_output(self):
+    def check_recipes(self, deploys):
         recipes = read_page("RECIPES.md").split("\n## ")[1:]
         self.assertGreaterEqual(len(recipes), 8)
         for text in recipes:
-            self.check(text, deploys=False)
-            if DEV_WITH_APP.search(text):
-                self.check(text, deploys=True)
+            if not deploys or DEV_WITH_APP.search(text):
+                self.check(text, deploys)
 
+    def test_recipes_produce_the_documented_output(self):
+        self.check_recipes(deploys=False)
+
+    def test_deployed_recipes_produce_the_documented_output(self):
+        self.check_recipes(deploys=True)
+
+    @cpu_bound
     def test_tutorial_produces_the_documented_output(self):
         text = read_page("TUTORIAL.md")
         self.assertGreaterEqual(len(DEV_WITH_APP.findall(text)), 3)

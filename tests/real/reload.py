@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
@@ -57,10 +57,10 @@ local p = assert(mk.exec.spawn({ "sh", "-c", [[
 
 
 class Reload(unittest.TestCase):
-    def start(self, text, extra=""):
+    def start(self, text, election_ms=SHORT_ELECTION_MS):
         """Starts a cluster with the given script source, or without an application if it is
         None."""
-        self.cluster = Cluster(BINARY, n=1, extra=extra)
+        self.cluster = Cluster(BINARY, n=1, election_ms=election_ms)
         self.addCleanup(self.cluster.__exit__, None, None, None)
         self.script = os.path.join(self.cluster.directory, "app.lua")
         if text is not None:
@@ -130,7 +130,7 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "reload", "--force")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertRegex(done.stdout, r"(?m)^n1 +app +reloaded +2$")
-        self.cluster.extra = "heartbeat_ms = 40,"
+        self.cluster.extra += "heartbeat_ms = 40,"
         self.cluster.set_apps(f'{{ name = "other", script = "{self.script}" }}')
         done = self.cli(node, "reload", "-o", "json")
         self.assertEqual(done.returncode, 0, done.stderr)
@@ -257,7 +257,7 @@ class Reload(unittest.TestCase):
 
     def start_programs(self):
         # If the lease lapsed on a loaded host, the program would be killed before it records its exit.
-        node = self.start("", "election_ms = { 20000, 21000 },")
+        node = self.start("", election_ms=(20000, 21000))
         self.output = os.path.join(self.cluster.directory, "program.out")
         return node
 

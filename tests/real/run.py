@@ -69,7 +69,8 @@ def is_running(pid):
 class RunTest(unittest.TestCase):
     def setUp(self):
         self.started = []
-        self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }')
+        # The timeouts of the proxy are chosen for the default election timeout.
+        self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }', election_ms=None)
         self.cluster.__enter__()
         self.cluster.wait_settled()
         self.all = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
@@ -238,6 +239,8 @@ for number in range(1000000):
             self.cluster.wait_leader()
             for _ in range(20):
                 self.assertTrue(process.stdout.readline(), f"after killing {node.name}")
+            node.start()
+            self.cluster.wait_settled()
 
     def test_proxy_fails_over_when_a_node_hangs(self):
         """A suspended node keeps its connections open. Requests must fail over and watches must

@@ -46,7 +46,7 @@ def children(pid):
 
 class Singleton(unittest.TestCase):
     def start(self, n=3, ttl_ms=600000, cleanups=("outer", "inner")):
-        self.cleanups, self.cluster = cleanups, Cluster(BINARY, n)
+        self.cleanups, self.cluster = cleanups, Cluster(BINARY, n, auto_restart=True)
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()

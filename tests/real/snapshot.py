@@ -15,9 +15,10 @@ import sys
 import threading
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 
 SEGMENT_BYTES = 256 << 10
 POLICY = ("snapshot = { entries = 500, bytes = 0, keep_entries = 20, hold_bytes = 100000 },\n"
@@ -112,13 +113,14 @@ def check_apply_time_triggers_snapshot(binary):
         client.close()
 
 
+@cpu_bound
 def main():
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("binary")
     p.add_argument("--writes", type=int, default=6000)
     args = p.parse_args()
     check_apply_time_triggers_snapshot(args.binary)
-    with Cluster(args.binary, extra=POLICY) as c:
+    with Cluster(args.binary, extra=POLICY, election_ms=SHORT_ELECTION_MS, auto_restart=True) as c:
         leader = c.wait_leader()
         client = Client(f"127.0.0.1:{leader.client}", 5.0)
         wait_until(lambda: leader.status()["state"]["entries"] > 0, 10, "the kv machine")

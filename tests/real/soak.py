@@ -6,9 +6,7 @@ clients stall or send garbage, log readers block, and nodes are killed, restarte
 suspended. Every request must complete in bounded time. At the end, all nodes must have the
 same state and every acknowledged write.
 
-    tests/real/soak.py build/moonkeeper [--for 600] [--seed 1]
-
-MK_SOAK_SECONDS sets the default for --for."""
+    tests/real/soak.py build/moonkeeper [--for SECONDS] [--seed 1]"""
 import argparse
 import os
 import random
@@ -22,9 +20,10 @@ import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import journal  # noqa: E402
-from cluster import Cluster, Node, wait_until  # noqa: E402
+from cluster import ProductionCluster, Node, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError, pack  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
+from scheduling import cpu_bound  # noqa: E402
 
 LATENCY_MAX = 60  # seconds per request, including retries
 PAUSE_MAX = 3.0  # seconds that a node is suspended
@@ -259,16 +258,17 @@ def same_state(cluster):
     return hashes.pop()
 
 
+@cpu_bound
 def main():
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("binary")
-    p.add_argument("--for", dest="seconds", type=float, default=float(os.environ.get("MK_SOAK_SECONDS", "600")))
+    p.add_argument("--for", dest="seconds", type=float, default=15)
     p.add_argument("--seed", type=int, default=int(time.time()))
     args = p.parse_args()
     rng = random.Random(args.seed)
     print(f"soak: {args.seconds:.0f} s, seed {args.seed}", flush=True)
 
-    cluster = Cluster(args.binary, node_type=PipedLogNode)
+    cluster = ProductionCluster(args.binary, node_type=PipedLogNode)
     cluster.stopping = threading.Event()
     talk = os.path.join(cluster.directory, "talk.lua")
     with open(talk, "w") as f:

@@ -12,7 +12,7 @@ import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, reserve_port, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, reserve_port, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from self_signed import make_certificate  # noqa: E402
 
@@ -55,7 +55,7 @@ def echo(connection):
 class Sockets(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster(BINARY, n=1)
+        cls.cluster = Cluster(BINARY, n=1, election_ms=SHORT_ELECTION_MS)
         cls.node, cls.directory = cls.cluster.nodes[0], cls.cluster.directory
         script = os.path.join(cls.directory, "run.lua")
         with open(script, "w") as f:
@@ -363,8 +363,8 @@ class Sockets(unittest.TestCase):
 
     def test_unacknowledged_data_is_discarded_when_the_node_is_killed(self):
         connection = self.fill('function(fn) mk.lock.with("killed", fn) end')
-        killed = self.node.kill()
-        self.pid = wait_until(lambda: self.node.node_pid() != killed and self.node.node_pid(), TIMEOUT, "the restart")
+        self.node.kill()
+        self.node.start()
         self.setUp()
         data, was_reset = read_all(connection)
         self.assertTrue(was_reset and len(data) < 20000, len(data))

@@ -33,8 +33,8 @@ end)
 
 
 class Tasks(unittest.TestCase):
-    def start(self, more=""):
-        self.cluster = Cluster(BINARY, n=1)
+    def start(self, more="", **options):
+        self.cluster = Cluster(BINARY, n=1, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         script = os.path.join(self.cluster.directory, "updater.lua")
         with open(script, "w") as f:
@@ -76,7 +76,7 @@ class Tasks(unittest.TestCase):
             self.assertRegex(self.tasks("list").stdout, f"{task} +failed +n1 +1 .* {message}\n")
 
     def test_task_that_kills_its_node_is_retried_only_manually(self):
-        self.start()
+        self.start(auto_restart=True)
         pid = os.path.join(self.cluster.directory, "node.pid")
 
         def write_pid():
@@ -125,4 +125,5 @@ class Tasks(unittest.TestCase):
             self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
 
 
-main()
+if __name__ == "__main__":
+    main()

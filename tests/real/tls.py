@@ -19,7 +19,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
@@ -40,7 +40,7 @@ def key_of(node):
 
 class Tls(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra=TLS)
+        self.cluster = Cluster(BINARY, extra=TLS, election_ms=SHORT_ELECTION_MS)
         self.cluster.__enter__()
         self.cluster.wait_settled()
         self.keys = ",".join(key_of(x) for x in self.cluster.nodes)
@@ -240,7 +240,7 @@ class Tokens(unittest.TestCase):
 
 class Bootstrap(unittest.TestCase):
     def test_wrong_secret_blocks_bootstrap(self):
-        cluster = Cluster(BINARY, extra=TLS)
+        cluster = Cluster(BINARY, extra=TLS, election_ms=SHORT_ELECTION_MS, settle=False)
         misconfigured = cluster.nodes[2]
         with open(misconfigured.config) as f:
             text = f.read()
@@ -258,7 +258,7 @@ class Bootstrap(unittest.TestCase):
 
 
     def test_node_absent_at_bootstrap_joins_after_restarts(self):
-        cluster = Cluster(BINARY, extra=TLS)
+        cluster = Cluster(BINARY, extra=TLS, election_ms=SHORT_ELECTION_MS)
         first, absent, last = cluster.nodes
         try:
             first.start()
@@ -309,7 +309,7 @@ class Renewal(unittest.TestCase):
     def test_a_new_certificate_is_used_and_a_broken_one_is_not(self):
         self.make("old")
         files = f'certificate = "{self.path("pem")}", key = "{self.path("key")}"'
-        with Cluster(BINARY, n=1, extra=TLS.replace("}", f", {files} }}")) as cluster:
+        with Cluster(BINARY, n=1, extra=TLS.replace("}", f", {files} }}"), election_ms=SHORT_ELECTION_MS) as cluster:
             node, = cluster.nodes
             old = self.served_certificate(node)
             with open(self.path("pem")) as f:

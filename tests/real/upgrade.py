@@ -13,6 +13,7 @@ from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import released_binary  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
+from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
@@ -127,6 +128,7 @@ class Jobs:
         return len(starts) - len(self.tasks)
 
 
+@suite("long")
 class Upgrade(unittest.TestCase):
     """Each test starts with a cluster that was created and filled by the released binary."""
 

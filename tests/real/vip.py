@@ -11,6 +11,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, main  # noqa: E402
 from hosts import Hosts, in_namespaces, ip, wait_until  # noqa: E402
+from scheduling import slow  # noqa: E402
 from virtual_ip import (SECONDS, ArpProber, checked, create_cluster, deploy, kill_together, mac_of,  # noqa: E402
                         process_tree)
 
@@ -22,6 +23,7 @@ def poll(condition, what):
     wait_until(lambda: condition() or time.sleep(0.1), SECONDS, what)
 
 
+@slow
 class VirtualIp(unittest.TestCase):
     def wait_announced(self, host):
         """Waits for the neighbor cache of the test to name the host. The test sends nothing to the addresses,

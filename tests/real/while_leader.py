@@ -11,14 +11,14 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import node_log  # noqa: E402
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
-UNDISTURBED_SECONDS = 3
 KILLS = 5
-ELECTION_MIN_MS, ELECTION_MAX_MS = 1000, 1200  # Long enough to keep the lease on a loaded host.
-TICK_MS = 5
+ELECTION_MIN_MS, ELECTION_MAX_MS = SHORT_ELECTION_MS
+UNDISTURBED_MS = 2 * ELECTION_MIN_MS  # Requires the lease to be renewed.
+TICK_MS = 10
 
 # A leadership transfer waits for this task to finish.
 SCRIPT = """
@@ -80,8 +80,7 @@ def spans(cluster):
 
 class WhileLeader(unittest.TestCase):
     def start(self, nodes=3):
-        self.cluster = Cluster(
-            BINARY, n=nodes, extra=f"election_ms = {{ {ELECTION_MIN_MS}, {ELECTION_MAX_MS} }},")
+        self.cluster = Cluster(BINARY, n=nodes, election_ms=SHORT_ELECTION_MS)
         path = os.path.join(self.cluster.directory, "work.lua")
         with open(path, "w") as f:
             f.write(SCRIPT)
@@ -126,11 +125,10 @@ class WhileLeader(unittest.TestCase):
     def assert_uninterrupted(self):
         leader = self.cluster.wait_leader()
         self.wait_for_task(leader.name)
-        time.sleep(UNDISTURBED_SECONDS)
+        wait_until(lambda: any(s.last_tick - s.begin > UNDISTURBED_MS for s in self.spans()), 60, "the task to keep running")
         seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name])
         self.assertIsNone(seen[0].end)
-        self.assertGreater(seen[0].last_tick - seen[0].begin, UNDISTURBED_SECONDS * 1000 - 500)
         # The task was never canceled or starved.
         self.assertLess(seen[0].max_gap, ELECTION_MIN_MS)
 
@@ -140,10 +138,9 @@ class WhileLeader(unittest.TestCase):
             leader = self.leader_after(token)
             token = self.wait_for_task(leader.name, token).token
             leader.kill(guardian=kill % 2 == 1)
-            self.leader_after(token)  # The killed node may restart fast enough to win again.
-            if kill % 2 == 1:
-                leader.start()
-            wait_until(leader.status, 10, "the killed node to restart")
+            self.leader_after(token)
+            leader.start()
+            self.cluster.wait_settled()
         self.wait_for_task(self.leader_after(token).name, token)
         seen = self.assert_no_overlap()
         self.assertGreaterEqual(len({s.node for s in seen}), 2)
