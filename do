@@ -9,16 +9,23 @@ Usage: ./do COMMAND
 
   build                 Build the release binary, build/moonkeeper
   demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
-  test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
+  test [OPTION...]      Build and run the default suite, whose tests do not depend on timing
+      REGEX             Run only the tests whose names match, including those of --real
+      --real            Run the tests that use processes or real timers
       --quick           Run only the unit tests, Raft traces and fuzz corpora
-      --long            Run the long simulations and the rolling upgrade test
+      --long            Run the long simulations and the long tests on real processes
+      --explorations    Search for faults that break the bundled scripts and the examples
       --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, Knot DNS,
                         nginx, Patroni, PostgreSQL, Prometheus and Redis
       --systemd         Test the Debian package on hosts that run systemd; requires root
       --arm64           Cross-compile, and run the quick tests and some simulations under qemu-user
       --preset NAME     Use another CMake preset, such as asan or clang
-  coverage [...]        Like test, and write a line coverage report to build-coverage/report/
+      --repeat N        Run each test N times, and fail if any run fails
+      --stress          Load every CPU and delay every disk sync during the tests
+  coverage [...]        Run the default suite and --real, or the given tests, and write a line
+                        coverage report to build-coverage/report/
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
+      --fast            Omit clang-tidy
   bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
   swarm [--seeds N]     Run randomized fault-injection simulations
@@ -44,6 +51,18 @@ TEXT
 
 log() {
     printf '%s\n' "$*" >&2
+}
+
+usage_error() {
+    log "./do $subcommand: $*"
+    exit 2
+}
+
+# check_positive OPTION VALUE
+check_positive() {
+    case $2 in
+    '' | 0* | *[!0-9]*) usage_error "invalid $1 \"$2\"; specify a positive integer" ;;
+    esac
 }
 
 # ---- packages -----------------------------------------------------------------------------------
@@ -128,8 +147,15 @@ build_binary() {
 build_tests() {
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages
+    # shellcheck disable=SC2086
+    case $1 in clang | msan | tsan) install_packages $clang_packages ;; esac
     build_preset "$1" -DMK_TESTS=ON
-    cmake --build "$2" --parallel "$(jobs)"
+    case $1 in
+    msan) target=core_tests ;;
+    tsan) target=thread_tests ;;
+    *) target=all ;;
+    esac
+    cmake --build "$2" --parallel "$(jobs)" --target "$target"
 }
 
 # ---- commands -----------------------------------------------------------------------------------
@@ -144,7 +170,7 @@ do_demo() {
     exec build/moonkeeper demo "$@"
 }
 
-# test_arm64 REGEX
+# test_arm64 RUNNER_OPTION...
 test_arm64() {
     # shellcheck disable=SC2086
     install_packages $arm64_packages
@@ -152,11 +178,11 @@ test_arm64() {
     tests/arm64/sysroot.sh build-arm64/sysroot $library_packages libcmocka-dev
     build_binary # for the comparison of traces
     build_tests arm64 build-arm64
-    exec tests/arm64/emulate.sh tests/run.py build-arm64 --parallel "$(jobs)" --label-exclude 'long|subreaper' -R "$1"
+    exec tests/arm64/emulate.sh tests/run.py build-arm64 --parallel "$(jobs)" "$@"
 }
 
 do_test() {
-    preset=release dir=build pattern=. label_option=--label-exclude labels='interop|long|systemd'
+    preset=release dir=build pattern='' implied_pattern='' suites='' stress='' repeat=1
     while [ $# -gt 0 ]; do
         case $1 in
         --preset)
@@ -164,29 +190,36 @@ do_test() {
             [ "$preset" = release ] || dir=build-$preset
             shift
             ;;
-        --quick) pattern='^(unit|traces|fuzz)/' ;;
-        --arm64) preset=arm64 pattern='^(unit|traces|fuzz|arm64)/' ;;
-        --interop | --long | --systemd) label_option=--label-regex labels=${1#--} ;;
-        -*)
-            log "./do $subcommand: unknown option \"$1\"; see ./do help"
-            exit 2
+        --repeat)
+            repeat=${2:-}
+            check_positive --repeat "$repeat"
+            shift
             ;;
-        *) pattern=$1 ;;
+        --stress) stress=--stress ;;
+        --quick) implied_pattern='^(unit|traces|fuzz)/' ;;
+        --arm64) preset=arm64 implied_pattern='^(unit|traces|fuzz|arm64)/' ;;
+        --real | --long | --explorations | --interop | --systemd) suites="$suites --suite=${1#--}" ;;
+        -*) usage_error "unknown option \"$1\"; see ./do help" ;;
+        *) pattern=${pattern:+$pattern|}$1 ;;
         esac
         shift
     done
-    [ "$preset" != arm64 ] || test_arm64 "$pattern"
+    pattern=${pattern:-$implied_pattern}
+    [ -n "$suites$pattern" ] || suites=--suite=default
     # shellcheck disable=SC2086
-    [ "$labels" != interop ] || install_servers $interop_packages
+    set -- $suites $stress --repeat "$repeat" -R "${pattern:-.}"
+    [ "$preset" != arm64 ] || test_arm64 "$@"
+    # shellcheck disable=SC2086
+    case $suites in *interop*) install_servers $interop_packages ;; esac
     build_tests "$preset" "$dir"
-    # Tests on real processes are mostly idle, so run more tests than there are CPUs.
-    tests/run.py "$dir" --parallel "$(($(jobs) + 2))" "$label_option" "$labels" -R "$pattern"
+    tests/run.py "$dir" "$@"
 }
 
 do_coverage() {
     install_packages gcovr
     mkdir -p build-coverage/report
     find build-coverage -name '*.gcda' -delete
+    [ $# -gt 0 ] || set -- .
     status=0
     ./do test --preset coverage "$@" || status=$?
     gcovr --filter src/ --gcov-ignore-parse-errors --print-summary \
@@ -199,7 +232,8 @@ do_lint() {
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages $lint_packages
     build_preset release -DMK_TESTS=ON
-    cmake --build build --parallel "$(jobs)" --target mk_script >/dev/null # generated sources
+    # clang-tidy needs the generated sources.
+    [ "$*" = --fast ] || cmake --build build --parallel "$(jobs)" --target mk_script >/dev/null
     exec tests/lint/all.sh build "$@"
 }
 
@@ -220,8 +254,7 @@ do_bench_program() {
         exec "build-bench/tests/bench/bench_$name" "$@"
     fi
     if [ ! -f "tests/bench/$name.py" ]; then
-        log "./do bench: cannot find tests/bench/$name.c or $name.py"
-        exit 2
+        usage_error "cannot find tests/bench/$name.c or $name.py"
     fi
     # A benchmark lists the servers that it needs in a "# Packages:" comment.
     packages=$(sed -n 's/^# Packages: //p' "tests/bench/$name.py")
@@ -273,19 +306,11 @@ do_fuzz() {
         seconds=${2:?--seconds requires a number}
         shift 2
     fi
-    case $seconds in
-    0* | *[!0-9]*) # libFuzzer would take such a value as no limit.
-        log "./do fuzz: invalid --seconds \"$seconds\"; specify a positive integer"
-        exit 2
-        ;;
-    esac
+    check_positive --seconds "$seconds" # libFuzzer would take any other value as no limit.
     # shellcheck disable=SC2046
     [ $# -gt 0 ] || set -- $(ls tests/fuzz/corpus)
     for name in "$@"; do
-        [ -d "tests/fuzz/corpus/$name" ] || {
-            log "./do fuzz: unknown fuzzer \"$name\"; see tests/fuzz/corpus/"
-            exit 2
-        }
+        [ -d "tests/fuzz/corpus/$name" ] || usage_error "unknown fuzzer \"$name\"; see tests/fuzz/corpus/"
     done
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages $clang_packages
@@ -330,8 +355,7 @@ do_package() {
         export MK_BUILD_DIR DEB_BUILD_OPTIONS=nostrip DPKG_DEB_COMPRESSOR_TYPE=none
         dir=$MK_BUILD_DIR/quick-package
     elif [ $# -gt 0 ]; then
-        log "./do package: unknown option \"$1\"; see ./do help"
-        exit 2
+        usage_error "unknown option \"$1\"; see ./do help"
     fi
     tree=$dir/source
     version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)

@@ -13,8 +13,13 @@ foreach(source ${unit_tests})
     if(directory STREQUAL "raft")
         list(APPEND core_tests ${target})
     endif()
-    if("${directory}/${name}" MATCHES "^(base|os|net|guardian)/|script/test_host|machine/test_pattern|/test_(disk_)?thread$")
+    # ThreadSanitizer replaces vfork() with fork(), which hides exec errors from the parent. The
+    # memory limit test is single-threaded.
+    if("${directory}/${name}" MATCHES "^(base|os|net|guardian)/|script/test_host|machine/test_pattern|/test_(disk_)?thread$"
+       AND NOT name MATCHES "^test_host_(exec|memory)$")
         list(APPEND thread_tests ${target})
+    elseif(MK_SANITIZE STREQUAL "thread")
+        list(APPEND unsupported_tests unit/${directory}/${name})
     endif()
     if(directory STREQUAL "store" OR directory STREQUAL "node")
         target_link_libraries(${target} PRIVATE mk_backup mk_sim mk_net)
@@ -37,12 +42,20 @@ add_test(NAME unit/script/test_host_memory_exhaustive COMMAND unit_script_test_h
 math(EXPR memory_timeout "3 * ${unit_timeout}")
 set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${memory_timeout} LABELS long)
 
-# These tests start a guardian or a supervisor, which qemu-user cannot run. See arm64/README.md.
-set_tests_properties(unit/guardian/test_crashes unit/guardian/test_guardian unit/os/test_processes
-                     unit/os/test_runner unit/os/test_supervisor unit/script/test_host_exec
-                     PROPERTIES LABELS subreaper)
-# An emulator needs more than the usual CPU time limit of this test to load the Lua library.
+# These tests depend on processes or real timers.
+set(real_unit_tests guardian/test_crashes guardian/test_guardian net/test_address net/test_grpc_socket
+    net/test_http_client net/test_http_server net/test_links net/test_rpc_channel net/test_rpc_server
+    net/test_rpc_tls os/test_exec_program os/test_log_writer os/test_loop os/test_processes os/test_runner
+    os/test_script_files os/test_supervisor scenario/test_proxy script/test_host_exec script/test_host_kill
+    script/test_host_thread)
+list(TRANSFORM real_unit_tests PREPEND unit/)
+set_tests_properties(${real_unit_tests} PROPERTIES LABELS real)
+
 if(CMAKE_CROSSCOMPILING)
+    # These tests start a guardian or a supervisor, which qemu-user cannot run. See arm64/README.md.
+    list(APPEND unsupported_tests unit/guardian/test_crashes unit/guardian/test_guardian unit/os/test_processes
+                                  unit/os/test_runner unit/os/test_supervisor unit/script/test_host_exec)
+    # An emulator needs more than the usual CPU time limit of this test to load the Lua library.
     target_compile_definitions(unit_script_test_host_thread PRIVATE BUDGET_MS=1000)
 endif()
 
@@ -54,6 +67,8 @@ else()
     set_tests_properties(unit/sim/test_snapshot_faults unit/sim/test_snapshot_transfer
                          unit/store/test_snapshot_crash PROPERTIES LABELS long)
 endif()
+
+set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)
 
 foreach(part fuzz bench real interop systemd traces scenarios swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
@@ -67,4 +82,4 @@ endif()
 # Tests for MemorySanitizer, which cannot be used with uninstrumented libraries.
 add_custom_target(core_tests DEPENDS ${core_tests} raft_traces)
 # Multithreaded tests, for ThreadSanitizer.
-add_custom_target(thread_tests DEPENDS ${thread_tests} moonkeeper)
+add_custom_target(thread_tests DEPENDS ${thread_tests} moonkeeper delay_syncs)

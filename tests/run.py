@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
-"""Runs ctest and prints a summary: run.py BUILD_DIRECTORY [CTEST_OPTION...]
+"""Runs tests with CTest, to which it passes any other options, and prints a summary.
 
 The last line of output is "N passed, N failed, N skipped". A test program reports each case that it
 cannot run with a line "skipped: REASON", and then counts as skipped even if its other cases pass.
 
 If MK_ALLOWED_SKIPS is set, a skipped test whose name does not match that regular expression counts
 as failed."""
+import argparse
 import collections
+import contextlib
 import os
 import re
 import subprocess
@@ -16,6 +18,13 @@ from xml.etree import ElementTree
 
 FAILURE_LINES = 100
 OUTPUT_BYTES = str(16 << 20)
+CPUS = len(os.sched_getaffinity(0))
+SYNC_DELAY_US = 10000
+# The suites, with the number of tests that run at the same time. Tests on real processes are mostly idle.
+# A test's suite is its CTest label, and a test without a label is in the default suite. The label
+# "unsupported" marks a test that does not apply to the build's sanitizer or emulator.
+SLOTS = {"default": CPUS + 1, "real": 5 * CPUS, "long": CPUS + 2, "explorations": CPUS, "interop": CPUS + 2,
+         "systemd": CPUS + 2}
 
 
 def classify(case):
@@ -34,12 +43,55 @@ def classify(case):
     return "skipped", reasons
 
 
-def main(build_dir, *options):
-    with tempfile.NamedTemporaryFile(suffix=".xml") as report:
+def positive_integer(text):
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(f'expected a positive integer, got "{text}"')
+    return int(text)
+
+
+def parse_arguments():
+    """Returns the arguments of this program and the options for CTest."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("build_dir")
+    parser.add_argument("--suite", action="append", choices=SLOTS,
+                        help="suite to select tests from; can be repeated (default: default and real)")
+    parser.add_argument("--repeat", type=positive_integer, default=1, metavar="N",
+                        help="run each test N times; it fails if any run fails")
+    parser.add_argument("--stress", action="store_true", help="load every CPU and delay every disk sync")
+    return parser.parse_known_args()
+
+
+def select_suites(suites):
+    """Returns the CTest options that run the tests of these suites."""
+    if "default" in suites:
+        option, labels = "--label-exclude", {*SLOTS, "unsupported"} - set(suites)
+    else:
+        option, labels = "--label-regex", suites
+    return [option, f"^({'|'.join(labels)})$", "--parallel", str(min(SLOTS[suite] for suite in suites))]
+
+
+def start_stress(build_dir, cleanup):
+    """Runs one busy loop per CPU until the cleanup. Returns a command prefix that delays syncs."""
+    launcher = os.path.join(build_dir, "tests", "real", "delay_syncs")
+    if not os.path.exists(launcher):
+        sys.exit(f"cannot find {launcher}; build it with: cmake --build {build_dir} --target delay_syncs")
+    for _ in range(CPUS):
+        # The loop also ends if this process is killed.
+        loop = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while kill -0 $PPID; do :; done"]))
+        cleanup.callback(loop.kill)
+    return [launcher, str(SYNC_DELAY_US)]
+
+
+def main():
+    arguments, options = parse_arguments()
+    with contextlib.ExitStack() as cleanup:
+        report = cleanup.enter_context(tempfile.NamedTemporaryFile(suffix=".xml"))
+        launcher = start_stress(arguments.build_dir, cleanup) if arguments.stress else []
         ctest = subprocess.run(
-            ["ctest", "--test-dir", build_dir, "--output-on-failure", "--no-tests=error",
+            [*launcher, "ctest", "--test-dir", arguments.build_dir, "--output-on-failure", "--no-tests=error",
              "--output-junit", report.name, "--test-output-size-passed", OUTPUT_BYTES,
-             "--test-output-size-failed", OUTPUT_BYTES, *options], check=False)
+             "--test-output-size-failed", OUTPUT_BYTES, "--repeat", f"until-fail:{arguments.repeat}",
+             *select_suites(arguments.suite or ["default", "real"]), *options], check=False)
         if os.path.getsize(report.name) == 0:
             return "ctest did not run any tests"
         cases = ElementTree.parse(report.name).iter("testcase")
@@ -54,4 +106,4 @@ def main(build_dir, *options):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]) if len(sys.argv) > 1 else __doc__)
+    sys.exit(main())

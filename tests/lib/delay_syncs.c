@@ -4,7 +4,8 @@
  *
  * A seccomp filter suspends each call until a helper process resumes it. Unlike LD_PRELOAD, this
  * also affects programs that bypass the C library, such as those written in Go. The command keeps
- * the PID of this process, and the helper exits with it. Requires Linux 5.5 and root. */
+ * the PID of this process, and the helper exits with it. Requires Linux 5.5. Unless the caller is
+ * root, the command cannot gain privileges. */
 #include <err.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
@@ -48,6 +49,9 @@ static int install_filter(void)
         BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF),
     };
     const struct sock_fprog program = {sizeof filter / sizeof filter[0], filter};
+    if (geteuid() != 0 && prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0) {
+        return -1;
+    }
     return (int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER,
                         SECCOMP_FILTER_FLAG_NEW_LISTENER | SECCOMP_FILTER_FLAG_SPEC_ALLOW,
                         &program);

@@ -1,10 +1,16 @@
 #!/bin/sh
-# Runs static checks: all.sh BUILD_DIRECTORY [CHECK...] (default: all checks). The directory must
-# contain compile_commands.json. A failed check does not stop the remaining ones.
+# Runs static checks: all.sh BUILD_DIRECTORY [--fast | CHECK...]. The default is all checks, and
+# --fast omits clang-tidy. The directory must contain compile_commands.json. A failed check does not
+# stop the remaining ones.
 set -eu
 cd "$(dirname "$0")/../.."
 build=$1
 shift
+is_fast=false
+if [ "$*" = --fast ]; then
+    is_fast=true
+    shift
+fi
 wanted=" $* "
 known=
 failed=
@@ -81,7 +87,7 @@ check luacheck lua
 check luacheck-node lua_in_nodes
 check python python
 check shellcheck shell
-check clang-tidy tidy
+$is_fast || check clang-tidy tidy
 
 for name in $wanted; do
     case "$known " in

@@ -1,33 +1,35 @@
-# Each Python file is one test on real processes and receives the path of the binary. Most are
-# mainly idle and can run in parallel. Tests that measure latency run alone.
-set(timing_sensitive attack clients http_clients graceful_shutdown scripts)
-file(GLOB real_tests CONFIGURE_DEPENDS *.py)
-foreach(source ${real_tests})
-    get_filename_component(name ${source} NAME_WE)
-    add_test(NAME real/${name} COMMAND python3 ${source} $<TARGET_FILE:moonkeeper>)
-    # A high COST starts these tests first, which maximizes the overlap.
-    set_tests_properties(real/${name} PROPERTIES TIMEOUT 600 COST 100 LABELS real
-                                                 SKIP_RETURN_CODE 77)
-    if(name IN_LIST timing_sensitive)
-        set_tests_properties(real/${name} PROPERTIES RUN_SERIAL TRUE)
-    endif()
+# CTest discovers the Python tests each time it starts, so a new case needs no build.
+file(GENERATE OUTPUT discover.cmake CONTENT "
+execute_process(COMMAND python3 [[${CMAKE_SOURCE_DIR}/tests/lib/discover.py]] [[$<TARGET_FILE:moonkeeper>]]
+                        [[${CMAKE_CURRENT_SOURCE_DIR}]]
+                OUTPUT_VARIABLE tests COMMAND_ERROR_IS_FATAL ANY)
+cmake_language(EVAL CODE \"\${tests}\")
+")
+set_property(DIRECTORY PROPERTY TEST_INCLUDE_FILES ${CMAKE_CURRENT_BINARY_DIR}/discover.cmake)
+
+# add_real_scenarios(NAME SUITE ARGUMENT...): runs scenarios on real processes, with longer timeouts
+# to allow for the load of other tests.
+function(add_real_scenarios name suite)
+    add_test(NAME real/scenarios/${name} COMMAND moonkeeper test --real --timeout-scale 4 ${ARGN}
+             WORKING_DIRECTORY ${CMAKE_SOURCE_DIR}) # Script paths are relative to it.
+    set_tests_properties(real/scenarios/${name} PROPERTIES TIMEOUT 900 LABELS ${suite} COST 600)
+endfunction()
+
+# A sample checks the simulator's fidelity in the suite "real".
+foreach(name fs members reload routes webhook)
+    add_real_scenarios(${name} real tests/scenarios/${name}.lua)
 endforeach()
+foreach(group "a cluster" "a node" "five nodes")
+    string(REPLACE " " "_" name ${group})
+    add_real_scenarios(basics/${name} real tests/scenarios/basics.lua --filter ${group})
+endforeach()
+add_real_scenarios(all long tests/scenarios --jobs 6)
+set_tests_properties(real/scenarios/all PROPERTIES RUN_SERIAL TRUE)
 
-# The attack lasts a minute.
-set_property(TEST real/attack APPEND PROPERTY LABELS long)
-# The restarts of three hosts take half a minute.
-set_property(TEST real/maintenance APPEND PROPERTY LABELS long)
-# This test builds an older commit.
-set_property(TEST real/upgrade APPEND PROPERTY LABELS long)
-# A short soak exercises every workload. Run soak.py directly for the full ten minutes.
-set_property(TEST real/soak PROPERTY ENVIRONMENT MK_SOAK_SECONDS=15)
-# Each kill takes three times as long under a sanitizer.
-if(MK_SANITIZE)
-    set_property(TEST real/kill9 PROPERTY ENVIRONMENT MK_KILLS=30)
-endif()
+# The suite "real" runs a shorter version of this test.
+add_test(NAME real/kill9/100_kills
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/kill9.py $<TARGET_FILE:moonkeeper> --kills 100)
+set_tests_properties(real/kill9/100_kills PROPERTIES TIMEOUT 600 LABELS long)
 
-# Scenarios that support the "real" mode are mostly idle, so six run in parallel, with longer
-# timeouts to allow for the added load.
-add_test(NAME real/scenarios COMMAND moonkeeper test ${CMAKE_SOURCE_DIR}/tests/scenarios --real --jobs 6 --timeout-scale 4
-         WORKING_DIRECTORY ${CMAKE_SOURCE_DIR}) # Script paths are relative to it.
-set_tests_properties(real/scenarios PROPERTIES TIMEOUT 900 RUN_SERIAL TRUE LABELS real)
+# The launcher that slows down the disk for run.py --stress.
+add_executable(delay_syncs ../lib/delay_syncs.c)

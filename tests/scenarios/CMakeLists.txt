@@ -32,7 +32,7 @@ add_test(NAME explorations/known_bugs
 add_test(NAME explorations/own_code COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(explorations/known_bugs explorations/own_code
-                     PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2 LABELS long)
+                     PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2 LABELS explorations)
 # Runs the same tests once, with one fault, so that they cannot silently fall out of date.
 add_test(NAME scenarios/explore_once
          COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore --seed 1 --jobs 1
@@ -49,12 +49,16 @@ foreach(example announce redis steps)
              COMMAND moonkeeper test ${file} --seed 1 --jobs 1 --schedule "{fault='crash', delay_ms=1000}")
     set_tests_properties(explorations/example_${example} scenarios/example_${example} PROPERTIES
                          TIMEOUT ${scenarios_timeout} WORKING_DIRECTORY ${directory})
-    set_tests_properties(explorations/example_${example} PROPERTIES PROCESSORS 2 LABELS long)
+    set_tests_properties(explorations/example_${example} PROPERTIES PROCESSORS 2 LABELS explorations)
 endforeach()
 
 # The default suite runs each scenario with one seed; ./do test --long runs all seeds.
 set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner
                      PROPERTIES LABELS long)
-add_test(NAME scenarios/one_seed COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR} --seed 1 --jobs 1
-         WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-set_tests_properties(scenarios/one_seed PROPERTIES TIMEOUT ${scenarios_timeout} COST 200)
+file(GLOB scenario_files CONFIGURE_DEPENDS *.lua)
+foreach(file ${scenario_files})
+    get_filename_component(name ${file} NAME_WE)
+    add_test(NAME scenarios/one_seed/${name} COMMAND moonkeeper test ${file} --seed 1 --jobs 1
+             WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
+    set_tests_properties(scenarios/one_seed/${name} PROPERTIES TIMEOUT ${scenarios_timeout})
+endforeach()
