@@ -1,6 +1,7 @@
 """Builds the oldest release in tests/releases.txt. The results are cached in the build directory."""
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import unittest
@@ -9,6 +10,12 @@ from command import BINARY
 
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(BINARY).parent
+
+
+def current_cluster_version():
+    """Returns the cluster version that the source tree supports."""
+    header = (SOURCE / "src/machine/machine.h").read_text()
+    return int(re.search(r"#define MACHINES_CLUSTER_VERSION +(\d+)", header)[1])
 
 
 def oldest_commit():

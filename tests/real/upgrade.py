@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests compatibility with the oldest release in tests/releases.txt. Requires root."""
+"""Tests compatibility with the oldest release in tests/releases.txt, and with older backups. Requires root."""
 import json
 import os
 import pathlib
@@ -11,12 +11,14 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import released_binary  # noqa: E402
+from releases import current_cluster_version, released_binary  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
+# Each file is a backup of the cluster that Upgrade.setUp() creates, written by a release that is no longer built.
+BACKUPS = pathlib.Path(__file__).resolve().with_name("backups")
 
 COUNTER = """
 return {
@@ -24,20 +26,9 @@ return {
   init = function(st) st.count = 0 end,
   apply = {
     add = function(st) st.count = st.count + 1 end,
-    -- The effect of these commands depends on the cluster version.
-    pop = function(st)
-      st.queue = { { id = "first" }, { id = "second" } }
-      st.popped = table.remove(st.queue, 1).id
-      return st.popped
-    end,
-    refuse = function(st)
-      st.refusals = (st.refusals or 0) + 1
-      return nil, "refused"
-    end,
   },
   query = {
     get = function(st) return st.count end,
-    outcomes = function(st) return { st.popped, st.refusals } end,
   },
 }
 """
@@ -119,17 +110,55 @@ class Jobs:
         self.wait_for_tasks()
 
     def verify(self, test):
-        """Checks that every task and run has succeeded. Returns the number of interrupted attempts."""
+        """Checks that every task and run has started once and succeeded."""
         test.assertEqual([(task["state"], task.get("failures")) for task in self.records()], [("done", None)] * len(self.tasks))
         starts = self.task_starts.read_text().splitlines()
-        test.assertEqual(len(starts), len(set(starts)), "an attempt started twice")
-        test.assertEqual({"tasks/task/" + line.split()[0] for line in starts}, set(self.tasks))
+        test.assertCountEqual(["tasks/task/" + line.split()[0] for line in starts], self.tasks)
         test.assertEqual(len(self.cron_starts.read_text().splitlines()), self.runs)
-        return len(starts) - len(self.tasks)
+
+
+class ShopTest(unittest.TestCase):
+    """Checks a cluster that runs APP through the host `first`."""
+    orders = 0
+
+    def cli(self, *arguments):
+        return checked(self.first.moonkeeper(*arguments))
+
+    def count(self):
+        return int(self.cli("query", "counter", "get", "-o", "simple"))
+
+    def assert_data_is_intact_and_work_runs(self):
+        self.assertEqual([self.cli("kv", "get", key, "-o", "simple") for key in ("in_snapshot", "in_log")], ["1", "2"])
+        self.orders += 1
+        self.cli("kv", "put", f"orders/{self.orders}", "1")
+        wait_until(lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode == 0,
+                   TIMEOUT, "the subscription to deliver a change")
+        before = self.count()
+        wait_until(lambda: self.count() > before, TIMEOUT, "the singleton to run")
+
+    def assert_cluster_version(self, version):
+        wait_until(lambda: self.first.status()["cluster_version"] == version, TIMEOUT, f"cluster version {version}")
+
+    def assert_restores(self, backup, host):
+        self.first = host
+        self.cli("init", "--address", host.host, "--name", host.name)
+        self.cli("restore", backup)
+        host.start()
+        wait_until(lambda: host.moonkeeper("kv", "get", "in_log").returncode == 0, TIMEOUT, "the restored node")
+        self.assert_data_is_intact_and_work_runs()
+        self.assertIn("reader", self.cli("users", "list"))
+        self.assert_cluster_version(current_cluster_version())
+
+
+class OldBackups(ShopTest):
+    def test_backup_from_0_2_0_can_be_restored(self):
+        hosts = Hosts(BINARY)
+        self.addCleanup(lambda: hosts.__exit__(*failure(self)))
+        self.assert_restores(str(BACKUPS / "0.2.0.backup"), hosts.nodes[0])
 
 
 @suite("long")
-class Upgrade(unittest.TestCase):
+class Upgrade(ShopTest):
     """Each test starts with a cluster that was created and filled by the released binary."""
 
     def setUp(self):
@@ -147,34 +176,6 @@ class Upgrade(unittest.TestCase):
         for host in self.hosts.nodes:
             checked(host.moonkeeper("snapshot", "save"))
         self.cli("kv", "put", "in_log", "2")
-        self.orders = self.refusals = 0
-
-    def cli(self, *arguments):
-        return checked(self.first.moonkeeper(*arguments))
-
-    def count(self):
-        return int(self.cli("query", "counter", "get", "-o", "simple"))
-
-    def assert_data_is_intact_and_work_runs(self):
-        self.assertEqual([self.cli("kv", "get", key, "-o", "simple") for key in ("in_snapshot", "in_log")], ["1", "2"])
-        self.orders += 1
-        self.cli("kv", "put", f"orders/{self.orders}", "1")
-        wait_until(lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode == 0,
-                   TIMEOUT, "the subscription to deliver a change")
-        before = self.count()
-        wait_until(lambda: self.count() > before, TIMEOUT, "the singleton to run")
-
-    def assert_all_nodes_follow(self, cluster_version):
-        """Checks the rules for new entries, and that no node has replayed old entries differently."""
-        wait_until(lambda: self.first.status()["cluster_version"] == cluster_version,
-                   TIMEOUT, f"cluster version {cluster_version}")
-        is_old = cluster_version == 1
-        self.cli("propose", "counter", "pop")
-        self.assertEqual(self.first.moonkeeper("propose", "counter", "refuse").returncode, 0 if is_old else 1)
-        self.refusals += is_old
-        for host in self.hosts.nodes:
-            outcomes = json.loads(checked(host.moonkeeper("query", "counter", "outcomes", "-o", "json")))
-            self.assertEqual(outcomes, ["second" if is_old else "first", self.refusals])
 
     def restart(self, hosts, binary, writer, cluster_version):
         for host in hosts:
@@ -184,7 +185,7 @@ class Upgrade(unittest.TestCase):
             wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
             wait_until(lambda n=writer.written: writer.written > n + 10, TIMEOUT, "writes to resume")
             self.assert_data_is_intact_and_work_runs()
-            self.assert_all_nodes_follow(cluster_version)
+            self.assert_cluster_version(cluster_version)
 
     def test_rolling_upgrade_and_downgrade_do_not_stall_writes(self):
         # With this timeout, a handover that waits for an election stands out even on a slow host.
@@ -192,13 +193,13 @@ class Upgrade(unittest.TestCase):
             config = pathlib.Path(host.config)
             config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
         writer = Writer(self.hosts)
-        self.assert_all_nodes_follow(1)
+        old_version = self.first.status()["cluster_version"]
         *others, last = self.hosts.nodes
-        self.restart(others, BINARY, writer, cluster_version=1)
+        self.restart(others, BINARY, writer, old_version)
         # A downgrade is possible only until the last node has been upgraded.
-        self.restart([self.first], self.released, writer, cluster_version=1)
-        self.restart([self.first], BINARY, writer, cluster_version=1)
-        self.restart([last, self.first], BINARY, writer, cluster_version=2)
+        self.restart([self.first], self.released, writer, old_version)
+        self.restart([self.first], BINARY, writer, old_version)
+        self.restart([last, self.first], BINARY, writer, current_cluster_version())
         self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
@@ -211,14 +212,15 @@ class Upgrade(unittest.TestCase):
         jobs.run_under(nodes[1])
         for host in nodes:
             jobs.submit(12, 0.3)
+            self.cli("drain", host.name)
             self.assertEqual(host.stop(), 0)
             host.start(binary=BINARY)
             self.hosts.wait_settled(TIMEOUT)
+            self.cli("undrain", host.name)
             wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
             for leader in nodes[0], nodes[-1]:
                 jobs.run_under(leader)
-        # Only the shutdown of a node of the released version may interrupt tasks, at most one per slot.
-        self.assertLessEqual(jobs.verify(self), 2 * len(nodes))
+        jobs.verify(self)
 
     def test_backup_from_release_can_be_restored(self):
         backup = os.path.join(self.hosts.directory, "cluster.backup")
@@ -226,12 +228,7 @@ class Upgrade(unittest.TestCase):
         for host in self.hosts.nodes:
             self.assertEqual(host.stop(), 0)
         self.hosts.binary = BINARY
-        self.first = self.hosts.add()
-        self.cli("init", "--address", self.first.host, "--name", self.first.name)
-        self.cli("restore", backup)
-        self.first.start()
-        wait_until(lambda: self.first.moonkeeper("kv", "get", "in_log").returncode == 0, TIMEOUT, "the restored node")
-        self.assert_data_is_intact_and_work_runs()
+        self.assert_restores(backup, self.hosts.add())
 
 
 if __name__ == "__main__":

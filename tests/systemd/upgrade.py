@@ -17,7 +17,7 @@ from apps import VIP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from hosts import CLIENT, HTTP, skip  # noqa: E402
 from recorded_work import DROP_IN, Work, argv, is_running  # noqa: E402
-from releases import released_package  # noqa: E402
+from releases import current_cluster_version, released_package  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
 
 SECONDS = 120
@@ -121,7 +121,7 @@ class Upgrade(HostsTest):
 
     def test_upgrade(self):
         first, second, last = self.hosts.nodes
-        self.activities, self.tolerated_failures, self.start_time = [], [], time.monotonic()
+        self.activities, self.start_time = [], time.monotonic()
         self.start_work()
         self.back_up()
         self.upgrade(first)
@@ -133,13 +133,13 @@ class Upgrade(HostsTest):
         self.work_while_unpacked(second)
         self.upgrade(second)
         self.work_under_each_leader()
+        self.control_work()
         self.upgrade(last)
         self.wait_for_cluster_version()
-        self.use_new_commands()
         self.reboot()
         self.finish_work()
         self.restore()
-        self.assertCountEqual([line for host in self.hosts.nodes for line in failures(host)], self.tolerated_failures)
+        self.assertEqual([line for host in self.hosts.nodes for line in failures(host)], [])
 
     # ---- Observing
 
@@ -208,21 +208,6 @@ class Upgrade(HostsTest):
         self.wait(lambda: host.succeeds(f"moonkeeper transfer {host.name}"), f"{host.name} to lead")
         self.assertIs(self.hosts.wait_settled(SECONDS), host)
 
-    @contextlib.contextmanager
-    def stopping(self, host):
-        """Tolerates the flaws of release 0.2.0 if it is stopped during the block: it interrupts tasks at once,
-        and a standby for an address fails an assertion when it exits."""
-        if not runs_package(host, "old"):
-            yield
-            return
-        earlier = len(failures(host))
-        with self.work.interrupting(host):
-            yield
-        lines = failures(host)[earlier:earlier + 2]  # They have different senders, and thus no fixed order.
-        if all(any(line.endswith(text) for line in lines)
-               for text in ("assertion failed: q->count == 0", "Failed with result 'exit-code'.")):
-            self.tolerated_failures += lines
-
     # ---- The old release
 
     def start_work(self):
@@ -254,7 +239,7 @@ class Upgrade(HostsTest):
     # ---- The upgrade
 
     def upgrade(self, host):
-        """Upgrades a host while it runs a task and two cron jobs."""
+        """Upgrades a host without draining it, while it runs a task and two cron jobs."""
         self.announce(f"upgrade {host.name}")
         work, config = self.work, host.sh("cat /etc/moonkeeper/node.lua")
         with work.hold("once", "retried", "long"):
@@ -264,7 +249,7 @@ class Upgrade(HostsTest):
             self.assertEqual({once.node, retried.node, task.node}, {host.name})
             self.lead(self.hosts.nodes[-1])
             sticky = self.wait(lambda: self.worker("sticky"), "the sticky worker")
-            with self.stopping(host):
+            with work.interrupting(host):
                 host.sh("cd /opt/new; apt install --yes ./moonkeeper_*.deb", timeout=SECONDS)
             self.wait_healthy(host)
         self.assertTrue(runs_package(host, "new"))
@@ -301,8 +286,7 @@ class Upgrade(HostsTest):
         self.announce(f"install a snapshot of {leader.name} on {host.name}")
         self.lead(leader)
         installed = host.journal("--unit=moonkeeper").count("snapshot installed")
-        with self.stopping(host):
-            host.sh("systemctl stop moonkeeper")
+        host.sh("systemctl stop moonkeeper")
         index = leader.status()["last_index"]
         self.wait(lambda: leader.succeeds("moonkeeper snapshot save") and
                   leader.status()["snapshot"]["first_index"] > index + 1, "the compaction of the log")
@@ -325,13 +309,9 @@ class Upgrade(HostsTest):
                     ("kv get written/before", "backup"), ("machines list", "journal"), ("apps list", "worker"),
                     ("apps logs cron", "cron: ok"), ("cron list", "minutely"), ("cron history once", "interrupted"),
                     ("tasks list", "done"), ("lock mixed -- echo held", "held"), ("backup /opt/mixed.backup", ""),
+                    ("workers list", "sticky"), ("singletons list", "sticky"),
                     ("apps deploy etcd bundled:etcd --config /opt/etcd.lua --trial 1s", "")):
                 self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
-            for command in "drain n1", "labels add n1 gpu", "singletons move worker/sticky", "workers stop sticky", \
-                           "cron pause minutely":
-                self.assertIn("upgrade all members first", new.run("moonkeeper " + command).stderr, command)
-            for command in "workers list", "singletons list":
-                self.assertIn("sticky", new.sh("moonkeeper " + command))
 
     def work_under_each_leader(self):
         self.announce("work under each leader")
@@ -340,15 +320,8 @@ class Upgrade(HostsTest):
             self.wait_for_progress()
             self.assertEqual(host.status()["cluster_version"], self.old_cluster_version)
 
-    # ---- The new release
-
-    def wait_for_cluster_version(self):
-        for host in self.hosts.nodes:
-            self.wait(lambda host=host: host.status()["cluster_version"] > self.old_cluster_version,
-                      f"a new cluster version on {host.name}")
-
-    def use_new_commands(self):
-        self.announce("use the new commands")
+    def control_work(self):
+        self.announce("drain nodes, stop a worker and pause a job")
         sh, sticky = self.hosts.nodes[0].sh, self.worker("sticky")
         for host in {self.node(sticky.node), self.hosts.nodes[0]}:  # The first host has the address.
             sh(f"moonkeeper drain {host.name}", timeout=SECONDS)
@@ -363,6 +336,13 @@ class Upgrade(HostsTest):
         self.wait(lambda: any("paused" in record.get("reason", "") for record in
                               self.work.records("cron/runs/minutely/").values()), "a slot of the paused job")
         sh("moonkeeper cron resume minutely")
+
+    # ---- The new release
+
+    def wait_for_cluster_version(self):
+        for host in self.hosts.nodes:
+            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version(),
+                      f"the current cluster version on {host.name}")
 
     def reboot(self):
         self.announce("reboot all hosts")
