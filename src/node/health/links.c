@@ -13,6 +13,8 @@
 #include "wire/writer.h"
 
 enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
+/* Cluster version of the oldest release in tests/releases.txt. */
+enum { PEER_CLUSTER_VERSION_MIN = 2 };
 
 uint64_t health_link_timeout_us(const struct node *n)
 {
@@ -122,6 +124,11 @@ void health_check_links(struct node *n, struct problems *out)
             continue;
         }
         check_link(n, link, out);
+        if (link->max_version != 0 && link->max_version < PEER_CLUSTER_VERSION_MIN) {
+            problems_add(out, PROBLEM_PEER_OUTDATED, members->at[i].name,
+                         "%s runs a release that is too old for a rolling upgrade to " MK_VERSION,
+                         members->at[i].name);
+        }
         const char *clone = t->duplicate != NULL ? t->duplicate(t->ctx, link->id) : NULL;
         if (clone != NULL) {
             problems_add(out, PROBLEM_PEER_CLONED, members->at[i].name, "rejected a clone: %s",

@@ -95,12 +95,36 @@ static void fence_key_requires_a_cluster_that_understands_it(void **ctx)
     rig_end(c);
 }
 
+static bool reports_outdated_peer(struct cluster *c)
+{
+    struct problems problems = {0};
+    node_check_health(node_of(c, 0), &problems);
+    bool is_reported = problems_find(&problems, PROBLEM_PEER_OUTDATED, "n3") != NULL;
+    problems_close(&problems);
+    return is_reported;
+}
+
+static void member_of_an_unsupported_release_is_reported(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(10);
+    o.max_cluster_version = 1;
+    struct cluster *c = rig_start_with(&o);
+    restart_with_version(c, 0, MACHINES_CLUSTER_VERSION);
+    restart_with_version(c, 1, 2);
+    assert_true(reports_outdated_peer(c));
+    restart_with_version(c, 2, 2);
+    assert_false(reports_outdated_peer(c));
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
         cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
+        cmocka_unit_test(member_of_an_unsupported_release_is_reported),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
