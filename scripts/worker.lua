@@ -124,7 +124,7 @@ local function suspend(worker, state)
     until_ms = mk.time.cluster_time_ms() + settings.avoid_ms
     mk.log.error("worker: suspended after repeated node failures", { worker = worker.name,
       losses = state.losses, retry_in_ms = settings.avoid_ms,
-      resume_with = orders.format_resumption(worker.name) })
+      resume_with = orders.format_command("start", worker.name) })
     state:write("given_up", { until_ms = until_ms })
   end
   while mk.time.cluster_time_ms() < until_ms do

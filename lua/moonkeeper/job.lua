@@ -87,7 +87,7 @@ function job.backoff_ms(first_ms, max_ms, failures)
   return first_ms << doublings
 end
 
--- Returns the FNV-1a hash of the settings in JSON. Records of release 0.2 contain this hash.
+-- Returns the FNV-1a hash of the settings in JSON. Stored records contain it, so it must not change.
 function job.fingerprint(settings)
   local text, hash = json.encode(settings), 0xcbf29ce484222325
   for i = 1, #text do

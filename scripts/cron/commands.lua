@@ -226,7 +226,7 @@ local function command_leader(kind, name, record, key, is_applied)
   end)
   if item then return item.value end
   cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet; the leader may be "
-    .. "handing over, or may not run this release of the cron script", "moonkeeper status")
+    .. "handing over, or may not run the cron script", "moonkeeper status")
 end
 
 local function confirm(message, record)
@@ -239,8 +239,6 @@ local function pause(args, flags)
   if job.state.removed == true then
     cli.fail("not_found", ("cannot pause %s: the job has been removed"):format(job.name))
   end
-  -- An upgraded leader would confirm the pause, and the next leader of release 0.2 would run the job.
-  control.require_upgrade("pause " .. job.name)
   local message = job.name .. " is paused"
   if job.state.running then
     message = ("%s; to stop the run in progress, use: moonkeeper cron cancel %s"):format(message, job.name)

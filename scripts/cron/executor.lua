@@ -90,7 +90,7 @@ function executor.offer(node, job, record)
     reply, err = mk.cluster.call(node, settings.prefix .. ".offer", offer)
   end
   if reply then return reply.lease, reply.refusal end
-  if err.code == "not_found" then return nil, "the node does not run this release of the application" end
+  if err.code == "not_found" then return nil, "the node does not run the application" end
   return nil, tostring(err)
 end
 

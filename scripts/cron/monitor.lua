@@ -100,25 +100,17 @@ end
 
 -- ---- probing the leader --------------------------------------------------------------------------
 
--- Returns { failing }, which maps the name of each job that cannot make progress to the reason. Release 0.2
--- sends no request and expects a map from every job to its reason or true.
-local function answer_probe(scheduler, request)
+-- Returns { failing }, which maps the name of each job that cannot make progress to the reason.
+local function answer_probe(scheduler)
   if not scheduler or not scheduler:is_active() then return nil end
-  if request then return { failing = scheduler.failing } end
-  local jobs = {}
-  for name in pairs(scheduler.configured) do jobs[name] = scheduler.failing[name] or true end
-  return jobs
+  return { failing = scheduler.failing }
 end
 
 -- Returns the reasons of the failing jobs by name, or nil if the leader is not scheduling any job.
 local function probe(leader, topic)
+  -- A leader of release 0.3 answers in another format unless there is a request.
   local reply = mk.cluster.call(leader, topic, { only_failing = true }, PROBE_MS)
-  if type(reply) ~= "table" then return nil end
-  if type(reply.failing) == "table" then return reply.failing end
-  for name, reason in pairs(reply) do
-    if type(reason) ~= "string" then reply[name] = nil end
-  end
-  return reply
+  return reply and reply.failing
 end
 
 -- ---- the monitor ---------------------------------------------------------------------------------
@@ -187,7 +179,7 @@ local function start(settings, configured, get_scheduler)
     problems = {}, -- by key
     is_unknown = {}, -- set of the jobs that no leader has stored
   }, Monitor)
-  mk.cluster.handle(self.topic, function(request) return answer_probe(get_scheduler(), request) end)
+  mk.cluster.handle(self.topic, function() return answer_probe(get_scheduler()) end)
   self.health = mk.health.monitor(function() return self:check() end, { interval_ms = INTERVAL_MS })
   mk.on("leader_elected", function() self:notify() end, { name = "cron" })
   mk.task.spawn(follow, settings.prefix .. "/jobs/", function(name, state)

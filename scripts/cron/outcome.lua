@@ -257,7 +257,7 @@ function outcome.apply_result(store, lease_id, result)
     return running
   end
   for saved in store:stored_runs() do
-    -- The results of release 0.2 have no slot.
+    -- A result in a backup of release 0.2 has no slot.
     if saved.value.slot == result.slot or not result.slot and tostring(saved.value.lease) == lease_id then
       local record = store:find_open(saved.value.slot) or saved
       apply_late_result(store, record, lease_id, result)

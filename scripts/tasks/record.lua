@@ -67,7 +67,7 @@ function record.task(id, value, version)
 end
 
 --- Interprets the value of a node's key. Returns { slots, lookahead, labels, kinds }, of which the last two
---- are sets, or nil. A node of release 0.2 offers no lookahead.
+--- are sets, or nil. A key in a backup of release 0.2 has no lookahead.
 function record.offer(value)
   local is_valid = type(value) == "table" and math.type(value.slots) == "integer"
     and is_string_list(value.labels) and is_string_list(value.kinds)

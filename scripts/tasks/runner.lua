@@ -60,7 +60,6 @@ end
 function Runner:load()
   self.process = mk.job.process_id()
   self.saved = unrecorded.load(self.directory .. "unrecorded")
-  self.stopped_process = mk.fs.read(self.directory .. "stopped") -- Release 0.2 saves only this.
 end
 
 -- Returns the outcome of an attempt that is recorded as running, although this runner did not start it.
@@ -68,7 +67,7 @@ function Runner:inherited_outcome(task)
   local value, saved = task.value, self.saved[task.id]
   if saved and saved.attempt == value.attempt and saved.process == value.process then return saved.outcome end
   local was_reloaded = value.process == self.process
-  if was_reloaded or value.process and value.process == self.stopped_process then return nil end
+  if was_reloaded then return nil end
   return { error = me .. " crashed while running the task", lost = true }
 end
 

@@ -32,11 +32,11 @@ local function merge_rosters(statuses, prefix)
   return workers
 end
 
--- Returns true if the record shows a process on a node that is unreachable or runs release 0.2.
+-- Returns true if the record shows a process on a node that is unreachable.
 local function is_unconfirmed(record, statuses)
   if record.state ~= "running" then return false end
   for _, status in ipairs(statuses) do
-    if status.id == record.node then return status.grace_ms == nil end
+    if status.id == record.node then return false end
   end
   return true
 end
@@ -173,7 +173,6 @@ local function order(verb, args, flags)
   if (args[1] == nil) == (flags.all == nil) then
     cli.usage_error(("workers %s needs either the name of a worker or --all"):format(verb))
   end
-  control.require_upgrade(verb .. " a worker")
   local workers, versions = collect(flags), {}
   if args[1] then workers = select_worker(verb, workers, args[1]) end
   for _, worker in ipairs(workers) do

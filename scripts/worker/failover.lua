@@ -3,7 +3,7 @@
 --   PREFIX/given_up/NODE   { worker, reason, at_ms, workers }
 --
 -- `workers` has { reason, at_ms } for each worker that the node has given up on. The other fields repeat the
--- latest entry, and are all that release 0.2 writes.
+-- latest entry. A key that release 0.2 has left behind has only those.
 local mk = require "moonkeeper"
 
 local failover = {}

@@ -58,7 +58,7 @@ local function find_problem(worker, key, record, state)
     return nil
   elseif record.state == "given_up" then
     return { cause = ("worker %s is suspended after repeated node failures"):format(name),
-      remedy = "To resume it, run " .. orders.format_resumption(name) }
+      remedy = "To resume it, run " .. orders.format_command("start", name) }
   elseif record.reason then
     return { severity = stored.count(record.exits) > 1 and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),

@@ -1,6 +1,5 @@
 -- An operator's orders for the workers, which `moonkeeper workers` writes as control records. An order is
 -- { version, is_stopped }. Every new version stops the current process, so a restart needs no field.
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local RETRY_MS = 100
@@ -24,20 +23,11 @@ function orders.start(key_prefix)
   end)
 end
 
--- Returns true while a member may still run release 0.2, whose script knows neither orders nor trials.
-function orders.has_old_members() return (core.request "status" or {}).cluster_version == 1 end
-
 -- Returns the command line with which an operator gives an order.
 function orders.format_command(verb, name)
   local command = ("moonkeeper workers %s %s"):format(verb, name)
   if prefix == "worker/" then return command end
   return ("%s --prefix %s"):format(command, prefix:sub(1, -2))
-end
-
--- Returns the command line that ends the suspension of a worker.
-function orders.format_resumption(name)
-  if orders.has_old_members() then return ("moonkeeper kv del %sworkers/%s"):format(prefix, name) end
-  return orders.format_command("start", name)
 end
 
 -- Answers from this node's view, which can be out of date.

@@ -59,7 +59,7 @@ function probe.ask_fate(node, process)
   local reply = mk.cluster.call(tostring(node), topic, { wants_stopped = true }, TIMEOUT_MS)
   if not reply then return nil end
   if reply.process == process then return "running" end
-  for _, id in ipairs(reply.stopped or {}) do -- Release 0.2 does not send the list.
+  for _, id in ipairs(reply.stopped) do
     if id == process then return "stopped" end
   end
   return "crashed"

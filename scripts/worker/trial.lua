@@ -91,9 +91,8 @@ local function find_reason(current)
   return reason
 end
 
--- A node that runs release 0.2 cannot tell that it has started a worker.
 local function check(current)
-  if current.period_ms == 0 or orders.has_old_members() then return nil end
+  if current.period_ms == 0 then return nil end
   if not waiting or waiting.version ~= current.version then
     waiting = { version = current.version, since_ms = mk.time.now_ms() }
   end

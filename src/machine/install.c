@@ -208,7 +208,7 @@ static uint64_t loaded_units(const struct machines *m, const struct machine *exc
 static enum err check_installable(struct machines *m, const struct machine *machine,
                                   const struct machine *before, struct errmsg *errmsg)
 {
-    /* Release 0.2 rejects these fields as unknown, so all nodes must do so until they switch. */
+    /* Entries of cluster version 1 were rejected for these fields, and must be so on replay. */
     if ((machine->migrate_step_ref != LUA_NOREF || machine->compatible_from != 0) &&
         !machine_tracks_tables(m, machine)) {
         return err_format(errmsg, ERR_INVALID,

@@ -219,7 +219,7 @@ end)
 t.describe("machines", function()
   t.it("lists, loads and removes state machines", function()
     local cli = fake_cli.new({ load = { version = 2 },
-      ["m mk.remove"] = sequence(true, true, failure "not_found", failure "denied"),
+      ["m mk.remove"] = sequence(true, failure "not_found", true, failure "denied"),
       machines = { { name = "a", version = 1, hash = "h" },
         { name = "b", version = 1, hash = "h", state = "migrating" } },
       ["m mk.status"] = sequence({ state = "migrating" }, { state = "migrating" }, { state = "ready" }),
@@ -227,10 +227,8 @@ t.describe("machines", function()
     cli:run("machines list", "machines load 2", "machines load 1", "machines load 2 --output=json")
     cli.replies["m mk.status"] = { state = "migrating", error = "broken" }
     cli:run "machines load 2"
-    cli.replies["m mk.status"] = sequence({}, { state = "removing" }, failure "not_found",
-      failure "not_found", {})
-    cli:run("machines remove m", "machines remove m", "machines remove m --output=json", "machines remove m",
-      "machines remove m")
+    cli.replies["m mk.status"] = sequence({ state = "removing" }, failure "not_found", {})
+    cli:run("machines remove m", "machines remove m", "machines remove m --output=json", "machines remove m")
     cli:expect [[
 $ machines list
 > machines
@@ -257,16 +255,12 @@ $ machines remove m
 ! m: removing; this continues if the command is interrupted
 m: removed
 $ machines remove m
+> propose m mk.remove nil {id=ID timeout_ms=5000}
 error (not_found): not_found
 exit 1
 $ machines remove m --output=json
 > propose m mk.remove nil {id=ID timeout_ms=5000}
 print: {name=m}
-$ machines remove m
-> propose m mk.remove nil {id=ID timeout_ms=5000}
-error (rejected): cannot remove state machine m: some members run release 0.2
-  try: upgrading all members
-exit 1
 $ machines remove m
 > propose m mk.remove nil {id=ID timeout_ms=5000}
 error (denied): denied
@@ -461,18 +455,6 @@ print: {key=k}
 ]]
   end)
 
-  t.it("refuses a pause that a leader of release 0.2 would ignore", function()
-    local cli = fake_cli.new { range = serve_keys { ["cron/jobs/a"] = job {} },
-      status = { cluster_version = 1 } }
-    cli:run "cron pause a"
-    cli:expect [[
-$ cron pause a
-error (version): cannot pause a: some members still run release 0.2
-  try: upgrade all members first
-exit 1
-]]
-  end)
-
   t.it("pauses, resumes and cancels, and waits for the leader to act", function()
     local keys = { ["cron/jobs/a"] = job { running = {} }, ["cron/jobs/ab"] = job { removed = true },
       ["own/jobs/a"] = job {}, ["mk.control/cron/cron/deleted"] = { state = "paused" },
@@ -485,7 +467,7 @@ exit 1
       keys["cron/runs/a/" .. record.slot] = { canceled_by = record.user }
       if record.slot == "3" then keys["cron/runs/a/3"] = { state = "ok", ended_ms = 1 } end
     end }
-    local cli = fake_cli.new { range = serve_keys(keys), whoami = "ann", status = { cluster_version = 2 },
+    local cli = fake_cli.new { range = serve_keys(keys), whoami = "ann",
       ["kv get"] = function(_, _, args) return { value = keys[args.key] } end,
       ["kv set"] = function(_, _, args)
         keys[args.key] = args.value
@@ -526,7 +508,7 @@ $ cron pause a --prefix=own
     at_ms=1700000000000 state=paused subject=cron job a (prefix own) undo=cron resume a --prefix own
     user=ann}} {id=ID timeout_ms=5000}
 error (timeout): the command is recorded, but no leader has confirmed it yet; the leader may be handing over,
-    or may not run this release of the cron script
+    or may not run the cron script
   try: moonkeeper status
 exit 1
 $ cron cancel a
@@ -610,7 +592,7 @@ t.describe("tasks", function()
     local cli = fake_cli.new { ["kv create"] = { key = "tasks/task/000000000000002a" }, range = serve_keys {
       ["tasks/node/n1"] = { kinds = { "resize", "mail" }, labels = {} }, ["tasks/node/n2"] = 7,
       ["tasks2/node/n1"] = { kinds = {}, labels = { "gpu" } } },
-      status = { cluster_version = 2, members = { { id = "n1" }, { id = "n2" } } },
+      status = { members = { { id = "n1" }, { id = "n2" } } },
       ["kv list"] = { items = { { key = "mk.control/node/n1/labels", value = { labels = { "ssd" } } } } } }
     cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable",
       "tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a", "tasks submit echo a",

@@ -8,7 +8,7 @@ local failure, sequence = fake_cli.failure, fake_cli.sequence
 
 local function status(id, fields)
   local reply = fake_cli.status(id, fields)
-  reply.disk, reply.cluster_version = reply.disk or {}, reply.cluster_version or 2
+  reply.disk = reply.disk or {}
   reply.durable_index = math.maxinteger
   for _, member in ipairs(reply.members) do member.voter = true end
   return reply
@@ -105,8 +105,6 @@ t.it("drain explains what it is waiting for at the deadline", function()
   cli:run("drain n1 --deadline=0", "drain n3 --deadline=0")
   cli.replies["kv list"] = sequence(failure "not_leader", { items = {} })
   cli:run("drain n1 --deadline=0", "drain n1")
-  cli.replies.status = status("n1", { cluster_version = 1 })
-  cli:run "drain n2"
   cli:expect [[
 $ drain n4
 error (not_found): cannot drain n4: it is not a member; the members are n1, n2, n3
@@ -150,10 +148,6 @@ $ drain n1
 > propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
     state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
 error (conflict): cannot drain n1: it was undrained in the meantime
-exit 1
-$ drain n2
-error (version): cannot drain n2: some members still run release 0.2
-  try: upgrade all members first
 exit 1
 ]]
 end)

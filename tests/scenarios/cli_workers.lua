@@ -6,7 +6,7 @@ t.requires "sim"
 
 local function status(id, list)
   local workers = { prefix = "worker", list = list }
-  return fake_cli.status(id, { cluster_version = 2, grace_ms = 1000,
+  return fake_cli.status(id, { grace_ms = 1000,
     apps = { { app = "other" }, { app = "worker", workers = workers } } })
 end
 
@@ -80,8 +80,6 @@ t.it("an order waits for the worker's node and reports the outcome", function()
   cli:run("workers start web", "workers stop web", "workers restart idle", "workers start idle",
     "workers restart bad", "workers start held", "workers stop new", "workers stop",
     "workers stop web --all")
-  cli.replies.status.cluster_version = 1
-  cli:run "workers stop --all"
   cli:expect [[
 $ workers start web
 web is running on n1
@@ -123,9 +121,5 @@ exit 2
 $ workers stop web --all
 usage: workers stop needs either the name of a worker or --all
 exit 2
-$ workers stop --all
-error (version): cannot stop a worker: some members still run release 0.2
-  try: upgrade all members first
-exit 1
 ]]
 end)

@@ -84,8 +84,8 @@ check("cron.history", "limits the number and size of records", [=[
 {limit_bytes=1 queued=40 used_bytes=0 users=0}
 ]=])
 
-check("cron.monitor", "derives problems from job records and from leaders of either release", [=[
-> node.on, node.answers, node.job = function() end, { n2 = { j = true } }, { allows = function() end }
+check("cron.monitor", "derives problems from job records and from the leader's answer", [=[
+> node.on, node.answers, node.job = function() end, { n2 = { failing = {} } }, { allows = function() end }
 >> function node.job.is_eligible() return true end
 >> function node.cluster.members() return { { online = true } } end
 >> function node.cluster.handle(_, fn) answer = fn end
@@ -107,8 +107,8 @@ nil
 {}
 > scheduler = { configured = { a = {}, b = {} }, failing = { b = "x" } }
 >> function scheduler.is_active() return true end
->> return answer(), answer {}
-{a=true b=x} {failing={b=x}}
+>> return answer {}
+{failing={b=x}}
 > function scheduler.is_active() end return answer {}
 nil
 > causes(7), causes { queued = 1 }, causes { last = { state = "skipped" } },
@@ -125,8 +125,6 @@ nil
 {{error job j did not succeed on n1 (timeout): slow}}
 > causes { failure = { state = "killed", node = "n1", reason = "due" } }
 {{warning job j did not succeed on n1 (killed): due}}
-> node.answers.n2.j = "broken" return causes {}
-{{error job j is not being scheduled by the leader n2: broken}}
 > node.answers.n2 = { failing = { j = "stuck", other = "x" } } return causes {}
 {{error job j is not being scheduled by the leader n2: stuck}}
 > node.answers = {} return causes {}
@@ -198,7 +196,7 @@ failed 3 1000050 nil 0
 killed 1 nil nil 0
 > node.keys = {} open(0) run = store:add(3000) return attempt("interrupted", true)
 interrupted 1 nil nil 0
-> run = outcome.apply_result(store, "7", { state = "ok", code = 3 }) -- as sent by release 0.2
+> run = outcome.apply_result(store, "7", { state = "ok", code = 3 }) -- as stored by release 0.2
 >> return run.value.state, run.value.code
 interrupted 3
 > outcome.apply_result(store, "7", 7), outcome.apply_result(store, "8", {})

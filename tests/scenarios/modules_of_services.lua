@@ -266,7 +266,7 @@ check("worker.attempts", "counts only the node failures that it cannot rule out"
 0 0 0 0 {} nil
 > resume { node = "n2", failures = 1, state = "running", process = "a", suspects = { n3 = "b" }, losses = 1 }
 0 2 0 0 {n2=a n3=b} nil
-> node.answers = { n2 = { process = "a" }, n3 = { process = "new" } }
+> node.answers = { n2 = { process = "a", stopped = {} }, n3 = { process = "new", stopped = {} } }
 >> state:review_losses()
 >> return state.losses, state.suspects
 1 {}
@@ -439,18 +439,4 @@ t.it("notify.outbox retries a commit until it succeeds or conflicts", function()
   local outbox = fakes.require("notify.outbox", { moonkeeper = node }).new(lead, {}, {})
   local start_ms = mk.time.now_ms()
   t.eq({ outbox:commit {}, checks, mk.time.now_ms() - start_ms }, { false, 2, 200 })
-end)
-
-t.it("worker.trial does not wait for a worker while a member may run it under release 0.2", function()
-  local node, cluster_version = modules.new_node(), 1
-  local core = fakes.extend("moonkeeper.core", {})
-  function core.request() return { cluster_version = cluster_version } end
-  function node.cluster.members() return { { id = "n2", online = true } } end
-  function node.health.on_trial_end(fn) node.check = fn end
-  local trial = fakes.require("worker.trial", { moonkeeper = node, ["moonkeeper.core"] = core })
-  trial.start "p"
-  trial.add { name = "w", fails_trial = true, stop_ms = 0, lease_ms = 1000 }
-  t.eq(node.check { version = 2, period_ms = 1000 }, nil)
-  cluster_version = 2
-  t.eq(node.check { version = 2, period_ms = 1000 }, "worker w has not started yet")
 end)

@@ -162,13 +162,13 @@ check("tasks.runner", "changes a task only while its attempt is assigned to this
 {1} nil
 > update({ "timeout" }, { value = { state = "done", ended_ms = 7 } }), reported
 {1} {ended_ms=7 state=done}
-> runner.process, runner.stopped_process = "this", "of 0.2"
+> runner.process = "this"
 >> runner.saved = { a = { attempt = 2, process = "saved", outcome = { code = 3 } } }
 >> function inherit(process, attempt)
 >>   return runner:inherited_outcome { id = "a", value = { process = process, attempt = attempt } }
 >> end
-> inherit("this", 2), inherit("of 0.2", 2), inherit("saved", 2)
-nil nil {code=3}
+> inherit("this", 2), inherit("saved", 2)
+nil {code=3}
 > inherit("saved", 3).lost, inherit("other", 2).lost
 true true
 ]=])

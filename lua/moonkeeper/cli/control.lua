@@ -2,8 +2,6 @@
 local cli = require "moonkeeper.cli"
 local keys = require "moonkeeper.job.control_keys"
 
-local CLUSTER_VERSION = 2 -- first cluster version whose members all follow control records
-
 local control = {}
 
 --- Returns the name under which a command is recorded. A client on the node's own host needs no token, so it
@@ -72,26 +70,15 @@ function control.wait(timeout_ms, poll_ms, check)
   end
 end
 
---- Exits unless all members obey control records. Returns the status of the contacted node.
----@param operation string Completes the sentence "cannot ...".
-function control.require_upgrade(operation)
-  local status = cli.call "status"
-  if (status.cluster_version or 1) < CLUSTER_VERSION then
-    cli.fail("version", ("cannot %s: some members still run release 0.2"):format(operation),
-      "upgrade all members first")
-  end
-  return status
-end
-
---- Exits unless `id` is nil or a member, and all members obey control records.
+--- Exits unless `id` is nil or a member.
 ---@param operation string Completes the sentence "cannot ... ID".
 function control.require_member(operation, id)
-  local status, ids = control.require_upgrade(("%s %s"):format(operation, id or "a node")), {}
-  for i, member in ipairs(status.members) do
+  if not id then return end
+  local ids = {}
+  for i, member in ipairs(cli.call("status").members) do
     if member.id == id then return end
     ids[i] = member.id
   end
-  if not id then return end
   table.sort(ids)
   cli.fail("not_found", ("cannot %s %s: it is not a member; the members are %s")
     :format(operation, id, table.concat(ids, ", ")))

@@ -56,7 +56,7 @@ end
 function cli.fetch_grace_ms()
   local status, err = cli.request "status"
   if err and err.code == "denied" then return 0 end
-  local grace_ms = cli.check(status, err).grace_ms or 0 -- Release 0.2 does not report it.
+  local grace_ms = cli.check(status, err).grace_ms
   if grace_ms > GRACE_NOTE_MS then
     cli.note(("running work may take up to %d s to stop"):format(grace_ms // 1000))
   end

@@ -43,13 +43,7 @@ end
 
 local function remove(args)
   local name = args[1]
-  cli.call_machine("query", name, "mk.status") -- Distinguishes the two causes of not_found.
-  local _, err = cli.request_machine("propose", name, "mk.remove")
-  if err and err.code == "not_found" then
-    cli.fail("rejected", ("cannot remove state machine %s: some members run release 0.2"):format(name),
-      "upgrading all members")
-  end
-  cli.check(true, err)
+  cli.call_machine("propose", name, "mk.remove")
   await_end_of("removing", name)
   if cli.output == "table" then cli.printf("%s: removed", name) else cli.print { name = name } end
 end

@@ -90,12 +90,8 @@ local function certificate(args, flags)
   if not cli.own_secret() then
     cli.fail("invalid", "cannot issue a certificate: it must be signed with the token of " .. name, hint)
   end
-  local holder, err = cli.request "whoami"
-  if err and err.code == "not_found" then
-    cli.fail(err.code, "cannot issue a certificate: the node is too old to accept one",
-      "again when all nodes have been upgraded")
-  end
-  if cli.check(holder, err) ~= name then
+  local holder = cli.call "whoami"
+  if holder ~= name then
     cli.fail("invalid", ("cannot issue a certificate for %s with the token of %s"):format(name, holder), hint)
   end
   local exit_code = cli.issue_certificate(name, directory, cli.call "members", expires_ms)

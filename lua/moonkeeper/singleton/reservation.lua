@@ -4,7 +4,7 @@
 -- restart is waiting for other work of the app to stop. A successor that does not appear therefore delays the
 -- other nodes by at most TTL_MS.
 --
--- Exclusivity does not depend on reservations. Release 0.2 ignores them.
+-- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
 local keys = require "moonkeeper.singleton.keys"

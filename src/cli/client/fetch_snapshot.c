@@ -10,8 +10,7 @@
 
 enum {
     WAIT_MS = 1000,              /* server-side timeout per request */
-    SAVE_MAX_US = 600 * 1000000, /* total time to wait for a node that is not ready */
-    PAUSE_US = 100000,
+    BUSY_MAX_US = 600 * 1000000, /* total time to wait for a node that is not ready */
 };
 
 struct fetch {
@@ -19,12 +18,9 @@ struct fetch {
     struct retry *retry;
     const struct fs_port *fs;
     struct fs_file *file;
-    bool local;
-    bool uses_file; /* The node runs release 0.2, which can serve only a saved snapshot. */
-    uint64_t save_deadline_us;
-    uint64_t retry_until_us; /* deadline for retrying transient save errors */
-    uint64_t min;            /* index the snapshot must include; 0 if unknown */
-    struct store_pos last;   /* position of the snapshot being read; index 0 if none */
+    uint64_t busy_deadline_us;
+    uint64_t min;          /* index the snapshot must include; 0 if unknown */
+    struct store_pos last; /* position of the snapshot being read; index 0 if none */
     uint64_t at_bytes;
     bool end;
 };
@@ -48,29 +44,6 @@ static enum err fetch_barrier_index(struct fetch *f, struct errmsg *errmsg)
     enum err err = call(f, "barrier", &params, &result, errmsg);
     f->min = view_as_u64(buffer_bytes(&result));
     buffer_close(&result);
-    return err;
-}
-
-/* Requests a snapshot and waits briefly. Returns ERR_OK if the caller should continue polling. */
-static enum err request_snapshot(struct fetch *f, struct errmsg *errmsg)
-{
-    struct buffer params = {0}, result = {0};
-    write_array(&params, 1);
-    write_u64(&params, WAIT_MS);
-    enum err err = retry_wait(f->retry, "snapshot", buffer_bytes(&params), 3 * WAIT_MS * 1000,
-                              &result, errmsg);
-    if (err == ERR_OK && f->local) {
-        f->min = view_u64(buffer_bytes(&result), "index");
-    }
-    buffer_close(&params);
-    buffer_close(&result);
-    if (err == ERR_TIMEOUT) {
-        return retry_now_us() < f->save_deadline_us ? ERR_OK : err;
-    }
-    if (retry_is_transient(err) && retry_now_us() < f->retry_until_us) {
-        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
-        return ERR_OK;
-    }
     return err;
 }
 
@@ -103,7 +76,7 @@ static enum err write_chunk(struct fetch *f, struct bytes reply, struct errmsg *
     return ERR_OK;
 }
 
-static enum err read_chunk(struct fetch *f, const char *method, struct errmsg *errmsg)
+static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 4);
@@ -111,62 +84,26 @@ static enum err read_chunk(struct fetch *f, const char *method, struct errmsg *e
     write_u64(&params, f->last.index);
     write_u64(&params, f->last.term);
     write_u64(&params, f->at_bytes);
-    enum err err = call(f, method, &params, &result, errmsg);
+    enum err err = call(f, "state_read", &params, &result, errmsg);
     if (err == ERR_OK) {
         err = write_chunk(f, buffer_bytes(&result), errmsg);
     }
     buffer_close(&result);
-    return err;
-}
-
-static enum err step_from_memory(struct fetch *f, struct errmsg *errmsg)
-{
-    enum err err = read_chunk(f, "state_read", errmsg);
-    if (err == ERR_NOT_FOUND) { /* Unknown method. */
-        f->uses_file = true;
-        return ERR_OK;
-    }
     if (err == ERR_EXPIRED) {
         return restart_download(f, errmsg);
     }
-    return err == ERR_BUSY && retry_now_us() < f->save_deadline_us ? ERR_OK : err;
-}
-
-static enum err step_from_file(struct fetch *f, struct errmsg *errmsg)
-{
-    enum err err = f->last.index == 0 ? request_snapshot(f, errmsg) : ERR_OK;
-    if (err != ERR_OK || (f->min == 0 && f->last.index == 0)) {
-        return err;
-    }
-    err = read_chunk(f, "snapshot_read", errmsg);
-    if (err == ERR_NOT_FOUND && f->last.index != 0) {
-        return restart_download(f, errmsg);
-    }
-    if (err == ERR_NOT_FOUND && retry_now_us() < f->save_deadline_us) {
-        /* This node lags behind the previous endpoint. */
-        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
-        return ERR_OK;
-    }
-    return err;
-}
-
-static enum err fetch(struct fetch *f, struct errmsg *errmsg)
-{
-    enum err err = f->local ? ERR_OK : fetch_barrier_index(f, errmsg);
-    f->retry_until_us = retry_now_us() + f->cli->timeout_ms * 1000;
-    f->save_deadline_us = retry_now_us() + SAVE_MAX_US;
-    while (err == ERR_OK && !f->end) {
-        err = f->uses_file ? step_from_file(f, errmsg) : step_from_memory(f, errmsg);
-    }
-    return err;
+    return err == ERR_BUSY && retry_now_us() < f->busy_deadline_us ? ERR_OK : err;
 }
 
 enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
                         struct fs_file *file, struct errmsg *errmsg)
 {
-    struct fetch f = {
-        .cli = cli, .retry = retry_new(cli, -1), .fs = fs, .file = file, .local = local};
-    enum err err = fetch(&f, errmsg);
+    struct fetch f = {.cli = cli, .retry = retry_new(cli, -1), .fs = fs, .file = file};
+    enum err err = local ? ERR_OK : fetch_barrier_index(&f, errmsg);
+    f.busy_deadline_us = retry_now_us() + BUSY_MAX_US;
+    while (err == ERR_OK && !f.end) {
+        err = read_chunk(&f, errmsg);
+    }
     retry_free(f.retry);
     return err;
 }

@@ -1,7 +1,7 @@
 /* Downloads a snapshot for a backup.
  *
- * A node saves a snapshot covering all committed entries, and the client reads it in chunks. If
- * that node fails, the download resumes on a node with an identical snapshot, or restarts. */
+ * A node pins a state that covers all committed entries, and the client reads it in chunks. If that
+ * node fails, the download resumes on a node with an identical state, or restarts. */
 #ifndef MK_CLI_CLIENT_FETCH_SNAPSHOT_H
 #define MK_CLI_CLIENT_FETCH_SNAPSHOT_H
 

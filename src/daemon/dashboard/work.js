@@ -30,10 +30,9 @@ function collectWorkers({ statuses }, prefix) {
   return workers;
 }
 
-// A node that runs release 0.2 does not report its workers.
 function stateOfWorker(worker, reported, cluster) {
   if (reported?.is_stopping) return "stopping";
-  const isRemoved = !reported && !cluster.isStale && cluster.statuses.every((status) => "grace_ms" in status);
+  const isRemoved = !reported && !cluster.isStale;
   const state = worker.state === "waiting" ? "restarting" : confirmState(worker.state, worker.node, cluster);
   if (isRemoved && state !== "unconfirmed") return "removed";
   return state === "running" && worker.is_queued ? "queued" : state;

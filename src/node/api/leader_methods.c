@@ -35,16 +35,14 @@ void method_transfer(const struct call *c, struct params *p)
         return;
     }
     struct buffer params = {0};
-    write_array(&params, is_urgent ? 3 : 2); /* Release 0.2 rejects a third parameter. */
+    write_array(&params, 3);
     if (name.size > 0) {
         write_str(&params, name);
     } else {
         write_nil(&params);
     }
     write_u64(&params, timeout_us / 1000);
-    if (is_urgent) {
-        write_bool(&params, true);
-    }
+    write_bool(&params, is_urgent);
     /* The leader normally runs the same apps as this node, with the same grace periods. */
     peer_rpc_request_mutating(n, link->id, "transfer", buffer_bytes(&params),
                               timeout_us + transfer_grace_us(n), c->caller->reply, c->caller->ctx);

@@ -162,7 +162,7 @@ static enum err read_header(const struct store *s, struct bytes header, uint64_t
         return ERR_VERSION;
     }
     get_u64(get_u64(get_u64(header.data + sizeof magic, &cluster_id), &last_index), count);
-    /* A recovery changes the cluster ID, and release 0.2 saves snapshots without this file. */
+    /* A recovery changes the cluster ID, and a snapshot can be saved without this file. */
     bool is_stale =
         cluster_id != s->identity.cluster_id || last_index < store_snapshot(s)->last.index;
     return is_stale ? ERR_NOT_FOUND : ERR_OK;

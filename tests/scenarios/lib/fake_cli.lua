@@ -195,7 +195,7 @@ end
 function fake_cli.status(id, fields)
   local status = {
     id = id, cluster = "c", role = id == "n1" and "leader" or "follower", leader = "n1", term = 2, quorum = 2,
-    commit_index = 9, uptime_ms = 1500, lease_remaining_ms = 700, deployed_apps = true,
+    commit_index = 9, uptime_ms = 1500, lease_remaining_ms = 700, deployed_apps = true, grace_ms = 0,
     members = {}, peers = {}, apps = {}, problems = {}, subscriptions = {},
   }
   for i, member in ipairs { "n2", "n1", "n3" } do status.members[i] = { id = member, client = member } end

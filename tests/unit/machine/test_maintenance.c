@@ -214,7 +214,7 @@ static void index_of_a_dump_changes_with_the_data(void **ctx)
     assert_int_equal(dumped_index(h, "m"), h->index);
 }
 
-/* A member that runs release 0.2 rejects these entries. */
+/* Release 0.2 rejected these entries, so a replay of its log must reject them too. */
 static void maintenance_requires_cluster_version_2(void **ctx)
 {
     struct host *h = *ctx;

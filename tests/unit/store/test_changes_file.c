@@ -81,7 +81,6 @@ static void changes_reach_the_snapshot_after_a_power_loss_at_any_step(void **unu
     }
 }
 
-/* Release 0.2 does this after a downgrade. */
 static void changes_are_ignored_after_a_snapshot_without_them(void **unused)
 {
     (void)unused;

@@ -80,7 +80,7 @@ function inventory.print_anonymous_errors(cluster)
     local count = 0
     for _, status in ipairs(cluster.statuses) do
       local app = inventory.find(status, name)
-      count = count + (app and app.anonymous_errors or 0) -- Release 0.2 does not report this field.
+      count = count + (app and app.anonymous_errors or 0)
     end
     if count > 0 then
       cli.printf('note: application "%s" has failed on %d unauthenticated %s', name, count,
