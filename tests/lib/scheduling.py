@@ -26,6 +26,6 @@ def slow(test):
 
 
 def serial(test):
-    """Marks a test that measures latency, so that it runs alone."""
+    """Marks a test that measures latency or depends on a fixed short timeout, so that it runs alone."""
     test.is_serial = True
     return test

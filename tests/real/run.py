@@ -15,6 +15,7 @@ import urllib.request
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, raise_file_limit, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
+from scheduling import serial  # noqa: E402
 
 LOST = 7
 TLS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
@@ -242,6 +243,7 @@ for number in range(1000000):
             node.start()
             self.cluster.wait_settled()
 
+    @serial
     def test_proxy_fails_over_when_a_node_hangs(self):
         """A suspended node keeps its connections open. Requests must fail over and watches must
         close."""
@@ -254,12 +256,13 @@ def watch_on():
     try:
         watch.read()
     except Exception:
-        print("ended 0", flush=True)
+        pass
+    os.write(1, b"ended 0\\n")  # The lines of the two threads must not interleave.
 threading.Thread(target=watch_on, daemon=True).start()
 while True:
     begin = time.monotonic()
     ask("lease/keepalive", ID=lease)
-    print(begin, time.monotonic(), flush=True)
+    os.write(1, b"%f %f\\n" % (begin, time.monotonic()))
     time.sleep(0.02)""")
         words = []
         for node in self.cluster.nodes:
@@ -276,7 +279,9 @@ while True:
             finally:
                 os.kill(pid, signal.SIGCONT)
             wait_until(node.status, 10, "the node to resume")
+        end = time.monotonic() + 30
         while "ended" not in words:
+            self.assertLess(time.monotonic(), end, "the watch is still open")
             words.append(process.stdout.readline().split()[0])
 
     def test_proxied_reads_are_never_stale(self):

@@ -8,8 +8,10 @@ import pathlib
 import re
 import select
 import shutil
+import signal
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 import tempfile
@@ -159,16 +161,22 @@ class Tls(unittest.TestCase):
         self.assertEqual(wait_until(leader.status, 20, "the node to respond")["term"], before)
 
     def test_clients_are_served_while_peer_handshakes_are_queued(self):
-        def client_overtakes_handshakes():
-            with contextlib.ExitStack() as stack:
-                connections = [stack.enter_context(socket.create_connection(("127.0.0.1", self.node.peer)))
-                               for _ in range(200)]
-                for _ in range(20):  # Each request takes a loop round, which also accepts connections.
-                    self.node.status()
-                for s in connections:
-                    s.sendall(CLIENT_HELLO)
-                return self.node.status() and len(select.select(connections, [], [], 0)[0]) < 100
-        wait_until(client_overtakes_handshakes, 10, "a reply before half of the handshakes")
+        def idle_ms(s):
+            """Returns the time since the kernel last received data (tcpi_last_data_recv)."""
+            return struct.unpack_from("I", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52)[0]
+
+        client = self.enterContext(contextlib.closing(Client(self.node.address(), tls=True)))
+        connections = [self.enterContext(socket.create_connection(("127.0.0.1", self.node.peer))) for _ in range(200)]
+        for _ in range(20):  # Each request takes a loop round, which also accepts connections.
+            client.call("status")
+        os.kill(self.node.node_pid(), signal.SIGSTOP)  # Queues the request behind all handshakes.
+        for s in connections:
+            s.sendall(CLIENT_HELLO)
+        request = client.send("status")
+        os.kill(self.node.node_pid(), signal.SIGCONT)
+        client.wait(request)
+        wait_until(lambda: len(select.select(connections, [], [], 0)[0]) == len(connections), 60, "all handshakes")
+        self.assertGreater(sum(idle_ms(s) < idle_ms(client.sock) for s in connections), 50)
 
     def test_https_response_is_not_delayed_by_nagle(self):
         """Nagle's algorithm would delay the second TLS record by 40 ms."""

@@ -161,8 +161,11 @@ class OldBackups(ShopTest):
 class Upgrade(ShopTest):
     """Each test starts with a cluster that was created and filled by the released binary."""
 
+    @classmethod
+    def setUpClass(cls):
+        cls.released = released_binary()
+
     def setUp(self):
-        self.released = released_binary()
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         self.first = self.hosts.nodes[0]
