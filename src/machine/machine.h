@@ -39,7 +39,7 @@ struct state;
 
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
-#define MACHINES_CLUSTER_VERSION 2
+#define MACHINES_CLUSTER_VERSION 3
 /* From this version (release 0.3), users' state machines see st as tracked tables (st.h), can
  * fail with `return nil, err`, and can be migrated in steps or removed (maintenance.h). */
 #define MACHINES_VERSION_PLAIN_TABLES 2

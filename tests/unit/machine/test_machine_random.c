@@ -106,7 +106,8 @@ static void run_seed(uint64_t seed)
     const char *source = generate_source(nodes[0], seed);
     for (size_t i = 0; i < 3; i++) {
         nodes[i]->index = 1000;
-        machines_set_cluster_version(nodes[i]->machines, 1 + seed % MACHINES_CLUSTER_VERSION);
+        machines_set_cluster_version(nodes[i]->machines,
+                                     1 + (uint32_t)seed % MACHINES_CLUSTER_VERSION);
         buffer_clear(&nodes[i]->result);
         compare(seed, "install", nodes[i], install(nodes[i], source), &first, i == 0);
     }
