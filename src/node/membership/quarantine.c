@@ -1,21 +1,14 @@
 #include "node/membership/quarantine.h"
 
 #include <inttypes.h>
-#include <stdlib.h>
 #include <string.h>
 
 #include "node/node_internal.h"
-#include "store/small_file.h"
 #include "wire/writer.h"
 
 enum {
-    SAVE_RETRY_US = 1000000,
     DUPLICATE_US = 2000000, /* A peer repeats its rejection about once per second. */
 };
-
-/* This file contains the member ID and the commit index. `recover` assigns a new ID, which
- * invalidates the file. */
-static const char conflict_file[] = "conflict";
 
 static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_back",
                                            [QUARANTINE_DUPLICATE] = "duplicate",
@@ -24,71 +17,22 @@ static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_ba
 
 /* ---- log conflicts -------------------------------------------------------------------------- */
 
-static struct node *node_of_job(struct executor_job *job)
-{
-    return (struct node *)((char *)job - offsetof(struct node, quarantine.save_job));
-}
-
-/* Runs on the disk thread. The fields that it reads no longer change. */
-static void save_conflict(struct executor_job *job)
-{
-    struct node *n = node_of_job(job);
-    struct buffer text = {0};
-    buffer_add_format(&text, "%016" PRIx64 " %" PRIu64 "\n", n->id, n->quarantine.conflict_index);
-    n->quarantine.save_result = small_file_replace(n->ports.fs, conflict_file, &text, NULL);
-    buffer_close(&text);
-}
-
-static void finish_save(struct executor_job *job)
-{
-    struct node *n = node_of_job(job);
-    if (n->quarantine.save_result != ERR_OK) {
-        log_error(n->ports.log,
-                  "cannot record the log conflict; copy the data directory before restarting",
-                  log_text("err", err_message(n->quarantine.save_result)));
-        n->quarantine.save_due_us = node_now(n) + SAVE_RETRY_US;
-    }
-}
-
-static void start_save(struct node *n)
-{
-    struct quarantine *q = &n->quarantine;
-    q->save_due_us = UINT64_MAX;
-    q->save_job = (struct executor_job){.run = save_conflict, .done = finish_save};
-    executor_submit(n->ports.disk, &q->save_job);
-}
-
-static enum err load_conflict(struct node *n, struct errmsg *errmsg)
-{
-    struct buffer text = {0};
-    char *rest;
-    enum err e = small_file_read(n->ports.fs, conflict_file, &text, errmsg);
-    if (e == ERR_OK && strtoull(buffer_text(&text), &rest, 16) == n->id) {
-        n->quarantine.conflict_index = strtoull(rest, NULL, 10);
-    }
-    buffer_close(&text);
-    return e == ERR_NOT_FOUND ? ERR_OK : e;
-}
-
 void quarantine_record_conflict(struct node *n)
 {
-    if (n->quarantine.conflict_index == 0) {
-        n->quarantine.conflict_index = n->commit_index;
-        start_save(n);
+    if (n->quarantine.conflict.value == 0) {
+        marker_set(&n->quarantine.conflict, n->commit_index);
         node_request_round(n);
     }
 }
 
 void quarantine_tick(struct node *n, uint64_t now_us)
 {
-    if (now_us >= n->quarantine.save_due_us) {
-        start_save(n);
-    }
+    marker_tick(&n->quarantine.conflict, now_us);
 }
 
 uint64_t quarantine_deadline(const struct node *n)
 {
-    return n->quarantine.save_due_us;
+    return n->quarantine.conflict.retry_us;
 }
 
 /* ---- duplicates ----------------------------------------------------------------------------- */
@@ -128,7 +72,7 @@ static bool has_address_mismatch(const struct node *n)
 static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
                                        struct errmsg *message)
 {
-    if (n->quarantine.conflict_index != 0) {
+    if (n->quarantine.conflict.value != 0) {
         err_format(
             message, ERR_STUCK,
             "log conflict: the leader's log conflicts with entries that this node committed (up to "
@@ -136,7 +80,7 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
             "node may hold the only copy of acknowledged writes; copy its data directory. To "
             "keep its history, stop all nodes and run moonkeeper recover on its host. To "
             "discard it, run moonkeeper members replace %s on another member",
-            n->quarantine.conflict_index, n->name);
+            n->quarantine.conflict.value, n->name);
         return QUARANTINE_LOG_CONFLICT;
     }
     if (has_address_mismatch(n)) {
@@ -193,8 +137,7 @@ static void set_vote_floor(struct node *n, struct raft_pos floor)
 enum err quarantine_open(struct node *n, struct errmsg *errmsg)
 {
     struct quarantine *q = &n->quarantine;
-    q->save_due_us = UINT64_MAX;
-    enum err e = load_conflict(n, errmsg);
+    enum err e = marker_open(&q->conflict, n, "conflict", errmsg);
     q->reason = diagnose(n, false, &q->message);
     if (q->reason != QUARANTINE_NONE) {
         log_state(n);
@@ -222,7 +165,7 @@ void quarantine_review(struct node *n)
 bool quarantine_isolates(const struct node *n)
 {
     const struct quarantine *q = &n->quarantine;
-    return q->conflict_index != 0 || q->reason == QUARANTINE_DUPLICATE ||
+    return q->conflict.value != 0 || q->reason == QUARANTINE_DUPLICATE ||
            q->reason == QUARANTINE_ADDRESS_MISMATCH;
 }
 

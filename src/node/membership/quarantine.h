@@ -4,6 +4,7 @@
 #ifndef MK_NODE_MEMBERSHIP_QUARANTINE_H
 #define MK_NODE_MEMBERSHIP_QUARANTINE_H
 
+#include "node/core/marker.h"
 #include "node/node.h"
 
 enum quarantine_reason {
@@ -29,12 +30,9 @@ struct quarantine {
     struct errmsg message;      /* Cause and remedy. */
     struct raft_pos vote_floor; /* Value last given to the Raft core. */
     /* Commit index when the conflict was found, or 0 if there is none. */
-    raft_index conflict_index;
-    uint64_t save_due_us; /* Time to write the file "conflict", or UINT64_MAX if no write is due. */
+    struct marker conflict;
     /* Earliest end of QUARANTINE_DUPLICATE, or 0 if not a duplicate. */
     uint64_t duplicate_until_us;
-    struct executor_job save_job;
-    enum err save_result;
 };
 
 /* Determines the initial state, after log recovery. Blocks. Errors: CORRUPT, IO. */
