@@ -25,17 +25,20 @@ static void spend_bytes(const struct call *c, size_t size_bytes)
     }
 }
 
-static struct bytes check_bytes(lua_State *L, int index)
+static struct bytes check_bytes(const struct call *c, int index)
 {
+    if (c->budget->normalize != NULL) {
+        c->budget->normalize(c->L, index);
+    }
     size_t size;
-    const char *text = luaL_checklstring(L, index, &size);
+    const char *text = luaL_checklstring(c->L, index, &size);
     return bytes_of(text, size);
 }
 
 /* Compiles a pattern into a new userdata, since it may be too large for the C stack. */
 static struct pattern *push_pattern(const struct call *c, int index, bool with_anchor)
 {
-    struct bytes text = check_bytes(c->L, index);
+    struct bytes text = check_bytes(c, index);
     size_t size = pattern_size(text.size);
     spend_bytes(c, size);
     struct pattern *p = lua_newuserdatauv(c->L, size, 0);
@@ -125,8 +128,8 @@ static int find_plain(lua_State *L, struct bytes subject, const uint8_t *from, s
 static int find_or_match(lua_State *L, const struct string_budget *budget, bool find)
 {
     struct call c = begin(L, budget);
-    struct bytes subject = check_bytes(L, 1);
-    struct bytes text = check_bytes(L, 2);
+    struct bytes subject = check_bytes(&c, 1);
+    struct bytes text = check_bytes(&c, 2);
     const uint8_t *from = check_init(L, 3, subject);
     if (from == NULL) {
         lua_pushnil(L);
@@ -165,7 +168,7 @@ int string_pattern_match(lua_State *L, const struct string_budget *budget)
 static int next_match(lua_State *L)
 {
     struct call c = begin(L, lua_touserdata(L, lua_upvalueindex(5)));
-    struct bytes subject = check_bytes(L, lua_upvalueindex(1));
+    struct bytes subject = check_bytes(&c, lua_upvalueindex(1));
     const struct pattern *p = lua_touserdata(L, lua_upvalueindex(2));
     const uint8_t *from = subject.data + lua_tointeger(L, lua_upvalueindex(3));
     lua_Integer last_end = lua_tointeger(L, lua_upvalueindex(4));
@@ -189,7 +192,7 @@ static int next_match(lua_State *L)
 int string_pattern_gmatch(lua_State *L, const struct string_budget *budget)
 {
     struct call c = begin(L, budget);
-    struct bytes subject = check_bytes(L, 1);
+    struct bytes subject = check_bytes(&c, 1);
     const uint8_t *from = check_init(L, 3, subject);
     lua_settop(L, 2);
     push_pattern(&c, 2, false);
@@ -223,14 +226,14 @@ static void add_bytes(struct substitution *s, struct bytes bytes)
 
 static void add_value(struct substitution *s, int index)
 {
-    add_bytes(s, check_bytes(s->L, index));
+    add_bytes(s, check_bytes(&s->call, index));
 }
 
 /* Expands a replacement string: %0 to %9 are captures, and %% is a literal %. */
 static void add_template(struct substitution *s, const struct pattern_match *match)
 {
     lua_State *L = s->L;
-    struct bytes text = check_bytes(L, 3);
+    struct bytes text = check_bytes(&s->call, 3);
     for (size_t i = 0; i < text.size; i++) {
         const uint8_t *percent = memchr(text.data + i, '%', text.size - i);
         size_t plain = percent == NULL ? text.size - i : (size_t)(percent - text.data) - i;
@@ -288,7 +291,7 @@ int string_pattern_gsub(lua_State *L, const struct string_budget *budget)
     luaL_argexpected(
         L, type == LUA_TSTRING || type == LUA_TNUMBER || type == LUA_TFUNCTION || is_table, 3,
         "string/function/table");
-    struct bytes subject = check_bytes(L, 1);
+    struct bytes subject = check_bytes(&c, 1);
     lua_Integer times_max = luaL_optinteger(L, 4, (lua_Integer)subject.size + 1);
     struct substitution s = {
         .call = c, .L = L, .subject = subject, .bytes_max = budget->string_bytes_max(L)};

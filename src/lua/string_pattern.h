@@ -19,6 +19,8 @@ struct string_budget {
     size_t (*string_bytes_max)(lua_State *L);
     /* Returns true if a userdata acts as a table. May be NULL. */
     bool (*is_table)(lua_State *L, int index);
+    /* Called before a value is converted to a string, and may replace it. May be NULL. */
+    void (*normalize)(lua_State *L, int index);
     /* See pattern.skips. False for state machines, whose costs must be equal in all releases. */
     bool skips;
     /* Additional cost of each match in gsub, with a string and with any other replacement. */

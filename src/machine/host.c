@@ -37,10 +37,11 @@ static const size_t MEMORY_BYTES_MAX_DEFAULT = (size_t)2 * 1024 * 1024 * 1024;
 /* Returns the cost of an allocation. For a new object, Lua passes its type as old_size. Table
  * growth and short strings are free, because those allocations depend on the hash seed and GC
  * state; the instruction count covers them. */
-static uint64_t allocation_units(const void *old, size_t old_size, size_t new_size)
+static uint64_t allocation_units(const struct machines *m, const void *old, size_t old_size,
+                                 size_t new_size)
 {
-    if (old != NULL || old_size == 0 ||
-        (old_size == LUA_TSTRING && new_size < COUNTED_STRING_BYTES)) {
+    size_t counted_bytes = m->run.is_portable ? MACHINE_COST_MESSAGE_BYTES : COUNTED_STRING_BYTES;
+    if (old != NULL || old_size == 0 || (old_size == LUA_TSTRING && new_size < counted_bytes)) {
         return 0;
     }
     return OBJECT_UNITS + new_size / BYTES_PER_UNIT;
@@ -75,9 +76,9 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     if (new_size == 0 || (old != NULL && new_size <= old_size)) {
         return heap_resize(&m->memory, old, old_size, new_size);
     }
-    uint64_t units = allocation_units(old, old_size, new_size);
+    uint64_t units = allocation_units(m, old, old_size, new_size);
     if (units > m->run.meter.left) {
-        m->run.meter.exhausted = true;
+        meter_spend(&m->run.meter, units); /* exhausts the budget and leaves none of it */
         return NULL;
     }
     const struct machine_alloc_request request = {
@@ -144,6 +145,7 @@ static enum err read_error(lua_State *L, void *ctx)
     struct errmsg *errmsg = call->errmsg;
     enum err code = ERR_REJECTED;
     if (lua_type(L, 1) == LUA_TSTRING || lua_type(L, 1) == LUA_TNUMBER) {
+        machine_normalize_nan(L, 1);
         return err_format(errmsg, code, "%s", lua_tostring(L, 1));
     }
     if (lua_type(L, 1) != LUA_TTABLE) {
@@ -227,11 +229,15 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     meter_fill(&m->run.meter, units);
     m->run.out_of_memory = false;
     m->run.is_inconsistent = false;
+    m->run.is_portable = call->is_portable;
     m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
     m->run.coverage = call->coverage;
     m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT;
+    if (call->is_portable) {
+        m->run.error_units += MACHINE_COST_MESSAGE_BYTES / BYTES_PER_UNIT;
+    }
     m->failed_alloc = (struct machine_alloc_request){0};
     machine_cost_begin(L, call->precise_metering);
     lua_pushcfunction(L, call_body);
@@ -276,6 +282,7 @@ static enum err flush_st(lua_State *L, void *ctx)
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call)
 {
     call->precise_metering = machine->precise_metering;
+    call->is_portable = machine->is_portable;
     call->tracks_tables = machine_tracks_tables(m, machine);
     call->source_bytes = machine->source_bytes;
     call->coverage = machine->coverage;
@@ -309,6 +316,7 @@ static enum err open_state(lua_State *L, void *ctx)
     if (!machine_bytecode_is_supported(L) || !machine_cost_is_supported(L)) {
         return ERR_VERSION;
     }
+    machine_cost_open(L);
     machine_sandbox_open(L);
     m->environment_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     /* The live heap is small relative to the garbage from commands, so collect less often. */

@@ -169,6 +169,17 @@ static const struct machine *find_source(const struct machines *m, struct bytes 
     return found;
 }
 
+enum err machines_check_proposal(const struct machines *m, struct bytes source,
+                                 struct errmsg *errmsg)
+{
+    if (find_source(m, source) != NULL) {
+        return ERR_OK;
+    }
+    struct machine_info unused;
+    return machine_check_source(source, m->cluster_version >= MACHINES_VERSION_PORTABLE, &unused,
+                                errmsg);
+}
+
 /* Installs machine. If `before` is not NULL, it is the version to replace. Takes ownership of
  * machine even on failure. */
 static enum err replace_take(struct machines *m, struct machine *machine, struct machine *before,
@@ -237,7 +248,8 @@ enum err machines_install(struct machines *m, const struct machine_position *at,
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
     struct machine *machine;
-    enum err e = machine_load(m, source, &machine, errmsg);
+    enum err e =
+        machine_load(m, source, m->cluster_version >= MACHINES_VERSION_PORTABLE, &machine, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -279,16 +291,32 @@ static enum err attach(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
+/* Errors: those of machine_load(), CORRUPT. */
+static enum err load_stored(struct machines *m, struct bytes name, struct bytes source,
+                            bool is_portable, struct machine **out, struct errmsg *errmsg)
+{
+    enum err e = machine_load(m, source, is_portable, out, errmsg);
+    if (e == ERR_OK && !bytes_is(name, (*out)->info.name)) {
+        discard(m, *out);
+        err_format(errmsg, ERR_CORRUPT, "source declares a different name");
+        return ERR_CORRUPT;
+    }
+    return e;
+}
+
 static enum err reload_one(struct machines *m, struct bytes name, struct bytes source,
                            struct errmsg *errmsg)
 {
     struct errmsg reason = {.text = ""};
     struct machine *machine;
-    enum err e = machine_load(m, source, &machine, &reason);
-    if (e == ERR_OK && !bytes_is(name, machine->info.name)) {
-        discard(m, machine);
-        e = err_format(&reason, ERR_CORRUPT, "source declares a different name");
-    } else if (e == ERR_OK) {
+    bool is_portable = m->cluster_version >= MACHINES_VERSION_PORTABLE;
+    enum err e = load_stored(m, name, source, is_portable, &machine, &reason);
+    if (is_portable && e != ERR_OK && e != ERR_IO) {
+        /* An earlier cluster version accepted this source. Failing would stop every node, so all of
+         * them keep the earlier rules for it, and the leader reports a problem. */
+        e = load_stored(m, name, source, false, &machine, &reason);
+    }
+    if (e == ERR_OK) {
         machine->st = new_st(m, machine->info.name);
         struct machine_call call = {.body = attach, .ctx = machine->st, .errmsg = &reason};
         e = machine_call(m, &call);

@@ -30,6 +30,7 @@ struct machine {
     enum machine_activity activity;
     bool is_bundled;         /* has the name of a state machine that moonkeeper provides */
     bool is_builtin_kv;      /* machine/kv.h */
+    bool is_portable;        /* was loaded under the rules of MACHINES_VERSION_PORTABLE */
     bool precise_metering;   /* needs per-instruction metering; see cost.h */
     uint64_t load_units;     /* cost of loading the source */
     uint64_t estimated_cost; /* see machines_estimated_cost() */
@@ -74,6 +75,7 @@ struct machine_call {
     void *ctx;
     uint64_t instructions_max;      /* 0 for the command limit */
     bool precise_metering;          /* meter every instruction; see cost.h */
+    bool is_portable;               /* see struct machine */
     bool tracks_tables;             /* see machine_tracks_tables() */
     size_t source_bytes;            /* source size of the called state machine */
     struct coverage_file *coverage; /* of the called state machine, or NULL */
@@ -116,8 +118,11 @@ struct machines *machine_host_new(const struct machines_options *options, struct
 
 /* Compiles and runs source, then freezes its result. The caller owns *out, whose st is NULL.
  * Errors: INVALID, TOO_LARGE, IO. */
-enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
-                      struct errmsg *errmsg);
+enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
+                      struct machine **out, struct errmsg *errmsg);
+/* Like machine_load(), in a temporary host. */
+enum err machine_check_source(struct bytes source, bool is_portable, struct machine_info *out,
+                              struct errmsg *errmsg);
 /* Frees a state machine that is not in the list. Accepts NULL. */
 void machine_unload(struct machines *m, struct machine *machine);
 

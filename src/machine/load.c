@@ -9,6 +9,7 @@
 #include "base/assert.h"
 #include "lua/compile.h"
 #include "machine/internal.h"
+#include "machine/sandbox/bytecode.h"
 #include "machine/sandbox/freeze.h"
 #include "machine/sandbox/source.h"
 
@@ -19,6 +20,7 @@ struct load_context {
     struct machines *m;
     struct bytes source;
     struct buffer translated;
+    struct buffer bytecode;
     struct machine *machine;
     struct errmsg *errmsg;
 };
@@ -44,11 +46,30 @@ static bool is_bundled_name(const char *name)
            strcmp(name, AUTH_APPS_MACHINE) == 0;
 }
 
-/* Compiles and runs the source under chunk_name, and pushes its result. */
-static void run_source(lua_State *L, const struct load_context *l, const char *chunk_name)
+/* Replaces the compiled chunk on top of the stack with its normalized form. [-1, +1, e] */
+static void normalize_chunk(lua_State *L, struct load_context *l)
 {
+    struct errmsg reason;
+    buffer_clear(&l->bytecode);
+    if (machine_bytecode_normalize(L, -1, &l->bytecode, &reason) != ERR_OK) {
+        luaL_error(L, "%s", reason.text);
+    }
+    lua_pop(L, 1);
+    if (luaL_loadbufferx(L, (const char *)l->bytecode.data, l->bytecode.size, "", "b") != LUA_OK) {
+        lua_error(L);
+    }
+}
+
+/* Compiles and runs the source under chunk_name, and pushes its result. */
+static void run_source(lua_State *L, struct load_context *l, const char *chunk_name)
+{
+    const struct meter before = l->m->run.meter;
     if (compile_chunk(L, buffer_bytes(&l->translated), chunk_name) != LUA_OK) {
         lua_error(L);
+    }
+    if (l->machine->is_portable) {
+        l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
+        normalize_chunk(L, l);
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, l->m->environment_ref);
     lua_setupvalue(L, -2, 1); /* _ENV, the one upvalue of every main function */
@@ -237,8 +258,8 @@ static enum err load(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
-enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
-                      struct errmsg *errmsg)
+enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
+                      struct machine **out, struct errmsg *errmsg)
 {
     *out = NULL;
     if (source.size > MACHINE_SOURCE_BYTES_MAX) {
@@ -246,9 +267,10 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
                           MACHINE_SOURCE_BYTES_MAX);
     }
     struct load_context l = {.m = m, .source = source, .errmsg = errmsg};
-    enum err e = machine_source_translate(source, &l.translated, errmsg);
+    enum err e = machine_source_translate(source, is_portable, &l.translated, errmsg);
     if (e == ERR_OK) {
         l.machine = NEW(struct machine);
+        l.machine->is_portable = is_portable;
         l.machine->init_ref = LUA_NOREF;
         l.machine->migrate_ref = LUA_NOREF;
         l.machine->migrate_step_ref = LUA_NOREF;
@@ -260,6 +282,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
                                     .ctx = &l,
                                     .instructions_max = LOAD_INSTRUCTIONS_MAX,
                                     .precise_metering = true,
+                                    .is_portable = is_portable,
                                     .source_bytes = source.size,
                                     .coverage = l.machine->coverage,
                                     .errmsg = errmsg};
@@ -272,6 +295,7 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         l.machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + source.size;
     }
     buffer_close(&l.translated);
+    buffer_close(&l.bytecode);
     if (e != ERR_OK) {
         machine_unload(m, l.machine);
         return e == ERR_IO ? ERR_IO : ERR_INVALID;
@@ -295,7 +319,8 @@ void machine_unload(struct machines *m, struct machine *machine)
     free(machine);
 }
 
-enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg)
+enum err machine_check_source(struct bytes source, bool is_portable, struct machine_info *out,
+                              struct errmsg *errmsg)
 {
     struct machines_options options = {.state = NULL};
     struct machines *m = machine_host_new(&options, errmsg);
@@ -303,7 +328,7 @@ enum err machines_check(struct bytes source, struct machine_info *out, struct er
         return ERR_IO;
     }
     struct machine *machine = NULL;
-    enum err e = machine_load(m, source, &machine, errmsg);
+    enum err e = machine_load(m, source, is_portable, &machine, errmsg);
     if (e == ERR_OK) {
         ASSERT(machine != NULL);
         *out = machine->info;
@@ -311,4 +336,9 @@ enum err machines_check(struct bytes source, struct machine_info *out, struct er
     }
     machines_free(m);
     return e;
+}
+
+enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg)
+{
+    return machine_check_source(source, true, out, errmsg);
 }

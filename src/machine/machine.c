@@ -449,6 +449,9 @@ void machines_write_list(const struct machines *m, struct buffer *out)
         write_text_field(out, "name", info->name);
         write_u64_field(out, "version", info->version);
         write_text_field(out, "hash", hash);
+        if (m->cluster_version >= MACHINES_VERSION_PORTABLE && !m->list[i]->is_portable) {
+            write_bool_field(out, "is_unportable", true);
+        }
         maintenance_write_fields(m, m->list[i], out);
         map_end(map);
     }

@@ -40,6 +40,9 @@ struct state;
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
 #define MACHINES_CLUSTER_VERSION 3
+/* From this version (release 0.4), results, error messages and costs are independent of the Lua
+ * release, the C library and the CPU. See "Portability" in README.md. */
+#define MACHINES_VERSION_PORTABLE 3
 /* From this version (release 0.3), users' state machines see st as tracked tables (st.h), can
  * fail with `return nil, err`, and can be migrated in steps or removed (maintenance.h). */
 #define MACHINES_VERSION_PLAIN_TABLES 2
@@ -74,7 +77,7 @@ struct machines *machines_new(const struct machines_options *options, struct err
 /* Accepts NULL. */
 void machines_free(struct machines *m);
 
-/* Stores a new cluster version, which applies from the next call. */
+/* Stores a new cluster version, which applies from the next call. If state machines are installed and the change crosses MACHINES_VERSION_PORTABLE, call machines_reload() next. */
 void machines_set_cluster_version(struct machines *m, uint32_t version);
 
 struct machine_info {
@@ -83,9 +86,14 @@ struct machine_info {
     uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Validates source before it is proposed. Does not access the state. Errors: ERR_INVALID (errmsg
+/* Validates source under the newest rules. Does not access the state. Errors: ERR_INVALID (errmsg
  * has the reason and line), ERR_TOO_LARGE. */
 enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
+
+/* Like machines_check(), under the rules of the current cluster version. Source that is already
+ * installed is always valid. */
+enum err machines_check_proposal(const struct machines *m, struct bytes source,
+                                 struct errmsg *errmsg);
 
 /* Like machines_check(), but also rejects names missing from the sandbox, even in unreachable
  * code. */
@@ -177,7 +185,7 @@ struct bytes machines_protected_prefixes(struct machines *m);
 /* Gets the i-th installed state machine in name order. Returns false if i is out of range. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);
 /* Appends the installed state machines as [{name, version, hash, state, error}, ...]. state is
- * "ready", "migrating" or "removing", and error is nil unless a migration step has failed. */
+ * "ready", "migrating" or "removing", and error is nil unless a migration step has failed. A state machine that cannot follow the portable rules also has the field is_unportable. */
 void machines_write_list(const struct machines *m, struct buffer *out);
 
 #endif

@@ -3,6 +3,7 @@
 #ifndef MK_MACHINE_RUN_H
 #define MK_MACHINE_RUN_H
 
+#include <math.h>
 #include <stdbool.h>
 #include <stdint.h>
 
@@ -32,6 +33,8 @@ struct machine_run {
     /* Set during an update that cannot be interrupted safely. pcall does not catch an error that
      * leaves it set, so the command is rolled back. */
     bool is_inconsistent;
+    bool is_portable;        /* the rules of MACHINES_VERSION_PORTABLE apply */
+    const void *root_call;   /* Lua's outermost call record; see cost.c */
     bool tracks_tables;      /* st is a tracked table (st.h) */
     uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
@@ -74,6 +77,18 @@ static inline void machine_charge(lua_State *L, uint64_t units)
 static inline void machine_charge_bytes(lua_State *L, size_t size_bytes)
 {
     machine_charge(L, 1 + size_bytes / 16);
+}
+
+/* Clears the sign if the value at index is a NaN. The CPU chooses that sign and the C library prints
+ * it, so this must precede every conversion of a number to text. [-0, +0, -] */
+static inline void machine_normalize_nan(lua_State *L, int index)
+{
+    if (lua_type(L, index) == LUA_TNUMBER && isnan(lua_tonumber(L, index)) &&
+        machine_current_run(L)->is_portable) {
+        index = lua_absindex(L, index);
+        lua_pushnumber(L, fabs(NAN));
+        lua_replace(L, index);
+    }
 }
 
 #endif

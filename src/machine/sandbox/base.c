@@ -10,7 +10,9 @@
 #include "lua/value.h"
 #include "machine/packed.h"
 #include "machine/run.h"
+#include "machine/sandbox/cost.h"
 #include "machine/sandbox/freeze.h"
+#include "machine/sandbox/opcode.h"
 #include "machine/sandbox/sandbox.h"
 #include "machine/sandbox/source.h"
 #include "machine/st.h"
@@ -83,6 +85,32 @@ static int length_operator(lua_State *L)
     return 1;
 }
 
+/* -_LEN: returns "". This is the last operand of every concatenation (operands.h), so the others
+ * are still unconverted in the caller's registers. A __concat metamethod cannot do this: Debian
+ * 12's Lua uses freed memory if the stack moves during one. */
+static int prepare_concatenation(lua_State *L)
+{
+    lua_Debug caller;
+    lua_getstack(L, 1, &caller);
+    const uint32_t concat = machine_cost_next_instruction(&caller);
+    luaL_argcheck(L, opcode_of(concat) == OPCODE_CONCAT, 1, "not in a concatenation");
+    size_t size_bytes = 0;
+    for (int i = 1; i < operand_b(concat); i++) {
+        lua_settop(L, 0);
+        lua_getlocal(L, &caller, operand_a(concat) + i);
+        int type = lua_type(L, 1);
+        if (type == LUA_TSTRING) {
+            size_bytes += lua_rawlen(L, 1);
+        } else if (type == LUA_TNUMBER && !lua_isinteger(L, 1)) {
+            machine_normalize_nan(L, 1);
+            lua_setlocal(L, &caller, operand_a(concat) + i);
+        }
+    }
+    machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
+    lua_pushliteral(L, "");
+    return 1;
+}
+
 static void push_length_operator(lua_State *L)
 {
     static const char type;
@@ -91,6 +119,8 @@ static void push_length_operator(lua_State *L)
     lua_newtable(L);
     lua_pushcfunction(L, length_operator);
     lua_setfield(L, -2, "__pow");
+    lua_pushcfunction(L, prepare_concatenation);
+    lua_setfield(L, -2, "__unm");
     lua_pushboolean(L, 0);
     lua_setfield(L, -2, "__metatable");
     lua_setmetatable(L, -2);
@@ -272,6 +302,7 @@ static int base_tostring(lua_State *L)
                           st_is_proxy(L, 1) ? "st table" : luaL_typename(L, 1));
     }
     machine_charge(L, type == LUA_TNUMBER ? 16 : 1);
+    machine_normalize_nan(L, 1);
     luaL_tolstring(L, 1, NULL);
     return 1;
 }
@@ -401,6 +432,10 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
     split_words(list, &words);
     value_key_push(L, key);
     const char *name = lua_tostring(L, -1), *suggestion = nearest_name(name, words.at, words.count);
+    if (machine_current_run(L)->is_portable) {
+        /* Only the last part of a message may exceed MACHINE_COST_MESSAGE_BYTES. */
+        name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
+    }
     lua_createtable(L, 0, 2);
     lua_pushliteral(L, "rejected");
     lua_setfield(L, -2, "code");
@@ -419,6 +454,7 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
  * ignored. Reports the smallest such key, because iteration order differs between nodes. */
 static int mk_only(lua_State *L)
 {
+    machine_normalize_nan(L, 2);
     const char *list = luaL_checkstring(L, 2);
     struct value_key key, unknown = {0};
     bool found = false;

@@ -1,8 +1,10 @@
 #include "machine/sandbox/bytecode.h"
 
 #include <lauxlib.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/bytes.h"
 #include "machine/run.h"
 #include "machine/sandbox/cost.h"
@@ -13,7 +15,9 @@ enum {
     UPVALUES_MAX = 256,
     NESTING_MAX = 200, /* the compiler's own limit on nested functions */
     NO_ROOT_UPVALUE = 0,
-    ABSOLUTE_LINE = 0x80, /* replaces a line difference; the line is in the next table */
+    ABSOLUTE_LINE = 0x80,     /* replaces a line difference; the line is in the next table */
+    RELATIVE_LINES_MAX = 128, /* Lua's search relies on an absolute line at this interval. */
+    REGISTERS_MAX = 256,
 };
 
 enum constant {
@@ -33,6 +37,10 @@ struct dump {
     struct machine_bytecode *found;
     void (*visit_line)(void *ctx, int64_t line); /* may be NULL */
     void *ctx;
+    bool has_environment_name; /* a constant is "_ENV" */
+    size_t scope_bytes;        /* size of the ends of scopes, which depends on the release */
+    struct buffer *normalized; /* receives a copy with new line tables; may be NULL */
+    const uint8_t *copied;     /* end of the input that the copy covers */
 };
 
 static const uint8_t *consume(struct dump *d, size_t size_bytes)
@@ -69,12 +77,17 @@ static size_t consume_size(struct dump *d)
     }
 }
 
-static void skip_string(struct dump *d)
+static struct bytes consume_string(struct dump *d)
 {
     size_t size = consume_size(d); /* length + 1, or 0 for NULL */
-    if (size > 1) {
-        consume(d, size - 1);
-    }
+    const uint8_t *text = size > 1 ? consume(d, size - 1) : NULL;
+    return bytes_of(text, text != NULL ? size - 1 : 0);
+}
+
+/* Like Lua, compares only up to the first NUL. */
+static bool is_environment_name(struct bytes text)
+{
+    return text.size >= 4 && memcmp(text.data, "_ENV", text.size > 4 ? 5 : 4) == 0;
 }
 
 static void skip_constants(struct dump *d)
@@ -91,7 +104,7 @@ static void skip_constants(struct dump *d)
             break;
         case CONSTANT_SHORT_STRING:
         case CONSTANT_LONG_STRING:
-            skip_string(d);
+            d->has_environment_name |= is_environment_name(consume_string(d));
             break;
         default:
             d->bad = true;
@@ -99,11 +112,66 @@ static void skip_constants(struct dump *d)
     }
 }
 
+static void add_size(struct buffer *out, uint64_t size)
+{
+    for (int shift = 63; shift > 0; shift -= 7) {
+        if (size >> shift != 0) {
+            buffer_add_u8(out, size >> shift & 0x7f);
+        }
+    }
+    buffer_add_u8(out, (uint8_t)(size | 0x80));
+}
+
+/* Gives each call the line of the last instruction that named the function's register. The code of
+ * the arguments names only other registers. */
+static void move_calls(struct bytes code, int64_t *lines)
+{
+    int64_t register_lines[2 * REGISTERS_MAX] = {0}; /* indexed by A + B */
+    for (size_t i = 0; i < code.size / 4; i++) {
+        uint32_t instruction;
+        memcpy(&instruction, code.data + 4 * i, sizeof instruction);
+        enum opcode opcode = opcode_of(instruction);
+        if (opcode == OPCODE_CALL || opcode == OPCODE_TAILCALL) {
+            lines[i] = register_lines[operand_a(instruction)];
+        } else if (opcode != OPCODE_JMP && opcode != OPCODE_EXTRAARG) { /* These have no A. */
+            for (int r = opcode == OPCODE_LOADNIL ? operand_b(instruction) : 0; r >= 0; r--) {
+                register_lines[operand_a(instruction) + r] = lines[i];
+            }
+        }
+    }
+}
+
+/* Appends the tables that read_lines() parses. */
+static void write_lines(int64_t line, const int64_t *lines, size_t count, struct buffer *out)
+{
+    struct buffer absolute = {0};
+    size_t absolute_count = 0;
+    add_size(out, count);
+    for (size_t i = 0; i < count; i++) {
+        int64_t difference = lines[i] - line;
+        line = lines[i];
+        if (i % RELATIVE_LINES_MAX != 0 && difference > INT8_MIN && difference <= INT8_MAX) {
+            buffer_add_u8(out, (uint8_t)difference);
+        } else {
+            buffer_add_u8(out, ABSOLUTE_LINE);
+            add_size(&absolute, i);
+            add_size(&absolute, (uint64_t)line);
+            absolute_count++;
+        }
+    }
+    add_size(out, absolute_count);
+    buffer_add_bytes(out, buffer_bytes(&absolute));
+    buffer_close(&absolute);
+}
+
 /* Reads one signed byte per instruction, which is the difference from the previous line, and then
  * the table of absolute lines. */
-static void read_lines(struct dump *d, int64_t line, bool is_vararg)
+static void read_lines(struct dump *d, struct bytes code, int64_t first_line, bool is_vararg)
 {
-    size_t count = consume_size(d);
+    const uint8_t *start = d->at;
+    const size_t count = code.size / 4;
+    int64_t *lines = alloc_resize(NULL, count, sizeof *lines), line = first_line;
+    d->bad = consume_size(d) != count || d->bad;
     const uint8_t *differences = consume(d, count);
     consume_size(d); /* number of absolute lines */
     for (size_t i = 0; i < count && !d->bad; i++) {
@@ -113,22 +181,32 @@ static void read_lines(struct dump *d, int64_t line, bool is_vararg)
         } else {
             line += (int8_t)differences[i];
         }
+        lines[i] = line;
         /* Hooks start after the instruction that prepares the variable arguments. */
         if (d->visit_line != NULL && !(is_vararg && i == 0)) {
             d->visit_line(d->ctx, line);
         }
     }
+    if (d->normalized != NULL && !d->bad) {
+        buffer_add(d->normalized, d->copied, (size_t)(start - d->copied));
+        d->copied = d->at;
+        move_calls(code, lines);
+        write_lines(first_line, lines, count, d->normalized);
+    }
+    free(lines);
 }
 
 static void skip_names(struct dump *d)
 {
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* local variables */
-        skip_string(d);
+        consume_string(d);
         consume_size(d);
+        const uint8_t *scope_end = d->at;
         consume_size(d);
+        d->scope_bytes += (size_t)(d->at - scope_end);
     }
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* names of upvalues */
-        skip_string(d);
+        consume_string(d);
     }
 }
 
@@ -179,7 +257,7 @@ static void scan_instructions(struct dump *d, struct bytes code, const struct up
 /* Parses a function prototype. outer is NULL for the root function. */
 static void read_function(struct dump *d, const struct upvalues *outer, int nesting)
 {
-    skip_string(d); /* source */
+    consume_string(d); /* source */
     int64_t first_line = (int64_t)consume_size(d);
     consume_size(d); /* last line */
     consume_byte(d); /* parameters */
@@ -214,7 +292,7 @@ static void read_function(struct dump *d, const struct upvalues *outer, int nest
     for (size_t left = consume_size(d); left > 0 && !d->bad; left--) {
         read_function(d, &up, nesting + 1);
     }
-    read_lines(d, first_line, is_vararg);
+    read_lines(d, code, first_line, is_vararg);
     skip_names(d);
 }
 
@@ -239,13 +317,16 @@ static size_t read_dump(lua_State *L, int index, struct dump *d)
     lua_pushvalue(L, index);
     lua_dump(L, add_to_buffer, &bytes, 0);
     lua_pop(L, 1);
-    d->at = bytes.data;
+    d->at = d->copied = bytes.data;
     d->end = bytes.data + bytes.size;
     const uint8_t *header = consume(d, HEADER_BYTES);
     d->bad = d->bad || !is_supported_header(header);
     consume_byte(d); /* upvalues of the root */
     read_function(d, NULL, 0);
     d->bad = d->bad || d->at != d->end;
+    if (d->normalized != NULL) {
+        buffer_add(d->normalized, d->copied, (size_t)(d->end - d->copied));
+    }
     size_t size = bytes.size;
     buffer_close(&bytes);
     return size;
@@ -256,8 +337,23 @@ enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_byteco
     *out = (struct machine_bytecode){.assigned_upvalue = NO_ROOT_UPVALUE};
     struct dump d = {.found = out};
     size_t size = read_dump(L, index, &d);
+    size -= machine_current_run(L)->is_portable ? d.scope_bytes : 0;
     machine_charge(L, 1 + size / 4);
     return d.bad ? ERR_VERSION : ERR_OK;
+}
+
+enum err machine_bytecode_normalize(lua_State *L, int index, struct buffer *out,
+                                    struct errmsg *errmsg)
+{
+    struct machine_bytecode unused = {0};
+    struct dump d = {.found = &unused, .normalized = out};
+    read_dump(L, index, &d);
+    if (d.has_environment_name) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "the literal \"_ENV\" is not available in state machines; write \"_\" .. \"ENV\"");
+    }
+    return d.bad ? err_format(errmsg, ERR_VERSION, "unsupported Lua bytecode format") : ERR_OK;
 }
 
 enum err machine_bytecode_visit_lines(lua_State *L, int index,

@@ -11,6 +11,7 @@
 
 #include <lua.h>
 
+#include "base/bytes.h"
 #include "base/err.h"
 
 struct machine_bytecode {
@@ -21,6 +22,13 @@ struct machine_bytecode {
 /* Analyzes the Lua function at index, charging by code size. [-0, +0, e] Errors: VERSION
  * (unsupported dump format). */
 enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_bytecode *out);
+
+/* Appends a dump of the Lua function at index in which each call has the line of the expression
+ * that yields the called function. Error messages show that line, and the compiler's own choice
+ * depends on its release. Instructions are not changed. [-0, +0, -]
+ * Errors: VERSION, INVALID (has the constant "_ENV", which releases describe differently). */
+enum err machine_bytecode_normalize(lua_State *L, int index, struct buffer *out,
+                                    struct errmsg *errmsg);
 
 /* Calls visit with the source line of each instruction that can cause a line event, in the Lua
  * function at index and in its nested functions. Works in any Lua state. [-0, +0, -] Errors:

@@ -12,6 +12,9 @@ enum {
     /* Sampling interval. It is prime so that loops are not always sampled at the same instruction.
      * A final partial interval is not charged. */
     INSTRUCTIONS_PER_STEP = 997,
+    /* 400,000 values. Lua allows a million, but its behavior near that limit depends on the release
+     * and on earlier commands. The margin exceeds the growth between two calls of the hook. */
+    STACK_BYTES_MAX = 400000 * 16,
 };
 
 /* Leading fields of Lua's CallInfo for a Lua function. */
@@ -27,6 +30,31 @@ struct call_record {
 static const uint32_t *instruction_at(const lua_Debug *ar)
 {
     return ((const struct call_record *)(const void *)ar->i_ci)->next_instruction - 1;
+}
+
+uint32_t machine_cost_next_instruction(const lua_Debug *ar)
+{
+    return instruction_at(ar)[1];
+}
+
+void machine_cost_open(lua_State *L)
+{
+    lua_Debug ar;
+    lua_getstack(L, 0, &ar);
+    machine_current_run(L)->root_call =
+        ((const struct call_record *)(const void *)ar.i_ci)->previous;
+}
+
+/* Exhausts the budget if the stack is too large. A command could catch any other error and go on to
+ * recurse further. */
+static void check_stack_size(lua_State *L, const lua_Debug *ar)
+{
+    const struct machine_run *run = machine_current_run(L);
+    const struct call_record *root = run->root_call, *call = (const void *)ar->i_ci;
+    if (run->is_portable &&
+        (const char *)call->function - (const char *)root->function > STACK_BYTES_MAX) {
+        machine_charge(L, UINT64_MAX);
+    }
 }
 
 /* Varargs have negative indexes, and registers have positive indexes. [-0, +0, -] */
@@ -147,6 +175,7 @@ static void on_instruction(lua_State *L, lua_Debug *ar)
     const uint32_t *at = instruction_at(ar);
     machine_current_run(L)->meter.removed += removes_element(L, ar, *at) ? 1 : 0;
     machine_charge(L, base_cost(*at) + operand_cost(L, ar, at));
+    check_stack_size(L, ar);
     machine_collect(machine_current_run(L)->machines);
 }
 
@@ -155,6 +184,7 @@ static void on_sample(lua_State *L, lua_Debug *ar)
     machine_current_run(L)->meter.removed +=
         removes_element(L, ar, *instruction_at(ar)) ? INSTRUCTIONS_PER_STEP : 0;
     machine_charge(L, INSTRUCTIONS_PER_STEP * base_cost(*instruction_at(ar)));
+    check_stack_size(L, ar);
     machine_collect(machine_current_run(L)->machines);
 }
 

@@ -12,15 +12,26 @@
 #define MK_MACHINE_SANDBOX_COST_H
 
 #include <stdbool.h>
+#include <stdint.h>
 
 #include <lua.h>
 
 enum {
     /* Shorter strings incur no extra cost. */
     MACHINE_COST_STRING_BYTES = 2048,
+    /* Under the portable rules, the allocator does not charge for shorter strings; the operations
+     * that create them do. Lua builds messages from pieces whose size depends on its release, and
+     * caches C strings by their address. */
+    MACHINE_COST_MESSAGE_BYTES = 512,
     /* Number of values an instruction may process at no extra cost. */
     MACHINE_COST_VALUES = 16,
 };
+
+/* Prepares a new Lua state for metering. Call it from the outermost C function. [-0, +0, -] */
+void machine_cost_open(lua_State *L);
+
+/* Returns the instruction after the one that the Lua function of an activation record is executing. */
+uint32_t machine_cost_next_instruction(const lua_Debug *ar);
 
 /* Installs the metering hook, which examines every instruction if precise is true. Safe to call
  * from the allocator. */

@@ -26,7 +26,8 @@ enum opcode {
     OPCODE_SHR = 45,
     OPCODE_UNM = 49,
     OPCODE_BNOT = 50,
-    OPCODE_CONCAT = 53,
+    OPCODE_CONCAT = 53, /* A B: B registers */
+    OPCODE_JMP = 56,
     OPCODE_EQ = 57,
     OPCODE_LT = 58,
     OPCODE_LE = 59,
@@ -37,6 +38,7 @@ enum opcode {
     OPCODE_FORPREP = 74,
     OPCODE_SETLIST = 78, /* A B: B = 0 stores all values up to top */
     OPCODE_VARARG = 80,  /* A C: C = 0 copies all variable arguments */
+    OPCODE_EXTRAARG = 82,
 };
 
 static inline enum opcode opcode_of(uint32_t instruction)

@@ -13,11 +13,20 @@
 #define READ_ONLY_LIBRARY "the libraries are read-only"
 #define READ_ONLY_GLOBALS "global variables are read-only; store persistent data in st"
 
+/* Upvalue: the original function, in which the C compiler decides which argument is checked first. */
+static int math_fmod(lua_State *L)
+{
+    if (machine_current_run(L)->is_portable) {
+        luaL_checknumber(L, 1);
+    }
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
 static void push_math(lua_State *L)
 {
     static const char *const names[] = {
-        "abs",  "ceil", "floor", "fmod", "max",       "maxinteger", "min", "mininteger",
-        "modf", "pi",   "huge",  "sqrt", "tointeger", "type",       "ult",
+        "abs",  "ceil", "floor", "max",  "maxinteger", "min",  "mininteger",
+        "modf", "pi",   "huge",  "sqrt", "tointeger",  "type", "ult",
     };
     lua_newtable(L);
     luaL_requiref(L, LUA_MATHLIBNAME, luaopen_math, 0);
@@ -25,6 +34,9 @@ static void push_math(lua_State *L)
         lua_getfield(L, -1, names[i]);
         lua_setfield(L, -3, names[i]);
     }
+    lua_getfield(L, -1, "fmod");
+    lua_pushcclosure(L, math_fmod, 1);
+    lua_setfield(L, -3, "fmod");
     lua_pop(L, 1);
 }
 

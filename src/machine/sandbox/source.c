@@ -3,6 +3,8 @@
 #include <stdbool.h>
 #include <string.h>
 
+#include "machine/sandbox/operands.h"
+
 /* The compiler scans a list for each jump and all enclosing functions for each name. These limits
  * keep worst-case compilation at about 100 ms. */
 enum { JUMPS_MAX = 4096, FUNCTIONS_NESTED_MAX = 16, BLOCKS_NESTED_MAX = 200 };
@@ -11,6 +13,7 @@ enum { JUMPS_MAX = 4096, FUNCTIONS_NESTED_MAX = 16, BLOCKS_NESTED_MAX = 200 };
 struct scan {
     const uint8_t *at;
     const uint8_t *end;
+    bool is_portable;
     unsigned line;
     unsigned jumps;
     unsigned functions; /* current function nesting depth */
@@ -84,8 +87,8 @@ static void skip_string(struct scan *s)
     while (s->at < s->end && *s->at != quote) {
         if (*s->at == '\\' && s->end - s->at > 1) {
             s->at++; /* skip the escaped character */
-        } else if (*s->at == '\n') {
-            return; /* unterminated; the compiler reports the error */
+        } else if (*s->at == '\n' && !s->is_portable) {
+            return; /* wrong after \z, but earlier cluster versions must not change */
         }
         step(s);
     }
@@ -101,6 +104,46 @@ static struct bytes scan_name(struct scan *s)
         s->at++;
     }
     return bytes_of(start, (size_t)(s->at - start));
+}
+
+static bool is_digit(uint8_t c)
+{
+    return c >= '0' && c <= '9';
+}
+
+/* The sign of an exponent is scanned as an operator, which does not end an operand either. */
+static void skip_numeral(struct scan *s)
+{
+    while (s->at < s->end && (is_name_byte(*s->at) || *s->at == '.')) {
+        s->at++;
+    }
+}
+
+/* Skips an operator, or any other single byte. */
+static void skip_symbol(struct scan *s)
+{
+    uint8_t c = *s->at++;
+    uint8_t following = s->at < s->end ? *s->at : 0;
+    if (c == '.' && following == '.') {
+        s->at += s->end - s->at > 1 && s->at[1] == '.' ? 2 : 1;
+    } else if ((following == '=' && (c == '=' || c == '~' || c == '<' || c == '>')) ||
+               (following == c && (c == '<' || c == '>' || c == '/'))) {
+        s->at++;
+    }
+}
+
+/* Skips white space and comments. */
+static void skip_blanks(struct scan *s)
+{
+    while (s->at < s->end) {
+        if (*s->at == ' ' || (*s->at >= '\t' && *s->at <= '\r')) {
+            step(s);
+        } else if (s->end - s->at > 1 && s->at[0] == '-' && s->at[1] == '-') {
+            skip_comment(s);
+        } else {
+            return;
+        }
+    }
 }
 
 static bool is_one_of(struct bytes name, const char *const *words)
@@ -139,20 +182,20 @@ static enum err check_word(struct scan *s, struct bytes word, struct errmsg *err
     return ERR_OK;
 }
 
-/* Scans the next token and sets *replacement if it must be rewritten. */
-static enum err scan_token(struct scan *s, const char **replacement, struct errmsg *errmsg)
+/* Skips and checks the next token. */
+static enum err scan_token(struct scan *s, struct errmsg *errmsg)
 {
     uint8_t c = *s->at;
     uint8_t following = s->end - s->at > 1 ? s->at[1] : 0;
-    if (c == '-' && following == '-') {
-        skip_comment(s);
+    if (s->is_portable && (is_digit(c) || (c == '.' && is_digit(following)))) {
+        skip_numeral(s);
     } else if (c == '"' || c == '\'') {
         skip_string(s);
     } else if (c == '[' && long_bracket_level(s) >= 0) {
         skip_long_bracket(s, long_bracket_level(s));
     } else if (is_name_byte(c)) {
         struct bytes name = scan_name(s);
-        if (bytes_is(name, "_ENV") || bytes_is(name, MACHINE_LENGTH_NAME)) {
+        if (c == '_' && (bytes_is(name, "_ENV") || bytes_is(name, MACHINE_LENGTH_NAME))) {
             return err_format(errmsg, ERR_INVALID,
                               "line %u: %.*s is not available in state machines", s->line,
                               (int)name.size, (const char *)name.data);
@@ -167,30 +210,41 @@ static enum err scan_token(struct scan *s, const char **replacement, struct errm
                           "depends on the CPU; use multiplication or shifts (1 << n)",
                           s->line);
     } else {
-        *replacement = c == '#' ? " " MACHINE_LENGTH_NAME "^" : NULL;
-        step(s);
+        skip_symbol(s);
     }
     return ERR_OK;
 }
 
-enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg)
+enum err machine_source_translate(struct bytes source, bool is_portable, struct buffer *out,
+                                  struct errmsg *errmsg)
 {
     /* Cache the global in a local for speed. Omit the newline to preserve line numbers. */
     const char *prologue = "local " MACHINE_LENGTH_NAME " <const> = " MACHINE_LENGTH_NAME " ";
     buffer_add_bytes(out, bytes_of_string(prologue));
-    struct scan s = {.at = source.data, .end = source.data + source.size, .line = 1};
-    while (s.at < s.end) {
+    struct scan s = {
+        .at = source.data, .end = source.data + source.size, .is_portable = is_portable, .line = 1};
+    struct operands operands = {0};
+    struct bytes token;
+    do {
         const uint8_t *start = s.at;
-        const char *replacement = NULL;
-        enum err e = scan_token(&s, &replacement, errmsg);
+        skip_blanks(&s);
+        buffer_add(out, start, (size_t)(s.at - start));
+        start = s.at;
+        enum err e = s.at < s.end ? scan_token(&s, errmsg) : ERR_OK;
         if (e != ERR_OK) {
             return e;
         }
-        if (replacement != NULL) {
-            buffer_add(out, replacement, strlen(replacement));
-        } else {
-            buffer_add(out, start, (size_t)(s.at - start));
+        token = bytes_of(start, (size_t)(s.at - start));
+        if (token.size == 1 && *start == '#') {
+            token = bytes_of_string(" " MACHINE_LENGTH_NAME "^");
         }
-    }
+        if (!is_portable) {
+            buffer_add_bytes(out, token);
+        } else if (!operands_add_token(&operands, token, out)) {
+            return err_format(errmsg, ERR_INVALID,
+                              "line %u: nesting is too deep (limit is %d brackets and blocks)",
+                              s.line, OPERANDS_NESTED_MAX - 1);
+        }
+    } while (token.size > 0);
     return ERR_OK;
 }

@@ -10,13 +10,16 @@
 #ifndef MK_MACHINE_SANDBOX_SOURCE_H
 #define MK_MACHINE_SANDBOX_SOURCE_H
 
+#include <stdbool.h>
+
 #include "base/bytes.h"
 #include "base/err.h"
 
 #define MACHINE_LENGTH_NAME "_LEN"
 
-/* Appends the rewritten source to out. Syntax errors are left for the compiler to report. Errors:
+/* Appends the rewritten source to out, including the rewrites of operands.h if is_portable is set. Syntax errors are left for the compiler to report. Errors:
  * INVALID, with the line and reason in errmsg. */
-enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg);
+enum err machine_source_translate(struct bytes source, bool is_portable, struct buffer *out,
+                                  struct errmsg *errmsg);
 
 #endif

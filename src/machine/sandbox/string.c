@@ -11,6 +11,13 @@
 
 enum { UNITS_PER_CONVERSION = 64, UNITS_PER_LONG_CONVERSION = 128 };
 
+static void normalize_arguments(lua_State *L)
+{
+    for (int i = lua_gettop(L); i > 0; i--) {
+        machine_normalize_nan(L, i);
+    }
+}
+
 /* Charges for all string arguments. */
 static void charge_arguments(lua_State *L)
 {
@@ -24,6 +31,7 @@ static void charge_arguments(lua_State *L)
 /* Upvalue: the original function, which must have no upvalues of its own. */
 static int call_original(lua_State *L)
 {
+    normalize_arguments(L);
     charge_arguments(L);
     int results = lua_tocfunction(L, lua_upvalueindex(1))(L);
     machine_charge(L, (uint64_t)results);
@@ -51,6 +59,7 @@ static int string_rep(lua_State *L)
 {
     size_t size;
     size_t separator_size;
+    normalize_arguments(L);
     luaL_checklstring(L, 1, &size);
     lua_Integer count = luaL_checkinteger(L, 2);
     luaL_optlstring(L, 3, "", &separator_size);
@@ -71,6 +80,7 @@ static int string_rep(lua_State *L)
 /* string.format(format, ...): rejects arguments that would print an address. */
 static int string_format(lua_State *L)
 {
+    normalize_arguments(L);
     size_t size;
     const char *at = luaL_checklstring(L, 1, &size);
     const char *end = at + size;
@@ -100,6 +110,44 @@ static int string_format(lua_State *L)
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
+/* ---- utf8.codes ------------------------------------------------------------------------------ */
+
+/* Lua 5.4.4 skips stray continuation bytes. These wrappers reject them, as later releases do. */
+
+static bool is_continuation(char byte)
+{
+    return ((uint8_t)byte & 0xc0) == 0x80;
+}
+
+/* Upvalue: the original iterator. */
+static int next_code(lua_State *L)
+{
+    machine_normalize_nan(L, 1);
+    int results = lua_tocfunction(L, lua_upvalueindex(1))(L);
+    if (results > 0) {
+        const char *first = lua_tostring(L, 1) + lua_tointeger(L, -2) - 1;
+        int leading_ones = __builtin_clz(~((uint32_t)(uint8_t)*first << 24));
+        if (is_continuation(first[leading_ones > 0 ? leading_ones : 1])) {
+            return luaL_error(L, "invalid UTF-8 code");
+        }
+    }
+    return results;
+}
+
+static int utf8_codes(lua_State *L)
+{
+    if (!machine_current_run(L)->is_portable) {
+        return call_original(L);
+    }
+    machine_normalize_nan(L, 1);
+    luaL_argcheck(L, !is_continuation(*luaL_checkstring(L, 1)), 1, "invalid UTF-8 code");
+    int results = call_original(L);
+    lua_pushvalue(L, -results);
+    lua_pushcclosure(L, next_code, 1);
+    lua_replace(L, -results - 1);
+    return results;
+}
+
 /* ---- metered pattern matching ---------------------------------------------------------------- */
 
 static struct meter *get_meter(lua_State *L)
@@ -121,7 +169,8 @@ static void on_exhausted(lua_State *L)
 static const struct string_budget budget = {.meter = get_meter,
                                             .exhausted = on_exhausted,
                                             .string_bytes_max = string_bytes_max,
-                                            .is_table = st_is_proxy};
+                                            .is_table = st_is_proxy,
+                                            .normalize = machine_normalize_nan};
 
 static int string_find(lua_State *L)
 {
@@ -186,12 +235,14 @@ void machine_string_push(lua_State *L)
 
 void machine_utf8_push(lua_State *L)
 {
-    static const char *const stock[] = {"char", "codes", "len", "offset", NULL};
+    static const char *const stock[] = {"char", "len", "offset", NULL};
+    static const char *const codes[] = {"codes", NULL};
     static const char *const many[] = {"codepoint", NULL};
     lua_newtable(L);
     luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 0);
     wrap(L, stock, call_original);
     wrap(L, many, call_original_multi);
+    wrap(L, codes, utf8_codes);
     lua_getfield(L, -1, "charpattern");
     lua_setfield(L, -3, "charpattern");
     lua_pop(L, 1);

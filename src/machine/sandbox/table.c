@@ -17,6 +17,7 @@ static void check_table(lua_State *L, int index)
 static int table_concat(lua_State *L)
 {
     check_table(L, 1);
+    machine_normalize_nan(L, 2);
     size_t separator_size;
     const char *separator = luaL_optlstring(L, 2, "", &separator_size);
     lua_Integer from = luaL_optinteger(L, 3, 1);
@@ -32,6 +33,7 @@ static int table_concat(lua_State *L)
         }
         machine_charge(L, lua_type(L, -1) == LUA_TNUMBER ? 16 : 1);
         size_t size;
+        machine_normalize_nan(L, -1);
         lua_tolstring(L, -1, &size);
         size += i < to ? separator_size : 0;
         machine_charge_bytes(L, size);

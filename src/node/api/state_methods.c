@@ -275,10 +275,9 @@ void method_load(const struct call *c, struct params *p)
         call_reject_params(c, o.error);
         return;
     }
-    struct machine_info info;
     struct errmsg errmsg = {""};
     guardian_page_set_work(c->n, GUARDIAN_WORK_QUERY);
-    enum err err = machines_check(source, &info, &errmsg);
+    enum err err = machines_check_proposal(c->n->machines, source, &errmsg);
     guardian_page_set_work(c->n, GUARDIAN_WORK_NONE);
     if (err != ERR_OK) {
         call_reply_status(c, err, errmsg.text);

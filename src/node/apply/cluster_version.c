@@ -30,6 +30,13 @@ void cluster_version_apply(struct node *n, const struct entry *e)
     }
     machines_set_cluster_version(n->machines, version);
     n->cluster_version.current = version;
+    /* The version affects compilation, and a node that restarts would compile the sources again. */
+    struct errmsg errmsg = {""};
+    enum err err = machines_reload(n->machines, &errmsg);
+    if (err != ERR_OK) {
+        apply_stop(n, err, errmsg.text);
+        return;
+    }
     log_info(n->ports.log, "cluster version upgraded", log_u64("version", version));
 }
 

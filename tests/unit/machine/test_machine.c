@@ -743,7 +743,7 @@ static void recursion_limit_is_independent_of_caller(void **ctx)
     install_m(h, "apply = { lua = function() local function f(n) return 1 + f(n + 1) end f(1) end,"
                  " c = function() local function f() return (pcall(f)) end return f() end,"
                  " pattern = function() return ('x'):rep(100, ('y'):rep(10)) ~= nil end }");
-    assert_rejected(h, "m", "lua", "nil", ERR_REJECTED, "stack overflow");
+    assert_rejected(h, "m", "lua", "nil", ERR_REJECTED, "instruction limit");
     assert_applies(h, "m", "c", "nil", "true");
     assert_applies(h, "m", "pattern", "nil", "true");
     host_free(h);

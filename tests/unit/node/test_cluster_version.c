@@ -118,6 +118,49 @@ static void member_of_an_unsupported_release_is_reported(void **ctx)
     rig_end(c);
 }
 
+static void load_machine(struct cluster *c, const char *name, const char *expression)
+{
+    char params[256];
+    snprintf(params, sizeof params,
+             "[\"local v = %s return { name = '%s', version = 1, apply = { "
+             "f = function(st) st.v = v return v end } }\"]",
+             expression, name);
+    assert_int_equal(rig_call(c, 0, "load", params).err, ERR_OK);
+}
+
+static void assert_command_returns(struct cluster *c, const char *params, const char *expected)
+{
+    struct reply reply = rig_call(c, 0, "propose", params);
+    assert_int_equal(reply.err, ERR_OK);
+    assert_non_null(strstr(reply.result, expected));
+}
+
+/* The simulator compares the states after each entry, including the replayed ones. */
+static void installed_machines_become_portable_at_the_same_index(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(10);
+    o.max_cluster_version = MACHINES_VERSION_PORTABLE - 1;
+    struct cluster *c = rig_start_with(&o);
+    load_machine(c, "nan", "0/0 .. -(0/0)");
+    load_machine(c, "old", "'_ENV'"); /* The portable rules reject this source. */
+    for (uint32_t i = 0; i < 3; i++) {
+        assert_command_returns(c, "[\"nan\",\"f\",{}]", "-nan");
+        restart_with_version(c, i, MACHINES_VERSION_PORTABLE);
+    }
+    assert_int_equal(rig_call(c, 1, "snapshot", "[]").err, ERR_OK);
+    for (uint32_t i = 0; i < 3; i++) {
+        assert_command_returns(c, "[\"nan\",\"f\",{}]", "\"nannan\"");
+        assert_command_returns(c, "[\"old\",\"f\",{}]", "_ENV");
+        restart_with_version(c, i, MACHINES_VERSION_PORTABLE);
+    }
+    load_machine(c, "old", "'_ENV'"); /* as its app does at each start */
+    struct reply health = rig_call(c, cluster_leader(c), "health", "[]");
+    assert_non_null(strstr(health.result, "state machine old loads only"));
+    assert_null(strstr(health.result, "state machine nan"));
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -125,6 +168,7 @@ int main(void)
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
         cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
         cmocka_unit_test(member_of_an_unsupported_release_is_reported),
+        cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
