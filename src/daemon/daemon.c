@@ -19,6 +19,7 @@
 #include "daemon/reload.h"
 #include "daemon/scripts.h"
 #include "lua/embed.h"
+#include "machine/machine.h"
 #include "net/http/server.h"
 #include "net/peer/links.h"
 #include "net/rpc/server.h"
@@ -640,6 +641,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     d->loop = loop_new();
     d->budget = new_budget(d);
     budget_on_eviction(d->budget, on_eviction, d);
+    e = e != ERR_OK ? e : machines_self_test(errmsg);
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
         e = err_format(errmsg, ERR_IO, "cannot start the disk thread");

@@ -80,6 +80,10 @@ void machines_free(struct machines *m);
 /* Stores a new cluster version, which applies from the next call. If state machines are installed and the change crosses MACHINES_VERSION_PORTABLE, call machines_reload() next. */
 void machines_set_cluster_version(struct machines *m, uint32_t version);
 
+/* Checks that sample commands have the results and costs that the cluster version prescribes. Takes
+ * about a millisecond. Errors: ERR_VERSION. */
+enum err machines_self_test(struct errmsg *errmsg);
+
 struct machine_info {
     char name[MACHINE_NAME_BYTES_MAX + 1];
     uint64_t version;
