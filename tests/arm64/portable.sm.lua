@@ -4,7 +4,6 @@ local function attempt(f, ...)
 end
 
 local function combine(a, b)
-  -- Only the stored form of NaN is portable. Its text is not; see README.md.
   return { a + b, a - b, a * b, a / b, a % b, a // b, a * b + a, math.fmod(a, b), math.sqrt(a), a < b }
 end
 
