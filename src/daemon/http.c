@@ -202,7 +202,7 @@ static void get_leader(struct daemon_http *h, struct http_call *call,
                        const struct http_request *request)
 {
     (void)request;
-    bool leads = node_has_lease(h->node);
+    bool leads = node_has_lease(h->node) && node_quarantine(h->node) == NULL;
     daemon_http_text(call, leads ? 200 : 503, leads ? "leader\n" : "not the leader\n");
 }
 

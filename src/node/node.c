@@ -390,6 +390,7 @@ static const struct {
     {resync_deadline, resync_tick},
     {state_export_deadline, state_export_tick},
     {hash_check_deadline, hash_check_tick},
+    {divergence_deadline, divergence_tick},
     {quarantine_deadline, quarantine_tick},
     {skip_deadline, skip_tick},
     {disk_full_deadline, disk_full_tick},

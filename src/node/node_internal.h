@@ -10,6 +10,7 @@
 #include "node/apply/apply.h"
 #include "node/apply/cluster_version.h"
 #include "node/apply/commit_feed.h"
+#include "node/apply/divergence.h"
 #include "node/apply/hash_check.h"
 #include "node/apply/machine_timers.h"
 #include "node/apply/resync.h"
@@ -81,6 +82,7 @@ struct node {
     struct address_book address_book;
     struct rollback rollback;
     struct quarantine quarantine;
+    struct divergence divergence;
     struct peers peers;
     struct proposals proposals;
     struct reads reads;

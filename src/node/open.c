@@ -286,6 +286,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     roster_load(n);
     free(recovery.entries);
     e = address_book_load(ports->fs, &n->address_book, errmsg);
+    e = e != ERR_OK ? e : divergence_open(n, errmsg);
     e = e != ERR_OK ? e : quarantine_open(n, errmsg);
     if (e != ERR_OK) {
         node_free(n);

@@ -76,7 +76,7 @@ const struct node_method node_methods[] = {
      "wait until this node has applied all previously committed entries", method_barrier, 0},
     {"read_index", "any", "[timeout_ms], [\"linearizable\" or \"lease\"]", "an index",
      "return the index that must be applied before a consistent read", method_read_index,
-     METHOD_LEADER_ONLY},
+     METHOD_LEADER_ONLY | METHOD_IGNORES_STATE},
     {"transfer", "lead", "[id], [timeout_ms], [urgent]", "the new leader",
      "transfer leadership to the given node or the most up-to-date voter; first wait for the grace "
      "periods of leader-only work, or for at most 2 s if urgent",
@@ -97,7 +97,7 @@ const struct node_method node_methods[] = {
      "include entry min",
      method_state_read, 0},
     {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
-     method_snapshot_resync, 0},
+     method_snapshot_resync, METHOD_IGNORES_STATE},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",
      "skip a log entry that no node can apply", method_log_skip, METHOD_LEADER_ONLY},
     {"hooks", "observe", "[member id]", "[{app, event, name, state, ...}, ...]",
@@ -173,6 +173,15 @@ static void log_admin_request(const struct call *c, struct params p)
     node_log_admin_request(c->n, m->name, member, c->caller->user);
 }
 
+static bool is_refused_in_quarantine(const struct node *n, const struct node_method *method)
+{
+    if (node_quarantine(n) == NULL || (method->flags & METHOD_DIAGNOSTIC) != 0) {
+        return false;
+    }
+    return n->quarantine.reason != QUARANTINE_DIVERGED ||
+           (method->flags & METHOD_IGNORES_STATE) == 0;
+}
+
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller)
 {
@@ -188,7 +197,7 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
         call_reply_status(&c, ERR_INVALID, "params must be an array");
     } else if (c.method == NULL) {
         reject_unknown(&c);
-    } else if (node_quarantine(n) != NULL && (c.method->flags & METHOD_DIAGNOSTIC) == 0) {
+    } else if (is_refused_in_quarantine(n, c.method)) {
         call_reply_status(&c, ERR_STUCK, node_quarantine(n));
     } else if (*c.method->params == 0 && !params_end(&p)) {
         call_reject_params(&c, NULL);

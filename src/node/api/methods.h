@@ -19,6 +19,8 @@ enum {
     /* The method is read-only and clients poll it, so calls are not logged even if the method
      * requires the "admin" permission. */
     METHOD_POLLED = 4,
+    /* Does not use the replicated state, so it is available on a node that has diverged. */
+    METHOD_IGNORES_STATE = 8,
 };
 
 struct node_method {

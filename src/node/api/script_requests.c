@@ -170,6 +170,9 @@ static void dispatch_method(struct node *n, const struct script_request *request
     } else if (strcmp(request->method, "propose_remotely") == 0 && user == NULL &&
                node_quarantine(n) == NULL) {
         script_leases_propose_remotely(n, params, reply_to_script, c);
+    } else if (strcmp(request->method, "renew_leases") == 0 && node_quarantine(n) != NULL) {
+        node_reply_later(n, reply_to_script, c,
+                         &(struct node_reply){.err = ERR_STUCK, .message = node_quarantine(n)});
     } else if (strcmp(request->method, "renew_leases") == 0) {
         lease_renewals_propose(n, params, &caller);
     } else {

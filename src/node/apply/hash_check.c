@@ -13,6 +13,9 @@
 
 enum { CHECK_INTERVAL_US = 10000000, REPLY_TIMEOUT_US = 2000000 };
 
+static void start_check(struct node *n, raft_index index);
+static void clear_replies(struct hash_check *a);
+
 /* ---- sums ----------------------------------------------------------------------------------- */
 
 static bool is_zero(struct state_hash h)
@@ -119,6 +122,11 @@ void hash_check_restore_end(struct node *n)
     struct machine_sums old = n->hash_check.sums;
     n->hash_check.sums = n->hash_check.restoring;
     n->hash_check.restoring = old;
+    /* The running check and the last result describe the old state. */
+    clear_replies(&n->hash_check);
+    if (hash_check_has_diverged(n, n->id)) {
+        n->hash_check.diverged_index = n->hash_check.diverged_count = 0;
+    }
     for (int i = 0; i < HASH_CHECK_POINTS; i++) { /* Discard the old state's checkpoints. */
         slice_close(&n->hash_check.points[i].sums);
         n->hash_check.points[i].index = 0;
@@ -257,6 +265,9 @@ void hash_check_on_result(struct node *n, raft_id from, struct bytes params)
     }
     if (reader_end(&r) == ERR_OK && from == raft_leader(n->raft)) {
         record_result(n, &result);
+        if (hash_check_has_diverged(n, n->id) && !divergence_is_active(n)) {
+            start_check(n, result.diverged_index);
+        }
     }
 }
 
@@ -280,22 +291,38 @@ static void broadcast_result(struct node *n, const struct hash_check *result)
 
 /* ---- Running a check ------------------------------------------------------------------------- */
 
-/* Returns the most common state. The leader's reply comes first and wins ties. */
-static const struct hash_check_reply *find_majority(const struct hash_check *a)
+/* Returns the number of voters that have reported this state. */
+static uint32_t count_voters_with(const struct node *n, struct slice sums)
 {
+    const struct hash_check *a = &n->hash_check;
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < a->replies_count; i++) {
+        const struct membership_member *m = membership_find(members_current(n), a->replies[i].id);
+        count +=
+            m != NULL && m->voter && same_state(slice_bytes(sums), slice_bytes(a->replies[i].sums));
+    }
+    return count;
+}
+
+/* Returns the most common state among the voters. The local reply comes first and wins ties. */
+static const struct hash_check_reply *find_most_common(const struct node *n)
+{
+    const struct hash_check *a = &n->hash_check;
     const struct hash_check_reply *best = &a->replies[0];
     uint32_t best_count = 0;
     for (uint32_t i = 0; i < a->replies_count; i++) {
-        uint32_t count = 0;
-        for (uint32_t j = 0; j < a->replies_count; j++) {
-            count += same_state(slice_bytes(a->replies[i].sums), slice_bytes(a->replies[j].sums));
-        }
+        uint32_t count = count_voters_with(n, a->replies[i].sums);
         if (count > best_count) {
             best = &a->replies[i];
             best_count = count;
         }
     }
     return best;
+}
+
+static raft_index last_checkpoint(const struct node *n)
+{
+    return n->apply.last_applied - n->apply.last_applied % HASH_CHECK_INTERVAL;
 }
 
 static void clear_replies(struct hash_check *a)
@@ -305,14 +332,13 @@ static void clear_replies(struct hash_check *a)
     }
     a->replies_count = 0;
     a->check_index = 0;
+    a->check_number++;
 }
 
-static void finish_check(struct node *n)
+static void publish_result(struct node *n, struct bytes expected)
 {
     struct hash_check *a = &n->hash_check;
     struct hash_check result = {0};
-    const struct hash_check_reply *majority = find_majority(a);
-    struct bytes expected = slice_bytes(majority->sums);
     for (uint32_t i = 0; i < a->replies_count; i++) {
         struct bytes sums = slice_bytes(a->replies[i].sums);
         if (!same_state(sums, expected)) {
@@ -321,18 +347,38 @@ static void finish_check(struct node *n)
             find_diverged_machine(sums, expected, result.machine);
         }
     }
+    /* Agreement is announced too, because the members may hold an earlier leader's result. */
     bool all = a->replies_count == members_current(n)->count;
-    if (result.diverged_index != 0 || (a->diverged_index != 0 && all)) {
+    if (result.diverged_index != 0 || all) {
         broadcast_result(n, &result);
         record_result(n, &result);
     }
+}
+
+static void finish_check(struct node *n)
+{
+    struct hash_check *a = &n->hash_check;
+    const struct slice common = find_most_common(n)->sums;
+    const struct membership *members = members_current(n);
+    uint32_t voters = 0;
+    for (uint32_t i = 0; i < members->count; i++) {
+        voters += members->at[i].voter;
+    }
+    bool is_majority = 2 * count_voters_with(n, common) > voters;
+    bool differs = !same_state(slice_bytes(a->replies[0].sums), slice_bytes(common));
+    if (node_is_leader(n)) {
+        publish_result(n, slice_bytes(common));
+    }
     clear_replies(a);
+    if (is_majority && differs) {
+        divergence_on_detected(n);
+    }
 }
 
 struct check_request {
     struct node *n;
     raft_id id;
-    raft_index index;
+    uint64_t number;
 };
 
 static void on_reply(void *ctx, const struct node_reply *reply)
@@ -340,7 +386,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     const struct check_request q = *(struct check_request *)ctx;
     free(ctx);
     struct hash_check *a = &q.n->hash_check;
-    if (a->check_index != q.index) {
+    if (a->check_number != q.number) {
         return;
     }
     struct reader r = reader_of(reply->result);
@@ -363,15 +409,19 @@ static raft_index choose_index(struct node *n)
     a->last_index = now;
     return now - before < HASH_CHECK_INTERVAL || now < 2 * HASH_CHECK_INTERVAL
                ? now
-               : now - now % HASH_CHECK_INTERVAL - HASH_CHECK_INTERVAL;
+               : last_checkpoint(n) - HASH_CHECK_INTERVAL;
 }
 
-static void start_check(struct node *n)
+/* Compares the states at index, or at the last checkpoint if this node has moved on. */
+static void start_check(struct node *n, raft_index index)
 {
     struct hash_check *a = &n->hash_check;
     clear_replies(a);
-    raft_index index = choose_index(n);
     struct slice own = sums_at(n, index);
+    if (own.size == 0) {
+        index = last_checkpoint(n);
+        own = sums_at(n, index);
+    }
     if (own.size == 0) {
         return;
     }
@@ -386,7 +436,7 @@ static void start_check(struct node *n)
         const struct peer_link *link = peers_find(n, members->at[i].id);
         if (link != NULL && link->up && !peer_rpc_is_full(n)) {
             struct check_request *q = NEW(struct check_request);
-            *q = (struct check_request){.n = n, .id = link->id, .index = index};
+            *q = (struct check_request){.n = n, .id = link->id, .number = a->check_number};
             a->waiting++;
             peer_rpc_request(n, link->id, "state_compare", buffer_bytes(&params), REPLY_TIMEOUT_US,
                              on_reply, q);
@@ -401,7 +451,7 @@ void hash_check_tick(struct node *n, uint64_t now_us)
 {
     if (now_us >= hash_check_deadline(n)) {
         n->hash_check.check_us = now_us + CHECK_INTERVAL_US;
-        start_check(n);
+        start_check(n, choose_index(n));
     }
 }
 

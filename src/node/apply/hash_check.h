@@ -4,7 +4,11 @@
  * result:
  *
  *   request state_compare [index]                -> sums, or empty if unavailable
- *   notify  state_differs [index, machine, ids]  diverged nodes; index 0 if none
+ *   notify  state_diverged [index, machine, ids] diverged nodes; index 0 if none
+ *
+ * The result names the nodes that differ from the most common state, which may be a tie. A node
+ * that is named repeats the comparison itself, and withdraws from service (divergence.h) only if
+ * more than half of the voters agree on another state. This also works under an older leader.
  *
  * sums contains the overall hash followed by one hash per state machine, sorted by name. State
  * hashes are additive (state.h), so they are maintained incrementally. */
@@ -44,7 +48,8 @@ struct hash_check {
     struct machine_sums sums;
     struct machine_sums restoring; /* Sums of the state being restored. */
     struct hash_check_point points[HASH_CHECK_POINTS];
-    /* Check in progress on the leader. */
+    /* Check in progress. */
+    uint64_t check_number;  /* Distinguishes the replies to earlier checks. */
     uint64_t check_us;      /* Time of the next check. */
     raft_index check_index; /* 0 if no check is in progress. */
     raft_index last_index;  /* last_applied at the previous check. */

@@ -258,7 +258,8 @@ void resync_serve_chunk(struct node *n, const struct snapshot_chunk_request *par
         read++;
     }
     bool busy = read == n->exports.reads + EXPORTS_MAX;
-    const struct store_snapshot *s = busy ? NULL : pin_snapshot(n, part);
+    const struct store_snapshot *s =
+        busy || divergence_affects_snapshot(n) ? NULL : pin_snapshot(n, part);
     if (s == NULL || part->offset_bytes > s->bytes) {
         const struct node_reply rejection = {
             .err = busy ? ERR_BUSY : ERR_NOT_FOUND,

@@ -113,6 +113,7 @@ static void finish_install(struct node *n)
         apply_stop(n, reload_err, errmsg.text);
         return;
     }
+    divergence_on_state_replaced(n, true);
     stuck_clear(n);
     proposals_on_snapshot_installed(n);
     change_on_snapshot_installed(n);
@@ -144,6 +145,9 @@ static void finish_resync(struct node *n)
     if (reload_err != ERR_OK) {
         apply_stop(n, reload_err, errmsg.text);
         return;
+    }
+    if (in->load.incoming) {
+        divergence_on_state_replaced(n, false);
     }
     if (in->last.index > before) {
         snapshot_take_renew(n); /* Persist the new state so that it survives a restart. */

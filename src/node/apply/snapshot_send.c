@@ -259,7 +259,7 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
 static void on_timeout(struct node *n, struct snapshot_stream *s)
 {
     struct peer_link *link = stream_link(s);
-    if (!link->up || s->releasing || has_queued_chunks(n, s)) {
+    if (!link->up || s->releasing || has_queued_chunks(n, s) || divergence_affects_snapshot(n)) {
         s->due_us = node_now(n) + reply_timeout_us(n);
     } else if (s->held == NULL) {
         start_transfer(n, s);

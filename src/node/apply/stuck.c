@@ -9,6 +9,7 @@
 #include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 
 enum {
     CRASHES_MAX = 2, /* A single crash may be unrelated to the entry. */
@@ -123,6 +124,7 @@ enum err stuck_request_resync(struct node *n, struct errmsg *errmsg)
     }
     const struct entry none = {.kind = ENTRY_NOOP};
     stuck_enter(n, n->apply.last_applied + 1, &none, STUCK_REQUESTED);
+    divergence_on_resync_requested(n);
     return ERR_OK;
 }
 
@@ -188,6 +190,7 @@ static void on_peer_status(void *ctx, const struct node_reply *reply)
     if (link == NULL || reply->err != ERR_OK) {
         return;
     }
+    link->is_quarantined = view_get(view_get(reply->result, "quarantine"), "reason").size > 0;
     struct reader r = reader_of(reply->result);
     uint32_t fields = read_map(&r);
     for (uint32_t i = 0; i < fields && r.err == ERR_OK; i++) {
@@ -254,7 +257,8 @@ static void try_resync(struct node *n)
         raft_index applied;
         raft_id id = members->at[i].id;
         if (id != n->id && stuck_peer_applied(n, id, &applied) &&
-            applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id)) {
+            applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id) &&
+            !peers_find(n, id)->is_quarantined) {
             resync_begin(n, id);
             return;
         }
@@ -270,7 +274,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
         raft_index applied;
         const struct membership_member *m = &members->at[i];
         if (m->voter && m->id != n->id && stuck_peer_applied(n, m->id, &applied) &&
-            applied >= stuck_required_index(n)) {
+            applied >= stuck_required_index(n) && !peers_find(n, m->id)->is_quarantined) {
             n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
             log_warn(n->ports.log, "cannot apply the log; transferring leadership",
                      log_text("to", m->name));

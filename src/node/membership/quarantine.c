@@ -13,7 +13,8 @@ enum {
 static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_back",
                                            [QUARANTINE_DUPLICATE] = "duplicate",
                                            [QUARANTINE_ADDRESS_MISMATCH] = "address_mismatch",
-                                           [QUARANTINE_LOG_CONFLICT] = "log_conflict"};
+                                           [QUARANTINE_LOG_CONFLICT] = "log_conflict",
+                                           [QUARANTINE_DIVERGED] = "diverged"};
 
 /* ---- log conflicts -------------------------------------------------------------------------- */
 
@@ -107,6 +108,14 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
                    "older copy. The node will catch up after the next election; start all members, "
                    "or run moonkeeper transfer if there is a leader");
         return QUARANTINE_ROLLED_BACK;
+    }
+    if (divergence_is_active(n)) {
+        err_format(
+            message, ERR_STUCK,
+            "the state of %s has diverged from that of the majority. Copy its data directory for a "
+            "bug report, then run: moonkeeper snapshot resync --endpoints %s",
+            n->name, n->client_address[0] != 0 ? n->client_address : "CLIENT-ADDRESS");
+        return QUARANTINE_DIVERGED;
     }
     return QUARANTINE_NONE;
 }

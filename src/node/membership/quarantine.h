@@ -1,5 +1,4 @@
-/* Keeps a node out of service while its data directory may be a clone, an older copy, or the only
- * good copy. A quarantined node does not campaign, serve clients or run scripts. It keeps its peer
+/* Keeps a node out of service while its data directory may be a clone, an older copy, damaged or the only good copy. A quarantined node does not serve clients, run scripts or remain leader. It keeps its peer
  * links and answers `status`. Private to this directory. */
 #ifndef MK_NODE_MEMBERSHIP_QUARANTINE_H
 #define MK_NODE_MEMBERSHIP_QUARANTINE_H
@@ -23,6 +22,8 @@ enum quarantine_reason {
      * in the file "conflict", because a restarted node no longer knows its commit index and would
      * allow the leader to truncate the log. */
     QUARANTINE_LOG_CONFLICT,
+    /* The state differs from that of a majority (divergence.h). A resync ends the quarantine. */
+    QUARANTINE_DIVERGED,
 };
 
 struct quarantine {

@@ -101,6 +101,7 @@ struct singleton_model {
 };
 
 struct safety {
+    uint64_t corrupted_hosts; /* bitmask; see safety_set_corrupted() */
     struct world *world;
     struct timeline *timeline;
     struct safety_options options;

@@ -322,9 +322,14 @@ bool safety_log_is_disputed(const struct safety *s, raft_index index)
     return false;
 }
 
+void safety_set_corrupted(struct safety *s, uint64_t hosts)
+{
+    s->corrupted_hosts = hosts;
+}
+
 void safety_log_restored(struct safety *s, uint32_t host, raft_index last)
 {
-    if (last == 0 || s->failed) {
+    if (last == 0 || s->failed || (s->corrupted_hosts >> host & 1) != 0) {
         return;
     }
     s->stats.restored++;
@@ -351,6 +356,9 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
     world_mix(s->world, pos.index, hash);
     if (pos.index > s->committed_count) {
         safety_log_check(s, host);
+    }
+    if ((s->corrupted_hosts >> host & 1) != 0) {
+        return;
     }
     struct committed *c = committed_at(s, pos.index);
     if (c->applied_hash == 0 || (c->applied_hash != hash && safety_log_is_disputed(s, pos.index))) {

@@ -181,7 +181,8 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     track_step(s, host, core);
     track_snapshots(s, host, event, effects);
     raft_check(core);
-    if (node_quarantine(h->node) != NULL) { /* No simulated fault clones or rolls back a disk. */
+    /* No simulated fault clones or rolls back a disk. */
+    if (node_quarantine(h->node) != NULL && (s->corrupted_hosts >> host & 1) == 0) {
         safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
     }
     safety_time_check(s, host);

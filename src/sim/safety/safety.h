@@ -124,6 +124,9 @@ enum safety_app { SAFETY_LOCAL_APP, SAFETY_DEPLOYED_APP, SAFETY_APPS };
 /* Returns true if the app's hooks on the host have received the election events that apply now. */
 bool safety_knows_election(const struct safety *s, uint32_t host, enum safety_app app);
 
+/* Exempts the hosts in a bitmask from the checks of their state, which a test has modified. */
+void safety_set_corrupted(struct safety *s, uint64_t hosts);
+
 struct safety_stats {
     uint64_t steps;
     uint64_t elections;

@@ -1,0 +1,101 @@
+#include "node/apply/divergence.h"
+
+#include "base/min.h"
+#include "node/node_internal.h"
+
+enum { STEP_US = 250000, TRANSFER_TIMEOUT_US = 10000000 };
+
+enum err divergence_open(struct node *n, struct errmsg *errmsg)
+{
+    return marker_open(&n->divergence.stage, n, "diverged", errmsg);
+}
+
+bool divergence_is_active(const struct node *n)
+{
+    return n->divergence.stage.value != DIVERGENCE_NONE && n->divergence.repaired_index == 0;
+}
+
+bool divergence_affects_snapshot(const struct node *n)
+{
+    return divergence_is_active(n) ||
+           store_snapshot(n->store)->last.index < n->divergence.repaired_index;
+}
+
+void divergence_on_detected(struct node *n)
+{
+    if (!divergence_is_active(n)) {
+        n->divergence.repaired_index = 0;
+        marker_set(&n->divergence.stage, DIVERGENCE_DETECTED);
+        for (uint32_t i = 0; i < n->peers.links_count; i++) {
+            peers_stop_snapshot(n, n->peers.links[i]);
+        }
+        quarantine_review(n);
+        node_request_round(n);
+    }
+}
+
+void divergence_on_resync_requested(struct node *n)
+{
+    if (divergence_is_active(n)) {
+        marker_set(&n->divergence.stage, DIVERGENCE_RESYNC);
+    }
+}
+
+void divergence_on_state_replaced(struct node *n, bool is_saved)
+{
+    if (!divergence_is_active(n)) {
+        return;
+    }
+    /* In an idle cluster, a snapshot of the wrong state can have the same index as the peer's. Only
+     * a snapshot at a later index can replace it. */
+    raft_index wrong = store_snapshot(n->store)->last.index;
+    if (n->snapshot_take.root != NULL) {
+        wrong = max_u64(wrong, n->snapshot_take.save.last.index);
+    }
+    n->divergence.repaired_index = is_saved ? n->apply.last_applied : wrong + 1;
+}
+
+/* Tries the voters in turn, because one that is connected may still be unable to lead. */
+static void transfer_leadership(struct node *n)
+{
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        n->divergence.successor = (n->divergence.successor + 1) % members->count;
+        const struct membership_member *m = &members->at[n->divergence.successor];
+        const struct peer_link *link = peers_find(n, m->id);
+        if (m->voter && link != NULL && link->up && !hash_check_has_diverged(n, m->id)) {
+            log_warn(n->ports.log, "state has diverged; transferring leadership",
+                     log_text("to", m->name));
+            transfer_evacuate(n, m->id, TRANSFER_TIMEOUT_US, NULL, NULL);
+            return;
+        }
+    }
+}
+
+void divergence_tick(struct node *n, uint64_t now_us)
+{
+    struct divergence *d = &n->divergence;
+    marker_tick(&d->stage, now_us);
+    if (d->stage.value == DIVERGENCE_NONE || now_us < d->due_us) {
+        return;
+    }
+    d->due_us = now_us + STEP_US;
+    if (divergence_is_active(n)) {
+        if (transfer_can_evacuate(n)) {
+            transfer_leadership(n);
+        }
+        if (d->stage.value == DIVERGENCE_RESYNC) {
+            (void)stuck_request_resync(n, NULL); /* Fails if it is already in progress. */
+        }
+    } else if (!divergence_affects_snapshot(n)) {
+        marker_set(&d->stage, DIVERGENCE_NONE);
+    } else if (now_us >= n->snapshot_take.retry_us) {
+        snapshot_take_renew(n);
+    }
+}
+
+uint64_t divergence_deadline(const struct node *n)
+{
+    const struct divergence *d = &n->divergence;
+    return min_u64(d->stage.retry_us, d->stage.value != DIVERGENCE_NONE ? d->due_us : UINT64_MAX);
+}

@@ -1,0 +1,43 @@
+/* Handles a node whose state differs from that of a majority (hash_check.h). Private to src/node.
+ *
+ * The node is quarantined (quarantine.h) and gives its state to no peer. Its log is intact, so it
+ * still votes and replicates. It also campaigns, because it may have the longest log of a quorum,
+ * but it transfers leadership as soon as it has won.
+ *
+ *   NONE -> DETECTED     A hash check has failed.
+ *   DETECTED -> RESYNC   An operator has requested the repair, which then survives restarts.
+ *   RESYNC -> NONE       A peer's state has replaced this one, in memory and on disk.
+ *
+ * A snapshot from the leader has the same effect as a resync. The quarantine ends with the
+ * replacement in memory. */
+#ifndef MK_NODE_APPLY_DIVERGENCE_H
+#define MK_NODE_APPLY_DIVERGENCE_H
+
+#include "node/core/marker.h"
+
+/* The values are stored in the file "diverged". */
+enum divergence_stage { DIVERGENCE_NONE, DIVERGENCE_DETECTED, DIVERGENCE_RESYNC };
+
+struct divergence {
+    struct marker stage;
+    /* Lowest index at which a local snapshot is correct, or 0 if the state has not been replaced. */
+    raft_index repaired_index;
+    uint64_t due_us;    /* Time of the next step. */
+    uint32_t successor; /* Position in the membership of the last transfer's target. */
+};
+
+/* Blocks. Errors: CORRUPT, IO. */
+enum err divergence_open(struct node *n, struct errmsg *errmsg);
+/* Returns true if the state in memory is known to be wrong. */
+bool divergence_is_active(const struct node *n);
+/* Returns true if the local snapshot may contain the wrong state. */
+bool divergence_affects_snapshot(const struct node *n);
+/* Quarantines the node. Must not be called during a turn. */
+void divergence_on_detected(struct node *n);
+void divergence_on_resync_requested(struct node *n);
+/* Handles the installation of a peer's snapshot. is_saved: it is also the local snapshot. */
+void divergence_on_state_replaced(struct node *n, bool is_saved);
+void divergence_tick(struct node *n, uint64_t now_us);
+uint64_t divergence_deadline(const struct node *n);
+
+#endif
