@@ -60,9 +60,10 @@ static bool search(const struct call *c, const struct pattern *p, struct bytes s
 }
 
 /* Pushes capture i, or the whole match if the pattern has no captures. */
-static void push_capture(lua_State *L, const struct pattern *p, struct bytes subject,
+static void push_capture(const struct call *call, const struct pattern *p, struct bytes subject,
                          const struct pattern_match *match, uint32_t i)
 {
+    lua_State *L = call->L;
     struct pattern_capture c = {.start = match->start, .end = match->end};
     if (p->captures_count > 0) {
         c = match->captures[i];
@@ -72,18 +73,21 @@ static void push_capture(lua_State *L, const struct pattern *p, struct bytes sub
     } else if (c.end == NULL) {
         lua_pushinteger(L, c.start - subject.data + 1);
     } else {
+        if (call->budget->charge_capture != NULL) {
+            call->budget->charge_capture(L, (size_t)(c.end - c.start));
+        }
         lua_pushlstring(L, (const char *)c.start, (size_t)(c.end - c.start));
     }
 }
 
 /* Pushes all captures. If there are none and whole is set, pushes the whole match. */
-static int push_captures(lua_State *L, const struct pattern *p, struct bytes subject,
+static int push_captures(const struct call *c, const struct pattern *p, struct bytes subject,
                          const struct pattern_match *match, bool whole)
 {
     uint32_t count = p->captures_count == 0 && whole ? 1 : p->captures_count;
-    luaL_checkstack(L, (int)count, "too many captures");
+    luaL_checkstack(c->L, (int)count, "too many captures");
     for (uint32_t i = 0; i < count; i++) {
-        push_capture(L, p, subject, match, i);
+        push_capture(c, p, subject, match, i);
     }
     return (int)count;
 }
@@ -146,11 +150,11 @@ static int find_or_match(lua_State *L, const struct string_budget *budget, bool 
         return 1;
     }
     if (!find) {
-        return push_captures(L, p, subject, &match, true);
+        return push_captures(&c, p, subject, &match, true);
     }
     lua_pushinteger(L, match.start - subject.data + 1);
     lua_pushinteger(L, match.end - subject.data);
-    return 2 + push_captures(L, p, subject, &match, false);
+    return 2 + push_captures(&c, p, subject, &match, false);
 }
 
 int string_pattern_find(lua_State *L, const struct string_budget *budget)
@@ -182,7 +186,7 @@ static int next_match(lua_State *L)
         lua_pushinteger(L, match.end - subject.data);
         lua_copy(L, -1, lua_upvalueindex(3));
         lua_replace(L, lua_upvalueindex(4));
-        return push_captures(L, p, subject, &match, true);
+        return push_captures(&c, p, subject, &match, true);
     }
     lua_pushinteger(L, (lua_Integer)subject.size + 1);
     lua_replace(L, lua_upvalueindex(3));
@@ -253,7 +257,7 @@ static void add_template(struct substitution *s, const struct pattern_match *mat
         } else if (number > 0 && number >= s->p->captures_count) {
             luaL_error(L, "invalid capture index %%%d", (int)number + 1);
         } else {
-            push_capture(L, s->p, s->subject, match, number);
+            push_capture(&s->call, s->p, s->subject, match, number);
             add_value(s, -1);
             lua_pop(L, 1);
         }
@@ -268,9 +272,9 @@ static void add_replacement(struct substitution *s, const struct pattern_match *
     int top = lua_gettop(L);
     if (lua_type(L, 3) == LUA_TFUNCTION) {
         lua_pushvalue(L, 3);
-        lua_call(L, push_captures(L, s->p, s->subject, match, true), 1);
+        lua_call(L, push_captures(&s->call, s->p, s->subject, match, true), 1);
     } else {
-        push_capture(L, s->p, s->subject, match, 0);
+        push_capture(&s->call, s->p, s->subject, match, 0);
         lua_gettable(L, 3);
     }
     if (!lua_toboolean(L, -1)) {

@@ -21,6 +21,9 @@ struct string_budget {
     bool (*is_table)(lua_State *L, int index);
     /* Called before a value is converted to a string, and may replace it. May be NULL. */
     void (*normalize)(lua_State *L, int index);
+    /* Called before a capture is copied. Captures can overlap, so the cost of matching does not
+     * bound their size. May be NULL. */
+    void (*charge_capture)(lua_State *L, size_t size_bytes);
     /* See pattern.skips. False for state machines, whose costs must be equal in all releases. */
     bool skips;
     /* Additional cost of each match in gsub, with a string and with any other replacement. */

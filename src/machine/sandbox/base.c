@@ -106,7 +106,7 @@ static int prepare_concatenation(lua_State *L)
             lua_setlocal(L, &caller, operand_a(concat) + i);
         }
     }
-    machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
+    machine_cost_charge_string(L, size_bytes);
     lua_pushliteral(L, "");
     return 1;
 }
@@ -264,6 +264,11 @@ static int base_pcall(lua_State *L)
 /* Upvalue: the script's handler. */
 static int handle_error(lua_State *L)
 {
+    /* An error in the handler calls the handler again, without passing through finish_call(). */
+    struct machine_run *run = machine_current_run(L);
+    if (run->is_portable) {
+        meter_spend(&run->meter, run->error_units);
+    }
     if (!is_fatal_error(L)) {
         lua_pushvalue(L, lua_upvalueindex(1));
         lua_insert(L, 1);

@@ -45,6 +45,13 @@ void machine_cost_open(lua_State *L)
         ((const struct call_record *)(const void *)ar.i_ci)->previous;
 }
 
+void machine_cost_charge_string(lua_State *L, size_t size_bytes)
+{
+    if (machine_current_run(L)->is_portable) {
+        machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
+    }
+}
+
 /* Exhausts the budget if the stack is too large. A command could catch any other error and go on to
  * recurse further. */
 static void check_stack_size(lua_State *L, const lua_Debug *ar)

@@ -33,6 +33,10 @@ void machine_cost_open(lua_State *L);
 /* Returns the instruction after the one that the Lua function of an activation record is executing. */
 uint32_t machine_cost_next_instruction(const lua_Debug *ar);
 
+/* Charges for a new string, unless the allocator will. An operation must call this if its other
+ * costs do not grow with the size of the strings that it creates. [-0, +0, e] */
+void machine_cost_charge_string(lua_State *L, size_t size_bytes);
+
 /* Installs the metering hook, which examines every instruction if precise is true. Safe to call
  * from the allocator. */
 void machine_cost_begin(lua_State *L, bool precise);

@@ -6,6 +6,7 @@
 #include "lua/string_pattern.h"
 #include "lua/value.h"
 #include "machine/run.h"
+#include "machine/sandbox/cost.h"
 #include "machine/sandbox/sandbox.h"
 #include "machine/st.h"
 
@@ -170,7 +171,8 @@ static const struct string_budget budget = {.meter = get_meter,
                                             .exhausted = on_exhausted,
                                             .string_bytes_max = string_bytes_max,
                                             .is_table = st_is_proxy,
-                                            .normalize = machine_normalize_nan};
+                                            .normalize = machine_normalize_nan,
+                                            .charge_capture = machine_cost_charge_string};
 
 static int string_find(lua_State *L)
 {

@@ -227,6 +227,47 @@ static void commands_stay_within_time_and_memory_bounds(void **ctx)
     }
 }
 
+/* The allocator does not charge for strings of this size. Each operation that creates them must
+ * stay well below the 48 bytes per instruction from which host.c derives the memory limit. */
+static void short_strings_are_charged_by_size(void **ctx)
+{
+    (void)ctx;
+    enum { BYTES_PER_INSTRUCTION_MAX = 24 };
+    static const char *const statements[] = {
+        "t[i] = s .. i",
+        "local n = 1 << 63 t[i] = n..n..n..n..n..n..n..n..n..n..n..n..n..n..n..n..n..n..n..n",
+        "t[i] = { s:match(nested) }",
+        "t[i] = { s:gmatch(nested)() }",
+        "t[i] = { s:gsub(nested, function(...) t[-i] = { ... } end) }",
+        "t[i] = s:sub(2)",
+        "t[i] = ('%s.'):format(s)",
+        "t[i] = table.concat { s, s:sub(1, 1) }",
+        "t[i] = mk.copy { s, s, s, s }",
+        "t[i] = pairs { [s] = 1 }",
+        "st.s = st.s or s t[i] = st.s",
+        "st[s .. i] = 1 for key in pairs(st) do t[#t + 1] = key end",
+        "t[i] = select(2, pcall(error, s, 2))",
+        "local function h(m) i = i + 1000 t[i] = m error(s) end xpcall(h, h)",
+    };
+    for (size_t i = 0; i < sizeof statements / sizeof *statements; i++) {
+        struct host *h = host_new_limited(INSTRUCTIONS_MAX, 0);
+        struct buffer fields = {0};
+        buffer_add_format(&fields,
+                          "apply = { run = function(st) local t, s = {}, ('x'):rep(470) "
+                          "local nested = ('('):rep(32) .. '.+' .. (')'):rep(32) "
+                          "for i = 1, 1e9 do %s end end }",
+                          statements[i]);
+        install_m(h, buffer_text(&fields));
+        assert_rejected(h, "m", "run", "nil", ERR_REJECTED, "instruction limit");
+        size_t bytes = h->machines->memory.peak_bytes / INSTRUCTIONS_MAX;
+        if (bytes > BYTES_PER_INSTRUCTION_MAX) {
+            fail_msg("%s: %zu bytes per instruction", statements[i], bytes);
+        }
+        buffer_close(&fields);
+        host_free(h);
+    }
+}
+
 int main(int argc, char **argv)
 {
     name_filter = argc > 2 ? argv[2] : "";
@@ -236,6 +277,7 @@ int main(int argc, char **argv)
     }
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(commands_stay_within_time_and_memory_bounds),
+        cmocka_unit_test(short_strings_are_charged_by_size),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
