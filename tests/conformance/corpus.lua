@@ -46,6 +46,7 @@ add("comparison as a key",
   "return { LABEL[z == 0], LABEL[(z > 0)], LABEL[not (z < 1)], LABEL[true and z <= 0] }")
 add("_ENV as a key", "return ({ ['_\\69NV'] = {} })['_ENV'].x.y")
 add("power after \\z", "return 'a\\z\n', 2 ^ 0.5, ''")
+add("power through a field", "local t = { ['_LEN'] = 2 } return t. #0.5")
 add("length after \\z", "return { 'a\\z\n', #{ nil, nil, 3 }, '#' }")
 add("folded shifts", "return { 1 >> 0x8000000000000000, 1 << 0x8000000000000000, -1 >> 1, 1 << 64 }")
 add("nested brackets", "return " .. ("("):rep(250) .. "1" .. (")"):rep(250))
@@ -55,6 +56,8 @@ add("error in a handler", "local function f() error 'x' end return { xpcall(f, f
 add("stack overflow",
   "local function g() " .. ("local a, b, c, d, e, h, i, j, k, l, m, n, o, p, q z = 0 "):rep(12)
   .. "return 1 + g() end return try(g)")
+add("stack filled between two samples", "local n, gsub, unpack = 54, string.gsub, table.unpack "
+  .. "local function f() n = n - 1 gsub('x', 'x', f, n, unpack(args, 1, 7900)) end f()")
 add("concatenation while the stack grows",
   "local function f(n) local s = n .. nan if n < 3000 then s = f(n + 1) end return s end return f(1)")
 
@@ -64,7 +67,7 @@ add("bitwise operators among many constants", "local t, n = { " .. table.concat(
   .. "return { 1 | (n or 3), 12 & (n or 3), 5 ~ (n and n or 3), 8 | n, ~(n) * 0.5 }")
 
 -- Programs with the same name are recorded as one digest.
-for size = 130, 260 do
+for size = 130, 560 do
   local name = ("n"):rep(size)
   add("cost of messages", ("local %s return { try(function() %s() end), try(function() return st.%s.x end), "
     .. "try(mk.only, { %s = 1 }, 'a'), try(mk.only, { [('k'):rep(900)] = 1 }, '%s') }")

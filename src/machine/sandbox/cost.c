@@ -64,6 +64,13 @@ static void check_stack_size(lua_State *L, const lua_Debug *ar)
     }
 }
 
+void machine_cost_check_stack(lua_State *L)
+{
+    lua_Debug ar;
+    lua_getstack(L, 0, &ar);
+    check_stack_size(L, &ar);
+}
+
 /* Varargs have negative indexes, and registers have positive indexes. [-0, +0, -] */
 static bool has_value(lua_State *L, const lua_Debug *ar, int number)
 {

@@ -37,6 +37,10 @@ uint32_t machine_cost_next_instruction(const lua_Debug *ar);
  * costs do not grow with the size of the strings that it creates. [-0, +0, e] */
 void machine_cost_charge_string(lua_State *L, size_t size_bytes);
 
+/* Exhausts the budget if the stack is too large. A C function must call this before it returns up
+ * to MACHINE_VALUES_MAX values, because the hook may come too late. [-0, +0, e] */
+void machine_cost_check_stack(lua_State *L);
+
 /* Installs the metering hook, which examines every instruction if precise is true. Safe to call
  * from the allocator. */
 void machine_cost_begin(lua_State *L, bool precise);

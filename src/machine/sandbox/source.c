@@ -224,8 +224,9 @@ enum err machine_source_translate(struct bytes source, bool is_portable, struct 
     struct scan s = {
         .at = source.data, .end = source.data + source.size, .is_portable = is_portable, .line = 1};
     struct operands operands = {0};
-    struct bytes token;
+    struct bytes token = {0};
     do {
+        const struct bytes previous = token;
         const uint8_t *start = s.at;
         skip_blanks(&s);
         buffer_add(out, start, (size_t)(s.at - start));
@@ -236,6 +237,10 @@ enum err machine_source_translate(struct bytes source, bool is_portable, struct 
         }
         token = bytes_of(start, (size_t)(s.at - start));
         if (token.size == 1 && *start == '#') {
+            /* t.#x would become t._LEN ^ x, which is a power if the field is a number. */
+            if (is_portable && bytes_is(previous, ".")) {
+                return err_format(errmsg, ERR_INVALID, "line %u: <name> expected near '#'", s.line);
+            }
             token = bytes_of_string(" " MACHINE_LENGTH_NAME "^");
         }
         if (!is_portable) {

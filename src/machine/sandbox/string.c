@@ -52,6 +52,7 @@ static int call_original_multi(lua_State *L)
     if (from <= to && to - from >= MACHINE_VALUES_MAX) {
         return luaL_error(L, "too many results (limit is %d)", MACHINE_VALUES_MAX);
     }
+    machine_cost_check_stack(L);
     return call_original(L);
 }
 

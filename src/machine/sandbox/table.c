@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 
 #include "machine/run.h"
+#include "machine/sandbox/cost.h"
 #include "machine/sandbox/sandbox.h"
 #include "machine/st.h"
 
@@ -154,6 +155,7 @@ static int table_unpack(lua_State *L)
     if (count >= MACHINE_VALUES_MAX || !lua_checkstack(L, (int)count + 1)) {
         return luaL_error(L, "too many results to unpack");
     }
+    machine_cost_check_stack(L);
     machine_charge(L, count);
     for (lua_Unsigned i = 0; i <= count; i++) {
         lua_geti(L, 1, (lua_Integer)((lua_Unsigned)from + i));
