@@ -96,6 +96,13 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     return block;
 }
 
+/* Lua also reports LUA_ERRMEM if a command itself raises the string "not enough memory". */
+bool machine_is_memory_error(const struct machines *m, int status)
+{
+    bool has_failed = m->run.out_of_memory || m->failed_alloc.new_size != 0;
+    return status == LUA_ERRMEM && (has_failed || !m->run.is_portable);
+}
+
 /* Forces a collection when a large heap doubles in size, so that garbage does not push the heap
  * over the memory limit. */
 void machine_collect(struct machines *m)
@@ -190,7 +197,7 @@ static enum err finish_call(struct machines *m, struct frame *frame, int status)
     }
     if (m->run.meter.exhausted && !m->run.out_of_memory) {
         e = err_format(errmsg, ERR_REJECTED, "command exceeded the instruction limit");
-    } else if (status == LUA_ERRMEM) {
+    } else if (machine_is_memory_error(m, status)) {
         m->run.out_of_memory = true;
     } else if (status != LUA_OK) {
         /* Reading the error may allocate, so use a protected call. LUA_MINSTACK covers both

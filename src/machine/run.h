@@ -65,6 +65,9 @@ static inline struct machine_run *machine_current_run(lua_State *L)
     return *(struct machine_run **)lua_getextraspace(L);
 }
 
+/* Returns true if the status of a protected call means that an allocation has failed. */
+bool machine_is_memory_error(const struct machines *m, int status);
+
 /* Charges for work done in C. Raises an error if the budget is exhausted. [-0, +0, e] */
 static inline void machine_charge(lua_State *L, uint64_t units)
 {

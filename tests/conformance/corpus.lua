@@ -52,6 +52,8 @@ add("folded shifts", "return { 1 >> 0x8000000000000000, 1 << 0x8000000000000000,
 add("nested brackets", "return " .. ("("):rep(250) .. "1" .. (")"):rep(250))
 add("C stack overflow",
   "local n = 0 local function f() n = n + 1 return ('x'):gsub('x', f) end return { try(f), n }")
+add("text of a memory error", "error('not enough memory', 0)")
+add("text of a memory error, caught", "return { try(error, 'not enough memory', 0), try(id, 1) }")
 add("error in a handler", "local function f() error 'x' end return { xpcall(f, f) }")
 add("stack overflow",
   "local function g() " .. ("local a, b, c, d, e, h, i, j, k, l, m, n, o, p, q z = 0 "):rep(12)

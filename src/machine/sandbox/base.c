@@ -238,7 +238,8 @@ static bool is_fatal_error(lua_State *L)
 
 static int finish_call(lua_State *L, int status)
 {
-    if (status == LUA_ERRMEM && !machine_current_run(L)->meter.exhausted) {
+    if (machine_is_memory_error(machine_current_run(L)->machines, status) &&
+        !machine_current_run(L)->meter.exhausted) {
         machine_current_run(L)->out_of_memory = true;
     }
     if (is_fatal_error(L)) {
