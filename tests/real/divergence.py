@@ -17,9 +17,14 @@ from msgpack_rpc import Client, RpcError  # noqa: E402
 MACHINE = """local VALUE = ("original value"):upper() return { name = "m", version = 1,
   apply = { set = function(st) st.v = VALUE end }, query = { get = function(st) return st.v end } }"""
 ORIGINAL, MODIFIED = "ORIGINAL VALUE", "MODIFIED VALUE"
-APP = """local mk = require "moonkeeper"
+APP = """local mk, directory = require "moonkeeper", "%s/"
+mk.on("node_offline", function(event)
+  for _, peer in ipairs(mk.raft.status().peers) do -- Rollouts wait for the peers that are online here.
+    if peer.id == event.id and not peer.online then mk.exec.run { "touch", directory .. peer.id .. ".offline" } end
+  end
+end)
 mk.task.spawn(function()
-  mk.exec.spawn({ "sh", "-c", 'echo $$ >"$0"; exec sleep 600', "%s/" .. mk.info().id .. ".pid" }):wait()
+  mk.exec.spawn({ "sh", "-c", 'echo $$ >"$0"; exec sleep 600', directory .. mk.info().id .. ".pid" }):wait()
 end)"""
 READS = [("GET", "/kv/key?read=local", None),
          ("POST", "/v3/kv/range", json.dumps({"key": "a2V5", "serializable": True}))]
@@ -104,6 +109,7 @@ class Divergence(unittest.TestCase):
                 with watch:
                     while watch.fp is not None and watch.fp.readline() not in (b"", b"0\r\n"):
                         pass
+            wait_until(pathlib.Path(cluster.directory, victim.name + ".offline").exists, TIMEOUT, "node_offline")
             victim.stop()
             victim.start()
             self.assert_withdrawn(victim)

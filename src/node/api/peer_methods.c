@@ -101,6 +101,7 @@ static const struct {
     {"health", health_on_report},                /* See health/links.c. */
     {"online", presence_on_update},              /* [term, number, members] */
     {"state_diverged", hash_check_on_result},    /* See hash_check.h. */
+    {"withdrawn", divergence_on_peer_report},    /* [] */
     {"message", script_messages_receive},        /* [topic, payload] */
 };
 

@@ -3,7 +3,7 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 
-enum { STEP_US = 250000, TRANSFER_TIMEOUT_US = 10000000 };
+enum { STEP_US = 250000, REPORT_LIFETIME_US = 2000000, TRANSFER_TIMEOUT_US = 10000000 };
 
 enum err divergence_open(struct node *n, struct errmsg *errmsg)
 {
@@ -19,6 +19,31 @@ bool divergence_affects_snapshot(const struct node *n)
 {
     return divergence_is_active(n) ||
            store_snapshot(n->store)->last.index < n->divergence.repaired_index;
+}
+
+bool divergence_has_withdrawn(struct node *n, raft_id id)
+{
+    const struct peer_link *link = peers_find(n, id);
+    return link != NULL && node_now(n) < link->diverged_until_us;
+}
+
+void divergence_on_peer_report(struct node *n, raft_id from, struct bytes params)
+{
+    (void)params;
+    struct peer_link *link = peers_find(n, from);
+    if (link != NULL) {
+        link->diverged_until_us = node_now(n) + REPORT_LIFETIME_US;
+    }
+}
+
+static void report_to_peers(struct node *n)
+{
+    const struct bytes empty_array = bytes_of_string("\x90");
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        if (n->peers.links[i]->up) {
+            peer_rpc_notify(n, n->peers.links[i]->id, "withdrawn", empty_array);
+        }
+    }
 }
 
 void divergence_on_detected(struct node *n)
@@ -63,7 +88,7 @@ static void transfer_leadership(struct node *n)
         n->divergence.successor = (n->divergence.successor + 1) % members->count;
         const struct membership_member *m = &members->at[n->divergence.successor];
         const struct peer_link *link = peers_find(n, m->id);
-        if (m->voter && link != NULL && link->up && !hash_check_has_diverged(n, m->id)) {
+        if (m->voter && link != NULL && link->up && !divergence_has_withdrawn(n, m->id)) {
             log_warn(n->ports.log, "state has diverged; transferring leadership",
                      log_text("to", m->name));
             transfer_evacuate(n, m->id, TRANSFER_TIMEOUT_US, NULL, NULL);
@@ -81,6 +106,7 @@ void divergence_tick(struct node *n, uint64_t now_us)
     }
     d->due_us = now_us + STEP_US;
     if (divergence_is_active(n)) {
+        report_to_peers(n);
         if (transfer_can_evacuate(n)) {
             transfer_leadership(n);
         }

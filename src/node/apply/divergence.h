@@ -2,7 +2,8 @@
  *
  * The node is quarantined (quarantine.h) and gives its state to no peer. Its log is intact, so it
  * still votes and replicates. It also campaigns, because it may have the longest log of a quorum,
- * but it transfers leadership as soon as it has won.
+ * but it transfers leadership as soon as it has won. It repeats the notification "withdrawn" to
+ * its peers, so that the leader reports it as offline and scripts assign no work to it.
  *
  *   NONE -> DETECTED     A hash check has failed.
  *   DETECTED -> RESYNC   An operator has requested the repair, which then survives restarts.
@@ -32,6 +33,10 @@ enum err divergence_open(struct node *n, struct errmsg *errmsg);
 bool divergence_is_active(const struct node *n);
 /* Returns true if the local snapshot may contain the wrong state. */
 bool divergence_affects_snapshot(const struct node *n);
+/* Returns true if a peer has recently reported that it is in this quarantine. */
+bool divergence_has_withdrawn(struct node *n, raft_id id);
+/* Handles the notification "withdrawn". */
+void divergence_on_peer_report(struct node *n, raft_id from, struct bytes params);
 /* Quarantines the node. Must not be called during a turn. */
 void divergence_on_detected(struct node *n);
 void divergence_on_resync_requested(struct node *n);

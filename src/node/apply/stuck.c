@@ -9,7 +9,6 @@
 #include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
-#include "wire/view.h"
 
 enum {
     CRASHES_MAX = 2, /* A single crash may be unrelated to the entry. */
@@ -190,7 +189,6 @@ static void on_peer_status(void *ctx, const struct node_reply *reply)
     if (link == NULL || reply->err != ERR_OK) {
         return;
     }
-    link->is_quarantined = view_get(view_get(reply->result, "quarantine"), "reason").size > 0;
     struct reader r = reader_of(reply->result);
     uint32_t fields = read_map(&r);
     for (uint32_t i = 0; i < fields && r.err == ERR_OK; i++) {
@@ -258,7 +256,7 @@ static void try_resync(struct node *n)
         raft_id id = members->at[i].id;
         if (id != n->id && stuck_peer_applied(n, id, &applied) &&
             applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id) &&
-            !peers_find(n, id)->is_quarantined) {
+            !divergence_has_withdrawn(n, id)) {
             resync_begin(n, id);
             return;
         }
@@ -274,7 +272,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
         raft_index applied;
         const struct membership_member *m = &members->at[i];
         if (m->voter && m->id != n->id && stuck_peer_applied(n, m->id, &applied) &&
-            applied >= stuck_required_index(n) && !peers_find(n, m->id)->is_quarantined) {
+            applied >= stuck_required_index(n) && !divergence_has_withdrawn(n, m->id)) {
             n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
             log_warn(n->ports.log, "cannot apply the log; transferring leadership",
                      log_text("to", m->name));

@@ -28,10 +28,10 @@ struct peer_link {
     uint8_t incarnation[32]; /* Incarnation of the process that sent the last message, or zeros. */
     uint64_t full_since_us;  /* Time when the peer's disk became full. */
     uint64_t full_until_us;  /* Expiration of the disk-full report. */
-    bool is_quarantined;     /* Reported together with the applied index. */
-    raft_index applied;      /* Peer's last applied index; see stuck_peer_applied(). */
-    uint64_t applied_until_us;                   /* Expiration of that value. */
-    uint32_t max_version;                        /* Highest supported cluster version. */
+    uint64_t diverged_until_us; /* Expiration of the report; see divergence.h. */
+    raft_index applied;         /* Peer's last applied index; see stuck_peer_applied(). */
+    uint64_t applied_until_us;  /* Expiration of that value. */
+    uint32_t max_version;       /* Highest supported cluster version. */
     char client_address[MEMBER_ADDRESS_MAX + 1]; /* Empty until advertised. */
     char http_address[MEMBER_ADDRESS_MAX + 1];   /* Empty if unknown or disabled. */
     /* Last committed entry that the peer acknowledged; see rollback.h. */

@@ -51,7 +51,8 @@ static bool take_allowance(struct renewal_notices *notices, uint64_t now_us)
 
 void renewal_notices_on_applied(struct node *n, const struct entry *e, struct bytes result)
 {
-    if (e->seq == 0 || result.size > RESULT_BYTES_MAX || !node_is_leader(n)) {
+    if (e->seq == 0 || result.size > RESULT_BYTES_MAX || !node_is_leader(n) ||
+        divergence_is_active(n)) {
         return;
     }
     struct peer_link *peer = find_proposer(n, e);

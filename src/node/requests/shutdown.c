@@ -135,6 +135,13 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         confirm_leadership(n, timeout_us, reply, ctx);
         return;
     }
+    if (divergence_has_withdrawn(n, target)) {
+        const char *message = "cannot transfer leadership: the state of the target has diverged. "
+                              "Run moonkeeper status for the remedy";
+        node_reply_later(n, reply, ctx,
+                         &(struct node_reply){.err = ERR_REJECTED, .message = message});
+        return;
+    }
     /* A target that is about to connect is worth a short interruption of the work, but not a long one. */
     if (has_leader_work(n) && transfer_grace_us(n) > LONG_GRACE_US && !has_successor(n, target)) {
         const char *message = "cannot transfer leadership: the target must be a connected voter";

@@ -132,6 +132,25 @@ static void diverged_leader_withdraws_until_it_is_repaired(void **ctx)
     rig_end(c);
 }
 
+static void diverged_node_is_offered_neither_work_nor_leadership(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = rig_start(3);
+    uint32_t leader = cluster_leader(c), victim = (leader + 1) % 3, other = (leader + 2) % 3;
+    raft_id id = node_id(node_of(c, victim));
+    char target[128];
+    snprintf(target, sizeof target, "[\"%s\"]", node_of(c, victim)->name);
+    diverge(c, victim);
+    assert_true(cluster_run(c, 5 * SECOND));
+    assert_false(presence_is_online(node_of(c, other), id));
+    assert_int_equal(rig_call(c, leader, "transfer", target).err, ERR_REJECTED);
+    assert_int_equal(rig_call(c, victim, "snapshot_resync", "[]").err, ERR_OK);
+    assert_repaired(c, victim);
+    assert_true(presence_is_online(node_of(c, other), id));
+    assert_int_equal(rig_call(c, leader, "transfer", target).err, ERR_OK);
+    rig_end(c);
+}
+
 /* No snapshot can replace the corrupt one until another entry has been applied. */
 static void repair_of_an_idle_node_survives_a_restart(void **ctx)
 {
@@ -252,6 +271,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(divergence_is_reported_everywhere_and_repaired_by_resync),
         cmocka_unit_test(diverged_leader_withdraws_until_it_is_repaired),
+        cmocka_unit_test(diverged_node_is_offered_neither_work_nor_leadership),
         cmocka_unit_test(repair_of_an_idle_node_survives_a_restart),
         cmocka_unit_test(no_node_withdraws_without_a_majority),
         cmocka_unit_test(divergence_is_confirmed_during_writes_on_slow_links),
