@@ -7,6 +7,9 @@
 #include "base/err.h"
 #include "base/log.h"
 
+/* Registry key of the error metatable. */
+#define REPORT_ERROR_TYPE "moonkeeper.error"
+
 struct app;
 struct task;
 

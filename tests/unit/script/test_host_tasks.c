@@ -41,6 +41,20 @@ static void join_returns_results_or_error(void **state)
            50, "results 3", "3nilx", "err nil test.lua:5: oops", "kind table", "nil timeout");
 }
 
+/* At some depths, a metamethod call would move the stack; see error_concat.c. */
+static void errors_concatenate_at_every_stack_depth(void **state)
+{
+    (void)state;
+    EXPECT("local _, e = task.spawn(function() task.sleep(9) end):join(1)\n"
+           "local function f(n, x) return n == 0 and 'a' .. x .. 1 .. x .. x or f(n - 1, x) .. '' "
+           "end\n"
+           "for _, field in ipairs { 'reason', 'code', 'message' } do e[field] = nil\n"
+           "  for n = 0, 60 do assert(coroutine.wrap(f)(n, e) == f(0, tostring(e))) end\n"
+           "end\n"
+           "assert(not pcall(function() return e .. {} end)) log('all equal')",
+           10, "all equal");
+}
+
 static void unjoined_error_is_reported(void **state)
 {
     (void)state;
@@ -665,6 +679,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(main_chunk_runs_as_task),
         cmocka_unit_test(join_returns_results_or_error),
+        cmocka_unit_test(errors_concatenate_at_every_stack_depth),
         cmocka_unit_test(unjoined_error_is_reported),
         cmocka_unit_test(children_are_canceled_with_their_parent),
         cmocka_unit_test(child_tasks_outlive_parent_function),
