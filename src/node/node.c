@@ -476,6 +476,7 @@ static bool advance_state(struct node *n)
     /* No entry is applied during an installation, so the snapshot comes first. */
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
+    proposals_review_kv(n);
     /* These two calls decide whether reads may be served: catching up releases the reads that have
      * waited since startup, and entering quarantine fails all requests. */
     catch_up_round(n);

@@ -10,7 +10,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
-from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
+from hosts import CLIENT, Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import current_cluster_version, released_binary  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 from scheduling import suite  # noqa: E402
@@ -224,6 +224,22 @@ class Upgrade(ShopTest):
             for leader in nodes[0], nodes[-1]:
                 jobs.run_under(leader)
         jobs.verify(self)
+
+    def test_both_releases_apply_the_same_limit_to_transactions(self):
+        """The limit applies only if a node recognizes the installed kv state machine as a built-in one."""
+        for batch in range(10):
+            ops = [{"op": "set", "key": f"in_{batch}/{i}", "value": 1} for i in range(100)]
+            self.cli("propose", "kv", "txn", json.dumps({"ops": ops}))
+        self.assertEqual(self.first.stop(), 0)
+        self.first.start(binary=BINARY)
+        self.hosts.wait_settled(TIMEOUT)
+        self.cli("transfer", self.first.name)
+        costly = json.dumps({"ops": [{"op": "list", "prefix": "in_", "count_only": True}] * 20})
+        self.cli("propose", "kv", "txn", costly)  # Administrators have a higher limit.
+        for host in self.hosts.nodes:
+            result = moonkeeper("-e", f"{host.host}:{CLIENT}", "propose", "kv", "txn", costly,
+                                env={"MOONKEEPER_TOKEN": self.token})
+            self.assertIn("instruction limit", result.stderr, host.name)
 
     def test_backup_from_release_can_be_restored(self):
         backup = os.path.join(self.hosts.directory, "cluster.backup")

@@ -263,7 +263,8 @@ static void reject_no_space(struct node *n, const char *message)
 static void propose_batches(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    while (!p->blocked && node_is_leader(n)) {
+    /* Commands must not overtake an installation of kv. */
+    while (!p->blocked && !p->kv_is_undecided && node_is_leader(n)) {
         batch_build(n);
         if (p->batch.count == 0) {
             return;

@@ -20,7 +20,8 @@ enum {
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
     BATCH_DELAY_US = 1000000,
-    ABANDONED_US = 5000000, /* See expire_command(). */
+    NEW_LOG_ENTRIES_MAX = 2, /* The initial membership and the first leader's no-op. */
+    ABANDONED_US = 5000000,  /* See expire_command(). */
 };
 
 /* Returns the initial retransmission timeout, which covers a round trip, two disk writes and an
@@ -412,6 +413,8 @@ static void check_kv_installed(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct bytes source = bytes_of(n->options.kv_source, n->options.kv_source_size);
+    p->kv_is_undecided = p->kv_is_new = false;
+    p->kv_cluster_version = n->cluster_version.current;
     if (source.data == NULL) {
         return;
     }
@@ -427,11 +430,34 @@ static void check_kv_installed(struct node *n)
     if (count > 0 && machines_check(source, &builtin, NULL) != ERR_OK) {
         return; /* The built-in source is invalid; unit tests catch this. */
     }
-    p->install_kv = p->kv_is_new = true;
+    /* A member of the previous release would not recognize the new source as built in, and would
+     * apply it with other limits. An installed kv is therefore kept until the upgrade is complete. */
     for (size_t i = 0; i < count && machines_list(n->machines, i, &installed); i++) {
         if (strcmp(installed.name, builtin.name) == 0) {
-            p->install_kv = installed.version < builtin.version;
-            p->kv_is_new = false;
+            p->install_kv = installed.version < builtin.version &&
+                            n->cluster_version.current >= MACHINES_CLUSTER_VERSION;
+            return;
+        }
+    }
+    /* After a restart, the leader may not have replayed the installation yet. */
+    p->kv_is_undecided = raft_last_index(n->raft) > NEW_LOG_ENTRIES_MAX &&
+                         n->hook_events.ready_term != raft_current_term(n->raft);
+    p->install_kv = p->kv_is_new = !p->kv_is_undecided;
+}
+
+static bool is_kv_entry_pending(const struct node *n)
+{
+    return n->proposals.install_kv || n->apply.last_applied < n->proposals.install_index;
+}
+
+void proposals_review_kv(struct node *n)
+{
+    const struct proposals *p = &n->proposals;
+    if ((p->kv_is_undecided || p->kv_cluster_version != n->cluster_version.current) &&
+        node_is_leader(n) && !is_kv_entry_pending(n)) {
+        check_kv_installed(n);
+        if (!p->kv_is_undecided) {
+            node_request_round(n);
         }
     }
 }
@@ -439,7 +465,7 @@ static void check_kv_installed(struct node *n)
 bool proposals_is_installing_kv(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
-    return p->kv_is_new && (p->install_kv || n->apply.last_applied < p->install_index);
+    return p->kv_is_undecided || (p->kv_is_new && is_kv_entry_pending(n));
 }
 
 void proposals_leader_changed(struct node *n)
@@ -447,7 +473,7 @@ void proposals_leader_changed(struct node *n)
     struct proposals *p = &n->proposals;
     p->blocked = false;
     requeue_sent(n);
-    p->install_kv = p->kv_is_new = false;
+    p->install_kv = p->kv_is_new = p->kv_is_undecided = false;
     p->install_index = 0;
     if (node_is_leader(n)) {
         check_kv_installed(n);

@@ -93,11 +93,13 @@ struct proposals {
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;
     uint64_t forwarded_bytes;
-    bool install_kv;            /* Propose the built-in kv state machine first. */
-    bool kv_is_new;             /* kv was not installed when this node became leader. */
-    raft_index install_index;   /* Index of the entry that installs kv, or 0. */
-    bool blocked;               /* The core is busy until the next commit. */
-    uint64_t resend_timeout_us; /* Retransmission timeout for forwarded commands. */
+    bool install_kv;             /* Propose the built-in kv state machine first. */
+    bool kv_is_undecided;        /* The state lacks kv, but an unapplied entry may install it. */
+    uint32_t kv_cluster_version; /* Cluster version at which install_kv was decided. */
+    bool kv_is_new;              /* kv was not installed when this node became leader. */
+    raft_index install_index;    /* Index of the entry that installs kv, or 0. */
+    bool blocked;                /* The core is busy until the next commit. */
+    uint64_t resend_timeout_us;  /* Retransmission timeout for forwarded commands. */
     struct batch batch;
 };
 
@@ -134,6 +136,8 @@ void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, en
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome);
 void proposals_leader_changed(struct node *n);
+/* On the leader, decides again whether to install kv if the applied entries may have changed that. */
+void proposals_review_kv(struct node *n);
 /* Returns true while the first leader is still installing the kv state machine. Reads must wait
  * until the installation is complete. */
 bool proposals_is_installing_kv(const struct node *n);

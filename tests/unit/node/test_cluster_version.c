@@ -95,6 +95,44 @@ static void fence_key_requires_a_cluster_that_understands_it(void **ctx)
     rig_end(c);
 }
 
+static uint64_t kv_version(struct cluster *c)
+{
+    struct machine_info kv;
+    assert_true(machines_list(node_of(c, 0)->machines, 0, &kv));
+    return kv.version;
+}
+
+static void kv_is_upgraded_only_with_the_cluster_version(void **ctx)
+{
+    (void)ctx;
+    char source[] = "return { name = 'kv', version = 1, apply = {}, query = {} }";
+    struct cluster_options o = cluster_defaults(11);
+    o.max_cluster_version = MACHINES_CLUSTER_VERSION - 1;
+    o.kv_source = source;
+    o.kv_source_size = strlen(source);
+    struct cluster *c = rig_start_with(&o);
+    *strchr(source, '1') = '2';
+    restart_with_version(c, cluster_leader(c), MACHINES_CLUSTER_VERSION - 1);
+    assert_int_equal(kv_version(c), 1);
+
+    /* The next leader is elected before it has replayed its log. */
+    for (uint32_t i = 0; i < 3; i++) {
+        sim_process_terminate(cluster_host(c, i), SIM_END_GUARDIAN);
+    }
+    cluster_boot_all(c);
+    assert_true(cluster_run(c, 15 * SECOND));
+    assert_int_equal(kv_version(c), 1);
+
+    /* The upgrade completes without another election. */
+    const uint32_t leader = cluster_leader(c);
+    node_of(c, leader)->options.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    for (uint32_t i = 1; i < 3; i++) {
+        restart_with_version(c, (leader + i) % 3, MACHINES_CLUSTER_VERSION);
+    }
+    assert_int_equal(kv_version(c), 2);
+    rig_end(c);
+}
+
 static bool reports_outdated_peer(struct cluster *c)
 {
     struct problems problems = {0};
@@ -167,6 +205,7 @@ int main(void)
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
         cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
+        cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
         cmocka_unit_test(member_of_an_unsupported_release_is_reported),
         cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
     };
