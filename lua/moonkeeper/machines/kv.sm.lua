@@ -23,8 +23,8 @@
 -- consume their remaining TTL.
 --
 -- This file is the reference implementation. src/machine/kv.c provides a fast path that applies
--- only to this exact source text. After a release, any edit, even to a comment, requires a new
--- state machine version.
+-- only to known source texts. After a release, any edit, even to a comment, requires a new
+-- state machine version, a new cluster version, and the old hash in machine_kv_is_builtin().
 
 local error, type = error, type
 local math_type, format, only = math.type, string.format, mk.only
@@ -490,20 +490,17 @@ end
 
 -- ---- fences --------------------------------------------------------------------------------------
 
--- Returns false if the token is too high to have been issued. Tokens are log indexes, so a valid token
--- must be less than the current index. If a lock with this name is held, the token must also not
--- exceed the holder's token, which is the index of the oldest ticket.
-local function is_issued(st, name, token, meta)
+-- Returns the token of the lock's holder, which is the index of the oldest ticket, or nil.
+local function find_holder(st, name)
   local prefix, scanned = "lock/" .. name .. "/", 0
-  for key, record in mk.range(st.keys, prefix .. "0", prefix .. format("%016x", token)) do
+  for key, record in mk.range(st.keys, prefix .. "0", prefix .. "1") do
     scanned = scanned + 1
     if key == prefix .. format("%016x", record[CREATED]) then
-      return false
+      return record[CREATED]
     elseif scanned == TICKET_SCAN_MAX then
-      break
+      return nil
     end
   end
-  return token < meta.index
 end
 
 local function check_fence(st, fence, meta)
@@ -515,16 +512,19 @@ local function check_fence(st, fence, meta)
   if math_type(token) ~= "integer" or token < 1 then
     reject("fencing token must be a positive integer")
   end
-  local newest = st.fences[name]
-  if newest and newest > token then
+  -- A lock's holder counts before its first write, because it may already have read the protected keys.
+  local stored, holder = st.fences[name] or 0, find_holder(st, name)
+  local newest = holder and holder > stored and holder or stored
+  if newest > token then
     error({
       code = "fenced",
       message = format("stale token %d for fence %s: the current token is %d", token, name, newest),
       token = newest,
     })
   end
-  if newest ~= token then
-    if not is_issued(st, name, token, meta) then
+  if token > stored then
+    -- Tokens are log indexes, and those of a lock's waiters are not valid yet.
+    if token >= meta.index or holder and token > holder then
       reject(format("cannot raise fence %s: token %d has not been issued", name, token))
     end
     st.fences[name] = token
@@ -1080,7 +1080,7 @@ end
 
 return {
   name = "kv",
-  version = 1,
+  version = 2,
   init = init,
   apply = {
     set = set,
