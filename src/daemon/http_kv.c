@@ -15,7 +15,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { PARAMETERS_MAX = 8 };
+enum { PARAMETERS_MAX = 9 };
 
 /* ---- responses ------------------------------------------------------------------------------- */
 
@@ -163,7 +163,8 @@ static bool add_parameters(struct http_call *call, const struct http_request *re
         }
         uint64_t number;
         bool is_text = strcmp(*names, "id") == 0 || strcmp(*names, "read") == 0 ||
-                       strcmp(*names, "prefix") == 0 || strcmp(*names, "after") == 0;
+                       strcmp(*names, "prefix") == 0 || strcmp(*names, "after") == 0 ||
+                       strcmp(*names, "fence_key") == 0;
         if (!is_text && !daemon_http_number(call, request, *names, &number)) {
             return false;
         }
@@ -264,7 +265,7 @@ static const struct kv_method {
     {"/lease/", HTTP_DELETE, "lease_revoke", {NULL}, daemon_http_reply},
 };
 static const char *const read_options[] = {"read", "timeout_ms", NULL};
-static const char *const write_options[] = {"id", "timeout_ms", NULL};
+static const char *const write_options[] = {"id", "timeout_ms", "fence_key", NULL};
 
 /* Lists the parameters that the method accepts. */
 static void list_parameters(const struct kv_method *m, const char *known[PARAMETERS_MAX])

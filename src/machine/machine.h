@@ -48,6 +48,8 @@ struct state;
 #define MACHINES_VERSION_PLAIN_TABLES 2
 /* From this version, a command can be fenced with the key of a lock holder (wire/entry.h). */
 #define MACHINES_VERSION_FENCE_KEY 2
+/* From this version, all members accept the fence key of a run of leader-only work (wire/fence.h). */
+#define MACHINES_VERSION_FENCE_RUN 3
 uint32_t machines_cluster_version(const struct state *state);
 
 /* A name must start with a lowercase letter and may contain only lowercase letters, digits, '_',

@@ -48,6 +48,7 @@
 #include "node/requests/kv_history.h"
 #include "node/requests/kv_history_copy.h"
 #include "node/requests/kv_ranges.h"
+#include "node/requests/leader_runs.h"
 #include "node/requests/proposals.h"
 #include "node/requests/quota.h"
 #include "node/requests/reads.h"
@@ -95,6 +96,7 @@ struct node {
     struct hook_events hook_events;
     struct transfer transfer;
     struct delegated_leases delegated_leases;
+    struct leader_runs leader_runs;
     struct script_leases script_leases;
     struct change change;
     struct reconcile reconcile;

@@ -335,6 +335,7 @@ void node_free(struct node *n)
     hash_check_close(n);
     machine_timers_close(n);
     proposals_close(n);
+    leader_runs_close(n);
     reads_fail_all(n);
     peer_rpc_close(n);
     script_messages_close(n);

@@ -123,6 +123,12 @@ void entry_end_command(const struct entry_origin *origin, struct buffer *out)
     }
 }
 
+bool entry_has_fence_key(struct bytes payload)
+{
+    struct reader r = reader_of(payload);
+    return read_array(&r) == 5;
+}
+
 struct bytes entry_command(struct bytes payload, struct entry_origin *out)
 {
     *out = (struct entry_origin){0};

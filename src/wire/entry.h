@@ -55,6 +55,9 @@ struct entry_origin {
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
     bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };
+/* Returns true if the payload of an ENTRY_COMMAND has a fence key, without scanning the command. */
+bool entry_has_fence_key(struct bytes payload);
+
 /* These encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]],
  * [fence, [cmd, args], user, is_admin] or [fence, [cmd, args], user, is_admin, fence_key]. The
  * caller writes [cmd, args] between the two calls. */

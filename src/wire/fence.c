@@ -1,6 +1,8 @@
 #include "wire/fence.h"
 
 #include <errno.h>
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -38,4 +40,27 @@ void fence_write(const struct fence *f, struct buffer *out)
     } else if (fence_is_option(f)) {
         write_u64_field(out, "fence", f->token);
     }
+}
+
+#define RUN_PREFIX "run/"
+
+const char *fence_run_format(struct fence_run run, char out[FENCE_RUN_KEY_BYTES])
+{
+    snprintf(out, FENCE_RUN_KEY_BYTES, RUN_PREFIX "%c%" PRIu64, run.is_delegated ? 'd' : 's',
+             run.number);
+    return out;
+}
+
+bool fence_run_parse(struct bytes key, struct fence_run *out)
+{
+    const size_t kind_at = strlen(RUN_PREFIX);
+    char text[FENCE_RUN_KEY_BYTES] = "";
+    if (key.size <= kind_at || key.size >= sizeof text ||
+        memcmp(key.data, RUN_PREFIX, kind_at) != 0) {
+        return false;
+    }
+    memcpy(text, key.data, key.size);
+    *out = (struct fence_run){.is_delegated = text[kind_at] == 'd',
+                              .number = strtoull(text + kind_at + 1, NULL, 10)};
+    return bytes_is(key, fence_run_format(*out, text));
 }

@@ -26,6 +26,8 @@ const struct reason reasons[] = {
      "the result of a state machine is too large or cannot be encoded"},
     {"not_leader", ERR_FENCED, "stale fencing token: leadership has changed",
      "the fence belongs to an earlier leadership"},
+    {"run_ended", ERR_FENCED, "stale fence: this run of the leader-only work has ended",
+     "the fence belongs to an earlier run of leader-only work under the current leader"},
     {"not_holder", ERR_FENCED, "stale fencing token: the lock or singleton is no longer held",
      "the fence belongs to a former holder of a lock or singleton"},
     {"closed", ERR_UNREACHABLE, "the socket is closed*",

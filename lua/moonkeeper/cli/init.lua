@@ -63,6 +63,13 @@ function cli.fetch_grace_ms()
   return grace_ms
 end
 
+-- Returns the key of the lock, singleton or run of leader-only work from which this process has inherited
+-- the token, or nil.
+function cli.inherited_fence_key(token)
+  if not token or os.getenv "MOONKEEPER_FENCE" ~= tostring(token) then return nil end
+  return os.getenv "MOONKEEPER_FENCE_KEY"
+end
+
 -- Returns "1 host" or "2 hosts".
 function cli.plural(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
 

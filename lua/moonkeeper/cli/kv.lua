@@ -6,7 +6,7 @@ local KEY_BYTES_MAX = 1024 -- enforced by the state machine
 local CELL_BYTES_MAX = 256
 local DELETE_BATCH_KEYS = 1000
 local FENCE_FLAG = {
-  "fence", "LOCK:TOKEN", "fail if a newer holder of LOCK has written; omit LOCK: for a token from a script",
+  "fence", "LOCK:TOKEN", "fail if LOCK has a newer holder; omit LOCK: for $MOONKEEPER_FENCE",
 }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
@@ -34,10 +34,7 @@ local function prepare_change(key, flags)
   if not flags.fence then return { key = key } end
   local token, lock = cli.parse_fence(flags.fence)
   if lock then return { key = key, fence = { name = lock, token = token } } end
-  -- A program that a script has started under a lock or singleton also receives the key of that holder.
-  local is_inherited = os.getenv "MOONKEEPER_FENCE" == tostring(token)
-  local fence_key = is_inherited and os.getenv "MOONKEEPER_FENCE_KEY" or nil
-  return { key = key }, { fence = token, fence_key = fence_key }
+  return { key = key }, { fence = token, fence_key = cli.inherited_fence_key(token) }
 end
 
 local function propose_change(name, change, options)

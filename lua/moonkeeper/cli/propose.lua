@@ -7,6 +7,7 @@ local function run(args, flags)
     forward = not flags["no-forward"],
     fence = cli.integer_flag(flags, "fence", "an integer fencing token"),
   }
+  options.fence_key = cli.inherited_fence_key(options.fence)
   cli.print(cli.call_machine("propose", args[1], args[2], cli.machine_args(args[3]), options))
 end
 

@@ -9,13 +9,15 @@
 #include "cli/client/client.h"
 #include "cli/exec/supervise.h"
 #include "os/system_entropy.h"
+#include "wire/fence.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
 enum {
     STOP_MS = 5000,
-    POLL_US = 50000,     /* interval between requests */
-    RELEASE_US = 500000, /* release timeout; an unreleased lease expires */
+    POLL_US = 50000,      /* interval between requests */
+    START_POLL_US = 5000, /* interval while the node makes a new holder wait */
+    RELEASE_US = 500000,  /* release timeout; an unreleased lease expires */
     NAME_BYTES = 128,
 };
 
@@ -24,6 +26,8 @@ struct lead {
     uint64_t holder; /* random holder ID */
     uint64_t wait_until_us;
     uint64_t term;
+    bool must_wait;                      /* writes of earlier holders can still be applied */
+    char fence_key[FENCE_RUN_KEY_BYTES]; /* "" during an upgrade from release 0.3 */
     char node[NAME_BYTES], leader[NAME_BYTES];
 };
 
@@ -54,6 +58,8 @@ static enum err request_lease(struct lead *l, bool done, uint64_t deadline_us, b
         h->next_us = sent_us + min_u64(for_us / 4, POLL_US);
         h->state = view_bool(reply, "transferring") ? SUPERVISE_ENDING : SUPERVISE_HELD;
         l->term = view_u64(reply, "term");
+        l->must_wait = view_bool(reply, "must_wait");
+        view_text(reply, "fence_key", l->fence_key, sizeof l->fence_key);
     }
     if (e == ERR_OK) {
         view_text(reply, "node", l->node, sizeof l->node);
@@ -61,6 +67,28 @@ static enum err request_lease(struct lead *l, bool done, uint64_t deadline_us, b
     }
     buffer_close(&params);
     buffer_close(&result);
+    return e;
+}
+
+/* Requests a new lease, and renews it until the work may start. This is not a wait for leadership,
+ * so it may take until the deadline even if --wait has expired. */
+static enum err request_run(struct lead *l, uint64_t deadline_us, bool *leads,
+                            struct errmsg *errmsg)
+{
+    struct supervision *h = &l->hold;
+    enum err e = request_lease(l, false, deadline_us, leads, errmsg);
+    while (*leads && l->must_wait && h->state == SUPERVISE_HELD) {
+        *leads = false;
+        if (retry_now_us() >= max_u64(deadline_us, l->wait_until_us)) {
+            return err_format(
+                errmsg, ERR_TIMEOUT,
+                "cannot start: writes of an earlier holder may still be applied; raise --wait");
+        }
+        if (!retry_sleep(h->retry, retry_now_us() + START_POLL_US)) {
+            return err_format(errmsg, ERR_CANCELED, "canceled");
+        }
+        e = request_lease(l, false, retry_now_us() + h->cli->timeout_ms * 1000, leads, errmsg);
+    }
     return e;
 }
 
@@ -95,7 +123,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
     struct lead *l = (struct lead *)h;
     bool leads = false;
     uint64_t request_deadline_us = retry_now_us() + h->cli->timeout_ms * 1000;
-    enum err e = request_lease(l, false, request_deadline_us, &leads, errmsg);
+    enum err e = request_run(l, request_deadline_us, &leads, errmsg);
     while (!leads || h->state != SUPERVISE_HELD) {
         h->token = 0;
         h->until_us = 0;
@@ -117,7 +145,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
         }
         uint64_t timeout_at_us = retry_now_us() + h->cli->timeout_ms * 1000;
         bool had_reply = e == ERR_OK;
-        e = request_lease(l, false, min_u64(l->wait_until_us, timeout_at_us), &leads, errmsg);
+        e = request_run(l, min_u64(l->wait_until_us, timeout_at_us), &leads, errmsg);
         if (e == ERR_TIMEOUT && had_reply && l->wait_until_us < timeout_at_us) {
             return not_leader_error(l, errmsg); /* --wait expired during the request. */
         }
@@ -125,6 +153,9 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
     supervise_setenv(h, "MOONKEEPER_NODE", l->node);
     supervise_setenv_u64(h, "MOONKEEPER_TERM", l->term);
     supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
+    if (l->fence_key[0] != 0) {
+        supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->fence_key);
+    }
     return ERR_OK;
 }
 

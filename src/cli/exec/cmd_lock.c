@@ -399,6 +399,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
     if (e == ERR_OK) {
         supervise_setenv(h, "MOONKEEPER_LOCK", l->name);
         supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
+        supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->ticket);
     }
     return e;
 }

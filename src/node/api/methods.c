@@ -7,7 +7,7 @@
 
 #define OPTIONS_OF_PROPOSE                                                          \
     "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
-    "fence_key (the lock ticket or singleton key that the token belongs to); "      \
+    "fence_key (key of the lock ticket, singleton or run that holds the token); "   \
     "id (idempotency key); batchable (allow a short delay for batching)"
 #define OPTIONS_OF_QUERY                                                     \
     "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \
@@ -84,8 +84,11 @@ const struct node_method node_methods[] = {
     {"step_down", "lead", "", "nil", "step down as leader; must be sent to the leader",
      method_step_down, 0},
     {"lead", "lead", "holder id, [\"done\"]",
-     "{is_leader, transferring, node, leader, term, token, duration_us}",
-     "acquire, renew or release a leader lease delegated to an external process", method_lead, 0},
+     "{is_leader, transferring, node, leader, term, token, duration_us, must_wait, fence_key}",
+     "acquire, renew or release a leader lease delegated to an external process. While must_wait "
+     "is true, fenced writes of earlier holders can still be applied, so keep renewing before you "
+     "start the work",
+     method_lead, 0},
     {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}", "save a snapshot on this node",
      method_snapshot, 0},
     {"snapshot_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",

@@ -101,7 +101,7 @@ static void forward_message_reply(struct node *n, const struct script_request *r
     script_messages_reply(n, slice_bytes(request->params));
 }
 
-/* A script-only request that completes before its handler returns. */
+/* A script-only request whose handler replies directly to the script host. */
 struct immediate_method {
     const char *name;
     void (*handle)(struct node *n, const struct script_request *request);
@@ -114,6 +114,7 @@ struct immediate_method {
 static const struct immediate_method immediate_methods[] = {
     {.name = "commit_resume", .handle = resume_feed, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
+    {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
     {.name = "shutdown", .handle = request_shutdown, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},
     {.name = "user_of", .handle = find_user},

@@ -123,6 +123,7 @@ void method_propose(const struct call *c, struct params *p)
                                            .payload = buffer_bytes(&payload),
                                            .user = c->caller->user,
                                            .request = &q,
+                                           .is_fenced = o.fenced,
                                            .account = c->caller->account,
                                            .key = o.keyed ? o.key : NULL,
                                            .timeout_us = o.timeout_us,

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "node/node_internal.h"
+#include "wire/fence.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -43,6 +44,11 @@ enum err fence_check(struct node *n, const struct entry_origin *origin,
     if (origin->fence_key.size > 0) {
         return check_holder(n, origin, at, errmsg);
     }
+    if (origin->fence == FENCE_RUN_ENDED &&
+        n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN) {
+        return err_format(errmsg, ERR_FENCED,
+                          "stale fence: this run of the leader-only work has ended");
+    }
     if (origin->fence != 0 && origin->fence != n->apply.fencing_token) {
         return err_format(errmsg, ERR_FENCED, "stale fencing token: leadership has changed");
     }
@@ -53,14 +59,15 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg)
 {
     struct bytes key = origin->fence_key;
-    if (key.size == 0) {
+    struct fence_run run;
+    if (key.size == 0 || (origin->fence != 0 && fence_run_parse(key, &run))) {
         return ERR_OK;
     }
     if (origin->fence == 0 || key.size > HOLDER_KEY_BYTES_MAX || key.size < strlen(HOLDER_PREFIX) ||
         memcmp(key.data, HOLDER_PREFIX, strlen(HOLDER_PREFIX)) != 0) {
         return err_format(errmsg, ERR_INVALID,
                           "option fence_key must be a key under " HOLDER_PREFIX
-                          " and requires the option fence");
+                          " or the key of a run, and requires the option fence");
     }
     if (n->cluster_version.current < MACHINES_VERSION_FENCE_KEY) {
         return err_format(errmsg, ERR_VERSION,

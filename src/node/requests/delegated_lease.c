@@ -9,6 +9,7 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/exit_proof.h"
+#include "wire/fence.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -19,7 +20,7 @@ _Static_assert((int)RAFT_DELEGATED_MAX_US == (int)EXIT_PROOF_DELEGATED_MAX_US,
 
 /* Extends a lease as far as the leader lease allows. Returns the duration for the holder, or 0. The
  * recorded expiration assumes that the holder has the slowest clock and this node the fastest. */
-static uint64_t extend_lease(const struct node *n, struct delegated_lease *lease, uint64_t holder)
+static uint64_t extend_lease(struct node *n, struct delegated_lease *lease, uint64_t holder)
 {
     uint64_t until_us = raft_lease_until(n->raft), now_us = node_now(n);
     if (until_us <= now_us + MARGIN_US) {
@@ -28,7 +29,11 @@ static uint64_t extend_lease(const struct node *n, struct delegated_lease *lease
     uint64_t fast = 1000 + n->options.raft.drift_permille;
     uint64_t slow = 1000 - n->options.raft.drift_permille;
     uint64_t duration_us = min_u64(until_us - now_us, RAFT_DELEGATED_MAX_US * slow / fast);
-    lease->holder = holder;
+    const uint64_t grant = ++n->delegated_leases.grants;
+    if (lease->until_us <= now_us) {
+        *lease = (struct delegated_lease){.holder = holder, .run = grant};
+    }
+    lease->last_grant = grant;
     lease->until_us = max_u64(lease->until_us, now_us + duration_us * fast / slow);
     return duration_us - MARGIN_US;
 }
@@ -46,6 +51,42 @@ uint64_t delegated_lease_until(const struct node *n)
 bool delegated_lease_is_active(const struct node *n)
 {
     return delegated_lease_until(n) > node_now(n);
+}
+
+bool delegated_lease_is_run_open(const struct node *n, uint64_t run)
+{
+    for (uint32_t i = 0; i < DELEGATED_LEASES_MAX; i++) {
+        if (n->delegated_leases.slots[i].run == run) {
+            return n->delegated_leases.slots[i].until_us > node_now(n);
+        }
+    }
+    return false;
+}
+
+/* Returns true if a lease has been neither renewed nor ended since this run began. Holders have no
+ * names, so only a renewal shows that a lease belongs to other work and not to a predecessor. */
+static bool has_silent_holder(const struct node *n, uint64_t run)
+{
+    const uint64_t now_us = node_now(n);
+    for (uint32_t i = 0; i < DELEGATED_LEASES_MAX; i++) {
+        const struct delegated_lease *other = &n->delegated_leases.slots[i];
+        if (other->until_us > now_us && other->last_grant < run) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void advance_phase(const struct node *n, struct delegated_lease *lease)
+{
+    /* A predecessor's writes are accepted until its lease ends, so the barrier must come second. */
+    if (lease->phase == DELEGATED_AWAITING_HOLDERS && !has_silent_holder(n, lease->run)) {
+        lease->barrier = run_barrier_begin(n);
+        lease->phase = DELEGATED_AWAITING_BARRIER;
+    }
+    if (lease->phase == DELEGATED_AWAITING_BARRIER && run_barrier_poll(n, &lease->barrier)) {
+        lease->phase = DELEGATED_READY;
+    }
 }
 
 static void save_expiration(struct node *n)
@@ -76,7 +117,8 @@ static struct delegated_lease *find_slot(struct node *n, uint64_t holder)
     return free_slot;
 }
 
-static void write_reply(struct node *n, uint64_t duration_us, struct buffer *result)
+static void write_reply(struct node *n, const struct delegated_lease *lease, uint64_t duration_us,
+                        struct buffer *result)
 {
     struct open_map map = map_begin(result);
     write_text(result, "is_leader");
@@ -97,6 +139,12 @@ static void write_reply(struct node *n, uint64_t duration_us, struct buffer *res
     write_u64(result, duration_us > 0 ? n->hook_events.ready_index : 0);
     write_text(result, "duration_us");
     write_u64(result, duration_us);
+    write_bool_field(result, "must_wait", duration_us > 0 && lease->phase != DELEGATED_READY);
+    if (duration_us > 0 && n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN) {
+        const struct fence_run run = {.is_delegated = true, .number = lease->run};
+        char key[FENCE_RUN_KEY_BYTES];
+        write_text_field(result, "fence_key", fence_run_format(run, key));
+    }
     map_end(map);
 }
 
@@ -119,8 +167,11 @@ enum err delegated_lease_request(struct node *n, uint64_t holder, bool done, str
     } else if (done && lease->holder == holder) {
         lease->until_us = 0;
     }
+    if (duration_us > 0) {
+        advance_phase(n, lease);
+    }
     save_expiration(n);
-    write_reply(n, duration_us, result);
+    write_reply(n, lease, duration_us, result);
     if (done) {
         transfer_resume_if_idle(n);
     }

@@ -84,6 +84,9 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
 {
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
+    if (x->arrival != 0) {
+        TAILQ_REMOVE(&p->fenced, x, fenced_link);
+    }
     p->count--;
     p->renewals_count -= x->is_renewal;
     send_window_leave(&p->windows, x, node_now(n));

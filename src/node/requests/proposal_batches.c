@@ -21,8 +21,8 @@ static void record_first_send(struct pending *x, int64_t cluster_time_ms)
     }
 }
 
-/* Encodes a pending command with the timestamps from times. */
-static void encode_pending(const struct pending *x, const struct entry *times, struct buffer *out)
+/* Returns the entry of a pending command, with the timestamps from times. */
+static struct entry make_entry(const struct pending *x, const struct entry *times)
 {
     struct entry e = {
         .kind = x->kind,
@@ -34,7 +34,7 @@ static void encode_pending(const struct pending *x, const struct entry *times, s
         .payload = bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size),
     };
     memcpy(e.session, x->session, sizeof e.session);
-    entry_encode(&e, out);
+    return e;
 }
 
 /* Adds the entry just encoded into n->bodies at offset start. */
@@ -46,6 +46,17 @@ static void batch_add(struct node *n, size_t start)
         b->sizes_bytes = alloc_resize(b->sizes_bytes, b->capacity, sizeof *b->sizes_bytes);
     }
     b->sizes_bytes[b->count++] = (uint32_t)(n->bodies.size - start);
+}
+
+/* Adds a local or forwarded proposal. */
+static void batch_add_proposal(struct node *n, struct entry *e)
+{
+    if (e->kind == ENTRY_COMMAND && entry_has_fence_key(e->payload)) {
+        e->payload = leader_runs_resolve_fence(n, e->payload);
+    }
+    size_t start = n->bodies.size;
+    entry_encode(e, &n->bodies);
+    batch_add(n, start);
 }
 
 /* A batch is accepted atomically, so it must stay well below the core's limit on uncommitted
@@ -102,9 +113,7 @@ static void batch_build(struct node *n)
         ASSERT(err == ERR_OK); /* Validated on receipt. */
         e.cluster_time_ms = times.cluster_time_ms;
         e.wall_ms = times.wall_ms;
-        size_t start = n->bodies.size;
-        entry_encode(&e, &n->bodies);
-        batch_add(n, start);
+        batch_add_proposal(n, &e);
         b->forwarded_count++;
         batch_add_forwarder(b, f->from);
     }
@@ -113,10 +122,9 @@ static void batch_build(struct node *n)
         if (batch_full(n)) {
             break;
         }
-        size_t start = n->bodies.size;
         record_first_send(x, times.cluster_time_ms);
-        encode_pending(x, &times, &n->bodies);
-        batch_add(n, start);
+        struct entry e = make_entry(x, &times);
+        batch_add_proposal(n, &e);
         b->pending_count++;
     }
 }
@@ -315,7 +323,8 @@ static bool forward_batch(struct node *n, raft_id leader)
         }
         buffer_clear(&entry);
         record_first_send(x, cluster_time_ms);
-        encode_pending(x, &no_times, &entry);
+        const struct entry e = make_entry(x, &no_times);
+        entry_encode(&e, &entry);
         write_bin(&entries, buffer_bytes(&entry));
         count++;
         pending_count++;

@@ -36,6 +36,7 @@ void proposals_init(struct node *n)
     send_windows_init(&n->proposals.windows);
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
+    TAILQ_INIT(&n->proposals.fenced);
     STAILQ_INIT(&n->proposals.forwarded);
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
     n->proposals.renewals_pool.capacity = n->options.pending_max;
@@ -251,6 +252,10 @@ void proposals_add(struct node *n, const struct proposal *q)
     p->count++;
     p->renewals_count += x->is_renewal;
     p->bytes += x->counted_bytes;
+    if (q->is_fenced) {
+        x->arrival = ++p->arrivals;
+        TAILQ_INSERT_TAIL(&p->fenced, x, fenced_link);
+    }
     const uint64_t now_us = node_now(n);
     wheel_set(&p->deadlines, &x->deadline, now_us + q->timeout_us);
     /* A retry joins the original command, so it adds nothing to the log. */
@@ -280,12 +285,20 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
     }
     renewal_notices_on_forwarded(n, from, &e);
     struct forwarded *f = NEW(struct forwarded);
+    f->arrival = ++p->arrivals;
     f->from = from;
     f->body = slice_copy(body);
     STAILQ_INSERT_TAIL(&p->forwarded, f, link);
     p->forwarded_count++;
     p->forwarded_bytes += body.size;
     node_request_round(n);
+}
+
+bool proposals_has_fenced_until(const struct node *n, uint64_t arrival)
+{
+    const struct pending *x = TAILQ_FIRST(&n->proposals.fenced);
+    const struct forwarded *f = STAILQ_FIRST(&n->proposals.forwarded);
+    return (x != NULL && x->arrival <= arrival) || (f != NULL && f->arrival <= arrival);
 }
 
 /* ---- Completion ------------------------------------------------------------------------------ */

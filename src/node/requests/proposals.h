@@ -19,6 +19,8 @@ struct pending {
     TAILQ_ENTRY(pending) link; /* Link in the queued or sent list, or in a window. */
     /* Other calls with the same idempotency key. Only the first call is on a list. */
     struct pending *next_same_key, *previous_same_key;
+    TAILQ_ENTRY(pending) fenced_link;
+    uint64_t arrival; /* See proposals.arrivals; 0 if the command has no fence. */
     enum entry_kind kind;
     bool keyed; /* session holds an idempotency key and seq is 0. */
     bool sent;  /* On the sent list. */
@@ -49,6 +51,7 @@ struct keyed_pending; /* Defined in pending.c. */
 /* Entry forwarded to this leader by another node. */
 struct forwarded {
     STAILQ_ENTRY(forwarded) link;
+    uint64_t arrival;  /* See proposals.arrivals. */
     raft_id from;      /* Node to notify on rejection. */
     struct slice body; /* Encoded entry; the leader sets its timestamps. */
 };
@@ -82,6 +85,8 @@ struct proposals {
     struct pending_list queued; /* Waiting to be sent. */
     uint64_t delay_until_us;    /* End of the delay for batchable commands, or 0. */
     struct pending_list sent;   /* Appended or forwarded, oldest first. */
+    struct pending_list fenced; /* All calls with a fence, oldest first. */
+    uint64_t arrivals;          /* Counter that numbers the fenced and the forwarded commands. */
     struct wheel deadlines;
     uint32_t count;                      /* Number of pending calls. */
     uint32_t renewals_count;             /* Number of those calls that are renewals. */
@@ -114,6 +119,7 @@ struct proposal {
     const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
     bool forward;
+    bool is_fenced;
     bool batchable; /* May be delayed to share a disk write. */
     node_reply_fn reply;
     void *ctx;
@@ -128,6 +134,9 @@ void proposals_admit_waiting(struct node *n);
 /* Queues an encoded entry on the leader. from is the forwarding node; if it is this node,
  * rejections are not reported. */
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body);
+/* Returns true if a command that may have a fence, and whose number is at most `arrival`, may still
+ * be appended. */
+bool proposals_has_fenced_until(const struct node *n, uint64_t arrival);
 /* Fails all pending commands because the node is stuck. */
 void proposals_on_stuck(struct node *n);
 /* Handles the leader's rejection of a forwarded command. */

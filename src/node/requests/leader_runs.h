@@ -1,0 +1,52 @@
+/* Separates consecutive runs of leader-only work within one leadership. Private to src/node.
+ *
+ * A run is one call of a mk.while_leader function or one delegated lease. All runs of a leadership
+ * share its token, so the token alone cannot keep the writes of an ended run from being applied
+ * after the next run has read the state. Two mechanisms do:
+ *
+ *   - A command can name its run in the fence key (wire/fence.h). The leader invalidates the fence
+ *     if that run has ended by the time it appends the command.
+ *   - A run starts only after a barrier: the leader has applied its log and every fenced command
+ *     that it had received, with or without a key.
+ *
+ * None of this is replicated, because only the leader that owns a token can append a command that
+ * succeeds with it. The first run of a leadership therefore needs no log entry. */
+#ifndef MK_NODE_REQUESTS_LEADER_RUNS_H
+#define MK_NODE_REQUESTS_LEADER_RUNS_H
+
+#include "base/bytes.h"
+#include "raft/raft.h"
+
+struct node;
+struct script_request;
+
+struct run_barrier {
+    uint64_t arrival; /* Value of proposals.arrivals when the barrier began. */
+    raft_index index; /* End of the log once those commands had left the queues; 0 until then. */
+};
+
+struct leader_runs {
+    /* The runs of scripts are numbered consecutively. Those up to last_reported have ended unless
+     * they are in `open`, a MessagePack array. */
+    uint64_t last_reported;
+    struct buffer open;
+    uint64_t request_id; /* The leader_runs request that waits for the barrier, or 0. */
+    struct run_barrier barrier;
+    struct buffer payload; /* Result of leader_runs_resolve_fence(). */
+};
+
+void leader_runs_close(struct node *n);
+/* Handles the script host's leader_runs request; see script/script.h. */
+void leader_runs_report(struct node *n, const struct script_request *request);
+/* Replies to that request if its barrier has passed. */
+void leader_runs_round(struct node *n);
+
+/* Returns the payload to append for an ENTRY_COMMAND. A fence that names a run is replaced with the
+ * plain token or with FENCE_RUN_ENDED. The result is valid until the next call. */
+struct bytes leader_runs_resolve_fence(struct node *n, struct bytes payload);
+
+struct run_barrier run_barrier_begin(const struct node *n);
+/* Advances the barrier, and returns true if it has passed. Only meaningful on the leader. */
+bool run_barrier_poll(const struct node *n, struct run_barrier *barrier);
+
+#endif
