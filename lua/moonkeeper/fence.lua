@@ -2,6 +2,7 @@
 --
 -- The node checks a leadership token against the current leadership. It checks the token of a lock or a
 -- singleton against the creation index of the holder's key, which is deleted before the next holder starts.
+-- The key of `lead` names its run, which the leader checks (src/node/requests/leader_runs.h).
 local core = require "moonkeeper.core"
 
 local fence = {}
@@ -28,12 +29,12 @@ function fence.resolve(opts)
     core.usage_error("a fence { name =, token = } applies only to a single kv write or operation; "
       .. "pass the lock, the singleton's held object or lead instead")
   elseif type(value) == "table" or getmetatable(value) == "lead" then
-    resolved.fence = value.token
-  elseif type(value) ~= "number" then
+    resolved.fence, resolved.fence_key = value.token, value.key
+  elseif type(value) == "number" then
+    resolved.fence_key = holders[value] and holders[value].key
+  else
     core.usage_error("fence must be lead, a lock, a singleton's held object or a token, got " .. type(value))
   end
-  local holder = holders[resolved.fence]
-  resolved.fence_key = holder and holder.key
   return resolved
 end
 

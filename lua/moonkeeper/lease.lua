@@ -42,7 +42,7 @@ function Lease:set_holder(held)
   fence.register(held)
   self.holder = held -- This keeps the fence valid if the script retains only the token.
   self.key = held.key
-  if not self.expired then core.observe_lease(self.description, true) end
+  if not self.expired then core.observe_lease(self.description, true, held.key, held.token) end
 end
 
 function Lease:finish()
@@ -74,7 +74,7 @@ function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.tt
 function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
 
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
--- In leader-only work, the leadership token takes precedence, because scripts for release 0.2 rely on it.
+-- In leader-only work, the leadership token takes precedence.
 function Lease:environment(env)
   if not self.holder then return self.outer and self.outer:environment(env) or env end
   if env and env.MOONKEEPER_FENCE then return env end

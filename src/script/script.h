@@ -60,7 +60,11 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   cluster_send [id, topic, payload]
  *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
  *
- * The host also sends three internal requests.
+ * The host also sends four internal requests.
+ *
+ * leader_runs [last, [open...]] reports that the runs of leader-only work up to the number `last`
+ * have ended, except for the listed ones. It succeeds when their fenced writes can no longer be
+ * applied; see node/requests/leader_runs.h.
  *
  * leader_idle [] reports that all leader-only tasks have finished; see
  * script_host_end_leader_work().
@@ -115,6 +119,11 @@ struct script_observer {
     void *ctx;
     /* Called before each time slice of a leader-only task. */
     void (*leader_work)(void *ctx, uint64_t token);
+    /* Called when a run of leader-only work or the holder of a lock or singleton starts. work is
+     * "APP/NAME" for the former, and the holder's key for the latter. */
+    void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
+    /* Called for each request of a leader-only task. */
+    void (*run_request)(void *ctx, const char *work, const struct script_request *request);
     /* Called before each call of a commit hook without a filter. cursor changes whenever the hook
      * resubscribes. Indexes are consecutive within a cursor, except after a gap event. */
     void (*commit)(void *ctx, uint64_t cursor, uint64_t index);
@@ -424,10 +433,11 @@ struct script_view {
     uint64_t last_applied;
     uint64_t last_index;
     uint32_t quorum;
-    bool is_catching_up; /* the node has not yet applied all entries committed before startup */
-    bool is_stopping;    /* a graceful shutdown has begun, perhaps not yet for the scripts */
-    bool leader_ready;   /* leader has applied its no-op entry */
-    uint64_t token;      /* fencing token of the current leadership term; 0 if not the leader */
+    bool is_catching_up;   /* the node has not yet applied all entries committed before startup */
+    bool is_stopping;      /* a graceful shutdown has begun, perhaps not yet for the scripts */
+    bool leader_ready;     /* leader has applied its no-op entry */
+    bool accepts_run_keys; /* all members accept the fence key of a run (wire/fence.h) */
+    uint64_t token;        /* fencing token of the current leadership term; 0 if not the leader */
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
      * no lease. */
     uint64_t lease_until_us;

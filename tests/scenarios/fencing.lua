@@ -101,3 +101,134 @@ t.describe("a fence", function()
     t.match(messages[3], "fence must be lead, a lock")
   end, SIM)
 end)
+
+t.describe("the first read of a run sees all fenced writes of the previous run", function()
+  local function deploy(c, config)
+    t.ok(c:deploy("numbering", "tests/scenarios/scripts/numbering.lua", { config = config, trial_ms = 0 }))
+  end
+
+  local function slow_down(c, ms)
+    for id = 1, 3 do c:disk(id, "slow", { ms = ms }) end
+  end
+
+  -- Calls restart(), and lets the run that it starts make some writes.
+  local function expect_run(c, restart, ...)
+    local count = #c:events { name = "numbering.started" }
+    restart(...)
+    c:run_until(function() return #c:events { name = "numbering.started" } > count end, 30000, "a new run")
+    c:run_for(100)
+  end
+
+  for _, kind in ipairs { "lead", "token", "renamed work", "singleton", "lock" } do
+    t.it("after a deployment: " .. kind, function()
+      local c <close> = t.cluster { network = "cloud" }
+      c:start()
+      slow_down(c, 10)
+      for version = 1, 4 do expect_run(c, deploy, c, { kind = kind, version = version }) end
+    end, SIM)
+  end
+
+  -- The disks are so slow that the last write outlasts each of these interruptions.
+  for cause, interrupt in pairs {
+    ["an error"] = function(_, leader) t.ok(leader:eval "mk.emit 'numbering.fail' return true") end,
+    ["a forced reload"] = function(_, leader) t.ok(leader:reload { force = true }) end,
+    ["an aborted transfer"] = function(c, leader)
+      local target = leader.id % 3 + 1
+      c:pause(target)
+      leader:eval("mk.raft.transfer_leadership(..., 50)", "n" .. target)
+    end,
+  } do
+    t.it("after " .. cause, function()
+      local c <close> = t.cluster { network = "cloud",
+        scripts = { { script = "tests/scenarios/scripts/numbering.lua", config = { kind = "token" } } } }
+      c:allow_errors "planned failure"
+      expect_run(c, c.start, c)
+      local leader = c:wait_leader()
+      local term = leader:term()
+      slow_down(c, 1500)
+      c:run_for(50)
+      expect_run(c, interrupt, c, leader)
+      c:run_for(3000)
+      t.eq(leader:term(), term)
+    end, SIM)
+  end
+end)
+
+t.describe("under one leader", function()
+  -- start(name, fn) starts or replaces leader-only work, and returns its `lead` and its hook.
+  local START = [[
+    local function start(name, fn)
+      local leads = mk.task.channel(1)
+      local hook = mk.while_leader(name, function(lead)
+        leads:send(lead)
+        if fn then fn(lead) end
+      end)
+      return leads:recv(), hook
+    end
+    local function wait() mk.task.event():wait() end
+  ]]
+  local OK, ENDED = { ok = true }, { ["fenced/run_ended"] = true }
+
+  t.it("a restart fences the earlier run, but no other work", function()
+    local c <close> = t.cluster { n = 1 }
+    t.eq(eval(c, START .. [[
+      local running, returned = start("running", wait), start "returned"
+      local canceled = start("x", wait)
+      local replaced = start "x"
+      start("unrelated", wait)
+      local current = start("x", wait)
+      return { write_all(canceled), write_all(replaced), write_all(current), write_all(running),
+        write_all(returned), current.token == canceled.token }
+    ]]), { ENDED, ENDED, OK, OK, OK, true })
+  end, SIM)
+
+  t.it("removed work can write until its deferred functions have finished", function()
+    local c <close> = t.cluster { n = 1 }
+    t.eq(eval(c, START .. [[
+      local outcomes = mk.task.channel(1)
+      local _, hook = start("x", function(lead)
+        mk.task.defer(function()
+          mk.task.sleep(100)
+          outcomes:send(write_all(lead))
+        end)
+        wait()
+      end)
+      hook:remove()
+      start "y"
+      return (outcomes:recv())
+    ]]), OK)
+  end, SIM)
+
+  t.it("a program's write is fenced if it reaches the leader after the restart", function()
+    local c <close> = t.cluster { n = 3 }
+    c:program("work", { run_ms = 60000 })
+    eval(c, START .. [[
+      for _ = 1, 2 do
+        start("x", function() mk.exec.run { "work" } end)
+        mk.task.sleep(100)
+      end
+      return true
+    ]])
+    local function write_as(run)
+      return c:node(run.node % 3 + 1):eval([[
+        local env = ...
+        local _, err = require("moonkeeper.core").request("propose", "kv", "set", { key = "k", value = 1 },
+          { fence = tonumber(env.MOONKEEPER_FENCE), fence_key = env.MOONKEEPER_FENCE_KEY })
+        return err and err.reason or "ok"
+      ]], run.env)
+    end
+    t.eq({ write_as(c:programs()[1]), (write_as(c:programs()[2])) }, { "run_ended", "ok" })
+  end, SIM)
+end)
+
+t.it("a named fence rejects a former holder before the lock's next holder has written", function()
+  local c <close> = t.cluster { n = 1 }
+  t.eq(eval(c, [[
+    local opts
+    hold("lock", function(lock)
+      opts = { fence = { name = "x", token = lock.token } }
+      assert(mk.kv.set("k", 1, opts))
+    end)
+    return select(2, mk.kv.set("k", 2, opts)).code
+  ]]), "fenced")
+end, SIM)

@@ -342,7 +342,7 @@ function core.notify(...) end
 ---@return any ...
 function core.now_ms(...) end
 
--- observe_lease(name, is_held): see script_observer.lease (src/script/api/node.c)
+-- observe_lease(name, is_held, key?, token?): see script_observer (src/script/api/node.c)
 ---@return any ...
 function core.observe_lease(...) end
 

@@ -127,6 +127,7 @@ function mk.emit(event, payload) end
 ---@class mk.Lead
 ---@field term integer Term in which this node became leader.
 ---@field token integer Fencing token, which increases each time a node becomes leader.
+---@field key string Identifies this run among those with the same token; see the RPC option `fence_key`.
 local Lead = {}
 -- Returns true while this leadership is valid.
 ---@return boolean

@@ -188,7 +188,7 @@ end
 local function environment_token(run) return run.env.MOONKEEPER_FENCE end
 
 -- Each lock and singleton has its own sequence of tokens, and all of its holders' keys are in one directory.
--- Leadership has no key.
+-- So are the keys of all runs of leader-only work.
 local function environment_key(run) return (run.env.MOONKEEPER_FENCE_KEY or ""):match "^(.*)/" or "" end
 
 function invariants.token_order(c, opts)

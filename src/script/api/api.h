@@ -80,9 +80,10 @@ struct http_field *api_push_fields(lua_State *L, int index, size_t *count);
 /* Pushes the handler function of a route. Stack: [-0, +1]. */
 void api_push_route_handler(lua_State *L, uint64_t id);
 
+struct lead;
 struct task;
 /* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
-void api_lead_push(lua_State *L, uint64_t term, uint64_t token);
+void api_lead_push(lua_State *L, const struct lead *lead);
 /* Raises not_leader if the task is a leader task and leadership has been lost. Called before
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);

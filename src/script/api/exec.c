@@ -11,6 +11,7 @@
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
+#include "wire/fence.h"
 
 #define PROCESS_TYPE "moonkeeper.process"
 
@@ -118,6 +119,12 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
     strings_add(L, s);
     if (task->lead != NULL) {
         lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
+        strings_add(L, s);
+    }
+    if (task->lead != NULL && view.accepts_run_keys) {
+        const struct fence_run run = {.number = task->lead->lead.run};
+        char key[FENCE_RUN_KEY_BYTES];
+        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s", fence_run_format(run, key));
         strings_add(L, s);
     }
     const struct task *call = hook_enclosing_call(task);

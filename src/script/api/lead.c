@@ -9,6 +9,7 @@
 #include "script/report.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
+#include "wire/fence.h"
 
 #define LEAD_TYPE "moonkeeper.lead"
 
@@ -18,6 +19,7 @@ static const char methods_key;
 struct lead_handle {
     uint64_t term;
     uint64_t token;
+    struct fence_run run;
     uint64_t losses; /* leadership loss count at creation */
 };
 
@@ -26,11 +28,13 @@ static struct lead_handle *check_handle(lua_State *L)
     return luaL_checkudata(L, 1, LEAD_TYPE);
 }
 
-void api_lead_push(lua_State *L, uint64_t term, uint64_t token)
+void api_lead_push(lua_State *L, const struct lead *lead)
 {
     struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
-    *handle = (struct lead_handle){
-        .term = term, .token = token, .losses = thread_app(L)->host->leadership.losses};
+    *handle = (struct lead_handle){.term = lead->term,
+                                   .token = lead->token,
+                                   .run = {.number = lead->run},
+                                   .losses = thread_app(L)->host->leadership.losses};
     luaL_setmetatable(L, LEAD_TYPE);
 }
 
@@ -86,6 +90,9 @@ static int lead_index(lua_State *L)
         lua_pushinteger(L, (lua_Integer)handle->term);
     } else if (strcmp(key, "token") == 0) {
         lua_pushinteger(L, (lua_Integer)handle->token);
+    } else if (strcmp(key, "key") == 0) {
+        char text[FENCE_RUN_KEY_BYTES];
+        lua_pushstring(L, fence_run_format(handle->run, text));
     } else {
         lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);
         lua_pushvalue(L, 2);

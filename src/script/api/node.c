@@ -89,13 +89,17 @@ static int core_notify(lua_State *L)
     return 0;
 }
 
-/* observe_lease(name, is_held): see script_observer.lease */
+/* observe_lease(name, is_held, key?, token?): see script_observer */
 static int core_observe_lease(lua_State *L)
 {
     const struct script_observer *observer = &thread_app(L)->host->options.observer;
     const char *name = luaL_checkstring(L, 1);
     if (observer->lease != NULL) {
         observer->lease(observer->ctx, name, lua_toboolean(L, 2));
+    }
+    if (observer->run_started != NULL && lua_toboolean(L, 2)) {
+        observer->run_started(observer->ctx, luaL_checkstring(L, 3), true,
+                              (uint64_t)luaL_checkinteger(L, 4));
     }
     return 0;
 }

@@ -58,6 +58,114 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token)
     return end_us > now_us ? end_us - now_us : 0;
 }
 
+/* ---- observation ----------------------------------------------------------------------------- */
+
+enum { WORK_NAME_BYTES = 512 };
+
+static const char *format_work(const struct hook *hook, char out[WORK_NAME_BYTES])
+{
+    snprintf(out, WORK_NAME_BYTES, "%s/%s", hook->app->name, hook->name);
+    return out;
+}
+
+static void observe_start(const struct hook *hook)
+{
+    const struct script_observer *observer = &hook->app->host->options.observer;
+    char work[WORK_NAME_BYTES];
+    if (observer->run_started != NULL) {
+        observer->run_started(observer->ctx, format_work(hook, work), false, hook->lead.token);
+    }
+}
+
+void lead_observe_request(const struct hook *hook, const struct script_request *request)
+{
+    const struct script_observer *observer = &hook->app->host->options.observer;
+    char work[WORK_NAME_BYTES];
+    if (observer->run_request != NULL) {
+        observer->run_request(observer->ctx, format_work(hook, work), request);
+    }
+}
+
+/* ---- ended runs ------------------------------------------------------------------------------ */
+
+static void note_end_of_run(const struct hook *hook)
+{
+    struct leadership *l = &hook->app->host->leadership;
+    l->has_unreported_end |= hook->lead.token == l->token;
+}
+
+/* A function that has returned does not start again, so the app may keep using its fence. */
+static bool has_open_run(const struct hook *hook)
+{
+    const struct lead *lead = &hook->lead;
+    return lead->tasks > 0 || (lead->done_token == hook->app->host->leadership.token &&
+                               hook->app->phase <= APP_PAUSED);
+}
+
+/* Writes the numbers of the runs that have not ended, possibly repeated. Returns the count. */
+static uint32_t write_open_runs(const struct script_host *host, struct buffer *out)
+{
+    uint32_t count = 0;
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_LEAD && has_open_run(hook)) {
+            write_u64(out, hook->lead.run);
+            count++;
+        }
+    }
+    /* A removed hook is on no list, but its deferred functions may still write. */
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        const struct task *task;
+        TAILQ_FOREACH (task, &app->tasks, app_link) {
+            if (task->lead != NULL && task->lead->removed) {
+                write_u64(out, task->lead->lead.run);
+                count++;
+            }
+        }
+    }
+    return count;
+}
+
+/* Returns true if no write of an ended run can still be applied. Otherwise, lead_on_reply() will
+ * wake the hooks. All hooks wait, because a new version of an app may have renamed its work. */
+static bool settle_ended_runs(struct script_host *host)
+{
+    struct leadership *l = &host->leadership;
+    if (l->has_unreported_end && l->report_id == 0) {
+        struct buffer open = {0}, params = {0};
+        write_array(&params, 2);
+        write_u64(&params, l->last_run);
+        write_array(&params, write_open_runs(host, &open));
+        buffer_add_bytes(&params, buffer_bytes(&open));
+        buffer_close(&open);
+        l->has_unreported_end = false;
+        l->report_id = request_send(host, "leader_runs", &params);
+    }
+    return l->report_id == 0;
+}
+
+void lead_on_reply(struct script_host *host, uint64_t id, enum err err)
+{
+    struct leadership *l = &host->leadership;
+    if (id != l->report_id) {
+        return;
+    }
+    l->report_id = 0;
+    l->has_unreported_end |= err != ERR_OK;
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind != HOOK_LEAD || !l->active || deadline_is_set(&hook->lead.start)) {
+            continue;
+        }
+        if (err == ERR_OK) {
+            hook_wake(hook);
+        } else { /* The node's queue is full, or the leadership is about to end. */
+            deadline_set(&host->deadlines, &hook->lead.start, host_now_us(host) + margin_us(host));
+        }
+    }
+}
+
 /* ---- task accounting ------------------------------------------------------------------------- */
 
 static void notify_if_idle(struct script_host *host)
@@ -91,6 +199,7 @@ void lead_detach_task(struct task *task)
     ASSERT(host->leadership.tasks > 0);
     ASSERT(task->lead->lead.tasks > 0);
     if (--task->lead->lead.tasks == 0) {
+        note_end_of_run(task->lead);
         hook_wake(task->lead);
     }
     task->lead = NULL;
@@ -138,7 +247,7 @@ static int start_run(lua_State *L)
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
     lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
-    api_lead_push(L, hook->lead.term, hook->lead.token);
+    api_lead_push(L, &hook->lead);
     struct task_spec spec = {.kind = TASK_LEAD,
                              .lead = hook,
                              .where = where,
@@ -169,7 +278,8 @@ void lead_dispatch(struct hook *hook)
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
-        deadline_is_set(&lead->start) || has_running_predecessor(hook)) {
+        deadline_is_set(&lead->start) || has_running_predecessor(hook) ||
+        !settle_ended_runs(host)) {
         return;
     }
     if (lead->token != host->leadership.token) {
@@ -177,6 +287,8 @@ void lead_dispatch(struct hook *hook)
     }
     lead->token = host->leadership.token;
     lead->term = host->leadership.term;
+    lead->run = ++host->leadership.last_run;
+    observe_start(hook);
     hook->calls++;
     hook->call_start_us = host_now_us(host);
     if (!app_protect(hook->app, start_run, hook)) {
@@ -235,6 +347,7 @@ void lead_stop(struct hook *hook, const char *reason)
 {
     struct script_host *host = hook->app->host;
     deadline_clear(&host->deadlines, &hook->lead.start);
+    note_end_of_run(hook); /* The function may have returned earlier. */
     struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
         if (task->lead == hook && task->parent == NULL) {
@@ -286,6 +399,10 @@ static void on_leadership_gained(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     observe_leadership(host, true);
+    if (l->token != host->view.token) { /* The new token fences all earlier runs. */
+        l->has_unreported_end = false;
+        l->report_id = 0;
+    }
     l->active = true;
     l->term = host->view.term;
     l->token = host->view.token;

@@ -4,7 +4,10 @@
  * and its children are canceled when leadership ends. If the lease is not renewed, they are
  * canceled two safety margins before it expires and killed one margin before it expires.
  *
- * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish. */
+ * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish.
+ *
+ * Each call of the function is a run. After a run has ended, no other starts with the same token
+ * until the node has settled the fenced writes (node/requests/leader_runs.h). */
 #ifndef MK_SCRIPT_TASKS_LEAD_H
 #define MK_SCRIPT_TASKS_LEAD_H
 
@@ -16,6 +19,7 @@
 
 struct hook;
 struct script_host;
+struct script_request;
 struct task;
 
 /* The script host's view of this node's leadership. */
@@ -23,10 +27,13 @@ struct leadership {
     bool active;
     uint64_t term;
     uint64_t token;
-    uint64_t losses;      /* number of unplanned lease or leadership losses */
-    uint64_t ended_token; /* token of the leadership being transferred, or 0 */
-    bool idle_wanted;     /* send "leader_idle" when the last task has ended */
-    uint32_t tasks;       /* number of leader-only tasks */
+    uint64_t losses;         /* number of unplanned lease or leadership losses */
+    uint64_t ended_token;    /* token of the leadership being transferred, or 0 */
+    bool idle_wanted;        /* send "leader_idle" when the last task has ended */
+    uint32_t tasks;          /* number of leader-only tasks */
+    uint64_t last_run;       /* number of the latest run */
+    bool has_unreported_end; /* a run with this token has ended since the last "leader_runs" */
+    uint64_t report_id;      /* ID of the pending "leader_runs" request, or 0 */
     struct deadline lease_timer;
 };
 
@@ -39,6 +46,7 @@ struct lead {
     enum lead_on_error on_error;
     uint64_t done_token; /* the hook must not run again with this fencing token */
     uint64_t token;      /* token of the current or last run */
+    uint64_t run;        /* number of that run */
     uint64_t term;
     uint64_t retry_us;
     struct deadline start; /* settle or retry timer */
@@ -61,6 +69,10 @@ void lead_schedule(struct hook *hook);
 void lead_stop(struct hook *hook, const char *reason);
 /* Starts the callback if it is due. */
 void lead_dispatch(struct hook *hook);
+/* Handles the reply to an internal request. Ignores unknown IDs. */
+void lead_on_reply(struct script_host *host, uint64_t id, enum err err);
+/* Passes a request of one of the hook's tasks to the observer. */
+void lead_observe_request(const struct hook *hook, const struct script_request *request);
 /* Handles completion of the callback and applies the on_error policy. */
 void lead_on_finished(struct hook *hook, const struct task *task);
 /* Returns true if the token is current and the lease has not expired. */

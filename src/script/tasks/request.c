@@ -23,6 +23,9 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
         request->principal = slice_ref(host->current->principal);
         request->account = host->current->account;
         request->ignores_soft_limit = heap_claim_is_finisher(host->current);
+        if (host->current->lead != NULL) {
+            lead_observe_request(host->current->lead, request);
+        }
     }
     host->stats.requests++;
     host->options.request(host->options.ctx, request);
@@ -34,9 +37,11 @@ uint64_t request_internal_id(struct script_host *host)
     return ++host->internal_requests << 32;
 }
 
-void request_send(struct script_host *host, const char *method, struct buffer *params)
+uint64_t request_send(struct script_host *host, const char *method, struct buffer *params)
 {
-    submit_request(host, request_internal_id(host), method, params);
+    const uint64_t id = request_internal_id(host);
+    submit_request(host, id, method, params);
+    return id;
 }
 
 /* Pushes nil and the error of a reply. A state machine's error table arrives as the reply's result,
@@ -154,6 +159,7 @@ void request_complete(struct script_host *host, uint64_t id, enum err err, char 
         free(message_take);
         slice_close(&result_take);
         process_on_released(host, id);
+        lead_on_reply(host, id, err);
         return;
     }
     task->request_id = 0;

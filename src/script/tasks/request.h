@@ -4,8 +4,9 @@
 
 #include "script/host.h"
 
-/* Sends an internal request and ignores the reply. Consumes params, a MessagePack array. */
-void request_send(struct script_host *host, const char *method, struct buffer *params);
+/* Sends an internal request that no task waits for, and returns its ID. Consumes params, a
+ * MessagePack array. */
+uint64_t request_send(struct script_host *host, const char *method, struct buffer *params);
 /* Returns a nonzero ID for an internal request that no task waits for. */
 uint64_t request_internal_id(struct script_host *host);
 

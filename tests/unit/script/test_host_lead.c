@@ -284,6 +284,44 @@ static void transfer_waits_for_grace_period(void **state)
     fixture_close(&f);
 }
 
+static void answer_report(struct fixture *f, enum err err)
+{
+    struct script_request *request = next_request(f);
+    assert_string_equal(request->method, "leader_runs");
+    script_host_reply(f->host, request->id, err, NULL, (struct slice){0});
+    script_request_free(request);
+    run_for(f, 50);
+}
+
+/* Lets the lease lapse, and then renews it. */
+static void interrupt_lease(struct fixture *f)
+{
+    lead(f, 3, 17, 100);
+    run_for(f, 200);
+    clear_log(f);
+    lead(f, 3, 17, 60000);
+    run_for(f, 50);
+}
+
+static void restart_waits_for_earlier_writes_unless_the_token_is_new(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    f.holds_leader_runs = true;
+    load(&f, WORKER);
+    interrupt_lease(&f);
+    answer_report(&f, ERR_BUSY);
+    assert_not_logged(&f, "begin");
+    answer_report(&f, ERR_OK);
+    assert_logged(&f, "begin 3/17");
+    interrupt_lease(&f);
+    lead(&f, 4, 20, 60000);
+    settle(&f);
+    assert_logged(&f, "begin 4/20");
+    fixture_close(&f);
+}
+
 /* ---- Processes that ignore the stop signal --------------------------------------------------- */
 
 static uint64_t release_call;
@@ -685,6 +723,7 @@ int main(void)
         cmocka_unit_test(cleanup_is_limited_to_remaining_lease),
         cmocka_unit_test(kill_at_lease_loss_is_not_an_error),
         cmocka_unit_test(transfer_waits_for_grace_period),
+        cmocka_unit_test(restart_waits_for_earlier_writes_unless_the_token_is_new),
         cmocka_unit_test(transfer_waits_for_killed_processes),
         cmocka_unit_test(next_run_waits_for_previous_processes),
         cmocka_unit_test(killed_process_stays_in_its_scope_after_its_owner_gives_up),
