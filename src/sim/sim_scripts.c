@@ -292,6 +292,22 @@ static void observe_leader_work(void *ctx, uint64_t token)
     }
 }
 
+static void observe_run_started(void *ctx, const char *work, bool is_holder, uint64_t token)
+{
+    const struct sim_watch *watch = ((struct sim_scripts *)ctx)->process->watch;
+    if (watch->run_started != NULL) {
+        watch->run_started(watch->ctx, work, is_holder, token);
+    }
+}
+
+static void observe_run_request(void *ctx, const char *work, const struct script_request *request)
+{
+    const struct sim_watch *watch = ((struct sim_scripts *)ctx)->process->watch;
+    if (watch->run_request != NULL) {
+        watch->run_request(watch->ctx, work, request);
+    }
+}
+
 static void observe_commit(void *ctx, uint64_t cursor, uint64_t index)
 {
     struct sim_process *p = ((struct sim_scripts *)ctx)->process;
@@ -355,6 +371,8 @@ static struct script_host *new_host(struct sim_scripts *s)
         .ctx = s,
         .observer = {.ctx = s,
                      .leader_work = observe_leader_work,
+                     .run_started = observe_run_started,
+                     .run_request = observe_run_request,
                      .commit = observe_commit,
                      .event = observe_event,
                      .lease = observe_lease,

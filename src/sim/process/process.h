@@ -74,6 +74,8 @@ struct sim_watch {
     void (*script_log)(void *ctx, uint32_t host, const char *line);
     void (*script_load_failed)(void *ctx, uint32_t host, const char *errmsg);
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
+    void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
+    void (*run_request)(void *ctx, const char *work, const struct script_request *request);
     void (*commit_delivered)(void *ctx, uint32_t host, uint64_t cursor, uint64_t index);
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);
     /* Called when a mock program starts and when it ends. */

@@ -5,6 +5,7 @@
  *   time.c: rate of cluster time
  *   durable.c: durability
  *   scripts.c: commit delivery and leader-only tasks
+ *   fencing.c: fenced writes of earlier runs
  *   load.c: memory bounds */
 #ifndef MK_SIM_SAFETY_INTERNAL_H
 #define MK_SIM_SAFETY_INTERNAL_H
@@ -100,6 +101,21 @@ struct singleton_model {
     bool needs_cleanup;
 };
 
+/* A run of leader-only work, or a holder of a lock or singleton. */
+struct run_model {
+    uint64_t token;
+    raft_index write_until; /* commit index when the next run started, or UINT64_MAX */
+};
+
+struct fencing_model {
+    struct run_model *runs;
+    size_t count, capacity;
+    /* The values are positions in runs, plus 1. */
+    struct pair_map latest;  /* (hash of the work's name, is_holder) -> latest run */
+    struct pair_map writers; /* (hash of a holder's key or of a command, token) -> run, or 0 */
+    raft_index checked;      /* highest index that any node has applied */
+};
+
 struct safety {
     uint64_t corrupted_hosts; /* bitmask; see safety_set_corrupted() */
     struct world *world;
@@ -126,6 +142,7 @@ struct safety {
     struct raft_decoded decoded; /* scratch */
     struct raft_status status;   /* scratch */
     struct singleton_model singleton;
+    struct fencing_model fencing;
     struct safety_stats stats;
 };
 
@@ -161,6 +178,13 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
 /* scripts.c */
 void safety_scripts_watch(struct sim_watch *watch);
 void safety_scripts_started(struct safety *s, uint32_t host);
+
+/* fencing.c */
+void safety_fencing_watch(struct sim_watch *watch);
+/* succeeded is false for a command that failed or was a duplicate. */
+void safety_fencing_applied(struct safety *s, uint32_t host, raft_index index,
+                            const struct entry *entry, bool succeeded);
+void safety_fencing_close(struct fencing_model *m);
 
 /* singleton.c */
 void safety_singleton_on_event(struct safety *s, uint32_t host, struct bytes fields);

@@ -232,6 +232,7 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
     }
     h->applied_cluster_time_ms = entry->cluster_time_ms;
     safety_log_applied(s, host, pos, entry, outcome, duplicate);
+    safety_fencing_applied(s, host, pos.index, entry, outcome == ERR_OK && !duplicate);
     if (s->options.applied != NULL) {
         s->options.applied(s->options.observer_ctx, host, pos, entry, outcome, duplicate);
     }
@@ -394,6 +395,7 @@ struct safety *safety_new(struct world *w, struct timeline *timeline,
         .handled = on_handled,
     };
     safety_scripts_watch(&s->watch);
+    safety_fencing_watch(&s->watch);
     return s;
 }
 
@@ -414,6 +416,7 @@ void safety_free(struct safety *s)
     pair_map_close(&s->prefixes);
     pair_map_close(&s->configs);
     pair_map_close(&s->commands);
+    safety_fencing_close(&s->fencing);
     free(s->committed);
     raft_decoded_close(&s->decoded);
     free(s);

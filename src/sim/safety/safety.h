@@ -21,6 +21,7 @@
  *   Commit hooks: see each entry once per run, in order, except for reported gaps.
  *   Leader-only tasks: never run after tasks of a newer leader have started.
  *   Singletons: a holder's code, processes and cleanup finish before the next holder starts.
+ *   Fencing: a fenced write is committed before the next run or holder starts, or it fails.
  *   Delegated leases: expire before another process starts or delegates leader-only work.
  *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_SAFETY_H
