@@ -39,6 +39,11 @@ static bool is_closing(void *ctx)
     return rpc_call_is_closing(ctx);
 }
 
+static void on_wait(void *ctx)
+{
+    rpc_call_set_waiting(ctx);
+}
+
 static void on_disconnect(void *ctx, struct rpc_call *call)
 {
     (void)call;
@@ -116,6 +121,7 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
                                            .can_receive = can_send_reply,
                                            .is_disconnected = is_disconnected,
                                            .is_closing = is_closing,
+                                           .on_wait = on_wait,
                                            .user = &user,
                                            .account = rpc_call_account(call)};
         rpc_call_on_disconnect(call, on_disconnect, c->access->node);

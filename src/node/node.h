@@ -218,6 +218,9 @@ struct node_caller {
     /* Returns true if the client has sent EOF. The client may still be reading replies, so only
      * reads that wait for a future write are canceled. Optional. */
     bool (*is_closing)(void *ctx);
+    /* Called during node_call_from() if the call was admitted as a read that may wait for a future
+     * write. It must then not keep the caller from sending that write. Optional. */
+    void (*on_wait)(void *ctx);
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
     const struct user *user;

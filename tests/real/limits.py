@@ -71,12 +71,12 @@ class Limits(unittest.TestCase):
                     for token in [self.token] * 33 + [self.admin]]
         self.assertEqual(statuses, [200] * 32 + [503, 200])
 
-    def test_a_user_gets_half_of_the_pending_reads_until_it_disconnects(self):
+    def test_a_user_gets_half_of_the_waiting_reads_until_it_disconnects(self):
         clients = [self.connect(self.token) for _ in range(2)]
-        for client in clients:  # The last request exceeds the per-connection limit and is not read.
+        for client in clients:
             client.sock.sendall(pack([0, 0, "query", WAITING_QUERY]) * (PENDING // 4 + 1))
-        self.wait_for_metric("pending", PENDING // 2)
-        self.assert_fails("busy", self.connect(self.token).call, "query", "kv", "get", {"key": "app/x"})
+        self.wait_for_metric("pending", PENDING * 7 // 8 // 2)
+        self.assert_fails("busy", self.connect(self.token).call, "query", *WAITING_QUERY)
         self.connect(self.admin).call("query", "kv", "get", {"key": "app/x"})
         for client in clients:
             client.close()

@@ -196,7 +196,8 @@ static bool can_dispatch(struct rpc_connection *c)
         return c->in_flight < UNAUTHENTICATED_CALLS_MAX &&
                rpc_connection_unsent(c) < UNAUTHENTICATED_BYTES_MAX;
     }
-    return c->in_flight < c->server->options.in_flight_max && rpc_connection_has_capacity(c);
+    return c->in_flight - c->waiting < c->server->options.in_flight_max &&
+           rpc_connection_has_capacity(c);
 }
 
 static void pause_reading(struct rpc_connection *c)
@@ -212,8 +213,8 @@ void rpc_connection_resume(struct rpc_connection *c)
         return;
     }
     /* Wait until usage drops to half, to avoid toggling the read event too often. */
-    if (c->in_flight > o->in_flight_max / 2 || rpc_connection_unsent(c) > o->output_bytes_max / 2 ||
-        !can_dispatch(c)) {
+    if (c->in_flight - c->waiting > o->in_flight_max / 2 ||
+        rpc_connection_unsent(c) > o->output_bytes_max / 2 || !can_dispatch(c)) {
         return;
     }
     c->paused = false;

@@ -45,12 +45,20 @@ void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m)
     s->callbacks.on_request(s->callbacks.ctx, call, m->method, m->params);
 }
 
+void rpc_call_set_waiting(struct rpc_call *call)
+{
+    ASSERT(!call->is_waiting);
+    call->is_waiting = true;
+    call->connection->waiting++;
+}
+
 static void end_call(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
     struct rpc_server *s = c->server;
     ASSERT(c->in_flight > 0);
     LIST_REMOVE(call, entry);
+    c->waiting -= call->is_waiting;
     c->in_flight--;
     s->in_flight--;
     call->connection = NULL; /* Makes a second reply fail an assertion. */

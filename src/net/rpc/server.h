@@ -104,5 +104,8 @@ bool rpc_call_admit(struct rpc_call *call);
 bool rpc_call_is_closing(const struct rpc_call *call);
 /* "127.0.0.1:53412" */
 const char *rpc_call_client(const struct rpc_call *call);
+/* Exempts a call from in_flight_max, because it may wait for a later request of its connection. The
+ * caller must limit the number of such calls. Call it at most once, from on_request. */
+void rpc_call_set_waiting(struct rpc_call *call);
 
 #endif

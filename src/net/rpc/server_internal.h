@@ -28,6 +28,7 @@ struct rpc_call {
     struct rpc_connection *connection;
     uint32_t msgid;
     bool is_notification;
+    bool is_waiting; /* see rpc_call_set_waiting() */
     void (*on_disconnect)(void *ctx, struct rpc_call *call);
     void *ctx;
 };
@@ -72,6 +73,7 @@ struct rpc_connection {
     bool needs_drain; /* rpc_call_can_reply() returned false */
     LIST_HEAD(, rpc_call) calls;
     uint32_t in_flight;
+    uint32_t waiting;   /* those in flight that do not count toward in_flight_max */
     uint64_t active_us; /* time of the last I/O */
 };
 

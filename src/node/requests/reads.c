@@ -29,6 +29,12 @@ enum {
     FUTURE_READS_MAX = 1024,
 };
 
+/* Returns the part of a capacity that is open to waiting reads. The rest keeps other reads working. */
+static uint64_t waiting_part(uint64_t capacity)
+{
+    return capacity - capacity / 8;
+}
+
 void reads_init(struct node *n)
 {
     struct reads *r = &n->reads;
@@ -43,6 +49,7 @@ void reads_init(struct node *n)
     TAILQ_INIT(&r->paused_lanes);
     TAILQ_INIT(&r->all);
     r->bytes_pool.capacity = QUERY_BYTES_MAX;
+    r->waiting_pool.capacity = waiting_part(QUERY_BYTES_MAX);
     r->future_pool.capacity = FUTURE_READS_MAX;
     wheel_init(&r->deadlines, node_now(n));
 }
@@ -60,6 +67,7 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
     n->reads.standing_count -= x->watched_only;
     TAILQ_REMOVE(&n->reads.all, x, review_link);
     share_release(&x->bytes_claim);
+    share_release(&x->waiting_claim);
     share_release(&x->future_claim);
     budget_charge_set(&x->charge, NULL, 0);
     n->reads.query_bytes -= x->query.size;
@@ -113,10 +121,22 @@ static struct read_batch *batch_for(struct node *n, const struct read_request *q
     return b;
 }
 
+/* Returns true for a client's read that may wait for a future write. */
+static bool may_wait(struct node *n, const struct read_request *q)
+{
+    return !q->caller.is_script && (q->awaits_change || q->long_poll ||
+                                    (q->index != 0 && q->index > node_last_pos(n).index));
+}
+
 static bool has_capacity(struct node *n, const struct read_request *q)
 {
     const struct reads *r = &n->reads;
-    return r->count < n->options.pending_max && r->query_bytes + q->query.size <= QUERY_BYTES_MAX;
+    const uint64_t bytes = r->query_bytes + q->query.size;
+    if (may_wait(n, q)) {
+        return r->count < waiting_part(n->options.pending_max) &&
+               bytes <= waiting_part(QUERY_BYTES_MAX);
+    }
+    return r->count < n->options.pending_max && bytes <= QUERY_BYTES_MAX;
 }
 
 static enum err check_admission(struct node *n, const struct read_request *q)
@@ -147,6 +167,7 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     }
     if (budget_admits(q->caller.account, q->query.size) &&
         share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
+        (!may_wait(n, q) || share_acquire(&r->waiting_pool, x->user, weight, &x->waiting_claim)) &&
         (q->index <= node_last_pos(n).index + 1 ||
          share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
         size_t bytes = sizeof *x + q->query.size + (q->awaits_change ? sizeof *x->read_set : 0);
@@ -154,6 +175,7 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
         return true;
     }
     share_release(&x->bytes_claim);
+    share_release(&x->waiting_claim);
     return false;
 }
 
@@ -200,6 +222,9 @@ void reads_add(struct node *n, const struct read_request *q)
     r->query_bytes += x->query.size;
     r->count++;
     r->standing_count += x->watched_only;
+    if (q->caller.on_wait != NULL && may_wait(n, q)) {
+        q->caller.on_wait(q->caller.ctx);
+    }
     node_request_round(n);
 }
 

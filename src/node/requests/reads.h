@@ -47,7 +47,7 @@ struct pending_read {
     raft_index min_index; /* read_request.index */
     share_id user;
     /* This read's claims on the pools in struct reads. */
-    struct share_claim bytes_claim, future_claim;
+    struct share_claim bytes_claim, waiting_claim, future_claim;
     struct budget_charge charge;
     size_t wanted_bytes;    /* Room that the read is waiting for in the caller's account, or 0. */
     uint64_t users_version; /* node_users_generation() at the last permission check */
@@ -67,10 +67,11 @@ struct reads {
     uint32_t standing_count; /* Those that an app keeps open for as long as it has a watch. */
     uint64_t query_bytes;
     uint64_t next_token;
-    uint64_t request_token;        /* Token of the outstanding request to the leader, or 0. */
-    uint64_t retry_us;             /* Next time to retry the fresh queue. */
-    struct share_pool bytes_pool;  /* all reads, weighted by size */
-    struct share_pool future_pool; /* reads that wait for an index beyond the next log entry */
+    uint64_t request_token;         /* Token of the outstanding request to the leader, or 0. */
+    uint64_t retry_us;              /* Next time to retry the fresh queue. */
+    struct share_pool bytes_pool;   /* all reads, weighted by size */
+    struct share_pool waiting_pool; /* those that may wait for a write, with the same weights */
+    struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
     struct read_lanes lanes, paused_lanes; /* See read_queues.h. */
     TAILQ_HEAD(, pending_read) all;        /* least recently reviewed first */
     uint64_t lanes_resume_us;              /* All lanes wait until this time, unless it is 0. */

@@ -334,6 +334,19 @@ static void in_flight_limit_pauses_reading(void **state)
     close_client(&c);
 }
 
+static void disconnect_is_detected_while_reading_is_paused(void **state)
+{
+    (void)state;
+    open_server((struct rpc_server_options){.in_flight_max = 1});
+    struct client c = open_client();
+    request(&c, 1, "keep");
+    request(&c, 2, "keep");
+    run_until(loop, pending_count == 1);
+    close_client(&c);
+    run_until(loop, rpc_call_is_closing(pending_calls[0]));
+    rpc_reply(pending_calls[--pending_count], (struct bytes){0});
+}
+
 static void stalled_client_is_paused_then_dropped(void **state)
 {
     (void)state;
@@ -992,6 +1005,7 @@ int main(void)
         TEST(fragmented_requests_are_reassembled),
         TEST(pipelined_requests_are_served_in_order),
         TEST(in_flight_limit_pauses_reading),
+        TEST(disconnect_is_detected_while_reading_is_paused),
         TEST(stalled_client_is_paused_then_dropped),
         TEST(slow_client_receives_all_replies),
         TEST(full_output_queue_defers_replies),
