@@ -48,7 +48,7 @@ local function serve_watches(stream) watch.serve(stream, config.progress_interva
 ---@class etcd.Method
 ---@field [integer] string Paths in the JSON gateway.
 ---@field unary? fun(request: table, req: table): table|function A handler that must wait for a long time
----  returns a function that does so and returns the response. The call is then treated like a stream.
+---  returns a function that does so and returns the response. The call then has the limits of a stream.
 ---@field stream? fun(stream: etcd.Stream) Handles a long-lived call in a scope of its own.
 ---@field open? fun(stream: etcd.Stream) Runs before `stream`, and before the client's later calls start.
 ---@field is_renewal? boolean Whether the stream renews leases. It may use reserved capacity, and in the JSON

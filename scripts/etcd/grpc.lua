@@ -53,8 +53,7 @@ end
 local function respond(method, req)
   transport.admit(method, req)
   if not method.unary then return open_stream(method, req) end
-  local body, rest = transport.call(method, req, decode, frame)
-  if rest then return open_stream(rest, req) end
+  local body = transport.call(method, req, decode, frame)
   -- Without a length, the node would count a response in chunks as a long-lived call.
   return { body = body, headers = req.response_bytes and { ["content-length"] = req.response_bytes } }
 end

@@ -129,16 +129,6 @@ local function frame_result() return '{"result":', "}\n" end
 
 local function frame_plain() return "", "" end
 
--- Processes all requests before sending the response, so that an error can determine the HTTP status.
-local function answer_all(method, req)
-  local chunks = {}
-  local function collect(chunk) table.insert(chunks, chunk) end
-  local receive = iterate_sequence(method.input, req.body)
-  local err = transport.run_stream(method, req, receive, collect, frame_result)
-  if err then error(err, 0) end
-  return table.concat(chunks)
-end
-
 local function open_stream(method, req)
   transport.check_stream_request(req.body)
   method.check(iterate_sequence(method.input, req.body)())
@@ -156,25 +146,12 @@ local function error_response(err, req)
     { error = message, message = message, code = err.grpc_code })
 end
 
--- The status 200 is sent before the wait. A later error also aborts the response, so that a client that
--- checks only the status cannot mistake the error for a lock.
-local function finish_call(rest, req)
-  return function(send)
-    local err = transport.run_stream(rest, req, nil, send, frame_plain)
-    if not err then return end
-    send(error_response(err, req).body)
-    transport.abort(req, err.message)
-  end
-end
-
 local function build_body(method, req)
   transport.admit(method, req)
-  if not method.unary then
-    check_sequence(method.input, req.body)
-    return (method.is_renewal and answer_all or open_stream)(method, req)
-  end
-  local body, rest = transport.call(method, req, decode, frame_plain)
-  return body or finish_call(rest, req)
+  if method.unary then return transport.call(method, req, decode, frame_plain) end
+  check_sequence(method.input, req.body)
+  if not method.is_renewal then return open_stream(method, req) end
+  return transport.collect_stream(method, req, iterate_sequence(method.input, req.body), frame_result)
 end
 
 --- Serves one HTTP request.

@@ -45,9 +45,9 @@ local function send_next_chunk(send, spool, prefix, suffix)
   return send(#spool == 0 and chunk .. suffix or chunk)
 end
 
---- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a cancellation is
---- not reported as a failure of the app.
-function transport.abort(req, reason)
+-- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a cancellation is
+-- not reported as a failure of the app.
+local function abort(req, reason)
   req.task:cancel(reason)
   mk.task.event():wait()
 end
@@ -64,7 +64,7 @@ function transport.encode(req, type_name, response, frame)
     local _ <close> = encoded
     while #encoded > 0 do
       local _, err = mk.task.with_timeout(STALL_MS, await_window, send)
-      if err then transport.abort(req, "cannot send a large response: " .. err.message) end
+      if err then abort(req, "cannot send a large response: " .. err.message) end
       send_next_chunk(send, encoded, prefix, suffix)
       prefix = ""
     end
@@ -86,10 +86,9 @@ local function run_unary(method, req, request, frame)
   return transport.encode(req, method.output, response, frame)
 end
 
---- Runs a unary method and returns its response as transport.encode does. If the handler has to wait, returns
---- nil and a streaming method that completes the call. A handler sets req.committed_at after it commits a
---- write, so that a later failure is not mistaken for a rejection.
-function transport.call(method, req, decode, frame)
+-- Returns the encoded response or, if the handler has to wait, nil and a streaming method that completes the
+-- call.
+local function begin_call(method, req, decode, frame)
   local _ <close> = capacity.claim_heap()
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
@@ -203,6 +202,26 @@ function transport.run_stream(method, req, receive, send, frame)
   stream.mutex = setmetatable({ stream = stream, slot = mk.task.channel(1) }, Mutex)
   req.headers = nil -- The headers can use more memory than the rest of the stream's state.
   return (select(2, messages.try(run_handler, method, stream)))
+end
+
+--- Runs a streaming method to its end and returns all of its output, so that an error, which is raised, can
+--- still determine the status of the call.
+function transport.collect_stream(method, req, receive, frame)
+  local chunks = {}
+  local function collect(chunk) table.insert(chunks, chunk) end
+  local err = transport.run_stream(method, req, receive, collect, frame)
+  if err then error(err, 0) end
+  return table.concat(chunks)
+end
+
+--- Runs a unary method and returns its response as transport.encode does. A handler sets req.committed_at
+--- after it commits a write, so that a later failure is not mistaken for a rejection.
+function transport.call(method, req, decode, frame)
+  local encoded, rest = begin_call(method, req, decode, frame)
+  if encoded then return encoded end
+  -- The wait has the limits of a stream, but sends no status: a client may take that for success.
+  messages.check(core.http_defer())
+  return transport.collect_stream(rest, req, nil, frame)
 end
 
 return transport

@@ -26,6 +26,7 @@ struct route_request {
     bool posted;          /* queued in the mailbox */
     bool canceled;        /* canceled by the loop */
     bool done;            /* completed by the script thread */
+    bool wants_deferral;  /* the script has begun a long wait */
     bool wants_message;   /* the script is waiting for a gRPC message */
     struct slice reply;   /* valid once done */
     struct buffer chunks; /* streamed chunks, each a MessagePack bin */
@@ -33,8 +34,8 @@ struct route_request {
     /* Accessed only by the loop. */
     struct http_call *call; /* NULL once the response is finished or aborted */
     struct daemon_stream_auth auth;
-    bool streaming;
-    LIST_ENTRY(route_request) link; /* linked while streaming */
+    enum { RESPONSE_PENDING, RESPONSE_DEFERRED, RESPONSE_STREAMING } response;
+    LIST_ENTRY(route_request) link; /* linked while deferred or streaming */
     size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
 };
 
@@ -83,16 +84,28 @@ static void on_chunk(void *ctx, struct bytes chunk)
     post(a);
 }
 
-static void on_receive(void *ctx)
+/* Sets one of the request's flags for the loop. */
+static void post_flag(struct route_request *a, bool *flag)
 {
-    struct route_request *a = ctx;
     pthread_mutex_lock(&a->lock);
     if (a->canceled) {
         pthread_mutex_unlock(&a->lock);
         return;
     }
-    a->wants_message = true;
+    *flag = true;
     post(a);
+}
+
+static void on_receive(void *ctx)
+{
+    struct route_request *a = ctx;
+    post_flag(a, &a->wants_message);
+}
+
+static void on_defer(void *ctx)
+{
+    struct route_request *a = ctx;
+    post_flag(a, &a->wants_deferral);
 }
 
 static void on_done(void *ctx, struct bytes reply)
@@ -177,16 +190,16 @@ static void on_disconnect(void *ctx, struct http_call *call)
 
 static void unlink_stream(struct route_request *a)
 {
-    LIST_REMOVE(a, link);
-    a->streaming = false;
+    if (a->response != RESPONSE_PENDING) {
+        LIST_REMOVE(a, link);
+        a->response = RESPONSE_PENDING;
+    }
 }
 
 /* Aborts the connection so that a truncated response does not look complete. */
 static void abort_response(struct route_request *a)
 {
-    if (a->streaming) {
-        unlink_stream(a);
-    }
+    unlink_stream(a);
     http_abort(a->call);
     a->call = NULL;
 }
@@ -204,30 +217,38 @@ static bool is_long_lived(const struct http_reply *reply)
     return true;
 }
 
+/* Links a stream or a deferred response. Returns false if the call was rejected instead. */
+static bool admit_stream(struct route_request *a, bool is_unbounded)
+{
+    if (!http_admit_stream(a->call, is_unbounded)) {
+        a->call = NULL;
+        script_host_http_disconnect(a->routes->host, a->number);
+        return false;
+    }
+    if (LIST_EMPTY(&a->routes->streams)) {
+        loop_timer_set(a->routes->timer, REVALIDATE_US);
+    }
+    LIST_INSERT_HEAD(&a->routes->streams, a, link);
+    if (!http_is_open(a->call)) { /* The script host has ignored any earlier report. */
+        on_disconnect(a, a->call);
+    }
+    return true;
+}
+
 static void begin_stream(struct route_request *a, struct bytes head)
 {
     struct http_reply reply;
     struct buffer type = {0};
     enum err e = read_http_reply(head, &reply);
     ASSERT(e == ERR_OK);
-    if (!http_admit_stream(a->call, is_long_lived(&reply))) {
-        a->call = NULL;
-        script_host_http_disconnect(a->routes->host, a->number);
+    if (!admit_stream(a, is_long_lived(&reply))) {
         return;
     }
-    a->streaming = true;
-    if (LIST_EMPTY(&a->routes->streams)) {
-        loop_timer_set(a->routes->timer, REVALIDATE_US);
-    }
-    LIST_INSERT_HEAD(&a->routes->streams, a, link);
+    a->response = RESPONSE_STREAMING;
     buffer_add_format(&type, TEXT);
     set_headers(a->call, &reply, &type);
-    bool is_open = http_is_open(a->call);
     http_stream(a->call, reply.status, buffer_text(&type), on_disconnect, a);
     http_stream_on_drain(a->call, on_sent);
-    if (!is_open) {
-        on_disconnect(a, a->call);
-    }
     buffer_close(&type);
 }
 
@@ -248,7 +269,7 @@ static void send_chunks(struct route_request *a, struct bytes chunks)
     }
     while (reader_left(&r) > 0 && a->call != NULL) {
         struct bytes chunk = read_bin(&r, UINT32_MAX);
-        if (!a->streaming) {
+        if (a->response == RESPONSE_PENDING) {
             begin_stream(a, chunk);
         } else if (http_stream_write(a->call, chunk)) {
             a->sent_bytes += chunk.size;
@@ -301,7 +322,8 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     struct route_request *a = (struct route_request *)item_take;
     pthread_mutex_lock(&a->lock);
     bool done = a->done, wants_message = a->wants_message;
-    a->wants_message = false;
+    bool wants_deferral = a->wants_deferral;
+    a->wants_message = a->wants_deferral = false;
     struct buffer chunks = a->chunks;
     a->chunks = (struct buffer){0};
     if (!done) {
@@ -312,13 +334,21 @@ static void on_reply(void *ctx, struct mailbox_item *item_take)
     budget_subtract(a->account, chunks.size); /* The connection takes over the charge. */
     send_chunks(a, buffer_bytes(&chunks));
     buffer_close(&chunks);
-    if (wants_message && a->streaming) {
+    if (wants_message && a->response == RESPONSE_STREAMING) {
         http_stream_receive(a->call, on_messages);
     }
     if (!done) {
+        if (wants_deferral && admit_stream(a, true)) {
+            a->response = RESPONSE_DEFERRED;
+            http_defer(a->call);
+        }
         return;
     }
-    if (a->streaming) {
+    if (a->response == RESPONSE_DEFERRED) {
+        revalidate_stream(a);
+        unlink_stream(a);
+    }
+    if (a->response == RESPONSE_STREAMING) {
         end_stream(a);
     } else if (a->call != NULL) {
         send_response(a);
@@ -330,9 +360,10 @@ static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
     struct route_request *a = (struct route_request *)item;
-    if (a->streaming) {
+    if (a->response == RESPONSE_STREAMING) {
         abort_response(a);
     } else if (a->call != NULL) {
+        unlink_stream(a);
         http_fail(a->call, 503, ERR_SHUTDOWN, NULL);
     }
     pthread_mutex_lock(&a->lock);
@@ -391,6 +422,7 @@ void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
                                       .account = a->account,
                                       .has_tls = has_tls,
                                       .chunk = on_chunk,
+                                      .defer = on_defer,
                                       .done = on_done,
                                       .receive = request->method == HTTP_GRPC ? on_receive : NULL,
                                       .ctx = a,

@@ -182,7 +182,7 @@ struct script_host {
     struct route_list routes;
     uint64_t route_ids;
     struct served_list served; /* HTTP requests in progress */
-    struct served *streams;    /* streaming responses, hashed by ID */
+    struct served *streams;    /* streaming and deferred responses, hashed by ID */
     struct request_lanes lanes;
     struct served_items deferred_http; /* HTTP requests that wait for a reload or for memory */
     struct share_pool bodies;          /* request bodies in the heaps of apps, in bytes */

@@ -516,6 +516,9 @@ struct script_http_request {
      * For a streaming response, the first call carries the encoded status and headers, and later
      * calls carry body chunks. */
     void (*chunk)(void *ctx, struct bytes chunk);
+    /* Reports that the handler will wait without a time limit before it passes an ordinary response
+     * to done. May be NULL. */
+    void (*defer)(void *ctx);
     /* Called once per accepted request with the encoded response, which may be an error response.
      * After a stream, the argument is empty unless the stream was truncated. */
     void (*done)(void *ctx, struct bytes reply);
@@ -536,8 +539,8 @@ void script_host_http_ack(struct script_host *host, uint64_t request, size_t byt
  * them, or NULL after the last one. [any thread] */
 void script_host_http_messages(struct script_host *host, uint64_t request,
                                const struct bytes *messages);
-/* Reports that a client has disconnected. This cancels the handler of a stream, and drops a request
- * that still waits in its lane. [any thread] */
+/* Reports that a client has disconnected. This cancels the handler of a stream or of a deferred
+ * response, and drops a request that still waits in its lane. [any thread] */
 void script_host_http_disconnect(struct script_host *host, uint64_t request);
 
 /* ---- statistics ------------------------------------------------------------------------------ */

@@ -184,6 +184,7 @@ struct served *serve_request_new(struct script_host *host,
     s->permissions = slice_copy(user->permissions);
     s->has_tls = request->has_tls;
     s->chunk = request->chunk;
+    s->defer = request->defer;
     s->done = request->done;
     s->ctx = request->ctx;
     s->receive = request->receive;
@@ -262,7 +263,7 @@ static void wake_all(struct task_list *waiters)
 /* Unregisters the stream and wakes the tasks that are blocked on it. */
 static void close_stream(struct served *s)
 {
-    if (s->streaming && serve_find_stream(s->host, s->id) != NULL) {
+    if (s->mode != SERVED_TIMED && serve_find_stream(s->host, s->id) != NULL) {
         HASH_DEL(s->host->streams, s);
     }
     wake_all(&s->senders);
@@ -343,13 +344,16 @@ static void on_handler_finished(struct task *task)
 {
     struct served *s = task->owner;
     struct completion completion = {.served = s, .task = task};
-    if (task->outcome == TASK_RETURNED && s->streaming && s->receive == NULL && s->done != NULL) {
+    if (task->outcome == TASK_RETURNED && s->mode == SERVED_STREAMING && s->receive == NULL &&
+        s->done != NULL) {
         s->done(s->ctx, (struct bytes){0});
         s->done = NULL;
     } else if (task->outcome == TASK_RETURNED && s->done != NULL) {
         app_protect(task->app, send_handler_result, &completion);
     }
-    if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
+    if (s->mode == SERVED_DEFERRED && task->canceled != ERR_OK) {
+        send_error(s, 503, err_name(ERR_CANCELED), "the wait was interrupted; retry the request");
+    } else if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
         send_error(s, 500, "io", "script exceeded its CPU time limit");
     } else if (s->done != NULL) {
         send_error(s, 500, "io", "script failed; see the node log for details");
@@ -376,21 +380,45 @@ struct served *serve_find_stream(struct script_host *host, uint64_t id)
 struct served *serve_stream_of(struct task *task)
 {
     struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
-    return s != NULL && s->streaming ? s : NULL;
+    return s != NULL && s->mode == SERVED_STREAMING ? s : NULL;
+}
+
+/* Lifts the timeout of a handler's request. Returns NULL if the task has no such request. */
+static struct served *make_long_lived(struct task *task, enum served_mode mode)
+{
+    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
+    if (s == NULL || s->mode != SERVED_TIMED || s->done == NULL) {
+        return NULL;
+    }
+    s->mode = mode;
+    HASH_ADD(hh, s->host->streams, id, sizeof s->id, s);
+    deadline_clear(&s->host->deadlines, &s->timeout);
+    /* Without a timeout, it must keep neither other requests nor a reload waiting. */
+    release_claims(s);
+    task->is_call = false;
+    return s;
+}
+
+bool serve_defer_response(struct task *task)
+{
+    struct served *s = make_long_lived(task, SERVED_DEFERRED);
+    if (s == NULL) {
+        return false;
+    }
+    slice_close(&s->body); /* The user's other requests need the budget. */
+    if (s->defer != NULL) {
+        s->defer(s->ctx);
+    }
+    return true;
 }
 
 struct served *serve_stream(struct task *task, int status, struct bytes fields)
 {
-    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
+    struct served *s = make_long_lived(task, SERVED_STREAMING);
     struct buffer out = {0};
-    if (s == NULL || s->streaming || s->done == NULL) {
+    if (s == NULL) {
         return NULL;
     }
-    s->streaming = true;
-    HASH_ADD(hh, s->host->streams, id, sizeof s->id, s);
-    deadline_clear(&s->host->deadlines, &s->timeout);
-    release_claims(s); /* A stream has no timeout, so it must not keep other requests waiting. */
-    task->is_call = false; /* reloads must not wait for unbounded streams */
     write_http_reply(&out, &(struct http_reply){.status = status, .fields = fields});
     s->chunk(s->ctx, buffer_bytes(&out));
     buffer_close(&out);

@@ -28,6 +28,12 @@ struct route {
 /* A streaming handler blocks while at least this many bytes are unacknowledged. */
 enum { STREAM_WINDOW_BYTES = 32 << 10 };
 
+enum served_mode {
+    SERVED_TIMED,     /* The route's timeout applies. */
+    SERVED_DEFERRED,  /* The handler is waiting, and nothing has been sent. */
+    SERVED_STREAMING, /* The status and the headers have been sent. */
+};
+
 struct served {
     uint64_t id;
     STAILQ_ENTRY(served) waiting; /* in the inbox */
@@ -47,6 +53,7 @@ struct served {
     bool is_anonymous; /* the request has no valid token */
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
+    void (*defer)(void *ctx);
     void (*done)(void *ctx, struct bytes reply);
     void (*receive)(void *ctx); /* NULL unless this is a gRPC call */
     void *ctx;
@@ -54,8 +61,8 @@ struct served {
     struct task *task;         /* handler task, or NULL */
     struct app *app;
     struct deadline timeout;
+    enum served_mode mode;
     /* Streaming state. */
-    bool streaming;
     UT_hash_handle hh;             /* host->streams; before that, host->lanes */
     size_t unread_bytes;           /* sent but not acknowledged */
     struct task_list senders;      /* tasks blocked on the send window */
@@ -89,6 +96,9 @@ void serve_write_fields(struct buffer *out, const struct http_field *fields, siz
 /* Starts a streaming response. Returns NULL if the task is not a route handler or a response was
  * already sent. */
 struct served *serve_stream(struct task *task, int status, struct bytes fields);
+/* Gives a request the lifetime and limits of a stream, but sends nothing until the handler returns.
+ * Returns false where serve_stream() returns NULL. */
+bool serve_defer_response(struct task *task);
 /* Returns the open stream with this ID, or NULL. */
 struct served *serve_find_stream(struct script_host *host, uint64_t id);
 /* Returns the streaming response of a route handler, or NULL. */

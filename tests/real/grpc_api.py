@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Tests the gRPC API of bundled:etcd. tests/interop/etcdctl.py tests it with etcd's own client."""
 import contextlib
-import http.client
 import json
 import os
 import pathlib
@@ -330,13 +329,13 @@ class Locks(GrpcTest):
         calls = self.enqueue(locker), self.enqueue(candidate, "Campaign")
         connection = self.enterContext(contextlib.closing(Gateway(self.node.http).connection))
         connection.request("POST", "/v3/lock/lock", json.dumps({"name": text(self.name), "lease": browser}))
-        response = connection.getresponse()  # The headers precede the wait.
+        self.wait_version(browser, 1)
         for lease in locker, candidate, browser, holder:
             self.client.call("LeaseRevoke", ID=lease)
         for call in calls:
             with self.assert_status(2, "session is expired"):
                 call.receive()
-        self.assertRaises((http.client.IncompleteRead, ConnectionError), response.read)
+        self.assertEqual(connection.getresponse().status, 500)
         self.assertEqual(node_log.lines(self.node, "script error"), [])
 
     def test_observer_receives_each_value_of_each_leader(self):

@@ -412,3 +412,72 @@ t.it("describes the cluster and its health", function()
   t.eq(call(leader, "cluster/member/list", { ["grpc-metadata-hasleader"] = "true" }).message,
     "etcdserver: no leader")
 end)
+
+t.describe("a Lock call", function()
+  local function start_with_leases()
+    local c = start()
+    for id = 1, 2 do
+      t.ok(c:node(1):http("POST", "/v3/lease/grant", mk.json.encode { ID = id, TTL = 600 }))
+    end
+    return c, c:node(1)
+  end
+
+  local function lock(node, lease)
+    local body = mk.json.encode { name = mk.base64.encode "m", lease = lease }
+    return t.ok(node:http("POST", "/v3/lock/lock", body, { timeout_ms = 50000 })).status
+  end
+
+  -- Runs code that injects a fault into its own copy of the service.
+  local function with_service(node, source)
+    t.ok(node:eval([[
+      package.path = "scripts/?.lua"
+      local service, request = require "etcd.lock", { name = "m", lease = 1 }
+    ]] .. source .. " return true"))
+  end
+
+  local function assert_first_lease_owns(c)
+    c:run_for(1000)
+    t.ok(t.ok(c:query("kv", "get", { key = "m/1" })).version, "the owner's key exists")
+  end
+
+  for status, deleted in pairs { [200] = "m/1", [500] = "m/" } do
+    t.it(("can get the status %d after waiting beyond the route's timeout"):format(status), function()
+      local c <close>, node = start_with_leases()
+      t.eq(lock(node, 1), 200)
+      t.ok(node:eval([[
+        local prefix = ...
+        return mk.timer.after(40000, function() mk.kv.delete_range(prefix) end) ~= nil
+      ]], deleted))
+      t.eq(lock(node, 2), status)
+      t.gt(c:now_ms(), 40000)
+    end)
+  end
+
+  t.it("that the owner repeats does not release the lock if it fails", function()
+    local c <close>, node = start_with_leases()
+    t.eq(lock(node, 1), 200)
+    with_service(node, [[
+      function service.find() error("the read has failed", 0) end
+      local _, err = mk.task.spawn(pcall, service.lock, request, {}):join()
+      assert(err == "the read has failed", err)
+    ]])
+    assert_first_lease_owns(c)
+  end)
+
+  t.it("whose write has an unknown outcome does not remove the key of its retry", function()
+    local c <close>, node = start_with_leases()
+    with_service(node, [[
+      local propose, is_lost = service.propose, mk.task.event()
+      function service.propose()
+        service.propose = propose
+        is_lost:set()
+        mk.task.event():wait()
+      end
+      local abandoned = mk.task.spawn(service.lock, request, {})
+      is_lost:wait()
+      assert(service.lock(request, {}).key)
+      abandoned:cancel()
+    ]])
+    assert_first_lease_owns(c)
+  end)
+end)

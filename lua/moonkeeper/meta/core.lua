@@ -207,6 +207,12 @@ function core.hex.encode(...) end
 ---@return any ...
 function core.hooks(...) end
 
+-- http_defer() -> true | nil, err Lets the current task's request wait like a stream, which a
+-- disconnect or a reload cancels. The handler must drop the request's body first, and must then return
+-- a response that is not streamed. (src/script/api/http.c)
+---@return any ...
+function core.http_defer(...) end
+
 -- http_offer(id, part, ...) -> true, or false if the send window is full or the stream is closed.
 -- Sends the parts as one chunk. Never yields, so any task may call it. (src/script/api/http.c)
 ---@return any ...

@@ -198,18 +198,6 @@ static void leave_method(struct grpc_stream *st)
     }
 }
 
-bool grpc_stream_set_long_lived(struct grpc_stream *st)
-{
-    struct grpc_session *s = st->session;
-    ASSERT(!st->is_long_lived);
-    st->is_long_lived = s->long_lived < (st->method->long_lived < METHOD_LONG_LIVED_MIN
-                                             ? GRPC_STREAMS_MAX - SHORT_STREAMS_MIN
-                                             : GRPC_LONG_LIVED_MAX);
-    s->long_lived += st->is_long_lived;
-    st->method->long_lived += st->is_long_lived;
-    return st->is_long_lived;
-}
-
 static void set_queued(struct grpc_stream *st, bool is_queued)
 {
     if (is_queued && !st->is_queued) {
@@ -237,6 +225,25 @@ static void mark_answered(struct grpc_stream *st)
     }
     st->method->unanswered--;
     st->is_unanswered = false;
+}
+
+bool grpc_stream_set_long_lived(struct grpc_stream *st)
+{
+    struct grpc_session *s = st->session;
+    ASSERT(!st->is_long_lived);
+    st->is_long_lived = s->long_lived < (st->method->long_lived < METHOD_LONG_LIVED_MIN
+                                             ? GRPC_STREAMS_MAX - SHORT_STREAMS_MIN
+                                             : GRPC_LONG_LIVED_MAX);
+    if (!st->is_long_lived) {
+        return false;
+    }
+    s->long_lived++;
+    st->method->long_lived++;
+    /* The call may be waiting for the effect of a later one, which must be able to start. */
+    mark_answered(st);
+    release_large(st);
+    request_output(s);
+    return true;
 }
 
 /* ---- responses ------------------------------------------------------------------------------- */

@@ -90,7 +90,8 @@ void grpc_stream_write_headers(const struct grpc_stream *stream, struct buffer *
 /* callbacks must outlive the call. */
 void grpc_stream_accept(struct grpc_stream *stream, const struct grpc_call_callbacks *callbacks,
                         void *call);
-/* Marks a call as long-lived. Returns false if the connection has too many such calls. */
+/* Marks a call as long-lived, after which it counts neither as unanswered nor toward the budget for
+ * large messages. Returns false if the connection has too many such calls. */
 bool grpc_stream_set_long_lived(struct grpc_stream *stream);
 /* Requests the next messages. on_messages or on_cancel may run before this function returns. Do not
  * call it from a callback. */

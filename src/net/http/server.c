@@ -43,7 +43,8 @@ struct http_call {
     bool is_grpc;
     struct grpc_call grpc;
     bool streaming;
-    bool aborted; /* aborted; freed with the connection */
+    bool is_untimed; /* streaming or deferred; counts toward streaming_count */
+    bool aborted;    /* aborted; freed with the connection */
     void (*on_disconnect)(void *ctx, struct http_call *call);
     void (*on_sent)(void *ctx);
     void *ctx;
@@ -120,7 +121,7 @@ static struct bufferevent *connection_of(const struct http_call *call)
 static void unlink_call(struct http_call *call)
 {
     LIST_REMOVE(call, entry);
-    call->server->streaming_count[call->is_grpc] -= call->streaming;
+    call->server->streaming_count[call->is_grpc] -= call->is_untimed;
     share_release(&call->grpc.slot);
     call->server = NULL;
 }
@@ -425,6 +426,10 @@ static struct evhttp_request *detach_request(struct http_call *call)
     struct evhttp_request *request = call->request;
     if (request != NULL) {
         http_connections_end_call(call->server->connections, request_stream(request));
+        if (call->is_untimed && !call->streaming) {
+            evhttp_connection_set_timeout(evhttp_request_get_connection(request),
+                                          (int)call->server->options.timeout_s);
+        }
         call->request = NULL;
     }
     return request;
@@ -552,29 +557,53 @@ bool http_admit_stream(struct http_call *call, bool is_long_lived)
     return true;
 }
 
-void http_stream(struct http_call *call, int status, const char *content_type,
-                 void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx)
+/* Replaces the idle timeout with TCP keepalive, and frees the body of the request. */
+static void make_untimed(struct http_call *call)
 {
-    ASSERT(!call->streaming);
-    call->streaming = true;
-    http_on_disconnect(call, on_disconnect, ctx);
-    if (call->server != NULL) {
-        call->server->streaming_count[call->is_grpc]++;
+    ASSERT(!call->is_untimed);
+    call->is_untimed = true;
+    if (call->server == NULL) {
+        return;
     }
-    if (call->grpc.stream != NULL) {
-        grpc_stream_write(call->grpc.stream, (struct bytes){0});
-    }
-    http_set_header(call, "Content-Type", content_type);
+    call->server->streaming_count[call->is_grpc]++;
     if (call->request != NULL) {
-        ASSERT(call->server != NULL);
         struct bufferevent *stream = request_stream(call->request);
-        http_set_header(call, "X-Accel-Buffering", "no"); /* nginx buffers responses by default. */
-        /* Replace the idle timeout with TCP keepalive. */
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
         socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
         struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
         evbuffer_drain(body, evbuffer_get_length(body));
         http_connections_release(call->server->connections, stream);
+    }
+}
+
+void http_defer(struct http_call *call)
+{
+    make_untimed(call);
+    if (call->request == NULL) {
+        return;
+    }
+    /* evhttp watches for EOF only once it writes a response. Do as it does then: read, but without
+     * the callback that would parse a pipelined request. */
+    struct bufferevent *stream = request_stream(call->request);
+    bufferevent_event_cb on_event;
+    void *ctx;
+    bufferevent_getcb(stream, NULL, NULL, &on_event, &ctx);
+    bufferevent_setcb(stream, NULL, NULL, on_event, ctx);
+    bufferevent_enable(stream, EV_READ);
+}
+
+void http_stream(struct http_call *call, int status, const char *content_type,
+                 void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx)
+{
+    make_untimed(call);
+    call->streaming = true;
+    http_on_disconnect(call, on_disconnect, ctx);
+    if (call->grpc.stream != NULL) {
+        grpc_stream_write(call->grpc.stream, (struct bytes){0});
+    }
+    http_set_header(call, "Content-Type", content_type);
+    if (call->request != NULL) {
+        http_set_header(call, "X-Accel-Buffering", "no"); /* nginx buffers responses by default. */
         evhttp_send_reply_start(call->request, status, NULL);
     }
 }

@@ -135,6 +135,9 @@ bool http_can_stream(const struct http_call *call);
 /* Checks http_can_stream() and the limits on long-lived gRPC calls, to which a response that is
  * merely large is not subject. If a limit is reached, completes the call and returns false. */
 bool http_admit_stream(struct http_call *call, bool is_long_lived);
+/* Lets a call that http_admit_stream() has admitted wait indefinitely for http_reply(). Nothing is
+ * sent, a disconnect is reported at once, and the request no longer delays other gRPC calls. */
+void http_defer(struct http_call *call);
 /* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
  * disconnect. */
 void http_stream(struct http_call *call, int status, const char *content_type,

@@ -234,6 +234,18 @@ static int core_http_stream(lua_State *L)
     return 1;
 }
 
+/* http_defer() -> true | nil, err
+ * Lets the current task's request wait like a stream, which a disconnect or a reload cancels. The
+ * handler must drop the request's body first, and must then return a response that is not streamed. */
+static int core_http_defer(lua_State *L)
+{
+    if (!serve_defer_response(task_require_waitable(L))) {
+        return report_fail(L, ERR_TIMEOUT, "response was already sent");
+    }
+    lua_pushboolean(L, true);
+    return 1;
+}
+
 /* Expects the stream ID at stack index 1 and the chunk at index 2. */
 static int send_chunk(lua_State *L, int status, lua_KContext ctx)
 {
@@ -366,15 +378,11 @@ void api_http_prepare(lua_State *L)
 void api_http_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"http_request", core_http_request},
-        {"http_route", core_http_route},
-        {"http_unroute", core_http_unroute},
-        {"http_stream", core_http_stream},
-        {"http_stream_id", core_http_stream_id},
-        {"http_send", core_http_send},
-        {"http_offer", core_http_offer},
-        {"http_receive", core_http_receive},
-        {NULL, NULL},
+        {"http_request", core_http_request}, {"http_route", core_http_route},
+        {"http_unroute", core_http_unroute}, {"http_defer", core_http_defer},
+        {"http_stream", core_http_stream},   {"http_stream_id", core_http_stream_id},
+        {"http_send", core_http_send},       {"http_offer", core_http_offer},
+        {"http_receive", core_http_receive}, {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }
