@@ -9,6 +9,7 @@
 #include "base/nearest.h"
 #include "base/shell_word.h"
 #include "cli/cli.h"
+#include "net/tls/memory.h"
 #include "os/system_entropy.h"
 
 static const char SETUP[] = "Set up a cluster";
@@ -136,6 +137,7 @@ int main(int argc, char **argv)
 {
     open_missing_descriptors();
     seed_hash_tables();
+    tls_memory_install();
     static struct buffer program; /* lives until process exit */
     shell_word_add(&program, argv[0]);
     struct cli cli = {

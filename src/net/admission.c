@@ -1,0 +1,353 @@
+#include "net/admission.h"
+
+#include <netinet/in.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/hash_table.h"
+#include "base/min.h"
+#include "net/tls/memory.h"
+
+enum {
+    TIME_DIVISOR = 2, /* Turns get this fraction of the loop's time. */
+    /* Period over which that fraction applies. It must exceed the resolution of the timer. */
+    PERIOD_US = 20000,
+    SLICE_US_MIN = 250,
+    SLICE_US_MAX = 5000,
+    LOGIN_TURNS = 5,              /* enough for a TLS handshake and the first request */
+    ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that SECURITY.md states */
+    COMPARISON_BYTES = 256 << 10, /* more than any single handshake holds */
+};
+
+/* The applicants of one listener that come from one IP address. */
+struct admission_source {
+    struct in6_addr key;
+    UT_hash_handle hh; /* iterated in order of creation */
+    struct socket_address address;
+    struct admission_queue *queue;
+    TAILQ_HEAD(, applicant) all, waiting;
+    TAILQ_ENTRY(admission_source) by_turn; /* linked while an applicant is waiting */
+    size_t unserved_count, charged_bytes;
+};
+
+struct admission_queue {
+    struct admission *admission;
+    bool owns_admission;
+    struct admission_callbacks callbacks;
+    struct admission_source *sources;
+    TAILQ_HEAD(, admission_source) waiting;
+    TAILQ_ENTRY(admission_queue) by_turn;
+};
+
+struct admission {
+    struct admission_options options;
+    struct loop *loop;
+    struct clock_port clock;
+    struct loop_timer *timer;
+    TAILQ_HEAD(, admission_queue) queues; /* least recently served first */
+    struct applicant *current;            /* whose turn it is; NULL once it has left */
+    size_t waiting_count, charged_bytes;
+    uint64_t repaid_us;      /* time at which past turns are within their fraction again */
+    uint64_t interrupted_us; /* end of the last slice if it left work undone, otherwise 0 */
+};
+
+/* ---- applicants ------------------------------------------------------------------------------ */
+
+static struct in6_addr key_of(const struct socket_address *a)
+{
+    struct in6_addr key = {0};
+    const struct sockaddr_in *v4 = (const void *)&a->storage;
+    const struct sockaddr_in6 *v6 = (const void *)&a->storage;
+    if (a->storage.ss_family == AF_INET6) {
+        key = v6->sin6_addr;
+    } else if (a->storage.ss_family == AF_INET) {
+        memcpy(&key, &v4->sin_addr, sizeof v4->sin_addr);
+    }
+    return key;
+}
+
+void applicant_enter(struct applicant *p, struct admission_queue *q,
+                     const struct socket_address *from, void *connection)
+{
+    ASSERT(p->source == NULL);
+    const struct in6_addr key = key_of(from);
+    struct admission_source *s;
+    HASH_FIND(hh, q->sources, &key, sizeof key, s);
+    if (s == NULL) {
+        s = NEW(struct admission_source);
+        *s = (struct admission_source){.key = key, .address = *from, .queue = q};
+        TAILQ_INIT(&s->all);
+        TAILQ_INIT(&s->waiting);
+        HASH_ADD(hh, q->sources, key, sizeof key, s);
+    }
+    *p = (struct applicant){.source = s, .connection = connection};
+    TAILQ_INSERT_TAIL(&s->all, p, by_age);
+    s->unserved_count++;
+}
+
+static void update_charge(struct applicant *p)
+{
+    struct admission *a = p->source->queue->admission;
+    size_t bytes = p->tls_bytes + p->buffer_bytes;
+    if (p->is_served) {
+        bytes -= min_u64(bytes, ORDINARY_BYTES);
+    }
+    p->source->charged_bytes = p->source->charged_bytes - p->charged_bytes + bytes;
+    a->charged_bytes = a->charged_bytes - p->charged_bytes + bytes;
+    p->charged_bytes = bytes;
+    if (a->charged_bytes > a->options.capacity_bytes) {
+        loop_schedule(a->loop, LOOP_INTAKE);
+    }
+}
+
+void applicant_report(struct applicant *p, size_t buffer_bytes, bool is_served)
+{
+    if (p->source != NULL) {
+        p->source->unserved_count = p->source->unserved_count + p->is_served - is_served;
+        p->is_served = is_served;
+        p->buffer_bytes = buffer_bytes;
+        update_charge(p);
+    }
+}
+
+void applicant_request_turn(struct applicant *p)
+{
+    struct admission_source *s = p->source;
+    if (p->is_waiting) {
+        return;
+    }
+    if (TAILQ_EMPTY(&s->waiting)) {
+        TAILQ_INSERT_TAIL(&s->queue->waiting, s, by_turn);
+    }
+    /* Logins in progress finish before others start. Otherwise, a burst of honest clients behind
+     * one address would hold the memory for all of its handshakes at once. */
+    if (p->turns > 0 && p->turns < LOGIN_TURNS) {
+        TAILQ_INSERT_HEAD(&s->waiting, p, by_turn);
+    } else {
+        TAILQ_INSERT_TAIL(&s->waiting, p, by_turn);
+    }
+    p->is_waiting = true;
+    s->queue->admission->waiting_count++;
+    loop_schedule(s->queue->admission->loop, LOOP_INTAKE);
+}
+
+static void stop_waiting(struct applicant *p)
+{
+    struct admission_source *s = p->source;
+    p->is_waiting = false;
+    s->queue->admission->waiting_count--;
+    TAILQ_REMOVE(&s->waiting, p, by_turn);
+    if (TAILQ_EMPTY(&s->waiting)) {
+        TAILQ_REMOVE(&s->queue->waiting, s, by_turn);
+    }
+}
+
+void applicant_leave(struct applicant *p)
+{
+    struct admission_source *s = p->source;
+    if (s == NULL) {
+        return;
+    }
+    if (p->is_waiting) {
+        stop_waiting(p);
+    }
+    if (s->queue->admission->current == p) {
+        s->queue->admission->current = NULL;
+    }
+    p->tls_bytes = p->buffer_bytes = 0;
+    update_charge(p);
+    s->unserved_count -= !p->is_served;
+    TAILQ_REMOVE(&s->all, p, by_age);
+    p->source = NULL;
+    if (TAILQ_EMPTY(&s->all)) {
+        HASH_DEL(s->queue->sources, s);
+        free(s);
+    }
+}
+
+/* ---- eviction -------------------------------------------------------------------------------- */
+
+bool admission_queue_evict(struct admission_queue *q)
+{
+    struct admission_source *largest = q->sources;
+    for (struct admission_source *s = q->sources; s != NULL; s = s->hh.next) {
+        if (s->unserved_count > largest->unserved_count) {
+            largest = s;
+        }
+    }
+    if (largest == NULL || largest->unserved_count == 0) {
+        return false;
+    }
+    struct applicant *p = TAILQ_FIRST(&largest->all);
+    while (p->is_served) {
+        p = TAILQ_NEXT(p, by_age);
+    }
+    q->callbacks.on_evict(p->connection);
+    return true;
+}
+
+/* Sizes are compared coarsely, and a tie selects the oldest source of the listener that has the
+ * most. Otherwise, many addresses that each hold slightly less than an honest handshake would
+ * displace every such handshake. */
+static struct admission_source *find_largest_source(const struct admission *a)
+{
+    struct admission_source *largest = NULL;
+    size_t largest_units = 0;
+    const struct admission_queue *q;
+    TAILQ_FOREACH (q, &a->queues, by_turn) {
+        for (struct admission_source *s = q->sources; s != NULL; s = s->hh.next) {
+            size_t units = (s->charged_bytes + COMPARISON_BYTES - 1) / COMPARISON_BYTES;
+            bool wins_tie = largest != NULL && units == largest_units &&
+                            HASH_COUNT(q->sources) > HASH_COUNT(largest->queue->sources);
+            if (units > largest_units || wins_tie) {
+                largest = s;
+                largest_units = units;
+            }
+        }
+    }
+    ASSERT(largest != NULL);
+    return largest;
+}
+
+static void enforce_capacity(struct admission *a)
+{
+    while (a->charged_bytes > a->options.capacity_bytes) {
+        struct admission_source *s = find_largest_source(a);
+        struct applicant *p = TAILQ_FIRST(&s->all);
+        while (p->charged_bytes == 0) {
+            p = TAILQ_NEXT(p, by_age);
+        }
+        if (a->options.on_eviction != NULL) {
+            char text[ADDRESS_TEXT_MAX];
+            a->options.on_eviction(a->options.ctx, socket_address_text(&s->address, text));
+        }
+        s->queue->callbacks.on_evict(p->connection);
+    }
+}
+
+/* ---- turns ----------------------------------------------------------------------------------- */
+
+/* Dequeues the next applicant, and moves its listener and its address to the back. */
+static struct applicant *take_next(struct admission *a)
+{
+    struct admission_queue *q = TAILQ_FIRST(&a->queues);
+    while (TAILQ_EMPTY(&q->waiting)) {
+        q = TAILQ_NEXT(q, by_turn);
+    }
+    TAILQ_REMOVE(&a->queues, q, by_turn);
+    TAILQ_INSERT_TAIL(&a->queues, q, by_turn);
+    struct admission_source *s = TAILQ_FIRST(&q->waiting);
+    TAILQ_REMOVE(&q->waiting, s, by_turn);
+    TAILQ_INSERT_TAIL(&q->waiting, s, by_turn);
+    struct applicant *p = TAILQ_FIRST(&s->waiting);
+    stop_waiting(p);
+    return p;
+}
+
+static void run_turn(struct admission *a)
+{
+    struct applicant *p = a->current = take_next(a);
+    int64_t tls_bytes = (int64_t)p->tls_bytes;
+    p->turns++;
+    tls_memory_count(&tls_bytes);
+    p->source->queue->callbacks.on_turn(p->connection);
+    tls_memory_count(NULL);
+    if (a->current != NULL) {
+        /* A turn can also free what was allocated between turns. */
+        p->tls_bytes = tls_bytes > 0 ? (size_t)tls_bytes : 0;
+        update_charge(p);
+        a->current = NULL;
+    }
+    enforce_capacity(a);
+}
+
+/* The slice grows with the loop's other work. A lightly loaded node thus keeps its latency, and a
+ * saturated one still accepts clients. */
+static void run_slice(struct admission *a, uint64_t start_us)
+{
+    uint64_t other_work_us = a->interrupted_us != 0 ? start_us - a->interrupted_us : 0;
+    uint64_t slice_us = min_u64(max_u64(other_work_us, SLICE_US_MIN), SLICE_US_MAX), used_us;
+    do {
+        run_turn(a);
+        used_us = clock_now_us(&a->clock) - start_us;
+    } while (a->waiting_count > 0 && used_us < slice_us);
+    /* A process that was suspended during a turn must not refuse clients for as long again. */
+    a->repaid_us = max_u64(a->repaid_us, start_us) + used_us +
+                   (TIME_DIVISOR - 1) * min_u64(used_us, PERIOD_US);
+    a->interrupted_us = 0;
+    if (a->waiting_count > 0) {
+        a->interrupted_us = start_us + used_us;
+        loop_skip_wait(a->loop);
+    }
+}
+
+static void on_intake(void *ctx)
+{
+    struct admission *a = ctx;
+    enforce_capacity(a);
+    if (a->waiting_count == 0) {
+        return;
+    }
+    uint64_t now_us = clock_now_us(&a->clock);
+    if (a->repaid_us <= now_us + PERIOD_US) {
+        run_slice(a, now_us);
+    } else {
+        a->interrupted_us = 0;
+        loop_timer_set(a->timer, a->repaid_us - now_us - PERIOD_US);
+    }
+}
+
+static void on_timer(void *ctx)
+{
+    const struct admission *a = ctx;
+    loop_schedule(a->loop, LOOP_INTAKE);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct admission *admission_new(struct loop *loop, const struct admission_options *options)
+{
+    struct admission *a = NEW(struct admission);
+    a->options = *options;
+    a->loop = loop;
+    a->clock = loop_clock();
+    a->timer = loop_timer_new(loop, on_timer, a);
+    TAILQ_INIT(&a->queues);
+    loop_at_round_end(loop, LOOP_INTAKE, on_intake, a);
+    return a;
+}
+
+void admission_free(struct admission *a)
+{
+    if (a != NULL) {
+        ASSERT(TAILQ_EMPTY(&a->queues));
+        loop_at_round_end_remove(a->loop, LOOP_INTAKE, on_intake, a);
+        loop_timer_free(a->timer);
+        free(a);
+    }
+}
+
+struct admission_queue *admission_queue_new(struct loop *loop, struct admission *shared,
+                                            const struct admission_callbacks *callbacks)
+{
+    static const struct admission_options unlimited = {.capacity_bytes = SIZE_MAX};
+    struct admission_queue *q = NEW(struct admission_queue);
+    q->owns_admission = shared == NULL;
+    q->admission = shared != NULL ? shared : admission_new(loop, &unlimited);
+    q->callbacks = *callbacks;
+    TAILQ_INIT(&q->waiting);
+    TAILQ_INSERT_TAIL(&q->admission->queues, q, by_turn);
+    return q;
+}
+
+void admission_queue_free(struct admission_queue *q)
+{
+    ASSERT(q->sources == NULL);
+    TAILQ_REMOVE(&q->admission->queues, q, by_turn);
+    if (q->owns_admission) {
+        admission_free(q->admission);
+    }
+    free(q);
+}
