@@ -121,6 +121,7 @@ enum err daemon_keys_open(const struct daemon_keys_options *options, struct daem
     }
     enum err e = open_key(options, &out->key, errmsg);
     e = e != ERR_OK ? e : tls_new(out->key, &out->own, errmsg);
+    e = e != ERR_OK ? e : tls_self_test(out->key, errmsg);
     if (e == ERR_OK && a->http_has_tls) {
         const struct tls_server_options site = {
             .key = out->key,

@@ -17,6 +17,8 @@
 #include "net/tls/key.h"
 #include "port/sockets.h"
 
+enum { TLS_CHAIN_LENGTH_MAX = 5 };
+
 struct tls_key {
     EVP_PKEY *pair;
     X509 *ca;
@@ -47,12 +49,10 @@ const char *tls_pop_error(void);
 /* Ends a connection whose peer sends too many key updates or session tickets. OpenSSL processes them inside one
  * SSL_read() call for as long as they keep arriving, which would block the loop. */
 void tls_limit_key_updates(SSL_CTX *context);
-/* Asks OpenSSL to accept any peer certificate, which the caller must then check.
- * The handshake still proves possession of the key. */
+/* Asks OpenSSL to accept any peer certificate within the limits of screen.c. The caller must then
+ * check it. The handshake still proves possession of the key. */
 void tls_defer_verification(SSL_CTX *context);
-/* The message callback that tls_defer_verification() installs. Fails the handshake if the peer sends
- * more than five certificates, or a key other than ECDSA on a NIST curve, Ed25519, or RSA with up to
- * 8,192 bits. */
+/* The message callback that tls_defer_verification() installs. */
 void tls_screen_message(int is_written, int version, int type, const void *data, size_t size,
                         SSL *ssl, void *ctx);
 

@@ -1,15 +1,37 @@
-/* Screens a peer's certificates before OpenSSL parses them.
+/* Screens a peer's handshake before OpenSSL parses it. net/admission.h bounds the total cost of
+ * handshakes, but cannot interrupt OpenSSL, and stops counting when the client authenticates. This
+ * file therefore bounds the time of one step and the memory that one connection retains.
  *
- * OpenSSL decodes the public key of every certificate before it verifies anything. A key with
- * explicit curve parameters and compressed points can take 200 ms to decode, so one anonymous
- * handshake could block the consensus thread for longer than the election timeout. */
+ * OpenSSL decodes the public key of every certificate before it verifies anything, which can take
+ * 200 ms for explicit curve parameters and compressed points. It also allocates up to 200 bytes for
+ * a DER value of two bytes. */
+#include <pthread.h>
 #include <string.h>
 
+#include "base/assert.h"
 #include "net/tls/internal.h"
 
-enum { CHAIN_LENGTH_MAX = 5, RSA_MODULUS_BYTES_MAX = 8192 / 8 + 1, RSA_EXPONENT_BYTES_MAX = 8 };
+enum {
+    HANDSHAKE_BYTES_MAX = 32 << 10,
+    RECORD_COST_BYTES = 64, /* added for each record, which limits their number */
+    NAME_LIST_BYTES_MAX = 1 << 10,
+    CERTIFICATES_BYTES_MAX = 16 << 10,
+    CHAIN_VALUES_MAX = 1500, /* A typical certificate has 100. */
+    RSA_MODULUS_BYTES_MAX = 8192 / 8 + 1,
+    RSA_EXPONENT_BYTES_MAX = 8,
+};
+enum {
+    DER_OCTET_STRING = 0x04,
+    DER_SET = 0x31,
+    DER_CONTEXT = 0x80,
+    DER_NUMBER_MASK = 0x1f,
+    DER_CONSTRUCTED = 0x20,
+    DER_DEPTH_MAX = 16
+};
 enum { DER_INTEGER = 0x02, DER_BIT_STRING = 0x03, DER_SEQUENCE = 0x30, DER_VERSION = 0xa0 };
 enum { HANDSHAKE_HEADER_BYTES = 4 };
+
+static int received_index; /* Index of the size of the handshake in each connection's ex_data. */
 
 /* Unread input. After an error, reads return empty input that has failed too. */
 struct input {
@@ -121,6 +143,35 @@ static bool is_cheap_certificate(struct input encoded)
     return is_cheap_key(take_der(&fields, DER_SEQUENCE));
 }
 
+/* Extensions are nested in octet strings, and OpenSSL accepts a list whose tag claims that it is
+ * primitive. No element of a list starts with a letter, which tells a host name from a list. */
+static bool can_contain_values(uint8_t tag, struct input contents)
+{
+    if (tag >= DER_CONTEXT && (tag & DER_CONSTRUCTED) == 0) {
+        return contents.left > 0 && (contents.at[0] < 'a' || contents.at[0] > 'z');
+    }
+    return (tag & DER_CONSTRUCTED) != 0 || tag == DER_OCTET_STRING ||
+           (tag | DER_CONSTRUCTED) == DER_SEQUENCE || (tag | DER_CONSTRUCTED) == DER_SET;
+}
+
+/* Returns an upper bound on the number of values that OpenSSL can find in the input. Whatever is not
+ * plain DER counts as values of the minimum size. */
+static size_t count_values(struct input in, int depth)
+{
+    size_t count = 0;
+    while (in.left > 0) {
+        const size_t worst_case = count + in.left / 2;
+        const uint8_t tag = in.at[0];
+        const struct input contents = take_der(&in, tag);
+        if (in.has_failed || depth == DER_DEPTH_MAX || (tag & DER_NUMBER_MASK) == DER_NUMBER_MASK ||
+            tag == (DER_OCTET_STRING | DER_CONSTRUCTED)) {
+            return worst_case;
+        }
+        count += 1 + (can_contain_values(tag, contents) ? count_values(contents, depth + 1) : 0);
+    }
+    return count;
+}
+
 /* body is that of a Certificate message (RFC 5246 §7.4.2, RFC 8446 §4.4.2). */
 static bool is_cheap_chain(struct input body, bool is_tls13)
 {
@@ -128,8 +179,12 @@ static bool is_cheap_chain(struct input body, bool is_tls13)
         take_vector(&body, 1); /* request context */
     }
     struct input chain = take_vector(&body, 3);
+    size_t values = 0;
     for (int count = 0; chain.left > 0; count++) {
-        if (count == CHAIN_LENGTH_MAX || !is_cheap_certificate(take_vector(&chain, 3))) {
+        const struct input certificate = take_vector(&chain, 3);
+        values += count_values(certificate, 0);
+        if (count == TLS_CHAIN_LENGTH_MAX || values > CHAIN_VALUES_MAX ||
+            !is_cheap_certificate(certificate)) {
             return false;
         }
         if (is_tls13) {
@@ -139,11 +194,30 @@ static bool is_cheap_chain(struct input body, bool is_tls13)
     return !chain.has_failed;
 }
 
+/* Limits the size of the handshake, and allows only one. OpenSSL would decline attempts to
+ * renegotiate TLS 1.2 within one call for as long as they keep arriving. */
+static bool admit_record(SSL *ssl, struct input header)
+{
+    uint8_t unused;
+    const size_t type = take_number(&header, 1);
+    if (SSL_get_peer_finished(ssl, &unused, 0) > 0) {
+        return type != SSL3_RT_HANDSHAKE;
+    }
+    take(&header, 2); /* version */
+    uintptr_t bytes = (uintptr_t)SSL_get_ex_data(ssl, received_index);
+    bytes += RECORD_COST_BYTES + take_number(&header, 2);
+    return SSL_set_ex_data(ssl, received_index, (void *)bytes) == 1 && bytes <= HANDSHAKE_BYTES_MAX;
+}
+
 void tls_screen_message(int is_written, int version, int type, const void *data, size_t size,
                         SSL *ssl, void *ctx)
 {
     (void)version, (void)ctx;
     uint8_t *message = (uint8_t *)(uintptr_t)data;
+    if (!is_written && type == SSL3_RT_HEADER &&
+        !admit_record(ssl, (struct input){.at = message, .left = size})) {
+        SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
+    }
     if (is_written || type != SSL3_RT_HANDSHAKE || size <= HANDSHAKE_HEADER_BYTES ||
         message[0] != SSL3_MT_CERTIFICATE) {
         return;
@@ -156,4 +230,47 @@ void tls_screen_message(int is_written, int version, int type, const void *data,
          * handshake fail. */
         memset(message + HANDSHAKE_HEADER_BYTES, 0xff, body.left);
     }
+}
+
+/* Limits the extensions that contain lists of DER values. The node uses neither of them. */
+static int screen_hello(SSL *ssl, int *alert, void *ctx)
+{
+    (void)ctx;
+    static const unsigned lists[] = {TLSEXT_TYPE_certificate_authorities,
+                                     TLSEXT_TYPE_status_request};
+    for (size_t i = 0; i < sizeof lists / sizeof *lists; i++) {
+        const unsigned char *data;
+        size_t size;
+        if (SSL_client_hello_get0_ext(ssl, lists[i], &data, &size) == 1 &&
+            size > NAME_LIST_BYTES_MAX) {
+            *alert = SSL_AD_ILLEGAL_PARAMETER;
+            return SSL_CLIENT_HELLO_ERROR;
+        }
+    }
+    return SSL_CLIENT_HELLO_SUCCESS;
+}
+
+static void allocate_received_index(void)
+{
+    received_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    ASSERT(received_index > 0);
+}
+
+static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
+{
+    (void)verification, (void)ctx;
+    return 1;
+}
+
+void tls_defer_verification(SSL_CTX *context)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, allocate_received_index);
+    SSL_CTX_set_client_hello_cb(context, screen_hello, NULL);
+    SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
+    SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
+    SSL_CTX_set_msg_callback(context, tls_screen_message);
+#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* A compressed chain would evade both checks. */
+    SSL_CTX_set_options(context, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
+#endif
 }

@@ -18,7 +18,6 @@ enum {
     RECORDS_PER_READ_MAX = 512, /* needed because a record can be as small as one byte */
     KEY_UPDATES_MAX = 128,      /* per connection; one key can encrypt hundreds of gigabytes */
     UNSENT_BYTES_MAX = 1 << 20,
-    CERTIFICATES_BYTES_MAX = 16 * 1024,
 };
 
 struct tls {
@@ -424,22 +423,6 @@ void tls_limit_key_updates(SSL_CTX *context)
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
-
-static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
-{
-    (void)verification, (void)ctx;
-    return 1;
-}
-
-void tls_defer_verification(SSL_CTX *context)
-{
-    SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
-    SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
-    SSL_CTX_set_msg_callback(context, tls_screen_message);
-#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* A compressed chain would evade both checks. */
-    SSL_CTX_set_options(context, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
-#endif
-}
 
 static bool configure_context(struct tls *t, const struct tls_key *key)
 {

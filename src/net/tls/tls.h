@@ -27,6 +27,9 @@ enum err tls_new_web_client(const struct socket_tls *options, const struct tls *
 /* Frees the context. Free its streams first. Accepts NULL. */
 void tls_free(struct tls *t);
 
+/* Checks that the limits on handshakes work with the linked OpenSSL library. Errors: VERSION. */
+enum err tls_self_test(const struct tls_key *key, struct errmsg *errmsg);
+
 enum tls_role {
     TLS_ROLE_CLIENT,
     TLS_ROLE_SERVER,        /* client key optional */
