@@ -2,10 +2,8 @@
  * carries a single exit notice instead. */
 #include "net/peer/links_internal.h"
 
-#include <netinet/in.h>
 #include <stdlib.h>
 #include <string.h>
-#include <unistd.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
@@ -22,45 +20,19 @@ static bool is_authenticated(const struct link_in *i)
     return i->state > LINK_IN_AUTHENTICATING;
 }
 
-static struct bytes host_of(const struct socket_address *a)
+static void set_authenticated(struct link_in *i)
 {
-    const struct sockaddr_in *v4 = (const void *)&a->storage;
-    const struct sockaddr_in6 *v6 = (const void *)&a->storage;
-    return a->storage.ss_family == AF_INET6 ? bytes_of(&v6->sin6_addr, sizeof v6->sin6_addr)
-                                            : bytes_of(&v4->sin_addr, sizeof v4->sin_addr);
-}
-
-/* Closes the oldest unauthenticated connection, preferably one from the same host, so that a flood
- * displaces its own connections and not a member's handshake. Returns false if there is none. */
-static bool evict_unauthenticated(struct links *l, const struct socket_address *source)
-{
-    struct link_in *i, *victim = NULL;
-    TAILQ_FOREACH (i, &l->inbound, entry) {
-        if (is_authenticated(i)) {
-            continue;
-        }
-        if (bytes_equal(host_of(&i->source), host_of(source))) {
-            victim = i;
-            break;
-        }
-        victim = victim != NULL ? victim : i;
-    }
-    if (victim != NULL) {
-        link_in_close(victim);
-    }
-    return victim != NULL;
+    i->state = LINK_IN_HANDSHAKE;
+    applicant_leave(&i->applicant);
 }
 
 void link_in_new(struct links *l, int fd, const struct socket_address *source)
 {
-    if (l->inbound_count >= l->options.connections_max && !evict_unauthenticated(l, source)) {
-        close(fd);
-        return;
-    }
     struct link_in *i = NEW(struct link_in);
     i->links = l;
     i->stream.fd = fd;
     i->source = *source;
+    applicant_enter(&i->applicant, l->applicants, source, i);
     i->readable = links_event(l, fd, EV_READ | EV_PERSIST, on_readable, i);
     i->writable = links_event(l, fd, EV_WRITE, on_writable, i);
     i->timer = loop_timer_new(l->loop, on_timer, i);
@@ -68,6 +40,9 @@ void link_in_new(struct links *l, int fd, const struct socket_address *source)
     loop_timer_set(i->timer, (uint64_t)l->options.handshake_timeout_ms * 1000);
     TAILQ_INSERT_TAIL(&l->inbound, i, entry);
     l->inbound_count++;
+    if (l->inbound_count > l->options.connections_max) {
+        (void)admission_queue_evict(l->applicants); /* The new connection is a candidate too. */
+    }
 }
 
 void link_in_close(struct link_in *i)
@@ -76,6 +51,7 @@ void link_in_close(struct link_in *i)
         return;
     }
     i->closed = true;
+    applicant_leave(&i->applicant);
     event_free(i->readable);
     event_free(i->writable);
     loop_timer_free(i->timer);
@@ -296,7 +272,7 @@ static void authenticate(struct link_in *i, struct bytes frame)
              "the other data directories and join again (moonkeeper invite)");
         return;
     }
-    i->state = LINK_IN_HANDSHAKE;
+    set_authenticated(i);
     tls_stream_limit_input(i->stream.tls, SIZE_MAX);
     if (proof == LINK_PROOF_ABSENT) {
         handle_hello(i, frame);
@@ -318,7 +294,7 @@ static void take_first_frame(struct link_in *i, struct bytes frame)
         deny(i, ERR_INVALID,
              "the peer port requires TLS. Use the same insecure setting on all nodes");
     } else {
-        i->state = LINK_IN_HANDSHAKE; /* Without TLS, the network is trusted. */
+        set_authenticated(i); /* Without TLS, the network is trusted. */
         handle_hello(i, frame);
     }
 }
@@ -426,42 +402,19 @@ static void receive_frames(struct link_in *i)
     }
 }
 
-/* Returns the oldest connection with pending handshake input. A host other than the last one served
- * takes precedence, so that a flood from one host cannot delay a member. */
-static struct link_in *next_handshake(struct links *l)
+static void on_turn(void *connection)
 {
-    struct link_in *i, *oldest = NULL;
-    TAILQ_FOREACH (i, &l->inbound, entry) {
-        if (!i->handshake_pending) {
-            continue;
-        }
-        if (!bytes_equal(host_of(&i->source), host_of(&l->last_handshake_source))) {
-            return i;
-        }
-        oldest = oldest != NULL ? oldest : i;
-    }
-    return oldest;
+    struct link_in *i = connection;
+    event_add(i->readable, NULL);
+    receive_frames(i);
 }
 
-void link_in_run_handshakes(void *ctx)
+static void on_evict(void *connection)
 {
-    enum { SLICE_US = 2000 };
-    struct links *l = ctx;
-    struct link_in *i;
-    while (l->handshake_used_us < SLICE_US && (i = next_handshake(l)) != NULL) {
-        uint64_t start_us = links_now_us(l);
-        l->last_handshake_source = i->source;
-        i->handshake_pending = false;
-        event_add(i->readable, NULL);
-        receive_frames(i);
-        l->handshake_used_us += links_now_us(l) - start_us;
-    }
-    l->handshakes_paused = l->handshake_used_us >= SLICE_US;
-    if (l->handshakes_paused) {
-        l->handshake_used_us = 0;
-        loop_timer_set(l->handshake_timer, SLICE_US);
-    }
+    link_in_close(connection);
 }
+
+const struct admission_callbacks link_in_admission_callbacks = {on_turn, on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
@@ -470,6 +423,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     if (i->state == LINK_IN_ACCEPTED && !detect_tls(i)) {
         return;
     }
+    /* Plaintext is a single small frame, and an exit notice must not wait behind a flood. */
     if (is_authenticated(i) || i->stream.tls == NULL) {
         receive_frames(i);
         return;
@@ -477,10 +431,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     /* Stop polling the socket while the handshake is queued, because a peer event that stays ready
      * would starve all client events. */
     event_del(i->readable);
-    i->handshake_pending = true;
-    if (!i->links->handshakes_paused) {
-        link_in_run_handshakes(i->links);
-    }
+    applicant_request_turn(&i->applicant);
 }
 
 static void on_writable(evutil_socket_t fd, short what, void *ctx)

@@ -273,7 +273,7 @@ enum err links_open(struct loop *loop, const struct links_options *options,
         free(l);
         return e;
     }
-    l->handshake_timer = loop_timer_new(loop, link_in_run_handshakes, l);
+    l->applicants = admission_queue_new(loop, options->admission, &link_in_admission_callbacks);
     loop_at_round_end(loop, LOOP_FLUSH, flush, l);
     *out = l;
     return ERR_OK;
@@ -295,7 +295,7 @@ void links_close(struct links *l)
         link_in_close(i);
     }
     free_closed_links(l);
-    loop_timer_free(l->handshake_timer);
+    admission_queue_free(l->applicants);
     free(l);
 }
 

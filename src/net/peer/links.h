@@ -18,6 +18,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/admission.h"
 #include "net/peer/dial_map.h"
 #include "net/tls/tls.h"
 #include "os/loop.h"
@@ -37,6 +38,8 @@ struct links_options {
     struct tls *tls;             /* mutual TLS context; NULL: no TLS */
     const struct dial_map *dial; /* address overrides for tests, or NULL */
     uint64_t seed;               /* backoff jitter seed */
+    /* Borrowed. The budget for work before authentication; see admission_queue_new(). */
+    struct admission *admission;
     /* Zero selects the default shown in brackets. */
     uint32_t frame_bytes_max; /* [16 MiB] a larger frame closes the connection */
     /* [8 MiB] per link, plus a reserve for small frames; excess frames are dropped */

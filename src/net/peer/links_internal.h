@@ -123,8 +123,8 @@ struct link_in {
     struct stream stream;
     struct socket_address source;
     enum link_in_state state;
-    bool handshake_pending; /* Input is waiting for link_in_run_handshakes(). */
-    bool closed;            /* freed at the end of the round */
+    struct applicant applicant; /* until the peer is authenticated */
+    bool closed;                /* freed at the end of the round */
     struct handshake peer;
     struct event *readable;
     struct event *writable;   /* for queued pongs */
@@ -137,9 +137,7 @@ struct link_in {
 void link_in_new(struct links *l, int fd, const struct socket_address *source);
 void link_in_close(struct link_in *i);
 void link_in_free(struct link_in *i);
-/* Processes pending input from unauthenticated TLS connections. Pauses after each time slice, so
- * that handshakes take no more than about half of the thread's time. ctx is the struct links. */
-void link_in_run_handshakes(void *ctx);
+extern const struct admission_callbacks link_in_admission_callbacks;
 /* Starts delivering frames, and closes the peer's previous connection. */
 void link_in_admit(struct link_in *i);
 
@@ -183,11 +181,7 @@ struct links {
     TAILQ_HEAD(, link_in) inbound;
     TAILQ_HEAD(, link_in) closed;
     uint32_t inbound_count;
-    /* Scheduling of inbound TLS handshakes; see link_in_run_handshakes(). */
-    struct loop_timer *handshake_timer;
-    uint64_t handshake_used_us; /* Time used in the current slice. */
-    bool handshakes_paused;
-    struct socket_address last_handshake_source;
+    struct admission_queue *applicants;
     struct foreign_hosts foreign_hosts;
     struct log_limit warnings; /* rate limit for inbound connection warnings */
     uint8_t scratch[FRAME_SCRATCH_BYTES];

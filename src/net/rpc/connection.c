@@ -21,12 +21,56 @@ enum {
 
 static void mark_ready(struct rpc_connection *c)
 {
-    if (c->ready == NULL) {
+    if (applicant_has_entered(&c->applicant)) {
+        event_del(c->readable);
+        applicant_request_turn(&c->applicant);
+    } else if (c->ready == NULL) {
         c->ready = &c->server->ready[c->class];
         TAILQ_INSERT_TAIL(c->ready, c, ready_entry);
         loop_schedule(c->server->loop, LOOP_INTAKE);
     }
 }
+
+/* Resumes the polling that mark_ready() suspends for an applicant. */
+static void resume_polling(struct rpc_connection *c)
+{
+    if (!c->paused && !c->eof) {
+        event_add(c->readable, NULL);
+    }
+}
+
+void rpc_connection_update_applicant(struct rpc_connection *c)
+{
+    bool is_applicant = c->class == RPC_CLASS_UNAUTHENTICATED || rpc_connection_in_handshake(c);
+    if (c->closed || is_applicant == applicant_has_entered(&c->applicant)) {
+        return;
+    }
+    if (is_applicant) {
+        applicant_enter(&c->applicant, c->server->applicants, &c->from, c);
+        return;
+    }
+    bool was_waiting = applicant_is_waiting(&c->applicant);
+    applicant_leave(&c->applicant);
+    if (was_waiting) {
+        resume_polling(c);
+        mark_ready(c);
+    }
+}
+
+static void on_turn(void *connection)
+{
+    struct rpc_connection *c = connection;
+    resume_polling(c);
+    c->server->intake_end_us = 0; /* The turn ends at the first check of the clock. */
+    rpc_connection_intake(c);
+}
+
+static void on_evict(void *connection)
+{
+    rpc_connection_close(connection);
+}
+
+const struct admission_callbacks rpc_connection_admission_callbacks = {on_turn, on_evict};
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
@@ -62,6 +106,7 @@ void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_addres
     event_add(c->readable, NULL);
     TAILQ_INSERT_TAIL(&s->connections, c, entry);
     s->connections_count++;
+    rpc_connection_update_applicant(c);
 }
 
 void rpc_connection_free_if_unused(struct rpc_connection *c)
@@ -98,6 +143,7 @@ void rpc_connection_close(struct rpc_connection *c)
     c->closed = true;
     c->busy++;
     c->server->connections_count--;
+    applicant_leave(&c->applicant);
     buffer_close(&c->out);
     c->out_sent = 0;
     if (c->busy == 1) { /* Otherwise, the input is still being parsed. */
@@ -375,6 +421,9 @@ static size_t read_some(struct rpc_connection *c)
     }
     ssize_t got = stream_read_some(&c->stream, c->server->scratch, RPC_SCRATCH_BYTES);
     int saved_errno = errno;
+    if (applicant_has_entered(&c->applicant)) { /* The handshake may have ended. */
+        rpc_connection_update_applicant(c);
+    }
     if (stream_has_more(&c->stream)) {
         mark_ready(c);
     }

@@ -97,6 +97,7 @@ void rpc_server_identify(struct rpc_connection *c)
         c->class = RPC_CLASS_UNAUTHENTICATED;
     }
     c->account = budget_account(s->options.budget, c->user);
+    rpc_connection_update_applicant(c);
     rpc_server_charge(c);
 }
 
@@ -144,6 +145,7 @@ void rpc_server_charge(struct rpc_connection *c)
     }
     bool has_grown = bytes > c->buffers.bytes;
     budget_charge_set(&c->buffers, c->account, bytes);
+    applicant_report(&c->applicant, bytes, false);
     if (has_grown && bytes > BUDGET_SMALL_BYTES && budget_is_exceeded(c->account)) {
         c->server->is_over_budget = true; /* The caller may still be using the connection. */
         loop_schedule(c->server->loop, LOOP_FLUSH);
@@ -352,7 +354,7 @@ static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
 static void read_ready_clients(void *ctx)
 {
     struct rpc_server *s = ctx;
-    for (int i = 0; i < RPC_CLASSES; i++) {
+    for (int i = 0; i < RPC_QUEUES; i++) {
         if (!TAILQ_EMPTY(&s->ready[i])) {
             intake_queue(s, &s->ready[i]);
         }
@@ -399,7 +401,7 @@ static void tick(void *ctx)
         if (c->out.size == 0) {
             buffer_close(&c->out);
         }
-        if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* waiting for this node */
+        if (applicant_is_waiting(&c->applicant) && rpc_connection_in_handshake(c)) {
             c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
         }
         if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||
@@ -414,27 +416,11 @@ static void tick(void *ctx)
     loop_timer_set(s->tick, TICK_US);
 }
 
-/* Closes the oldest unauthenticated connection, so that such connections cannot lock out
- * clients. */
-static void evict_unauthenticated(struct rpc_server *s)
-{
-    struct rpc_connection *c = TAILQ_FIRST(&s->connections);
-    while (c != NULL && (c->closed || (!rpc_connection_in_handshake(c) &&
-                                       c->class != RPC_CLASS_UNAUTHENTICATED))) {
-        c = TAILQ_NEXT(c, entry);
-    }
-    if (c != NULL) {
-        rpc_connection_close(c);
-    }
-}
-
 static void on_accept(void *ctx, int fd, const struct socket_address *from)
 {
     struct rpc_server *s = ctx;
-    if (s->connections_count >= s->options.connections_max) {
-        evict_unauthenticated(s);
-    }
-    if (s->connections_count >= s->options.connections_max) {
+    if (s->connections_count >= s->options.connections_max &&
+        !admission_queue_evict(s->applicants)) {
         s->rejected_total++;
         if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
             log_warn(s->log, "client rejected: too many connections",
@@ -474,7 +460,7 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     s->callbacks = *callbacks;
     s->log = log;
     TAILQ_INIT(&s->connections);
-    for (int i = 0; i < RPC_CLASSES; i++) {
+    for (int i = 0; i < RPC_QUEUES; i++) {
         TAILQ_INIT(&s->ready[i]);
     }
     TAILQ_INIT(&s->dirty);
@@ -485,6 +471,8 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
         return e;
     }
     s->address = *listener_address(s->listener);
+    s->applicants =
+        admission_queue_new(loop, options->admission, &rpc_connection_admission_callbacks);
     s->tick = loop_timer_new(loop, tick, s);
     loop_timer_set(s->tick, TICK_US);
     loop_at_round_end(loop, LOOP_INTAKE, read_ready_clients, s);
@@ -529,6 +517,7 @@ void rpc_server_close(struct rpc_server *s)
         next = TAILQ_NEXT(c, entry);
         rpc_connection_close(c);
     }
+    admission_queue_free(s->applicants);
     s->closed = true;
     rpc_server_free_if_unused(s);
 }

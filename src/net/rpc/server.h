@@ -14,6 +14,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/admission.h"
 #include "net/authenticator.h"
 #include "net/rpc/login.h"
 #include "net/tls/tls.h"
@@ -29,6 +30,8 @@ struct rpc_server_options {
     const struct authenticator *authenticator;
     /* Borrowed. Limits the buffers of all connections. NULL: only the limits below apply. */
     struct budget *budget;
+    /* Borrowed. The budget for work before authentication; see admission_queue_new(). */
+    struct admission *admission;
     /* Zero selects the default shown in brackets. */
     uint32_t frame_bytes_max;  /* [4 MiB] a larger request fails and closes the connection */
     uint32_t in_flight_max;    /* [4096] pending requests per connection before reading pauses */

@@ -19,8 +19,10 @@ enum { RPC_SCRATCH_BYTES = 32 * 1024 };
 
 struct rpc_connection;
 
-/* Each class of clients has its own intake queue and time slice, so none can starve another. */
-enum rpc_class { RPC_CLASS_EXEMPT, RPC_CLASS_USER, RPC_CLASS_UNAUTHENTICATED, RPC_CLASSES };
+/* Each class of clients has its own intake queue and time slice, so none can starve another.
+ * Unauthenticated clients wait for the turns of net/admission.h instead. */
+enum rpc_class { RPC_CLASS_EXEMPT, RPC_CLASS_USER, RPC_CLASS_UNAUTHENTICATED };
+enum { RPC_QUEUES = RPC_CLASS_UNAUTHENTICATED };
 TAILQ_HEAD(rpc_queue, rpc_connection);
 
 struct rpc_call {
@@ -48,7 +50,8 @@ struct rpc_connection {
     uint8_t identity[RPC_IDENTITY_BYTES];
     share_id user;
     enum rpc_class class;
-    struct share_claim slot; /* in server->slots */
+    struct applicant applicant; /* during the TLS handshake and while unauthenticated */
+    struct share_claim slot;    /* in server->slots */
     struct budget_account *account;
     struct budget_charge buffers; /* memory of in and out */
     uint64_t login_deadline_us;   /* applies while the client is unauthenticated */
@@ -89,7 +92,8 @@ struct rpc_server {
     bool closed;
     bool draining;
     TAILQ_HEAD(, rpc_connection) connections;
-    struct rpc_queue ready[RPC_CLASSES];
+    struct rpc_queue ready[RPC_QUEUES];
+    struct admission_queue *applicants;
     uint64_t intake_end_us;  /* end of the current time slice */
     struct share_pool slots; /* connections per user */
     uint64_t users_version;  /* authenticator version at the last tick */
@@ -108,6 +112,9 @@ struct rpc_server {
 /* ---- connection.c ---- */
 
 void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_address *from);
+/* Enters or leaves admission control after the class or the state of TLS has changed. */
+void rpc_connection_update_applicant(struct rpc_connection *c);
+extern const struct admission_callbacks rpc_connection_admission_callbacks;
 /* Reads once and dispatches complete messages. */
 void rpc_connection_intake(struct rpc_connection *c);
 void rpc_connection_flush(struct rpc_connection *c);
