@@ -53,6 +53,7 @@ struct daemon {
     struct node *node;
     struct links *links;
     struct budget *budget;
+    struct admission *admission;
     struct daemon_access access;
     struct daemon_clients clients, local_clients;
     struct rpc_server *rpc;
@@ -454,6 +455,7 @@ static enum err open_links(struct daemon *d, struct errmsg *errmsg)
         .dial = &d->test->dial,
         .connections_max = d->descriptors.accepted,
         .seed = entropy_u64(system_entropy()),
+        .admission = d->admission,
     };
     struct handshake *self = &options.self;
     self->node_id = node_id(d->node);
@@ -499,11 +501,21 @@ static void on_eviction(void *ctx, share_id user, const char *client)
     node_record_eviction(d->node, user, client);
 }
 
-static struct budget *new_budget(const struct daemon *d)
+static void on_applicant_eviction(void *ctx, const char *client)
+{
+    on_eviction(ctx, SHARE_UNAUTHENTICATED, client);
+}
+
+static void create_budgets(struct daemon *d)
 {
     enum { MESSAGES_MIN = 8 }; /* A request is held in several forms on its way to the log. */
-    uint64_t bytes_min = (uint64_t)MESSAGES_MIN * message_bytes_max(d);
-    return budget_new(max_u64(d->config->limits.client_bytes, bytes_min));
+    uint64_t bytes =
+        max_u64(d->config->limits.client_bytes, (uint64_t)MESSAGES_MIN * message_bytes_max(d));
+    d->budget = budget_new(bytes);
+    budget_on_eviction(d->budget, on_eviction, d);
+    const struct admission_options admission = {
+        .capacity_bytes = bytes / 4, .on_eviction = on_applicant_eviction, .ctx = d};
+    d->admission = admission_new(d->loop, &admission);
 }
 
 static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
@@ -515,6 +527,7 @@ static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
         .connections_max = d->descriptors.clients,
         .authenticator = daemon_access_authenticator(&d->access),
         .budget = d->budget,
+        .admission = d->admission,
     };
     const struct rpc_server_callbacks callbacks = {.ctx = &d->clients,
                                                    .on_request = daemon_clients_on_request,
@@ -569,6 +582,7 @@ static enum err open_http(struct daemon *d, struct errmsg *errmsg)
         .connections_max = d->descriptors.http,
         .clients = d->rpc,
         .budget = d->budget,
+        .admission = d->admission,
         .names = d->config->http_names,
         .access = &d->access,
         .node = d->node,
@@ -639,8 +653,7 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     enum err e = addresses_from_config(d->config, &d->addresses, errmsg);
     d->clock = loop_clock();
     d->loop = loop_new();
-    d->budget = new_budget(d);
-    budget_on_eviction(d->budget, on_eviction, d);
+    create_budgets(d);
     e = e != ERR_OK ? e : machines_self_test(errmsg);
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
@@ -727,6 +740,7 @@ static void close_all(struct daemon *d)
         rpc_server_close(d->local);
     }
     links_close(d->links);
+    admission_free(d->admission);
     daemon_keys_close(&d->keys);
     daemon_scripts_close(d->scripts);
     posix_fs_close(d->fs);

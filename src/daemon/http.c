@@ -618,6 +618,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
                                                 .authenticator =
                                                     daemon_access_authenticator(o->access),
                                                 .budget = o->budget,
+                                                .admission = o->admission,
                                                 .public_bytes_max = o->public_bytes_max,
                                                 .body_bytes_max = o->body_bytes_max,
                                                 .connections_max = o->connections_max};

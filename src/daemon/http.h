@@ -24,6 +24,7 @@ struct daemon_http_options {
     uint32_t public_bytes_max; /* Maximum body size of an unauthenticated request. */
     uint32_t connections_max;
     struct budget *budget;
+    struct admission *admission;
     const struct rpc_server *clients; /* for /metrics */
     const char *names;                /* additional host names, space-separated; may be NULL */
     struct daemon_access *access;

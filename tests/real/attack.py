@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A read-only user, a user with one write prefix and an unauthenticated client attack every listener of the
+"""A read-only user, a user with one write prefix and unauthenticated clients attack every listener of the
 leader and a follower. There must be no election, restart, lost singleton or script error, and memory and disk
 usage must stay within the documented limits. Every request of an administrator and of a fourth user must succeed.
 
@@ -15,7 +15,6 @@ import multiprocessing
 import os
 import pathlib
 import socket
-import ssl
 import sys
 import tempfile
 import threading
@@ -25,6 +24,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import hostile_tls  # noqa: E402
 import node_log  # noqa: E402
 from certificates import Key, TokenKey, client_context, subject, write  # noqa: E402
 from cluster import raise_file_limit, wait_until  # noqa: E402
@@ -36,7 +36,8 @@ from scheduling import serial, suite  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 SECONDS = float(os.environ.get("MK_ATTACK_SECONDS", 60))
-MEMORY_MAX_MIB = 3 * 64 + 280 + 128  # See "State quota" in conf/guide/limits.md. The last term is for bundled:etcd.
+# See "Resource limits" in SECURITY.md. The last terms are for bundled:etcd and for handshakes.
+MEMORY_MAX_MIB = 3 * 64 + 280 + 128 + 50
 DISK_MAX_MIB = 1024  # See "Disk usage".
 LEASE_SECONDS = 10
 MEGABYTE = "x" * 1000000
@@ -54,13 +55,6 @@ def certified(issuer, name):
     """Returns a TLS context with a client certificate."""
     key = Key(issuer.directory)
     return client_context(write(issuer.directory, issuer.issue(key, subject(name))), key.path)
-
-
-def client_hello():
-    output = ssl.MemoryBIO()
-    with contextlib.suppress(ssl.SSLWantReadError):
-        TLS.wrap_bio(ssl.MemoryBIO(), output).do_handshake()
-    return output.read()
 
 
 # An attack is a function of a node that opens a connection, sends something, and returns the connection.
@@ -97,6 +91,15 @@ def over_tcp(port, data):
         connection = socket.create_connection(("127.0.0.1", getattr(node, port)), TIMEOUT)
         connection.sendall(data)
         connection.recv(1)
+        return connection
+    return attack
+
+
+def from_other_host(port, data):
+    """Does not wait for the node, and so keeps the budget for handshakes exhausted."""
+    def attack(node):
+        connection = socket.create_connection(("127.0.0.1", getattr(node, port)), TIMEOUT, ("127.0.0.2", 0))
+        connection.sendall(data)
         return connection
     return attack
 
@@ -159,11 +162,21 @@ def anonymous_attacks(untrusted_certificate):
         (over_rpc(None, "login", ["guess"], 5000), 100),
         (over_http(None, "/v3/lease/keepalive", "{" * 8000), 300),
         (over_http(None, "/v3/kv/put", " " * 4000000, untrusted_certificate), 100),
-        (over_tcp("client", client_hello()), 1100),
-        (over_tcp("http", client_hello()), 1100),
-        (over_tcp("peer", client_hello()), 300),
+        (over_tcp("client", hostile_tls.client_hello()), 1100),
+        (over_tcp("http", hostile_tls.client_hello()), 1100),
+        (over_tcp("peer", hostile_tls.client_hello()), 300),
         (in_turn(over_grpc(None, "Authenticate", 200, name="x", password="y" * 7000),
                  over_grpc(None, "HealthWatch", 100)), 50),
+    ]
+
+
+def handshake_attacks(directory):
+    hellos = [hostile_tls.UNFINISHED_HELLO, hostile_tls.client_hello(hostile_tls.authorities(250))] * 4
+    hellos += [hostile_tls.client_hello(hostile_tls.authorities(16000)), *hostile_tls.REJECTED_HELLOS.values()]
+    certificates = [hostile_tls.context_with_names(directory, count) for count in (1400, 5000)]
+    return [
+        *((in_turn(*(from_other_host(port, hello) for hello in hellos)), 1100) for port in ("peer", "client", "http")),
+        (in_turn(*(over_http(None, "/livez", context=context) for context in certificates)), 300),
     ]
 
 
@@ -295,7 +308,7 @@ class Attack(unittest.TestCase):
         service = users(leader, "add", "service", "--write", "svc/")
         certificate = certified(TokenKey(cluster.directory, reader), "reader")
         attackers = [reader_attacks(reader, self.populate(leader, admin), certificate), writer_attacks(writer),
-                     anonymous_attacks(certified(Key(cluster.directory), "boss"))]
+                     anonymous_attacks(certified(Key(cluster.directory), "boss")), handshake_attacks(cluster.directory)]
         leader = cluster.wait_settled()
         targets = [leader, next(node for node in cluster.nodes if node is not leader)]
 

@@ -11,76 +11,20 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "base/hash_table.h"
-#include "base/log_limit.h"
 #include "base/min.h"
 #include "net/address.h"
-#include "net/http/grpc_socket.h"
+#include "net/http/connections_internal.h"
 #include "net/linger.h"
 #include "net/peer_user.h"
 #include "net/socket.h"
-#include "net/tls/server.h"
 #include "net/wrong_port.h"
-#include "wire/http2_preface.h"
-#include "wire/http_framing.h"
 
 enum {
     SWEEP_US = 1000000,
     GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US,
-    READ_AHEAD_BYTES = 32 << 10, /* request headers and one TLS record */
-    ARRIVALS_MAX = 32,           /* accepts per loop round; evhttp has no limit of its own */
-};
-
-struct connection {
-    struct http_connections *set;
-    struct bufferevent *bev; /* owned by the evhttp connection */
-    UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
-    bool attached;           /* close callback installed */
-    void *call;              /* current request, or NULL */
-    bool evicted;            /* shut down and excluded from the totals */
-    bool rejected;           /* further input is ignored */
-    struct http_framing framing;
-    struct buffer authorization; /* filled by framing */
-    bool has_certificate;
-    struct client_certificate certificate;
-    struct evhttp_connection *http; /* set by attach_connections() */
-    share_id user;
-    struct share_claim slot; /* in set->slots */
-    struct budget_account *account;
-    struct budget_charge buffers;
-    bool revoked;                 /* the user was removed while a request was pending */
-    bool closing;                 /* the client has sent EOF while a request was pending */
-    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
-    uint64_t since_us;            /* start of the idle period or partial request */
-    uint64_t progress_us;         /* time of the last write progress */
-    size_t received_bytes;        /* current request */
-    size_t unsent_bytes;
-    /* Peak of unsent_bytes since it was zero. A response is freed only when all of it is sent. */
-    size_t unsent_peak_bytes;
-    char remote[ADDRESS_TEXT_MAX]; /* set on first use */
-    enum http_protocol protocol;
-    /* HTTP/2 only. */
-    struct grpc_socket *grpc;
-    uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
-    struct grpc_usage usage;    /* latest report */
-    uint64_t buffering_us;      /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
-};
-
-struct http_connections {
-    struct http_connections_options options;
-    struct clock_port clock;
-    const struct log *log;
-    struct connection *by_bev;
-    struct loop *loop;
-    struct share_pool slots; /* connections per user */
-    uint64_t users_version;  /* authenticator version at the last sweep */
-    uint64_t sweep_us;       /* earliest time of the next sweep */
-    struct loop_timer *timer;
-    struct event *attach_event;
-    uint32_t arrivals; /* accepts since the last attach pass */
-    struct grpc_steps *grpc_steps;
-    struct lingering *lingering; /* rejected connections being drained */
-    struct log_limit warnings;
+    READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
+    GRPC_SESSION_BYTES = 48 << 10, /* estimate of nghttp2's state and the unprocessed input */
+    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
 };
 
 static uint64_t now_us(const struct http_connections *set)
@@ -109,6 +53,10 @@ static void update_charge(struct connection *c)
 {
     size_t output_bytes = c->grpc != NULL ? c->unsent_bytes : c->unsent_peak_bytes;
     budget_charge_set(&c->buffers, c->account, c->evicted ? 0 : c->received_bytes + output_bytes);
+    /* Responses and large bodies belong to public routes, and count only against the account. */
+    size_t session_bytes = c->grpc != NULL ? GRPC_SESSION_BYTES : 0;
+    applicant_report(&c->applicant, session_bytes + min_u64(c->received_bytes, READ_AHEAD_BYTES),
+                     c->call != NULL);
 }
 
 /* ---- users ---------------------------------------------------------------------------------- */
@@ -120,6 +68,7 @@ static void set_user(struct connection *c, share_id user)
     share_release(&c->slot);
     c->user = user;
     c->account = budget_account(o->budget, user);
+    http_applicant_update(c);
     update_charge(c);
     evhttp_connection_set_max_body_size(c->http, (ev_ssize_t)body_bytes_max);
 }
@@ -153,7 +102,7 @@ static share_id identify(struct connection *c)
  * the end of the headers, where it would reject a large body with 413. */
 static void authenticate_early(struct connection *c)
 {
-    if (c->user == SHARE_UNAUTHENTICATED && c->call == NULL &&
+    if (c->user == SHARE_UNAUTHENTICATED && c->call == NULL && c->deferred == NULL && !c->evicted &&
         c->received_bytes + c->framing.left > c->set->options.public_bytes_max) {
         share_id user = identify(c);
         if (user != SHARE_UNAUTHENTICATED) {
@@ -189,7 +138,7 @@ static bool missed_authentication_deadline(struct connection *c, uint64_t now)
     if (c->user == SHARE_UNAUTHENTICATED && c->grpc != NULL && now > c->token_deadline_us) {
         return true;
     }
-    if (c->user != SHARE_UNAUTHENTICATED || (has_calls(c) && !c->revoked)) {
+    if (c->user != SHARE_UNAUTHENTICATED || (has_calls(c) && !c->revoked) || c->deferred != NULL) {
         return false;
     }
     if (c->call == NULL && c->unsent_bytes == 0 &&
@@ -228,6 +177,7 @@ static void shut_down(struct connection *c)
 {
     c->received_bytes = c->unsent_bytes = 0;
     c->evicted = true;
+    http_applicant_abort(c);
     update_charge(c);
     shutdown(bufferevent_getfd(c->bev), SHUT_RDWR);
 }
@@ -242,6 +192,11 @@ static void evict(struct connection *c, const char *reason)
                  log_u64("suppressed", set->warnings.last_suppressed));
     }
     shut_down(c);
+}
+
+static void on_evict(void *connection)
+{
+    evict(connection, "too many connections");
 }
 
 /* Returns the connection with the earliest since(), ignoring those for which it is 0.
@@ -260,14 +215,10 @@ static struct connection *find_oldest(struct http_connections *set,
     return found[0] != NULL ? found[0] : found[1];
 }
 
-static uint64_t unauthenticated_since(const struct connection *c)
-{
-    return has_calls(c) || c->user != SHARE_UNAUTHENTICATED ? 0 : c->since_us;
-}
-
 static uint64_t unserved_since(const struct connection *c)
 {
-    return has_calls(c) ? 0 : c->since_us;
+    bool is_anonymous_grpc = c->grpc != NULL && c->user == SHARE_UNAUTHENTICATED;
+    return has_calls(c) && !is_anonymous_grpc ? 0 : c->since_us;
 }
 
 /* A gRPC stream may wait indefinitely for its first message. */
@@ -416,6 +367,7 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
         .steps = c->set->grpc_steps,
         .bev = c->bev,
         .user = &c->user,
+        .applicant = &c->applicant,
         .encrypted = c->set->options.encrypted,
         .session = {.header_bytes_max = c->set->options.header_bytes_max,
                     .run = preface.run,
@@ -528,9 +480,6 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     size_t unchecked_bytes = info->n_added;
     if (c->protocol == HTTP_PROTOCOL_UNKNOWN) {
         unchecked_bytes = evbuffer_get_length(in);
-        c->has_certificate =
-            c->has_certificate ||
-            (c->set->options.encrypted && tls_server_verify_client(c->bev, &c->certificate));
         detect_protocol(c, in);
     }
     if (c->protocol == HTTP_PROTOCOL_2) {
@@ -567,6 +516,7 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
 
 static void remove_connection(struct connection *c)
 {
+    http_applicant_close(c);
     budget_charge_set(&c->buffers, NULL, 0);
     share_release(&c->slot);
     buffer_close(&c->authorization);
@@ -615,7 +565,7 @@ static void attach_connections(evutil_socket_t fd, short what, void *ctx)
             socket_set_no_delay(bufferevent_getfd(c->bev));
             socket_set_notsent_lowat(bufferevent_getfd(c->bev), SOCKET_CLIENT_UNSENT_BYTES);
             if (set->options.encrypted) {
-                tls_server_throttle_handshake(c->bev, set->loop);
+                http_applicant_start_handshake(c);
             }
             c->http = connection;
             set_user(c, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
@@ -684,9 +634,9 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
     c->since_us = now_us(set);
     evbuffer_add_cb(bufferevent_get_input(bev), on_input, c);
     evbuffer_add_cb(bufferevent_get_output(bev), on_output, c);
-    if (connection_count(set) >= set->options.connections_max) {
-        struct connection *old = find_oldest(set, unauthenticated_since);
-        old = old != NULL ? old : find_oldest(set, unserved_since);
+    if (connection_count(set) >= set->options.connections_max &&
+        !admission_queue_evict(set->applicants)) {
+        struct connection *old = find_oldest(set, unserved_since);
         if (old != NULL) {
             evict(old, "too many connections");
         }
@@ -697,11 +647,28 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
     http_connections_update_accepting(set);
 }
 
+void http_connections_on_request(struct evhttp_request *request, void *ctx)
+{
+    struct http_connections *set = ctx;
+    struct connection *c =
+        find(set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
+    ASSERT(c != NULL);
+    if (c->user != SHARE_UNAUTHENTICATED || (!c->evicted && identify(c) != SHARE_UNAUTHENTICATED)) {
+        set->options.on_request(request, set->options.ctx);
+    } else if (c->evicted) {
+        evhttp_send_error(request, HTTP_SERVUNAVAIL, NULL);
+    } else {
+        c->deferred = request;
+        applicant_request_turn(&c->applicant);
+    }
+}
+
 void http_connections_begin_call(struct http_connections *set, struct bufferevent *bev, void *call)
 {
     struct connection *c = find(set, bev);
     if (c != NULL) {
         c->call = call;
+        update_charge(c);
     }
 }
 
@@ -774,6 +741,8 @@ struct http_connections *http_connections_new(struct loop *loop,
     set->slots.capacity = options->connections_max;
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
+    set->applicants = admission_queue_new(
+        loop, options->admission, &(struct admission_callbacks){http_applicant_on_turn, on_evict});
     set->grpc_steps = grpc_steps_new(loop);
     set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
     ASSERT(set->attach_event != NULL);
@@ -793,6 +762,7 @@ void http_connections_free(struct http_connections *set)
     loop_timer_free(set->timer);
     event_free(set->attach_event);
     lingering_free(set->lingering);
+    admission_queue_free(set->applicants);
     grpc_steps_free(set->grpc_steps);
     free(set);
 }

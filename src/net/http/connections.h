@@ -26,21 +26,26 @@
 #include "auth/budget.h"
 #include "base/bytes.h"
 #include "base/log.h"
+#include "net/admission.h"
 #include "net/authenticator.h"
 #include "net/http/grpc.h"
 #include "os/loop.h"
 
+struct evhttp_request;
 struct http_connections;
 
 struct http_connections_options {
     uint32_t connections_max;
-    struct budget *budget; /* may be NULL */
-    uint32_t request_ms;   /* time limit for receiving a request */
-    bool encrypted;        /* TLS is in use, so direct writes to the socket are not allowed */
+    struct budget *budget;       /* may be NULL */
+    struct admission *admission; /* may be NULL */
+    uint32_t request_ms;         /* time limit for receiving a request */
+    bool encrypted;              /* TLS is in use, so direct writes to the socket are not allowed */
     const struct authenticator *authenticator; /* may be NULL */
     size_t header_bytes_max;
     size_t body_bytes_max;
     size_t public_bytes_max; /* body size limit for unauthenticated clients */
+    /* Serves a complete HTTP/1 request. */
+    void (*on_request)(struct evhttp_request *request, void *ctx);
     /* Reports that a client with a pending request has closed its connection. */
     void (*closing)(void *ctx);
     /* Enables or disables accepting. Must be idempotent. */
@@ -66,6 +71,9 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
 /* Tells a plaintext client that TLS is required. The caller closes the connection. */
 void http_connections_reject(struct http_connections *set, struct bufferevent *bev,
                              struct bytes first);
+/* evhttp's request callback; ctx is the set. A request without valid credentials waits for a turn
+ * (net/admission.h). */
+void http_connections_on_request(struct evhttp_request *request, void *ctx);
 /* Records that a complete request is awaiting its response. */
 void http_connections_begin_call(struct http_connections *set, struct bufferevent *bev, void *call);
 /* These implement http_admit(), http_user() and http_is_closing(). */

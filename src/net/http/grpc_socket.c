@@ -36,7 +36,9 @@ struct grpc_steps {
 
 void grpc_socket_schedule(struct grpc_socket *s)
 {
-    if (!s->is_scheduled) {
+    if (s->options.applicant != NULL && applicant_has_entered(s->options.applicant)) {
+        applicant_request_turn(s->options.applicant);
+    } else if (!s->is_scheduled) {
         s->is_scheduled = true;
         TAILQ_INSERT_TAIL(&s->options.steps->scheduled, s, link);
         loop_schedule(s->options.steps->loop, LOOP_INTAKE);
@@ -99,8 +101,7 @@ static bool process_output(struct grpc_socket *s)
     return is_open || queued_bytes(s) > 0;
 }
 
-/* May free the socket, or any other socket of the listener. */
-static void run_step(struct grpc_socket *s)
+void grpc_socket_step(struct grpc_socket *s)
 {
     const struct grpc_socket_options *o = &s->options;
     const char *failure = process_input(s);
@@ -138,7 +139,7 @@ static void run_steps(void *ctx)
     while ((s = TAILQ_FIRST(&steps->scheduled)) != NULL) {
         share_id user = *s->options.user;
         unschedule(s);
-        run_step(s);
+        grpc_socket_step(s);
         if (clock_now_us(&clock) >= end_us) {
             move_to_back(&steps->scheduled, user);
             loop_skip_wait(steps->loop);

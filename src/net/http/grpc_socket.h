@@ -6,6 +6,7 @@
 #include <event2/bufferevent.h>
 
 #include "auth/share.h"
+#include "net/admission.h"
 #include "net/http/grpc.h"
 #include "os/loop.h"
 
@@ -22,6 +23,8 @@ struct grpc_socket_options {
     struct grpc_steps *steps;
     struct bufferevent *bev; /* borrowed; its callbacks and timeouts are replaced */
     const share_id *user;    /* borrowed; changes when the client authenticates */
+    /* Borrowed; may be NULL. While it has entered, its turns must call grpc_socket_step(). */
+    struct applicant *applicant;
     bool encrypted;
     /* on_output must call grpc_socket_schedule(). ctx is also passed to the callbacks below. */
     struct grpc_session_options session;
@@ -38,5 +41,7 @@ struct grpc_socket *grpc_socket_new(const struct grpc_socket_options *options);
 void grpc_socket_free(struct grpc_socket *s);
 /* Schedules a step. */
 void grpc_socket_schedule(struct grpc_socket *s);
+/* Runs a step now. May free the socket, or any other socket of the listener. */
+void grpc_socket_step(struct grpc_socket *s);
 
 #endif

@@ -726,12 +726,14 @@ static struct http_connections *new_connections(struct loop *loop, struct http_s
     const struct http_connections_options options = {
         .connections_max = s->options.connections_max,
         .budget = s->options.budget,
+        .admission = s->options.admission,
         .request_ms = s->options.request_ms,
         .encrypted = s->options.tls != NULL,
         .authenticator = s->options.authenticator,
         .header_bytes_max = s->options.header_bytes_max,
         .body_bytes_max = s->options.body_bytes_max,
         .public_bytes_max = s->options.public_bytes_max,
+        .on_request = on_request,
         .closing = on_closing,
         .accept = set_accepting,
         .on_disconnect = on_connection_lost,
@@ -754,7 +756,7 @@ static struct evhttp *new_http(struct loop *loop, struct http_server *s)
     evhttp_set_max_body_size(http, (ev_ssize_t)s->options.body_bytes_max);
     evhttp_set_timeout(http, (int)s->options.timeout_s);
     evhttp_set_default_content_type(http, NULL);
-    evhttp_set_gencb(http, on_request, s);
+    evhttp_set_gencb(http, http_connections_on_request, s->connections);
     evhttp_set_bevcb(http, new_stream, s);
     return http;
 }

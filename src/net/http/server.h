@@ -18,6 +18,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/admission.h"
 #include "net/authenticator.h"
 #include "net/tls/server.h"
 #include "os/loop.h"
@@ -32,6 +33,8 @@ struct http_server_options {
     const struct authenticator *authenticator;
     /* Borrowed. Limits the buffers of all connections. NULL: only the limits below apply. */
     struct budget *budget;
+    /* Borrowed. The budget for work before authentication; see admission_queue_new(). */
+    struct admission *admission;
     /* Zero selects the default shown in brackets. */
     uint32_t header_bytes_max; /* [16 KiB] */
     uint32_t body_bytes_max;   /* [4 MiB] */

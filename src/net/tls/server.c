@@ -4,6 +4,8 @@
 #include <string.h>
 #include <sys/stat.h>
 
+#include <event2/event.h>
+
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/tls/internal.h"
@@ -28,7 +30,6 @@ struct tls_server {
     struct version files[FILES];    /* as of the last load attempt */
     uint64_t checked_us;
     const struct tls_plaintext_handler *plaintext_handler;
-    struct loop *loop; /* on which handshakes run */
 };
 
 /* ---- certificates ---------------------------------------------------------------------------- */
@@ -75,6 +76,16 @@ static int select_protocol(SSL *ssl, const unsigned char **out, unsigned char *o
     return SSL_TLSEXT_ERR_OK;
 }
 
+/* Excludes the finite-field groups, with which a client can multiply the cost of a handshake. */
+static bool set_groups(SSL_CTX *c)
+{
+    char classic[] = "X25519:P-256:P-384:P-521",
+         hybrid[] = "X25519MLKEM768:X25519:P-256:P-384:P-521";
+    bool has_hybrid = SSL_CTX_set1_groups_list(c, hybrid) == 1; /* OpenSSL 3.5 and later */
+    ERR_clear_error();
+    return has_hybrid || SSL_CTX_set1_groups_list(c, classic) == 1;
+}
+
 static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c,
                                   struct errmsg *errmsg)
 {
@@ -84,7 +95,7 @@ static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c
     SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
     if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||
-        SSL_CTX_set_num_tickets(c, 0) != 1 ||
+        SSL_CTX_set_num_tickets(c, 0) != 1 || !set_groups(c) ||
         (o->certificate_file == NULL && !tls_key_use(o->key, c))) {
         return err_format(errmsg, ERR_IO, "cannot set up TLS for HTTP: %s", tls_pop_error());
     }
@@ -179,7 +190,7 @@ static void maybe_reload(struct tls_server *s)
 static void on_record_header(int written, int version, int type, const void *data, size_t size,
                              SSL *ssl, void *stream)
 {
-    (void)version;
+    tls_screen_message(written, version, type, data, size, ssl, NULL);
     if (written == 0 && type == SSL3_RT_HEADER) {
         const struct tls_server *site = SSL_get_ex_data(ssl, 0);
         const struct tls_plaintext_handler *s = site->plaintext_handler;
@@ -191,32 +202,16 @@ static void on_record_header(int written, int version, int type, const void *dat
     }
 }
 
-/* OpenSSL calls this around each read and write until the handshake is complete. */
-static long on_bio_event(BIO *b, int operation, const char *data, size_t size, int number,
-                         long more, int outcome,
-                         size_t *done) /* NOLINT(readability-non-const-parameter): OpenSSL's type */
-{
-    (void)data, (void)size, (void)number, (void)more, (void)done;
-    if (operation != BIO_CB_READ && operation != BIO_CB_WRITE) {
-        return outcome; /* This also runs during teardown, when ssl is no longer valid. */
-    }
-    SSL *ssl = (SSL *)(void *)BIO_get_callback_arg(b);
-    struct tls_server *s = SSL_get_ex_data(ssl, 0);
-    loop_limit_client_events(s->loop);
-    if (SSL_is_init_finished(ssl) == 1) {
-        BIO_set_callback_ex(b, NULL);
-    }
-    return outcome;
-}
-
-void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop)
+enum err tls_server_handshake(struct bufferevent *stream, short *awaited)
 {
     SSL *ssl = bufferevent_openssl_get_ssl(stream);
-    BIO *b = SSL_get_rbio(ssl);
-    struct tls_server *s = SSL_get_ex_data(ssl, 0);
-    s->loop = loop;
-    BIO_set_callback_arg(b, (char *)ssl);
-    BIO_set_callback_ex(b, on_bio_event);
+    int error = SSL_get_error(ssl, SSL_accept(ssl));
+    ERR_clear_error();
+    *awaited = error == SSL_ERROR_WANT_WRITE ? EV_WRITE : EV_READ;
+    if (error == SSL_ERROR_WANT_READ || error == SSL_ERROR_WANT_WRITE) {
+        return ERR_BUSY;
+    }
+    return error == SSL_ERROR_NONE ? ERR_OK : ERR_UNREACHABLE;
 }
 
 bool tls_server_verify_client(struct bufferevent *stream, struct client_certificate *out)
@@ -233,8 +228,8 @@ struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *b
     SSL *ssl = SSL_new(s->context);
     ASSERT(ssl != NULL && SSL_set_ex_data(ssl, 0, s) == 1);
     s->plaintext_handler = plaintext_handler;
-    struct bufferevent *stream = bufferevent_openssl_socket_new(
-        base, -1, ssl, BUFFEREVENT_SSL_ACCEPTING, BEV_OPT_CLOSE_ON_FREE);
+    struct bufferevent *stream =
+        bufferevent_openssl_socket_new(base, -1, ssl, BUFFEREVENT_SSL_OPEN, BEV_OPT_CLOSE_ON_FREE);
     ASSERT(stream != NULL);
     SSL_set_msg_callback(ssl, on_record_header);
     SSL_set_msg_callback_arg(ssl, stream);

@@ -14,7 +14,6 @@
 #include "net/tls/client_certificate.h"
 #include "net/tls/key.h"
 
-struct loop;
 struct tls_server;
 
 struct tls_server_options {
@@ -37,7 +36,8 @@ struct tls_plaintext_handler {
     void (*callback)(void *ctx, struct bufferevent *stream, struct bytes first);
 };
 
-/* Creates a bufferevent for a new connection. The handler must outlive it. */
+/* Creates a bufferevent for a new connection. The handler must outlive it. It must remain disabled
+ * until tls_server_handshake() has succeeded. */
 struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
                                       const struct tls_plaintext_handler *plaintext_handler);
 
@@ -46,8 +46,8 @@ struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *b
  * token. */
 bool tls_server_verify_client(struct bufferevent *stream, struct client_certificate *out);
 
-/* Applies loop_limit_client_events() to the handshake. Call it after the stream's socket has been
- * set. */
-void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop);
+/* Advances the handshake. Errors: BUSY (call again after the socket event *awaited, which is EV_READ
+ * or EV_WRITE), UNREACHABLE. */
+enum err tls_server_handshake(struct bufferevent *stream, short *awaited);
 
 #endif

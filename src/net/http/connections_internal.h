@@ -1,0 +1,84 @@
+/* Definitions shared by connections.c and applicants.c. */
+#ifndef MK_NET_HTTP_CONNECTIONS_INTERNAL_H
+#define MK_NET_HTTP_CONNECTIONS_INTERNAL_H
+
+#include <event2/http.h>
+
+#include "base/hash_table.h"
+#include "base/log_limit.h"
+#include "net/http/connections.h"
+#include "net/http/grpc_socket.h"
+#include "net/tls/client_certificate.h"
+#include "wire/http2_preface.h"
+#include "wire/http_framing.h"
+
+struct connection {
+    struct http_connections *set;
+    struct bufferevent *bev; /* owned by the evhttp connection */
+    UT_hash_handle hh;       /* keyed by bev; iterated in arrival order */
+    bool attached;           /* close callback installed */
+    void *call;              /* current request, or NULL */
+    bool evicted;            /* shut down and excluded from the totals */
+    bool rejected;           /* further input is ignored */
+    struct http_framing framing;
+    struct buffer authorization; /* filled by framing */
+    bool has_certificate;
+    struct client_certificate certificate;
+    struct evhttp_connection *http; /* set by attach_connections() */
+    share_id user;
+    struct share_claim slot; /* in set->slots */
+    struct budget_account *account;
+    struct budget_charge buffers;
+    bool revoked;                 /* the user was removed while a request was pending */
+    bool closing;                 /* the client has sent EOF while a request was pending */
+    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    uint64_t since_us;            /* start of the idle period or partial request */
+    uint64_t progress_us;         /* time of the last write progress */
+    size_t received_bytes;        /* current request */
+    size_t unsent_bytes;
+    /* Peak of unsent_bytes since it was zero. A response is freed only when all of it is sent. */
+    size_t unsent_peak_bytes;
+    char remote[ADDRESS_TEXT_MAX]; /* set on first use */
+    enum http_protocol protocol;
+    /* Before authentication. */
+    struct applicant applicant;
+    bool in_handshake;
+    struct event *wakeup;            /* watches the socket in place of evhttp; may be NULL */
+    struct evhttp_request *deferred; /* request that is waiting for a turn, or NULL */
+    /* HTTP/2 only. */
+    struct grpc_socket *grpc;
+    uint64_t token_deadline_us; /* the connection is closed if it is unauthenticated at this time */
+    struct grpc_usage usage;    /* latest report */
+    uint64_t buffering_us;      /* time at which received_bytes last exceeded BUDGET_SMALL_BYTES */
+};
+
+struct http_connections {
+    struct http_connections_options options;
+    struct clock_port clock;
+    const struct log *log;
+    struct connection *by_bev;
+    struct loop *loop;
+    struct share_pool slots; /* connections per user */
+    uint64_t users_version;  /* authenticator version at the last sweep */
+    uint64_t sweep_us;       /* earliest time of the next sweep */
+    struct loop_timer *timer;
+    struct event *attach_event;
+    uint32_t arrivals; /* accepts since the last attach pass */
+    struct admission_queue *applicants;
+    struct grpc_steps *grpc_steps;
+    struct lingering *lingering; /* rejected connections being drained */
+    struct log_limit warnings;
+};
+
+/* ---- applicants.c ---- */
+
+/* Enters or leaves admission control after the user or the state of TLS has changed. */
+void http_applicant_update(struct connection *c);
+/* Suspends evhttp's I/O until the TLS handshake is complete. */
+void http_applicant_start_handshake(struct connection *c);
+void http_applicant_on_turn(void *connection);
+/* Frees an evicted applicant's connection later, from the loop, unless it has a call. */
+void http_applicant_abort(struct connection *c);
+void http_applicant_close(struct connection *c);
+
+#endif

@@ -1,0 +1,67 @@
+#!/usr/bin/env python3
+"""Limits on TLS handshakes, on every port. tests/unit/net/test_admission.c covers their scheduling."""
+import contextlib
+import os
+import socket
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import hostile_tls  # noqa: E402
+from command import main  # noqa: E402
+from secured import TIMEOUT, TLS, https, rpc, secured_cluster, users  # noqa: E402
+
+
+def first_byte(connection):
+    with contextlib.suppress(ConnectionError):
+        return connection.recv(1)
+    return b""
+
+
+class Handshakes(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        # A quarter of this holds about 55 unfinished hellos.
+        cls.cluster = cls.enterClassContext(secured_cluster("limits = { client_bytes = 40 << 20 },", n=1))
+        cls.node = cls.cluster.nodes[0]
+
+    def send(self, port, data, source="127.0.0.1"):
+        connection = self.enterContext(socket.create_connection(("127.0.0.1", port), TIMEOUT, (source, 0)))
+        with contextlib.suppress(ConnectionError):
+            connection.sendall(data)
+        return connection
+
+    def test_expensive_hellos_are_rejected(self):
+        for port in (self.node.peer, self.node.client, self.node.http):
+            ordinary = hostile_tls.client_hello(hostile_tls.authorities(10) + hostile_tls.padding(4000))
+            self.assertEqual(first_byte(self.send(port, ordinary)), hostile_tls.HANDSHAKE)
+            for name, hello in hostile_tls.REJECTED_HELLOS.items():
+                with self.subTest(port=port, hello=name):
+                    self.assertIn(first_byte(self.send(port, hello)), (b"", hostile_tls.ALERT))
+
+    def test_certificates_with_too_many_values_are_rejected(self):
+        def get(*names):
+            context = hostile_tls.context_with_names(self.cluster.directory, *names)
+            with contextlib.closing(https(self.node, context)) as connection:
+                connection.request("GET", "/livez")
+                return connection.getresponse().status
+        self.assertEqual(get(500), 200)
+        self.assertRaises(OSError, get, 4000)
+        self.assertRaises(OSError, get, 4000, 0x10)  # OpenSSL accepts a list that is marked as primitive.
+
+    def test_all_ports_share_a_budget_that_spares_other_addresses_and_established_clients(self):
+        established = self.enterContext(contextlib.closing(rpc(self.node, users(self.node, "add", "a", "--observe"))))
+        other = self.enterContext(TLS.wrap_socket(self.send(self.node.http, b"", "127.0.0.2")))
+        for port in (self.node.http, self.node.client, self.node.peer):
+            self.assertEqual(established.call("health")["problems"], [])
+            for _ in range(22):
+                self.send(port, hostile_tls.UNFINISHED_HELLO)
+            # The connections of one address start in order, so this one waits for the others.
+            self.assertEqual(first_byte(self.send(port, hostile_tls.client_hello())), hostile_tls.HANDSHAKE)
+        self.assertEqual([problem["code"] for problem in established.call("health")["problems"]], ["clients_evicted"])
+        other.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
+        self.assertIn(b" 200 ", other.recv(100))
+
+
+if __name__ == "__main__":
+    main()
