@@ -1,8 +1,30 @@
 #ifndef MK_PERMISSIONS_INTERNAL_H
 #define MK_PERMISSIONS_INTERNAL_H
 
+#include <string.h>
+
 #include "auth/permissions.h"
 
+#define CONTROL_PREFIX "mk.control/"
+
+static inline bool has_prefix(struct bytes text, struct bytes prefix)
+{
+    return prefix.size == 0 ||
+           (text.size >= prefix.size && memcmp(text.data, prefix.data, prefix.size) == 0);
+}
+
+static inline bool starts_with(struct bytes text, const char *prefix)
+{
+    return has_prefix(text, bytes_of_string(prefix));
+}
+
+/* Returns true if the key belongs to a bundled script or has a protected prefix. */
+bool key_is_protected(const struct user *u, struct bytes key);
+bool machine_requires_admin(struct bytes machine);
+/* Returns false for the kv commands that only administrators may use. */
+bool kv_has_permission_rule(struct bytes name);
+/* Returns the common prefix of all strings in [from, to). */
+struct bytes kv_common_prefix(struct bytes from, struct bytes to);
 /* Returns true if the user has this permission for any scope. */
 bool user_has_any_scope(const struct user *u, const char *word);
 /* Returns true if the prefix covers protected keys, which require more than "write". */

@@ -121,8 +121,7 @@ static enum err read_string(const struct check *c, struct bytes encoded, struct 
     return r.err == ERR_OK ? ERR_OK : deny(c, "keys must be strings");
 }
 
-/* Returns the common prefix of all strings in [from, to). */
-static struct bytes common_prefix(struct bytes from, struct bytes to)
+struct bytes kv_common_prefix(struct bytes from, struct bytes to)
 {
     size_t size = 0;
     while (size < from.size && size < to.size && from.data[size] == to.data[size]) {
@@ -142,7 +141,7 @@ static enum err check_range(const struct check *c, const struct arguments *a,
     if (e != ERR_OK) {
         return e;
     }
-    struct bytes all = prefix.size > 0 ? prefix : common_prefix(from, to);
+    struct bytes all = prefix.size > 0 ? prefix : kv_common_prefix(from, to);
     bool has_protected =
         strcmp(permission, "write") == 0 && prefix_has_protected_keys(c->user, all);
     return user_require(c->user, has_protected ? "admin" : permission, all, c->errmsg);
@@ -231,38 +230,52 @@ static enum err check_lease(const struct check *c)
     return writes ? ERR_OK : user_require(c->user, "write", (struct bytes){0}, c->errmsg);
 }
 
-static enum err check_operation(const struct check *c, struct bytes name, struct bytes encoded)
+static const struct {
+    const char *name;
+    enum {
+        SCOPE_KEY,
+        SCOPE_NEW_KEY,
+        SCOPE_RANGE,
+        SCOPE_KEY_OR_RANGE,
+        SCOPE_ALL_KEYS,
+        SCOPE_NONE,
+        SCOPE_FENCE,
+        SCOPE_LEASE,
+        SCOPE_TRANSACTION
+    } scope;
+    const char *permission;
+} operations[] = {
+    {"set", SCOPE_KEY, "write"},          {"create", SCOPE_NEW_KEY, "write"},
+    {"delete", SCOPE_KEY, "write"},       {"delete_range", SCOPE_RANGE, "write"},
+    {"get", SCOPE_KEY, "read"},           {"list", SCOPE_RANGE, "read"},
+    {"fence", SCOPE_FENCE, "lock"},       {"lease_grant", SCOPE_LEASE, "write"},
+    {"lease_keep", SCOPE_LEASE, "write"}, {"lease_revoke", SCOPE_LEASE, "write"},
+    {"lease", SCOPE_LEASE, "write"},      {"leases", SCOPE_RANGE, "read"},
+    {"txn", SCOPE_TRANSACTION, NULL},     {"range", SCOPE_KEY_OR_RANGE, "read"},
+    {"compact", SCOPE_ALL_KEYS, "write"}, {"compacted", SCOPE_NONE, NULL},
+    {"abort", SCOPE_NONE, NULL},
+};
+enum { OPERATIONS = sizeof operations / sizeof *operations };
+
+/* Returns OPERATIONS for an unknown name. */
+static size_t find_operation(struct bytes name)
 {
-    static const struct {
-        const char *name;
-        enum {
-            SCOPE_KEY,
-            SCOPE_NEW_KEY,
-            SCOPE_RANGE,
-            SCOPE_KEY_OR_RANGE,
-            SCOPE_ALL_KEYS,
-            SCOPE_NONE,
-            SCOPE_FENCE,
-            SCOPE_LEASE,
-            SCOPE_TRANSACTION
-        } scope;
-        const char *permission;
-    } operations[] = {
-        {"set", SCOPE_KEY, "write"},          {"create", SCOPE_NEW_KEY, "write"},
-        {"delete", SCOPE_KEY, "write"},       {"delete_range", SCOPE_RANGE, "write"},
-        {"get", SCOPE_KEY, "read"},           {"list", SCOPE_RANGE, "read"},
-        {"fence", SCOPE_FENCE, "lock"},       {"lease_grant", SCOPE_LEASE, "write"},
-        {"lease_keep", SCOPE_LEASE, "write"}, {"lease_revoke", SCOPE_LEASE, "write"},
-        {"lease", SCOPE_LEASE, "write"},      {"leases", SCOPE_RANGE, "read"},
-        {"txn", SCOPE_TRANSACTION, NULL},     {"range", SCOPE_KEY_OR_RANGE, "read"},
-        {"compact", SCOPE_ALL_KEYS, "write"}, {"compacted", SCOPE_NONE, NULL},
-        {"abort", SCOPE_NONE, NULL},
-    };
-    size_t i = 0, count = sizeof operations / sizeof *operations;
-    while (i < count && !bytes_is(name, operations[i].name)) {
+    size_t i = 0;
+    while (i < OPERATIONS && !bytes_is(name, operations[i].name)) {
         i++;
     }
-    if (i == count) {
+    return i;
+}
+
+bool kv_has_permission_rule(struct bytes name)
+{
+    return find_operation(name) < OPERATIONS;
+}
+
+static enum err check_operation(const struct check *c, struct bytes name, struct bytes encoded)
+{
+    size_t i = find_operation(name);
+    if (i == OPERATIONS) {
         return deny(c, "no permission rule exists for this kv command");
     }
     struct arguments a;

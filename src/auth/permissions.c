@@ -56,17 +56,6 @@ static struct permission parse_permission(struct bytes text)
                                .argument = bytes_of(space + 1, text.size - size - 1)};
 }
 
-static bool has_prefix(struct bytes text, struct bytes prefix)
-{
-    return prefix.size == 0 ||
-           (text.size >= prefix.size && memcmp(text.data, prefix.data, prefix.size) == 0);
-}
-
-static bool starts_with(struct bytes text, const char *prefix)
-{
-    return has_prefix(text, bytes_of_string(prefix));
-}
-
 enum err permission_validate(const char *permission, struct errmsg *errmsg)
 {
     const char *names[32];
@@ -103,7 +92,7 @@ static bool match_protected(const struct user *u, struct bytes text,
                             bool (*matches)(struct bytes text, struct bytes prefix))
 {
     static const char *const defaults[] = {"tasks",           "cron/",     "worker/",
-                                           "notify/",         "backup/",   "mk.control/",
+                                           "notify/",         "backup/",   CONTROL_PREFIX,
                                            "lock/singleton/", "lock/tasks"};
     for (size_t i = 0; i < sizeof defaults / sizeof *defaults; i++) {
         if (matches(text, bytes_of_string(defaults[i]))) {
@@ -120,7 +109,7 @@ static bool match_protected(const struct user *u, struct bytes text,
     return false;
 }
 
-static bool is_protected(const struct user *u, struct bytes key)
+bool key_is_protected(const struct user *u, struct bytes key)
 {
     return match_protected(u, key, has_prefix);
 }
@@ -134,14 +123,14 @@ static bool covers_key(const struct user *u, const struct permission *granted, b
                        struct bytes key)
 {
     if (bytes_is(granted->word, "programs")) {
-        return is_protected(u, key);
+        return key_is_protected(u, key);
     }
     if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
-        return starts_with(key, LOCKS) && !(writes && is_protected(u, key)) &&
+        return starts_with(key, LOCKS) && !(writes && key_is_protected(u, key)) &&
                is_descendant(bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS)),
                              granted->argument);
     }
-    if (writes && (is_protected(u, key) || starts_with(key, LOCKS))) {
+    if (writes && (key_is_protected(u, key) || starts_with(key, LOCKS))) {
         return false;
     }
     return (bytes_is(granted->word, "write") || (!writes && bytes_is(granted->word, "read"))) &&
@@ -154,7 +143,7 @@ bool prefix_has_protected_keys(const struct user *u, struct bytes prefix)
            has_prefix(bytes_of_string(LOCKS), prefix);
 }
 
-static bool is_admin_machine(struct bytes machine)
+bool machine_requires_admin(struct bytes machine)
 {
     return bytes_is(machine, AUTH_USERS_MACHINE) || bytes_is(machine, AUTH_APPS_MACHINE) ||
            bytes_is(machine, PERMISSIONS_QUOTA_MACHINE);
@@ -163,7 +152,7 @@ static bool is_admin_machine(struct bytes machine)
 static bool covers_machine(const struct permission *granted, const char *word, struct bytes machine)
 {
     return (bytes_is(granted->word, "command") || bytes_is(granted->word, word)) &&
-           !is_admin_machine(machine) &&
+           !machine_requires_admin(machine) &&
            (granted->argument.size == 0 || bytes_equal(granted->argument, machine));
 }
 
@@ -228,7 +217,7 @@ bool user_is_read_only(const struct user *u)
 static struct permission required_permission(const struct user *u, const char *word,
                                              struct bytes argument)
 {
-    if (strcmp(word, "write") == 0 && is_protected(u, argument)) {
+    if (strcmp(word, "write") == 0 && key_is_protected(u, argument)) {
         return (struct permission){.word = bytes_of_string("programs")};
     }
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
@@ -237,7 +226,7 @@ static struct permission required_permission(const struct user *u, const char *w
         lock.size = slash != NULL ? (size_t)(slash - lock.data) : lock.size;
         return (struct permission){.word = bytes_of_string("lock"), .argument = lock};
     }
-    if (strcmp(word, "admin") == 0 || is_admin_machine(argument)) {
+    if (strcmp(word, "admin") == 0 || machine_requires_admin(argument)) {
         return (struct permission){.word = bytes_of_string("admin")};
     }
     return (struct permission){.word = bytes_of_string(word), .argument = argument};

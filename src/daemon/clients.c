@@ -87,7 +87,7 @@ static void start_reload(struct daemon_clients *c, struct rpc_call *call, struct
         reject(call, ERR_INVALID, "cannot reload scripts: the only parameter is the boolean force");
         return;
     }
-    node_log_admin_request(c->access->node, "reload", bytes_of_string(""), user);
+    node_record_admin_request(c->access->node, "reload", user);
     daemon_reload_start(c->reload, call, force);
 }
 

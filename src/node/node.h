@@ -257,9 +257,8 @@ uint64_t node_users_generation(const struct node *n);
 /* Logs and counts a connection that was closed to enforce the budget, and raises a problem. client
  * is the connection's address. */
 void node_record_eviction(struct node *n, share_id user, const char *client);
-/* Logs which user called an administrative method. member is the affected member or empty. */
-void node_log_admin_request(struct node *n, const char *method, struct bytes member,
-                            const struct user *user);
+/* Adds a method that the daemon implements to the audit trail (api/audit.h). */
+void node_record_admin_request(struct node *n, const char *method, const struct user *user);
 /* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
 /* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown

@@ -131,13 +131,31 @@ local function on_control(name, value, version)
   local record, ended = type(value) == "table" and value or {}, states[name]
   local event = { source = "operator", kind = "operator_command", subject = name }
   states[name] = record.state and version or nil
-  if type(record.action) == "string" then
+  local action = type(record.action) == "string" and record.action
+  if action or record.user then
     event.id, event.time_ms = "control/" .. version, math.tointeger(record.at_ms)
-    event.message = ("%s %s"):format(record.user, record.action)
+    event.user = tostring(record.user)
+    -- The client supplies the action, whose control characters could erase the name on a terminal.
+    event.message = ("%s %s"):format(event.user, action or "changed " .. controls.PREFIX .. name)
+      :gsub("%c", "?")
   elseif ended and not version then
     event.id, event.message = "control_deleted/" .. ended, controls.PREFIX .. name .. " was deleted"
   end
   if event.id then store.record(event) end
+end
+
+local requests = 0
+
+-- Each request has its own ID, because merging repetitions would lose their users and times.
+local function on_audit(ev)
+  requests = requests + 1
+  local message = ("%s requested %s"):format(ev.user, ev.method)
+  if ev.subject ~= "" then message = message .. " " .. ev.subject end
+  if not ev.is_certain then message = message .. " (outcome unknown)" end
+  store.record {
+    id = ("request/%s/%06d"):format(store.INCARNATION, requests), source = "audit", kind = "admin_request",
+    time_ms = ev.time_ms, user = ev.user, subject = ev.subject, message = message,
+  }
 end
 
 local is_flush_queued = false
@@ -192,6 +210,7 @@ for event, fn in pairs {
   member_added = on_member_change, member_promoted = on_member_change, member_removed = on_member_change,
   health_change = on_health_change, reload = on_reload, config_change = on_config_change,
   snapshot = on_snapshot, shutdown = on_shutdown, ["moonkeeper.history"] = on_submitted,
+  ["moonkeeper.audit"] = on_audit,
 } do
   core.on(event, fn, { name = "history" })
 end

@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "node/api/audit.h"
 #include "node/api/handlers.h"
 #include "node/node_internal.h"
 
@@ -88,7 +89,7 @@ const struct node_method node_methods[] = {
      "acquire, renew or release a leader lease delegated to an external process. While must_wait "
      "is true, fenced writes of earlier holders can still be applied, so keep renewing before you "
      "start the work",
-     method_lead, 0},
+     method_lead, METHOD_POLLED},
     {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}", "save a snapshot on this node",
      method_snapshot, 0},
     {"snapshot_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",
@@ -162,18 +163,17 @@ static enum err authorize_call(const struct call *c, struct errmsg *errmsg)
     return user_require(c->caller->user, permission, (struct bytes){0}, errmsg);
 }
 
-/* Records which client requested an administrative method. The resulting log entries, such as
- * membership changes, are created by the leader and carry no user name. */
-static void log_admin_request(const struct call *c, struct params p)
+static void call_audited(struct call c, struct params *p)
 {
-    const struct node_method *m = c->method;
-    if (c->caller->user == NULL || m->permission == NULL || strcmp(m->permission, "admin") != 0 ||
-        (m->flags & METHOD_POLLED) != 0) {
-        return;
-    }
-    bool names_member = strncmp(m->name, "members_", strlen("members_")) == 0;
-    struct bytes member = names_member ? params_text(&p, MEMBER_NAME_MAX) : bytes_of_string("");
-    node_log_admin_request(c->n, m->name, member, c->caller->user);
+    const struct audit_reply reply = audit_method(&c);
+    /* The caller's other callbacks expect its own ctx, and concern only reads. */
+    const struct node_caller caller = {.reply = reply.fn,
+                                       .ctx = reply.ctx,
+                                       .user = c.caller->user,
+                                       .account = c.caller->account,
+                                       .is_script = c.caller->is_script};
+    c.caller = &caller;
+    c.method->call(&c, p);
 }
 
 static bool is_refused_in_quarantine(const struct node *n, const struct node_method *method)
@@ -204,8 +204,9 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
         call_reply_status(&c, ERR_STUCK, node_quarantine(n));
     } else if (*c.method->params == 0 && !params_end(&p)) {
         call_reject_params(&c, NULL);
+    } else if (audit_covers_method(&c)) {
+        call_audited(c, &p);
     } else {
-        log_admin_request(&c, p);
         c.method->call(&c, &p);
     }
 }

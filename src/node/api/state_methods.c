@@ -1,4 +1,5 @@
 /* Methods that change or read the replicated state. */
+#include "node/api/audit.h"
 #include "node/api/handlers.h"
 #include "node/apply/fence_check.h"
 #include "node/node_internal.h"
@@ -113,7 +114,13 @@ void method_propose(const struct call *c, struct params *p)
     entry_begin_command(&origin, &payload);
     write_array(&payload, 2);
     write_str(&payload, command);
-    write_raw(&payload, args);
+    struct audit_reply reply = {c->caller->reply, c->caller->ctx};
+    err = audit_command(c, &q, &reply, &payload, &errmsg);
+    if (err != ERR_OK) {
+        call_reply_status(c, err, errmsg.text);
+        buffer_close(&payload);
+        return;
+    }
     entry_end_command(&origin, &payload);
     if (o.keyed) {
         params_scope_key(&o, origin.user);
@@ -129,8 +136,8 @@ void method_propose(const struct call *c, struct params *p)
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,
                                            .batchable = o.batchable,
-                                           .reply = c->caller->reply,
-                                           .ctx = c->caller->ctx});
+                                           .reply = reply.fn,
+                                           .ctx = reply.ctx});
     buffer_close(&payload);
 }
 

@@ -63,6 +63,17 @@ static void emit_event(struct node *n, const char *name, raft_term term, struct 
     script_host_post(n->scripts, event);
 }
 
+void hook_events_post(struct node *n, const char *name, struct bytes fields)
+{
+    if (n->scripts != NULL) {
+        /* Like a custom event, it takes no sequence number. */
+        struct script_event *event = script_event_new(name);
+        event->time_ms = clock_wall_ms(n->ports.clock);
+        event->fields = slice_copy(fields);
+        script_host_post(n->scripts, event);
+    }
+}
+
 void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields)
 {
     emit_event(n, name, term, fields, "");

@@ -39,6 +39,8 @@ uint64_t hook_events_deadline(const struct node *n);
 void hook_events_tick(struct node *n, uint64_t now_us);
 /* Emits an event to hooks and the observer. fields is a MessagePack map. */
 void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields);
+/* Sends an internal event, which is not part of the Lua API, to the app manager. */
+void hook_events_post(struct node *n, const char *name, struct bytes fields);
 /* Emits a snapshot event. kind is "created", "sent" or "installed". */
 void hook_events_snapshot(struct node *n, const char *kind, const struct store_snapshot *s,
                           raft_id peer);

@@ -73,21 +73,12 @@ static struct log_field actor_field(struct bytes name)
     return name.size > 0 ? log_raw("by", name) : log_text("by", "(host)");
 }
 
-/* Only administrators cause audit records, so these are exempt from the log's rate limits. */
-static void log_audit(const struct node *n, const char *message, const struct log_field *fields,
-                      size_t fields_count)
+void users_log_audit(const struct node *n, const char *message, const struct log_field *fields,
+                     size_t fields_count)
 {
     if (n->ports.log != NULL && n->ports.log->level <= LOG_LEVEL_INFO) {
         log_write(n->ports.log, LOG_LEVEL_INFO, bytes_of_string(message), fields, fields_count);
     }
-}
-
-void node_log_admin_request(struct node *n, const char *method, struct bytes member,
-                            const struct user *user)
-{
-    const struct log_field fields[] = {log_text("method", method), log_raw("member", member),
-                                       actor_field(user->name)};
-    log_audit(n, "administrative request", fields, sizeof fields / sizeof fields[0]);
 }
 
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
@@ -101,7 +92,7 @@ void users_log_change(struct node *n, const struct machine_command *command, str
         const struct log_field fields[] = {
             log_raw("change", bytes_is(change, "wake") ? bytes_of_string("grace_ended") : change),
             log_raw("user", name), actor_field(actor), log_u64("index", command->at.index)};
-        log_audit(n, "user changed", fields, sizeof fields / sizeof fields[0]);
+        users_log_audit(n, "user changed", fields, sizeof fields / sizeof fields[0]);
     }
 }
 

@@ -9,6 +9,7 @@
 
 struct node;
 struct known_user;
+struct log_field;
 struct machine_command;
 
 struct users {
@@ -35,6 +36,9 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
                                struct errmsg *errmsg);
 /* Invalidates the cache if machine is mk.users, or is empty to indicate all state machines. */
 void users_machine_changed(struct node *n, struct bytes machine);
+/* Writes a line that is exempt from the log's rate limits. */
+void users_log_audit(const struct node *n, const char *message, const struct log_field *fields,
+                     size_t fields_count);
 /* Logs a successfully applied command if it belongs to the users state machine. */
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
 /* Returns the name of the user with this ID, or a description in parentheses. The result is valid

@@ -1,0 +1,242 @@
+#include "auth/actions.h"
+
+#include <string.h>
+
+#include "auth/internal.h"
+#include "wire/map.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { RECORD_BYTES_MAX = 16 << 10 }; /* Scripts on every node keep control records in memory. */
+
+/* A kv command, or an operation in a transaction. */
+struct operation {
+    struct bytes name, key, prefix, from, to; /* decoded strings */
+    struct bytes value, branches[2];          /* encoded */
+    bool is_conditional;                      /* requires an existing version */
+    bool is_indirect;                         /* keeps the old value, or can end with a lease */
+};
+
+struct inspection {
+    const struct user *user;
+    int64_t wall_ms;
+    struct admin_action *action;
+    bool has_records, has_invalid_record;
+};
+
+static struct bytes decode_string(struct bytes encoded)
+{
+    struct reader r = reader_of(encoded);
+    return read_str_or_bin(&r, SIZE_MAX);
+}
+
+static bool has_type(struct bytes encoded, enum wire_type type)
+{
+    struct reader r = reader_of(encoded);
+    return reader_peek(&r) == type;
+}
+
+static bool contains(struct bytes text, const char *part)
+{
+    return text.size > 0 && memmem(text.data, text.size, part, strlen(part)) != NULL;
+}
+
+/* name is empty within a transaction. The state machine rejects what is malformed. */
+static struct operation read_operation(struct bytes name, struct bytes args)
+{
+    struct operation o = {.name = name};
+    struct reader r = reader_of(args);
+    for (uint32_t left = read_map(&r); left > 0 && r.err == ERR_OK; left--) {
+        const struct bytes field = read_str_or_bin(&r, SIZE_MAX), value = read_raw(&r);
+        if (bytes_is(field, "key")) {
+            o.key = decode_string(value);
+        } else if (bytes_is(field, "value")) {
+            o.value = value;
+        } else if (bytes_is(field, "op") && name.size == 0) {
+            o.name = decode_string(value);
+        } else if (bytes_is(field, "prefix")) {
+            o.prefix = decode_string(value);
+        } else if (bytes_is(field, "from")) {
+            o.from = decode_string(value);
+        } else if (bytes_is(field, "to")) {
+            o.to = decode_string(value);
+        } else if (bytes_is(field, "ops") || bytes_is(field, "otherwise")) {
+            o.branches[bytes_is(field, "otherwise")] = value;
+        } else if (bytes_is(field, "if_version")) {
+            o.is_conditional = view_as_u64(value) != 0;
+        } else if (bytes_is(field, "lease") || bytes_is(field, "keep_value")) {
+            o.is_indirect = true;
+        }
+    }
+    if (bytes_is(o.name, "create") || bytes_is(o.name, "delete_range")) {
+        o.key = o.prefix.size > 0 ? o.prefix : kv_common_prefix(o.from, o.to);
+    }
+    return o;
+}
+
+/* Returns true if the value of this key names the user who wrote it. */
+static bool is_record_key(struct bytes key)
+{
+    return starts_with(key, CONTROL_PREFIX) || starts_with(key, "cron/requests/");
+}
+
+static bool writes_record(const struct operation *o)
+{
+    return (bytes_is(o->name, "set") || bytes_is(o->name, "create")) && is_record_key(o->key);
+}
+
+static bool is_administrative(const struct user *u, const struct operation *o)
+{
+    if (bytes_is(o->name, "delete_range")) {
+        return key_is_protected(u, o->key) || prefix_has_protected_keys(u, o->key);
+    }
+    bool is_intervention = bytes_is(o->name, "delete") ||
+                           (bytes_is(o->name, "set") && o->is_conditional) ||
+                           (bytes_is(o->name, "create") && contains(o->key, "/requests/"));
+    return writes_record(o) || (is_intervention && key_is_protected(u, o->key));
+}
+
+static void inspect_operation(struct inspection *in, const struct operation *o)
+{
+    struct admin_action *a = in->action;
+    if (is_administrative(in->user, o)) {
+        buffer_add_format(&a->subject, "%s", a->is_administrative ? " " : "");
+        buffer_add_bytes(&a->subject, o->key);
+        a->is_administrative = true;
+    }
+    if (writes_record(o)) {
+        in->has_records = true;
+        in->has_invalid_record |= o->is_indirect || o->value.size > RECORD_BYTES_MAX;
+    }
+    for (int i = 0; i < 2 && bytes_is(o->name, "txn"); i++) {
+        struct reader r = reader_of(o->branches[i]);
+        for (uint32_t left = read_array(&r); left > 0 && r.err == ERR_OK; left--) {
+            const struct operation nested = read_operation((struct bytes){0}, read_raw(&r));
+            inspect_operation(in, &nested);
+        }
+    }
+}
+
+/* ---- stamping -------------------------------------------------------------------------------- */
+
+struct bytes admin_action_user_name(const struct user *u)
+{
+    if (u->name.size > 0) {
+        return u->name;
+    }
+    return bytes_of_string(u->is_owner ? "a local administrator" : "an anonymous client");
+}
+
+static void stamp_record(const struct inspection *in, struct bytes record, struct buffer *out)
+{
+    struct bytes user = admin_action_user_name(in->user);
+    struct reader r = reader_of(record);
+    struct open_map map = map_begin(out);
+    for (uint32_t left = read_map(&r); left > 0; left--) {
+        const struct bytes field = read_raw(&r), value = read_raw(&r), name = decode_string(field);
+        /* The node cannot know who has used sudo. The mark tells such a claim from a user's name. */
+        if (bytes_is(name, "user") && in->user->is_owner &&
+            contains(decode_string(value), " (local)")) {
+            user = decode_string(value);
+        } else if (!bytes_is(name, "user") && !bytes_is(name, "at_ms")) {
+            write_raw(out, field);
+            write_raw(out, value);
+        }
+    }
+    write_text(out, "user");
+    write_str(out, user);
+    write_text(out, "at_ms");
+    write_i64(out, in->wall_ms);
+    map_end(map);
+}
+
+static void stamp_operation(const struct inspection *in, struct bytes name, struct bytes args,
+                            struct buffer *out)
+{
+    if (!has_type(args, WIRE_MAP)) {
+        write_raw(out, args);
+        return;
+    }
+    const struct operation o = read_operation(name, args);
+    struct reader r = reader_of(args);
+    uint32_t count = read_map(&r);
+    write_map(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_raw(out, read_raw(&r));
+        bool is_branch = r.at == o.branches[0].data || r.at == o.branches[1].data;
+        if (is_branch && reader_peek(&r) == WIRE_ARRAY) {
+            uint32_t length = read_array(&r);
+            write_array(out, length);
+            for (uint32_t j = 0; j < length; j++) {
+                stamp_operation(in, (struct bytes){0}, read_raw(&r), out);
+            }
+        } else if (r.at == o.value.data && writes_record(&o) && reader_peek(&r) == WIRE_MAP) {
+            stamp_record(in, read_raw(&r), out);
+        } else {
+            write_raw(out, read_raw(&r));
+        }
+    }
+}
+
+/* ---- commands -------------------------------------------------------------------------------- */
+
+bool admin_action_is_plain_write(const struct machine_request *q)
+{
+    if (!bytes_is(q->name, "set") || !bytes_is(q->machine, "kv")) {
+        return false;
+    }
+    struct reader r = reader_of(q->args);
+    const uint32_t count = read_map(&r);
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        const struct bytes field = read_str_or_bin(&r, SIZE_MAX);
+        if (bytes_is(field, "if_version")) {
+            return false;
+        }
+        if (!bytes_is(field, "key")) {
+            read_skip(&r);
+        } else if (is_record_key(read_str_or_bin(&r, SIZE_MAX))) {
+            return false;
+        } else if (count == 2) {
+            break; /* The other field is the value, or the command fails. */
+        }
+    }
+    return true;
+}
+
+enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
+                              int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg)
+{
+    const bool is_kv = bytes_is(q->machine, "kv");
+    *out = (struct admin_action){.is_administrative = is_kv ? !kv_has_permission_rule(q->name)
+                                                            : machine_requires_admin(q->machine) ||
+                                                                  starts_with(q->name, "mk.")};
+    if (out->is_administrative) {
+        buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "name")));
+        buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "prefix")));
+    }
+    if (out->is_administrative || !is_kv) {
+        return ERR_OK;
+    }
+    struct inspection in = {.user = u, .wall_ms = wall_ms, .action = out};
+    const struct operation o = read_operation(q->name, q->args);
+    inspect_operation(&in, &o);
+    if (in.has_invalid_record) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot write a control record or cron request with a lease, with "
+                          "keep_value or with more than %d bytes",
+                          RECORD_BYTES_MAX);
+    }
+    if (in.has_records) {
+        stamp_operation(&in, q->name, q->args, &out->args);
+        out->is_control_record =
+            writes_record(&o) && starts_with(o.key, CONTROL_PREFIX) && has_type(o.value, WIRE_MAP);
+    }
+    return ERR_OK;
+}
+
+void admin_action_close(struct admin_action *a)
+{
+    buffer_close(&a->subject);
+    buffer_close(&a->args);
+}

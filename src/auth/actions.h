@@ -1,0 +1,31 @@
+/* Recognizes the state machine commands that are administrative actions, for the audit trail.
+ *
+ * These are the commands that only an administrator may use, and kv commands that write a control
+ * record, request a cron run, or delete or conditionally change a key that requires "programs".
+ * Other writes to such keys submit tasks, which is ordinary traffic. */
+#ifndef MK_AUTH_ACTIONS_H
+#define MK_AUTH_ACTIONS_H
+
+#include "auth/permissions.h"
+
+struct admin_action {
+    bool is_administrative;
+    /* The command only sets a control record, which every node adds to the event history. */
+    bool is_control_record;
+    struct buffer subject; /* the affected keys or name; never a value, which may be secret */
+    /* If not empty, the arguments to propose instead, in which the fields `user` and `at_ms` of
+     * control records and cron requests have been replaced. */
+    struct buffer args;
+};
+
+/* A cheap test that spares the most frequent command the call of admin_action_inspect(). */
+bool admin_action_is_plain_write(const struct machine_request *q);
+/* Inspects an authorized command. The caller closes out even on failure. Errors: INVALID if a control
+ * record could not be attributed to the user. */
+enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
+                              int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg);
+void admin_action_close(struct admin_action *a);
+/* Returns the user's name, or a description that is not a valid name. */
+struct bytes admin_action_user_name(const struct user *u);
+
+#endif

@@ -1,0 +1,150 @@
+#include "node/api/audit.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "auth/actions.h"
+#include "base/alloc.h"
+#include "base/min.h"
+#include "node/api/methods.h"
+#include "node/node_internal.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { TEXT_BYTES = 256 };
+
+struct record {
+    struct node *n;
+    struct audit_reply reply;
+    char user[TEXT_BYTES], method[TEXT_BYTES], subject[TEXT_BYTES];
+    bool is_owner, is_logged, needs_event;
+};
+
+/* Replaces control characters, so that a key cannot imitate or hide a line of output. */
+static void copy_printable(struct bytes text, char out[TEXT_BYTES])
+{
+    size_t size = min_u64(text.size, TEXT_BYTES - 1);
+    for (size_t i = 0; i < size; i++) {
+        out[i] = (char)(text.data[i] < ' ' ? '?' : text.data[i]);
+    }
+    out[size] = 0;
+}
+
+static struct record make_record(struct node *n, const struct user *user, const char *method)
+{
+    struct record r = {.n = n, .is_owner = user->is_owner, .needs_event = true};
+    copy_printable(admin_action_user_name(user), r.user);
+    copy_printable(bytes_of_string(method), r.method);
+    return r;
+}
+
+static void write_log_line(struct record *r)
+{
+    bool names_member = strncmp(r->method, "members_", strlen("members_")) == 0;
+    const struct log_field fields[] = {log_text("method", r->method),
+                                       log_text(names_member ? "member" : "subject", r->subject),
+                                       log_text("by", r->is_owner ? "(host)" : r->user)};
+    users_log_audit(r->n, "administrative request", fields, sizeof fields / sizeof *fields);
+    r->is_logged = true;
+}
+
+/* lua/moonkeeper/history/recorder.lua receives the event. */
+static void emit_event(const struct record *r, bool is_certain)
+{
+    struct buffer fields = {0};
+    write_map(&fields, 4);
+    write_text_field(&fields, "user", r->user);
+    write_text_field(&fields, "method", r->method);
+    write_text_field(&fields, "subject", r->subject);
+    write_bool_field(&fields, "is_certain", is_certain);
+    hook_events_post(r->n, "moonkeeper.audit", buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
+static void on_reply(void *ctx, const struct node_reply *reply)
+{
+    struct record *r = ctx;
+    /* A client must not be able to avoid the record by choosing a short timeout. */
+    if (reply->err == ERR_OK || reply->err == ERR_OUTCOME_UNKNOWN || reply->err == ERR_TIMEOUT) {
+        if (r->subject[0] == 0) { /* The name of a state machine is known only after `load`. */
+            view_text(reply->result, "name", r->subject, sizeof r->subject);
+        }
+        if (!r->is_logged) {
+            write_log_line(r);
+        }
+        if (r->needs_event) {
+            emit_event(r, reply->err == ERR_OK);
+        }
+    }
+    r->reply.fn(r->reply.ctx, reply);
+    free(r);
+}
+
+/* An administrator's request is logged first, because it may stop the node. Other users could fill
+ * the log with requests that fail. */
+static struct audit_reply await_reply(const struct call *c, const struct record *record)
+{
+    struct record *r = NEW(struct record);
+    *r = *record;
+    r->reply = (struct audit_reply){c->caller->reply, c->caller->ctx};
+    if (user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
+        write_log_line(r);
+    }
+    return (struct audit_reply){on_reply, r};
+}
+
+void node_record_admin_request(struct node *n, const char *method, const struct user *user)
+{
+    struct record r = make_record(n, user, method);
+    write_log_line(&r);
+    emit_event(&r, true);
+}
+
+bool audit_covers_method(const struct call *c)
+{
+    const char *permission = c->method->permission;
+    return c->caller->user != NULL && permission != NULL &&
+           (c->method->flags & METHOD_POLLED) == 0 &&
+           (strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0);
+}
+
+struct audit_reply audit_method(const struct call *c)
+{
+    struct record r = make_record(c->n, c->caller->user, c->method->name);
+    /* The first parameter is a member, an invitation or an index, except for source code. */
+    const struct bytes first = view_at(c->params, 0);
+    char text[TEXT_BYTES];
+    if (view_as_u64(first) != 0) {
+        snprintf(r.subject, sizeof r.subject, "%" PRIu64, view_as_u64(first));
+    } else if (strcmp(r.method, "load") != 0) {
+        copy_printable(bytes_of_string(view_as_text(first, text, sizeof text)), r.subject);
+    }
+    return await_reply(c, &r);
+}
+
+enum err audit_command(const struct call *c, const struct machine_request *q,
+                       struct audit_reply *reply, struct buffer *args, struct errmsg *errmsg)
+{
+    if (c->caller->user == NULL || admin_action_is_plain_write(q)) {
+        write_raw(args, q->args);
+        return ERR_OK;
+    }
+    struct user user = *c->caller->user;
+    user.protected_prefixes = machines_protected_prefixes(c->n->machines);
+    struct admin_action action;
+    enum err e = admin_action_inspect(&user, q, clock_wall_ms(c->n->ports.clock), &action, errmsg);
+    if (e == ERR_OK && action.is_administrative) {
+        char method[TEXT_BYTES];
+        snprintf(method, sizeof method, "%.*s %.*s", (int)q->machine.size,
+                 (const char *)q->machine.data, (int)q->name.size, (const char *)q->name.data);
+        struct record r = make_record(c->n, &user, method);
+        copy_printable(buffer_bytes(&action.subject), r.subject);
+        r.needs_event = !action.is_control_record;
+        *reply = await_reply(c, &r);
+    }
+    write_raw(args, action.args.size > 0 ? buffer_bytes(&action.args) : q->args);
+    admin_action_close(&action);
+    return e;
+}
