@@ -10,6 +10,7 @@ local stored = require "moonkeeper.job.stored"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
+local APPLY_MS, POLL_MS = 10000, 50
 local RETRIES_MAX = 999999999
 local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
@@ -132,8 +133,9 @@ end
 
 local function show(args, flags) cli.print(fetch(args[1], flags).value) end
 
--- Updates a task with compare-and-swap, retrying on conflicts. Returns its previous state.
-local function update_task(id, flags, invalid_states, new_value)
+-- Updates a task with compare-and-swap, retrying on conflicts. Returns its previous state. If the user may
+-- not write the record, calls on_denied(id, flags) or exits.
+local function update_task(id, flags, invalid_states, new_value, on_denied)
   for _ = 1, ATTEMPTS do
     local task = fetch(id, flags)
     local state = task.value.state
@@ -141,7 +143,14 @@ local function update_task(id, flags, invalid_states, new_value)
       cli.fail("conflict", ("task %s %s already %s"):format(id, state == "failed" and "has" or "is", state))
     end
     local args = { key = key_of(id, flags), value = new_value(task.value), if_version = task.version }
-    if cli.try("kv", "set", args) then return state end
+    local _, err = cli.request_machine("propose", "kv", "set", args)
+    if err and err.code == "denied" and on_denied then
+      on_denied(id, flags)
+      return state
+    elseif not err or err.code ~= "conflict" then
+      cli.check(true, err)
+      return state
+    end
   end
   cli.fail("conflict", "cannot update task " .. id .. ": too many concurrent changes")
 end
@@ -150,11 +159,21 @@ local function report(words)
   if cli.output == "table" then print(words) end
 end
 
+-- Asks the leader to mark the task; see tasks.cancellations.
+local function request_cancellation(id, flags)
+  local name = script.key(flags, key_of(id, flags):match "[^/]*$")
+  control.set("task-cancel", name, { action = "canceled the task " .. id })
+  local function is_done() return not control.get("task-cancel", name) or nil end
+  if not control.wait(APPLY_MS, POLL_MS, is_done) then
+    cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet", "moonkeeper status")
+  end
+end
+
 local function cancel(args, flags)
   local state = update_task(args[1], flags, { done = true, failed = true }, function(task)
     task.cancel = true
     return task
-  end)
+  end, request_cancellation)
   report((state == "assigned" or state == "running") and "stopping" or "canceled")
 end
 

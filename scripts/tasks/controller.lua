@@ -1,5 +1,6 @@
 -- The controller runs on the leader. In each step, it decides on a batch of changes, commits them, and waits
 -- until the view contains them, so that the next step starts from the true load of the nodes.
+local follow_cancellations = require "tasks.cancellations"
 local mk = require "moonkeeper"
 local Placement = require "tasks.placement"
 local plan = require "tasks.plan"
@@ -253,6 +254,7 @@ function controller.start(settings, view, store)
     return { is_leader = mk.raft.is_leader(), is_stale = assert(mk.health.status()).is_stale }
   end)
   mk.while_leader("tasks", function(lead)
+    mk.task.spawn(follow_cancellations, settings, store)
     setmetatable({ lead = lead, settings = settings, view = view, store = store,
       next_rebalance_ms = mk.time.now_ms() + settings.rebalance_ms }, Controller):run()
   end)

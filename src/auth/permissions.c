@@ -12,6 +12,8 @@ const struct permission_info permission_table[] = {
     {"backup", "", "snapshot and read the entire state; moonkeeper backup also needs observe"},
     {"observe", "", "view status, members, events, hooks and metrics"},
     {"lead", "", "transfer leadership and run leader-only commands (moonkeeper lead)"},
+    {"operate", "",
+     "observe, view jobs, drain nodes, and pause, cancel, move or restart configured work"},
     {"programs", "",
      "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
      "backup/, mk.control/, lock/singleton/, lock/tasks* and their custom prefixes"},
@@ -119,11 +121,40 @@ static bool is_proper_prefix(struct bytes start, struct bytes whole)
     return start.size < whole.size && has_prefix(whole, start);
 }
 
+/* Returns true for the control records that only stop, resume or move work. Labels and accounts are
+ * excluded, because they decide on which hosts a program may run. key may be the prefix of a range,
+ * so no key that extends it may have another meaning. */
+static bool is_operator_record(struct bytes key)
+{
+    static const char node[] = CONTROL_PREFIX "node/";
+    if (starts_with(key, node)) {
+        const uint8_t *slash = memchr(key.data + strlen(node), '/', key.size - strlen(node));
+        return slash != NULL &&
+               bytes_is(bytes_of(slash, key.size - (size_t)(slash - key.data)), "/drain");
+    }
+    return starts_with(key, CONTROL_PREFIX "cron/") ||
+           starts_with(key, CONTROL_PREFIX "cron-cancel/") ||
+           starts_with(key, CONTROL_PREFIX "task-cancel/") ||
+           starts_with(key, CONTROL_PREFIX "worker/") ||
+           starts_with(key, CONTROL_PREFIX "singleton/");
+}
+
+/* The keys of notify, and therefore any custom prefix, can contain copies of arbitrary values. */
+static bool describes_work(struct bytes key)
+{
+    return starts_with(key, CONTROL_PREFIX) || starts_with(key, "cron/") ||
+           starts_with(key, "tasks/") || starts_with(key, "worker/") ||
+           starts_with(key, LOCKS "singleton/");
+}
+
 static bool covers_key(const struct user *u, const struct permission *granted, bool writes,
                        struct bytes key)
 {
     if (bytes_is(granted->word, "programs")) {
         return key_is_protected(u, key);
+    }
+    if (bytes_is(granted->word, "operate")) {
+        return !u->ignores_operate && (writes ? is_operator_record(key) : describes_work(key));
     }
     if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
         return starts_with(key, LOCKS) && !(writes && key_is_protected(u, key)) &&
@@ -169,7 +200,7 @@ static bool covers(const struct user *u, const struct permission *granted, const
         return covers_machine(granted, word, argument);
     }
     if (!bytes_is(granted->word, word)) {
-        return false;
+        return bytes_is(granted->word, "operate") && strcmp(word, "observe") == 0;
     }
     return strcmp(word, "lock") == 0 ? bytes_equal(argument, granted->argument) ||
                                            is_descendant(argument, granted->argument)
@@ -207,7 +238,8 @@ bool user_has_any_scope(const struct user *u, const char *word)
 bool user_is_read_only(const struct user *u)
 {
     return !u->is_owner && !user_has_any_scope(u, "write") && !user_has_any_scope(u, "lock") &&
-           !user_has_any_scope(u, "command") && !user_has_any_scope(u, "programs");
+           !user_has_any_scope(u, "command") && !user_has_any_scope(u, "programs") &&
+           !user_has_any_scope(u, "operate");
 }
 
 /* ---- Error reporting ------------------------------------------------------------------------- */
@@ -218,7 +250,8 @@ static struct permission required_permission(const struct user *u, const char *w
                                              struct bytes argument)
 {
     if (strcmp(word, "write") == 0 && key_is_protected(u, argument)) {
-        return (struct permission){.word = bytes_of_string("programs")};
+        bool is_operable = !u->ignores_operate && is_operator_record(argument);
+        return (struct permission){.word = bytes_of_string(is_operable ? "operate" : "programs")};
     }
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
         struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));

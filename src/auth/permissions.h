@@ -14,6 +14,10 @@
 #define PERMISSIONS_QUOTA_MACHINE \
     "mk.quota" /* built into the node; also restricted to administrators */
 
+/* The cluster version from which "operate" covers keys. Members check some commands again when they
+ * apply them, and one that did not know the permission would diverge. */
+enum { PERMISSIONS_VERSION_OPERATE = 3 };
+
 /* Terminated by a row with a NULL name. */
 extern const struct permission_info {
     const char *name;
@@ -27,6 +31,7 @@ struct user {
     struct bytes token;       /* Token hash or member key hash; may be empty. */
     uint64_t added_ms;        /* Distinguishes successive users with the same name. */
     bool is_owner;            /* The node's owner bypasses all checks. */
+    bool ignores_operate;     /* The cluster version is below PERMISSIONS_VERSION_OPERATE. */
     /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
      * strings, or empty. */
     struct bytes protected_prefixes;
@@ -34,8 +39,8 @@ struct user {
 
 /* Owner of the node or its host. */
 extern const struct user user_owner;
-/* Anonymous user when tokens are not required. Has all permissions except "admin", "backup" and
- * "programs". */
+/* Anonymous user when tokens are not required. Has all permissions except "admin", "backup",
+ * "operate" and "programs". */
 extern const struct user user_anonymous;
 /* Unauthenticated user when tokens are required. Has no permissions. */
 extern const struct user user_unauthenticated;

@@ -738,7 +738,8 @@ error (not_found): no such task: 2a
   try: moonkeeper tasks list
 exit 1
 ]]
-    cli.replies = { ["kv get"] = task "queued", ["kv set"] = sequence(failure "denied", failure "conflict") }
+    cli.replies = { ["kv get"] = task "queued", whoami = "ann",
+      ["kv set"] = sequence(failure "denied", failure "denied", failure "conflict") }
     cli:run("tasks cancel 2a", "tasks cancel 2a")
     t.match(table.concat(cli.out.parts), "error %(denied%).*too many concurrent changes")
   end)

@@ -156,13 +156,6 @@ function cli.propose(machine, name, args)
   return cli.decode(cli.call_machine("propose", machine, name, args))
 end
 
--- Proposes a command. Returns false on a conflict and exits on any other error.
-function cli.try(machine, name, args)
-  local _, err = cli.request_machine("propose", machine, name, args)
-  if err and err.code == "conflict" then return false end
-  return cli.check(true, err)
-end
-
 -- Returns all kv records whose keys start with the prefix. The `level` argument is the read consistency level
 -- given with the --read option, or nil.
 function cli.list(prefix, level)

@@ -80,6 +80,13 @@ local function print_singletons(statuses)
   singletons.print_list(entries)
 end
 
+-- An administrator may paste this command into a shell, and its author may have only "operate".
+local function get_undo(record)
+  local command = tostring(record.undo):gsub(" %-%-prefix [%w_./:@-]+$", "")
+  local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
+  if verb == "undrain" or verb == "cron resume" or verb == "workers start" then return record.undo end
+end
+
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
 -- a quorum. The list is empty for a user who may not read the records.
 local function list_operator_states()
@@ -87,7 +94,7 @@ local function list_operator_states()
   for name, record in pairs(control.try_list(nil, "local") or {}) do
     if record.state then
       states[#states + 1] = { subject = tostring(record.subject or name), state = tostring(record.state),
-        user = tostring(record.user), at_ms = math.tointeger(record.at_ms), undo = record.undo }
+        user = tostring(record.user), at_ms = math.tointeger(record.at_ms), undo = get_undo(record) }
     end
   end
   table.sort(states, function(a, b) return a.subject < b.subject end)

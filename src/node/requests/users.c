@@ -241,6 +241,7 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
     struct user subject = *user;
     if (!user->is_owner) {
         subject.protected_prefixes = machines_protected_prefixes(n->machines);
+        subject.ignores_operate = n->cluster_version.current < PERMISSIONS_VERSION_OPERATE;
     }
     return user_authorize(&subject, q, errmsg);
 }

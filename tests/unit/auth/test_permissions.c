@@ -43,6 +43,40 @@ static void permission_matches_by_prefix(void **state)
     assert_false(has_permission("of another version", "observe", ""));
 }
 
+static void operate_covers_no_key_that_chooses_a_program_or_its_host(void **state)
+{
+    (void)state;
+    static const char *const allowed[] = {
+        "mk.control/node/n1/drain",      "mk.control/cron/cron/a",
+        "mk.control/cron-cancel/cron/a", "mk.control/task-cancel/tasks/1",
+        "mk.control/worker/worker/a",    "mk.control/singleton/a"};
+    static const char *const read_only[] = {"mk.control/",
+                                            "mk.control/node/",
+                                            "mk.control/node/n1/",
+                                            "mk.control/node/n1/labels",
+                                            "mk.control/node/n1/account=root",
+                                            "mk.control/node/n1/account=a/drain",
+                                            "mk.control/node/n1/drain/labels",
+                                            "mk.control/other/a",
+                                            "tasks/task/1",
+                                            "cron/jobs/a",
+                                            "worker/workers/a",
+                                            "lock/singleton/a/holder"};
+    for (size_t i = 0; i < sizeof allowed / sizeof *allowed; i++) {
+        assert_true(has_permission("operate", "write", allowed[i]));
+    }
+    for (size_t i = 0; i < sizeof read_only / sizeof *read_only; i++) {
+        assert_true(has_permission("operate", "read", read_only[i]));
+        assert_false(has_permission("operate", "write", read_only[i]));
+    }
+    assert_true(has_permission("operate", "observe", ""));
+    assert_false(has_permission("operate", "read", "notify/a") ||
+                 has_permission("operate", "lead", ""));
+    const struct user early = {.permissions = bytes_of_string("\x91\xa7operate"),
+                               .ignores_operate = true};
+    assert_false(user_has_permission(&early, "write", bytes_of_string(allowed[0])));
+}
+
 static void singleton_keys_require_programs(void **state)
 {
     (void)state;
@@ -139,6 +173,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(permission_matches_by_prefix),
+        cmocka_unit_test(operate_covers_no_key_that_chooses_a_program_or_its_host),
         cmocka_unit_test(singleton_keys_require_programs),
         cmocka_unit_test(locks_of_tasks_require_programs),
         cmocka_unit_test(denial_names_required_permission),

@@ -1,0 +1,108 @@
+#!/usr/bin/env python3
+"""The audit trail and the permission "operate", with real tokens."""
+import contextlib
+import os
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import node_log  # noqa: E402
+from cluster import wait_until  # noqa: E402
+from command import main, moonkeeper  # noqa: E402
+from msgpack_rpc import RpcError  # noqa: E402
+from secured import TIMEOUT, request, rpc, secured_cluster, users  # noqa: E402
+
+APPS = """{ script = "bundled:tasks" },
+  { script = "bundled:cron", config = { jobs = { { name = "yearly", schedule = "0 0 1 1 *", argv = { "true" } } } } },
+  { script = "bundled:worker", config = { workers = { { name = "web", argv = { "sleep", "600" } } } } }"""
+FORGED = {"state": "paused", "action": "paused it", "user": "other (local)", "at_ms": 1}
+
+
+class Audit(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.node = cls.enterClassContext(secured_cluster(apps=APPS, n=1)).nodes[0]
+        cls.boss = users(cls.node, "add", "boss", "--admin")
+        cls.oncall = users(cls.node, "add", "oncall", "--operate")
+        cls.client = cls.enterClassContext(contextlib.closing(rpc(cls.node, cls.oncall)))
+
+    def cli(self, token, *arguments, code=0):
+        done = moonkeeper(*arguments, env={"MOONKEEPER_TOKEN": token})
+        self.assertEqual(done.returncode, code, done.stderr)
+        return done.stdout + done.stderr
+
+    def propose(self, command, **args):
+        return self.client.call("propose", "kv", command, args)
+
+    def messages(self):
+        return [event["message"] for event in self.client.call("events")["events"]]
+
+    def expect_event(self, message):
+        wait_until(lambda: message in self.messages(), TIMEOUT, message)
+
+    def test_the_node_replaces_the_user_and_time_of_a_record(self):
+        key = "mk.control/cron/forged/"
+        self.propose("set", key=key + "set", value=FORGED)
+        self.propose("create", prefix=key, value=FORGED)
+        self.client.call("propose", "kv", "set", {b"value": {b"user": "other"}, b"key": key.encode() + b"binary"})
+        self.propose("txn", compare=[{"key": key, "version": 1}], ops=[],
+                     otherwise=[{"op": "txn", "ops": [{"op": "set", "key": key + "txn", "value": FORGED}]}])
+        records = [item["value"] for item in self.client.call("query", "kv", "list", {"prefix": key})["items"]]
+        self.assertEqual([(record["user"], record["at_ms"] > 1) for record in records], [("oncall", True)] * 4)
+        self.expect_event("oncall paused it")
+        for args in ({"keep_value": True}, {"value": FORGED, "lease": 1}, {"value": "x" * 20000}):
+            self.assertRaisesRegex(RpcError, "control record", self.propose, "set", key=key + "set", **args)
+
+    def test_every_way_of_lifting_a_state_is_recorded(self):
+        key = "mk.control/node/n9/drain"
+        for lift, message in (
+                (lambda: self.propose("set", key=key, value={"note": ""}), "changed"),
+                (lambda: self.propose("set", key=key, value=0), "requested kv set"),
+                (lambda: request(self.node, "DELETE", "/kv/" + key, token=self.oncall), "requested kv delete"),
+                (lambda: self.propose("delete_range", prefix=key), "requested kv delete_range"),
+                (lambda: self.propose("txn", ops=[{"op": "delete", "key": key}]), "requested kv txn")):
+            self.propose("set", key=key, value={"state": "draining", "action": "drained n9"})
+            lift()
+            self.expect_event(f"oncall {message} {key}")
+
+    def test_administration_is_recorded_but_failures_and_data_are_not(self):
+        self.cli(self.boss, "kv", "put", "unrecorded", "1")
+        self.cli(self.boss, "kv", "del", "unrecorded")
+        with contextlib.closing(rpc(self.node, self.boss)) as client:
+            self.assertRaises(RpcError, client.call, "members_promote", "unrecorded")
+            client.call("load", 'return { name = "orders", version = 1, apply = {} }')
+        self.cli(self.boss, "machines", "remove", "orders")
+        self.cli(self.boss, "quota", "set", "65MiB")
+        self.cli(self.boss, "propose", "kv", "protect", '{"prefix": "jobs/"}')
+        for action in ("load orders", "orders mk.remove", "mk.quota set", "kv protect jobs/"):
+            self.expect_event("boss requested " + action)
+        self.expect_event("a local administrator requested mk.users add boss")
+        self.assertNotIn("unrecorded", str(self.messages()))
+        wait_until(lambda: any((line["method"], line["by"]) == ("orders mk.remove", "boss")
+                               for line in node_log.lines(self.node, "administrative request")), TIMEOUT, "the log")
+
+    def test_an_operator_controls_work_but_cannot_add_any(self):
+        for key in ("cron/jobs/yearly", "tasks/node/n1"):
+            wait_until(lambda: "value" in self.client.call("query", "kv", "get", {"key": key}), TIMEOUT, key)
+        wait_until(lambda: "running" in self.cli(self.oncall, "workers", "list"), TIMEOUT, "the worker")
+        task = self.cli(self.boss, "tasks", "submit", "--", "sleep", "600").strip()
+        for command in ("cron pause yearly", "cron resume yearly", "workers restart web", "singletons list",
+                        f"tasks cancel {task}"):
+            self.cli(self.oncall, *command.split())
+        wait_until(lambda: "canceled" in self.cli(self.oncall, "tasks", "list"), TIMEOUT, "the task to end")
+        self.expect_event(f"oncall canceled the task {task}")
+        self.assertIn("too few voters", self.cli(self.oncall, "drain", "n1", "--deadline", "0", code=1))
+        self.cli(self.oncall, "undrain", "n1")
+        for command in ("tasks submit -- id", f"tasks retry {task}", "labels add n1 ssd", "cron run yearly"):
+            self.assertIn('the permission "programs"', self.cli(self.oncall, *command.split(), code=1))
+
+    def test_status_suggests_no_command_that_an_operator_has_planted(self):
+        for i, undo in enumerate(("tasks submit planted", "undrain n1;planted", "cron resume a --prefix b")):
+            self.propose("set", key=f"mk.control/cron/undo/{i}", value={"state": "paused", "undo": undo})
+        output = self.cli(self.boss, "status")
+        self.assertIn("moonkeeper cron resume a --prefix b", output)
+        self.assertNotIn("planted", output)
+
+
+if __name__ == "__main__":
+    main()
