@@ -96,6 +96,12 @@ class Audit(unittest.TestCase):
         for command in ("tasks submit -- id", f"tasks retry {task}", "labels add n1 ssd", "cron run yearly"):
             self.assertIn('the permission "programs"', self.cli(self.oncall, *command.split(), code=1))
 
+    def test_only_an_administrator_changes_a_lease_limit(self):
+        self.cli(self.boss, "users", "limit", "oncall", "--leases", "5000")
+        self.expect_event("boss requested kv lease_limit oncall")
+        self.assertRaisesRegex(RpcError, "admin", self.propose, "lease_limit", name="oncall", limit=6000)
+        self.assertRegex(self.cli(self.boss, "users", "limit", "oncall"), "oncall +0 +5000")
+
     def test_status_suggests_no_command_that_an_operator_has_planted(self):
         for i, undo in enumerate(("tasks submit planted", "undrain n1;planted", "cron resume a --prefix b")):
             self.propose("set", key=f"mk.control/cron/undo/{i}", value={"state": "paused", "undo": undo})

@@ -5,6 +5,7 @@ local mk = require "moonkeeper"
 local token = require "moonkeeper.cli.token"
 
 local MACHINE, PERMISSIONS_MAX = "mk.users", 64
+local LEASES_MAX = 999999999
 local CERTIFICATE_DAYS_MAX, DAY_S = 36500, 24 * 3600
 
 -- Returns a new user token and adds the token's hash and login key to the command arguments.
@@ -119,8 +120,33 @@ local function list()
   end)
 end
 
+local function require_user(name)
+  for _, user in ipairs(fetch_users()) do
+    if user.name == name then return end
+  end
+  cli.fail("not_found", "no such user: " .. name, "moonkeeper users list")
+end
+
+local function limit(args, flags)
+  local request = { name = args[1] }
+  if flags.leases then
+    request.limit = cli.integer(flags.leases, LEASES_MAX)
+      or cli.invalid_flag(flags, "leases", "an integer between 0 and " .. LEASES_MAX)
+  end
+  require_user(request.name)
+  local result, err = cli.request_machine(request.limit and "propose" or "query", "kv", "lease_limit",
+    request)
+  if err and err.code == "not_found" then
+    cli.fail("version", "cannot use lease limits: some members still run release 0.3",
+      "again when all members have been upgraded")
+  end
+  cli.check(result, err)
+  if cli.output ~= "table" then return cli.print(result) end
+  cli.table("USER|>LEASES|>LIMIT", { { request.name, result.leases, result.limit } })
+end
+
 return {
-  synopsis = "users add|certificate|list|refresh|remove|rotate ...",
+  synopsis = "users add|certificate|limit|list|refresh|remove|rotate ...",
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {
@@ -148,6 +174,13 @@ nodes' certificates, ca.pem, to DIRECTORY, and replaces earlier files of these n
     etcdctl --endpoints https://10.0.0.1:7119 --cacert tls/ca.pem \
         --cert tls/client.pem --key tls/client.key get --prefix /skydns/]],
     flags = { { "days", "N", "validity period (default: unlimited)" } },
+  },
+  {
+    name = "limit", arguments = "NAME [--leases N]", min = 1, run = limit,
+    summary = "show or change a user's lease limit",
+    about = "Show or change the number of leases that NAME may own, which is initially 4,096. Lowering the "
+      .. "limit revokes no lease. The limit does not apply to administrators.",
+    flags = { { "leases", "N", "new limit" } },
   },
   {
     name = "list", run = list,

@@ -6,6 +6,7 @@
 --   st.deadlines[text]    lease IDs ordered by deadline
 --   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
 --   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
+--   st.lease_limits[user] replaces USER_LEASES_DEFAULT; the table is nil until a limit is set
 --   st.owned[text]        lease IDs ordered by account
 --   st.revoked[account]   true while a removed user still has leases; the table is nil when empty
 --   st.protected          list of prefixes that require the "programs" permission; nil when empty
@@ -38,7 +39,7 @@ local TTL_MIN_MS, TTL_MAX_MS = 100, 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
 local LEASE_BATCH_MAX = 128 -- leases deleted per command
 local NAME_BYTES_MAX = 256
-local USER_LEASES_MAX = 4096 -- per user; administrators and scripts have no limit
+local USER_LEASES_DEFAULT = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
 local PROTECTED_MAX = 64 -- prefixes
 local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
@@ -165,6 +166,11 @@ local function can_access(st, lease, meta)
   return not meta.user or (lease.owner == meta.user and account_of(st, lease) ~= nil)
 end
 
+local function lease_limit_of(st, user)
+  local limits = st.lease_limits
+  return limits and limits[user] or USER_LEASES_DEFAULT
+end
+
 -- Counts a new lease against its owner's limit and returns the account ID.
 local function charge_account(st, owner, id, meta)
   local account = st.accounts[owner]
@@ -172,9 +178,10 @@ local function charge_account(st, owner, id, meta)
     error({ code = "denied", message = format("cannot grant a lease: user %s was removed", owner) })
   end
   local account_id, count = account and account.id or meta.index, account and account.leases or 0
-  if meta.user and count >= USER_LEASES_MAX then
-    local message = "cannot grant a lease: user %s has reached the limit of %d. Revoke unused leases"
-    error({ code = "quota_exceeded", message = format(message, owner, USER_LEASES_MAX) })
+  if meta.user and count >= lease_limit_of(st, owner) then
+    local message = "cannot grant a lease: user %s has reached the limit of %d. Revoke unused leases, "
+      .. "or raise the limit with moonkeeper users limit"
+    error({ code = "quota_exceeded", message = format(message, owner, lease_limit_of(st, owner)) })
   elseif not meta.user and count < RESERVE_LEASES_MAX then
     meta.quota("reserve")
   end
@@ -403,6 +410,9 @@ local function user_removed(st, args, meta)
   local account = st.accounts[args.name]
   local account_id = account and account.id
   st.accounts[args.name] = false
+  if st.lease_limits then
+    st.lease_limits[args.name] = nil
+  end
   if account_id then
     if not st.revoked then
       st.revoked = {}
@@ -419,6 +429,33 @@ local function user_added(st, args)
   if st.accounts[args.name] == false then
     st.accounts[args.name] = nil
   end
+end
+
+-- { name = }: returns the number of leases that a user owns and may own.
+local function get_lease_limit(st, args, meta)
+  only(args, "name")
+  if type(args.name) ~= "string" or #args.name > NAME_BYTES_MAX then
+    reject("name must be the name of a user")
+  end
+  local account = st.accounts[args.name]
+  return { leases = account and account.leases or 0, limit = lease_limit_of(st, args.name),
+    index = meta.index }
+end
+
+-- { name =, limit = }: sets the number of leases that a user may own until it is removed. Existing
+-- leases remain valid. Only administrators and scripts can use this command.
+local function set_lease_limit(st, args, meta)
+  only(args, "name limit")
+  local reply = get_lease_limit(st, { name = args.name }, meta)
+  if math_type(args.limit) ~= "integer" or args.limit < 0 then
+    reject("limit must be a non-negative integer")
+  end
+  meta.quota("reserve")
+  if not st.lease_limits then
+    st.lease_limits = {}
+  end
+  st.lease_limits[args.name], reply.limit = args.limit, args.limit
+  return reply
 end
 
 -- Deletes expired and revoked leases. The leader proposes this command when wake() is due.
@@ -1094,6 +1131,7 @@ return {
     lease_grant = lease_grant,
     lease_keep = lease_keep,
     lease_revoke = lease_revoke,
+    lease_limit = set_lease_limit,
     protect = protect,
     user_added = user_added,
     user_removed = user_removed,
@@ -1101,7 +1139,7 @@ return {
   },
   query = {
     get = get, list = list, txn = txn_read, lease = get_lease, leases = list_leases,
-    compacted = get_compacted,
+    compacted = get_compacted, lease_limit = get_lease_limit,
   },
   wake = wake,
 }

@@ -83,6 +83,25 @@ static void one_user_cannot_block_the_leases_of_others(void **ctx)
     assert_in_range(machines_last_cost(h->machines), 0, 10000);
 }
 
+static void lease_limit_applies_to_one_user_until_it_is_removed(void **ctx)
+{
+    struct host *h = *ctx;
+    assert_rejected(h, "kv", "lease_limit", "{name='a', limit=-1}", ERR_REJECTED, "limit");
+    assert_rejected(h, "kv", "lease_limit", "{limit=1}", ERR_REJECTED, "name");
+    run(h, "lease_limit", "{name='a', limit=4100}");
+    run(h, "lease_limit", "{name='b', limit=0}");
+    set_user(h, "a");
+    for (int i = 0; i < 4100; i++) {
+        run(h, "lease_grant", "{ttl_ms=1000000}");
+    }
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_QUOTA_EXCEEDED, "4100");
+    set_user(h, "");
+    run(h, "user_removed", "{name='b'}");
+    run(h, "user_added", "{name='b'}");
+    set_user(h, "b");
+    run(h, "lease_grant", "{ttl_ms=1000}");
+}
+
 static void removed_user_loses_all_leases(void **ctx)
 {
     struct host *h = *ctx;
@@ -239,6 +258,7 @@ int main(void)
         TEST(growth_stops_at_the_quota),
         TEST(renewals_work_when_the_reserve_is_exhausted),
         TEST(one_user_cannot_block_the_leases_of_others),
+        TEST(lease_limit_applies_to_one_user_until_it_is_removed),
         TEST(removed_user_loses_all_leases),
         TEST(largest_leases_can_expire),
         TEST(lease_responses_hide_the_keys_of_others),
