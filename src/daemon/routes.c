@@ -255,7 +255,8 @@ static void begin_stream(struct route_request *a, struct bytes head)
 /* Aborts the stream if its user's permissions changed, so that no newer data leaks. */
 static void revalidate_stream(struct route_request *a)
 {
-    if (!daemon_access_revalidate(a->routes->access, a->call, &a->auth)) {
+    if (a->routes->access == NULL ||
+        !daemon_access_revalidate(a->routes->access, a->call, &a->auth)) {
         abort_response(a);
         script_host_http_disconnect(a->routes->host, a->number);
     }
@@ -387,6 +388,7 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
 void daemon_routes_free(struct daemon_routes *d)
 {
     if (d != NULL) {
+        d->access = NULL; /* The node has been freed, so the last chunks cannot be authorized. */
         mailbox_free(d->replies);
         loop_timer_free(d->timer);
         free(d);
