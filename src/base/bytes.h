@@ -13,6 +13,7 @@
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
+#include <string.h>
 
 struct bytes {
     const uint8_t *data;
@@ -26,7 +27,11 @@ static inline struct bytes bytes_of(const void *data, size_t size_bytes)
 struct bytes bytes_of_string(const char *text);
 bool bytes_equal(struct bytes a, struct bytes b);
 /* Returns true if b equals the C string text. */
-bool bytes_is(struct bytes b, const char *text);
+static inline bool bytes_is(struct bytes b, const char *text)
+{
+    const size_t size = strlen(text);
+    return b.size == size && (size == 0 || memcmp(b.data, text, size) == 0);
+}
 /* Compares lexicographically as unsigned bytes. Returns <0, 0 or >0. */
 int bytes_compare(struct bytes a, struct bytes b);
 
