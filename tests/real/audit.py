@@ -2,6 +2,7 @@
 """The audit trail and the permission "operate", with real tokens."""
 import contextlib
 import os
+import re
 import sys
 import unittest
 
@@ -27,12 +28,12 @@ class Audit(unittest.TestCase):
         cls.client = cls.enterClassContext(contextlib.closing(rpc(cls.node, cls.oncall)))
 
     def cli(self, token, *arguments, code=0):
-        done = moonkeeper(*arguments, env={"MOONKEEPER_TOKEN": token})
+        done = moonkeeper("--timeout", f"{TIMEOUT}s", *arguments, env={"MOONKEEPER_TOKEN": token})
         self.assertEqual(done.returncode, code, done.stderr)
         return done.stdout + done.stderr
 
     def propose(self, command, **args):
-        return self.client.call("propose", "kv", command, args)
+        return self.client.call("propose", "kv", command, args, {"timeout_ms": TIMEOUT * 1000})
 
     def messages(self):
         return [event["message"] for event in self.client.call("events")["events"]]
@@ -84,10 +85,10 @@ class Audit(unittest.TestCase):
     def test_an_operator_controls_work_but_cannot_add_any(self):
         for key in ("cron/jobs/yearly", "tasks/node/n1"):
             wait_until(lambda: "value" in self.client.call("query", "kv", "get", {"key": key}), TIMEOUT, key)
-        wait_until(lambda: "running" in self.cli(self.oncall, "workers", "list"), TIMEOUT, "the worker")
+        wait_until(lambda: re.search("web +running", self.cli(self.oncall, "workers", "list")), TIMEOUT, "the worker")
         task = self.cli(self.boss, "tasks", "submit", "--", "sleep", "600").strip()
         for command in ("cron pause yearly", "cron resume yearly", "workers restart web", "singletons list",
-                        f"tasks cancel {task}"):
+                        "workers stop web", f"tasks cancel {task}"):
             self.cli(self.oncall, *command.split())
         wait_until(lambda: "canceled" in self.cli(self.oncall, "tasks", "list"), TIMEOUT, "the task to end")
         self.expect_event(f"oncall canceled the task {task}")
