@@ -133,14 +133,15 @@ local function is_carried_out(worker, record, version)
   return worker.pid == record.pid and (record.state ~= "running" or record.pid ~= nil)
 end
 
--- Waits for the orders in `versions`, by worker name, and returns all workers.
-local function wait_for_owners(verb, flags, versions)
+-- Waits for the orders in `versions`, by worker name, and returns all workers. A worker in the set `ownerless`
+-- is awaited only while it has a process, which a new owner may have started just before the order.
+local function wait_for_owners(verb, flags, versions, ownerless)
   local pending
   return control.wait(cli.timeout_ms(), POLL_MS, function()
     local is_stopping, workers, records = false, collect(flags)
     pending = {}
     for _, worker in ipairs(workers) do
-      local version = versions[worker.name]
+      local version = (worker.pid or not ownerless[worker.name]) and versions[worker.name]
       if version and not is_carried_out(worker, records[worker.name] or {}, version) then
         pending[#pending + 1], is_stopping = worker.name, is_stopping or worker.state == "stopping"
       end
@@ -173,7 +174,7 @@ local function order(verb, args, flags)
   if (args[1] == nil) == (flags.all == nil) then
     cli.usage_error(("workers %s needs either the name of a worker or --all"):format(verb))
   end
-  local workers, versions = collect(flags), {}
+  local workers, versions, ownerless = collect(flags), {}, {}
   if args[1] then workers = select_worker(verb, workers, args[1]) end
   for _, worker in ipairs(workers) do
     if verb == "restart" and worker.stopped_by then
@@ -185,11 +186,11 @@ local function order(verb, args, flags)
     elseif needs_order(verb, worker) then
       local version = give_order(verb, flags, worker.name)
       -- A worker without an owner cannot confirm a stop, but its next owner will obey the order.
-      local is_idle = worker.removed or verb == "stop" and worker.state == "not running"
-      if not is_idle then versions[worker.name] = version end
+      ownerless[worker.name] = verb == "stop" and worker.state == "not running"
+      if not worker.removed then versions[worker.name] = version end
     end
   end
-  print_outcomes(verb, wait_for_owners(verb, flags, versions), args[1])
+  print_outcomes(verb, wait_for_owners(verb, flags, versions, ownerless), args[1])
 end
 
 local function order_command(verb, summary, about)

@@ -72,6 +72,12 @@ exit 1
 ]]
 end)
 
+t.it("stop waits for a worker that starts while the order is being written", function()
+  local cli = new_session { new = { state = "running", node = "n1", pid = 4, order = 0 } }
+  cli:run "workers stop new"
+  t.match(table.concat(cli.out.parts), "no node has carried it out yet")
+end)
+
 t.it("an order waits for the worker's node and reports the outcome", function()
   local cli = new_session { web = { state = "stopped", order = 5 },
     idle = { state = "running", node = "n1", pid = 3, order = 6 },
