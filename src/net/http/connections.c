@@ -221,10 +221,12 @@ static uint64_t unserved_since(const struct connection *c)
     return has_calls(c) && !is_anonymous_grpc ? 0 : c->since_us;
 }
 
-/* A gRPC stream may wait indefinitely for its first message. */
+/* A gRPC stream may wait indefinitely for its first message. evhttp's idle timeout does not run
+ * during the TLS handshake. */
 static uint64_t incomplete_since(const struct connection *c)
 {
-    return c->call != NULL || c->grpc != NULL || c->received_bytes == 0 ? 0 : c->since_us;
+    bool has_begun = c->in_handshake || c->received_bytes > 0;
+    return c->call != NULL || c->grpc != NULL || !has_begun ? 0 : c->since_us;
 }
 
 /* Selects connections that have buffered a large incomplete request, or that have sent more input

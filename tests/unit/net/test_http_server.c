@@ -398,6 +398,28 @@ static void lingering_socket_sends_no_events_to_its_old_descriptor(void **state)
     close(idle);
 }
 
+static void unfinished_handshake_times_out_without_an_authenticator(void **state)
+{
+    (void)state;
+    struct buffer pem = {0};
+    struct tls_key *key;
+    struct http_server *secure;
+    struct http_server_options options = {.listen = loopback(0), .request_ms = 1};
+    const struct http_server_callbacks callbacks = {.on_request = on_request};
+    assert_int_equal(tls_key_generate(&pem, NULL), ERR_OK);
+    assert_int_equal(tls_key_open(buffer_bytes(&pem), "", &key, NULL), ERR_OK);
+    const struct tls_server_options site = {.key = key};
+    assert_int_equal(tls_server_new(&site, &options.tls, NULL), ERR_OK);
+    assert_int_equal(http_server_open(loop, &options, &callbacks, NULL, &secure, NULL), ERR_OK);
+    int fd = connect_raw(http_server_address(secure)->port);
+    run_until(loop, is_closed(fd, NULL));
+    close(fd);
+    http_server_close(secure);
+    tls_server_free(options.tls);
+    tls_key_free(key);
+    buffer_close(&pem);
+}
+
 int main(void)
 {
     signal(SIGPIPE, SIG_IGN); /* The node also ignores SIGPIPE. */
@@ -419,6 +441,7 @@ int main(void)
         TEST(server_survives_garbage),
         TEST(connection_burst_does_not_starve_loop),
         TEST(lingering_socket_sends_no_events_to_its_old_descriptor),
+        TEST(unfinished_handshake_times_out_without_an_authenticator),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
