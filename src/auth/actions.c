@@ -23,6 +23,7 @@ struct inspection {
     int64_t wall_ms;
     struct admin_action *action;
     bool has_records, has_invalid_record;
+    bool has_hidden_record; /* Earlier keys push that of a record out of the subject. */
 };
 
 static struct bytes decode_string(struct bytes encoded)
@@ -103,6 +104,8 @@ static void inspect_operation(struct inspection *in, const struct operation *o)
     if (is_administrative(in->user, o)) {
         buffer_add_format(&a->subject, "%s", a->is_administrative ? " " : "");
         buffer_add_bytes(&a->subject, o->key);
+        in->has_hidden_record |= a->is_administrative && is_record_key(o->key) &&
+                                 a->subject.size > ADMIN_ACTION_SUBJECT_BYTES_MAX;
         a->is_administrative = true;
     }
     if (writes_record(o)) {
@@ -226,6 +229,12 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
                           "cannot write a control record or cron request with a lease, with "
                           "keep_value or with more than %d bytes",
                           RECORD_BYTES_MAX);
+    }
+    if (in.has_hidden_record) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot audit a transaction on control records or cron requests whose "
+                          "keys exceed %d bytes in total. Split it.",
+                          ADMIN_ACTION_SUBJECT_BYTES_MAX);
     }
     if (in.has_records) {
         stamp_operation(&in, q->name, q->args, &out->args);

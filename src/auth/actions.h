@@ -8,6 +8,8 @@
 
 #include "auth/permissions.h"
 
+enum { ADMIN_ACTION_SUBJECT_BYTES_MAX = 255 }; /* The audit trail omits the rest of a subject. */
+
 struct admin_action {
     bool is_administrative;
     /* The command only sets a control record, which every node adds to the event history. */

@@ -66,6 +66,11 @@ class Audit(unittest.TestCase):
             lift()
             self.expect_event(f"oncall {message} {key}")
 
+    def test_a_long_key_cannot_hide_another_from_the_record(self):
+        ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("cron/" + "a" * 300, "node/n9/drain")]
+        self.assertRaisesRegex(RpcError, "cannot audit", self.propose, "txn", ops=ops)
+        self.propose("txn", ops=ops[:1])
+
     def test_administration_is_recorded_but_failures_and_data_are_not(self):
         self.cli(self.boss, "kv", "put", "unrecorded", "1")
         self.cli(self.boss, "kv", "del", "unrecorded")

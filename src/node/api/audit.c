@@ -13,7 +13,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { TEXT_BYTES = 256 };
+enum { TEXT_BYTES = ADMIN_ACTION_SUBJECT_BYTES_MAX + 1 };
 
 struct record {
     struct node *n;
