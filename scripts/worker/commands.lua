@@ -133,7 +133,7 @@ local function is_carried_out(worker, record, version)
   return worker.pid == record.pid and (record.state ~= "running" or record.pid ~= nil)
 end
 
--- Waits for the orders in `versions`, by worker name, and returns all workers. A worker in the set `ownerless`
+-- Waits for the orders in `versions`, by worker name, and returns all workers. A worker in `ownerless`
 -- is awaited only while it has a process, which a new owner may have started just before the order.
 local function wait_for_owners(verb, flags, versions, ownerless)
   local pending
