@@ -219,6 +219,21 @@ t.describe("under one leader", function()
     end
     t.eq({ write_as(c:programs()[1]), (write_as(c:programs()[2])) }, { "run_ended", "ok" })
   end, SIM)
+
+  t.it("a program of a run's hook receives the key in addition to all other variables", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program("work", { run_ms = 1 })
+    local key = eval(c, START .. [[
+      return start("x", function(lead)
+        lead:on("x.go", function() mk.exec.run({ "work" }, { env = { OWN = "1" } }) end)
+        mk.emit "x.go"
+        wait()
+      end).key
+    ]])
+    c:run_for(100)
+    local env = c:programs()[1].env
+    t.eq({ env.MOONKEEPER_FENCE_KEY, env.MOONKEEPER_EVENT, env.OWN }, { key, "x.go", "1" })
+  end, SIM)
 end)
 
 t.it("a named fence rejects a former holder before the lock's next holder has written", function()

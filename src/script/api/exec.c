@@ -4,6 +4,7 @@
 #include <signal.h>
 #include <string.h>
 
+#include "base/assert.h"
 #include "port/process.h"
 #include "script/api/api.h"
 #include "script/hooks/hook.h"
@@ -51,6 +52,7 @@ static struct strings strings_new(lua_State *L, lua_Integer capacity)
 /* Pops a string and appends it to the list. Stack: [-1, +0]. */
 static void strings_add(lua_State *L, struct strings *s)
 {
+    ASSERT(s->count < s->capacity);
     s->items[s->count] = lua_tostring(L, -1);
     s->items[++s->count] = NULL;
     lua_rawseti(L, s->anchor, s->count);
@@ -93,7 +95,7 @@ static struct strings push_argv(lua_State *L)
     return s;
 }
 
-enum { BUILTIN_VARIABLES = 5 };
+enum { BUILTIN_VARIABLES = 6 }; /* the MOONKEEPER_* names in add_builtin_variables() */
 
 static size_t strings_count(const char *const *strings)
 {
