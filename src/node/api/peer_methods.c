@@ -168,8 +168,9 @@ static void receive_request(struct node *n, raft_id from, const struct rpc_messa
     }
     if (bytes_is(m->method, "history_read")) {
         struct buffer part = {0};
-        enum err e =
-            divergence_is_active(n) ? ERR_STUCK : kv_history_serve_request(n, m->params, &part);
+        enum err e = divergence_is_active(&n->divergence)
+                         ? ERR_STUCK
+                         : kv_history_serve_request(n, m->params, &part);
         node_reply_later(n, send_response, in,
                          &(struct node_reply){.err = e, .result = buffer_bytes(&part)});
         buffer_close(&part);

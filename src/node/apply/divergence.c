@@ -10,21 +10,10 @@ enum err divergence_open(struct node *n, struct errmsg *errmsg)
     return marker_open(&n->divergence.stage, n, "diverged", errmsg);
 }
 
-bool divergence_is_active(const struct node *n)
-{
-    return n->divergence.stage.value != DIVERGENCE_NONE && n->divergence.repaired_index == 0;
-}
-
 bool divergence_affects_snapshot(const struct node *n)
 {
-    return divergence_is_active(n) ||
+    return divergence_is_active(&n->divergence) ||
            store_snapshot(n->store)->last.index < n->divergence.repaired_index;
-}
-
-bool divergence_has_withdrawn(struct node *n, raft_id id)
-{
-    const struct peer_link *link = peers_find(n, id);
-    return link != NULL && node_now(n) < link->diverged_until_us;
 }
 
 void divergence_on_peer_report(struct node *n, raft_id from, struct bytes params)
@@ -48,7 +37,7 @@ static void report_to_peers(struct node *n)
 
 void divergence_on_detected(struct node *n)
 {
-    if (!divergence_is_active(n)) {
+    if (!divergence_is_active(&n->divergence)) {
         n->divergence.repaired_index = 0;
         marker_set(&n->divergence.stage, DIVERGENCE_DETECTED);
         for (uint32_t i = 0; i < n->peers.links_count; i++) {
@@ -61,14 +50,14 @@ void divergence_on_detected(struct node *n)
 
 void divergence_on_resync_requested(struct node *n)
 {
-    if (divergence_is_active(n)) {
+    if (divergence_is_active(&n->divergence)) {
         marker_set(&n->divergence.stage, DIVERGENCE_RESYNC);
     }
 }
 
 void divergence_on_state_replaced(struct node *n, bool is_saved)
 {
-    if (!divergence_is_active(n)) {
+    if (!divergence_is_active(&n->divergence)) {
         return;
     }
     /* In an idle cluster, a snapshot of the wrong state can have the same index as the peer's. Only
@@ -88,7 +77,7 @@ static void transfer_leadership(struct node *n)
         n->divergence.successor = (n->divergence.successor + 1) % members->count;
         const struct membership_member *m = &members->at[n->divergence.successor];
         const struct peer_link *link = peers_find(n, m->id);
-        if (m->voter && link != NULL && link->up && !divergence_has_withdrawn(n, m->id)) {
+        if (m->voter && link != NULL && link->up && !peers_has_withdrawn(n, m->id)) {
             log_warn(n->ports.log, "state has diverged; transferring leadership",
                      log_text("to", m->name));
             transfer_evacuate(n, m->id, TRANSFER_TIMEOUT_US, NULL, NULL);
@@ -105,7 +94,7 @@ void divergence_tick(struct node *n, uint64_t now_us)
         return;
     }
     d->due_us = now_us + STEP_US;
-    if (divergence_is_active(n)) {
+    if (divergence_is_active(&n->divergence)) {
         report_to_peers(n);
         if (transfer_can_evacuate(n)) {
             transfer_leadership(n);

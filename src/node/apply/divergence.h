@@ -30,11 +30,13 @@ struct divergence {
 /* Blocks. Errors: CORRUPT, IO. */
 enum err divergence_open(struct node *n, struct errmsg *errmsg);
 /* Returns true if the state in memory is known to be wrong. */
-bool divergence_is_active(const struct node *n);
+static inline bool divergence_is_active(const struct divergence *d)
+{
+    return d->stage.value != DIVERGENCE_NONE && d->repaired_index == 0;
+}
+
 /* Returns true if the local snapshot may contain the wrong state. */
 bool divergence_affects_snapshot(const struct node *n);
-/* Returns true if a peer has recently reported that it is in this quarantine. */
-bool divergence_has_withdrawn(struct node *n, raft_id id);
 /* Handles the notification "withdrawn". */
 void divergence_on_peer_report(struct node *n, raft_id from, struct bytes params);
 /* Quarantines the node. Must not be called during a turn. */

@@ -265,7 +265,7 @@ void hash_check_on_result(struct node *n, raft_id from, struct bytes params)
     }
     if (reader_end(&r) == ERR_OK && from == raft_leader(n->raft)) {
         record_result(n, &result);
-        if (hash_check_has_diverged(n, n->id) && !divergence_is_active(n)) {
+        if (hash_check_has_diverged(n, n->id) && !divergence_is_active(&n->divergence)) {
             start_check(n, result.diverged_index);
         }
     }

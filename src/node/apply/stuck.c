@@ -256,7 +256,7 @@ static void try_resync(struct node *n)
         raft_id id = members->at[i].id;
         if (id != n->id && stuck_peer_applied(n, id, &applied) &&
             applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id) &&
-            !divergence_has_withdrawn(n, id)) {
+            !peers_has_withdrawn(n, id)) {
             resync_begin(n, id);
             return;
         }
@@ -272,7 +272,7 @@ static void transfer_leadership(struct node *n, uint64_t now_us)
         raft_index applied;
         const struct membership_member *m = &members->at[i];
         if (m->voter && m->id != n->id && stuck_peer_applied(n, m->id, &applied) &&
-            applied >= stuck_required_index(n) && !divergence_has_withdrawn(n, m->id)) {
+            applied >= stuck_required_index(n) && !peers_has_withdrawn(n, m->id)) {
             n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
             log_warn(n->ports.log, "cannot apply the log; transferring leadership",
                      log_text("to", m->name));

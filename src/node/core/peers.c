@@ -62,6 +62,12 @@ struct peer_link *peers_find(struct node *n, raft_id id)
     return NULL;
 }
 
+bool peers_has_withdrawn(struct node *n, raft_id id)
+{
+    const struct peer_link *link = peers_find(n, id);
+    return link != NULL && node_now(n) < link->diverged_until_us;
+}
+
 static void ensure_link(struct node *n, raft_id id)
 {
     if (peers_find(n, id) == NULL && n->peers.links_count < PEER_LINKS_MAX) {

@@ -70,6 +70,8 @@ void peers_send_urgent(struct node *n, raft_id to, struct bytes frame);
 /* Sends a frame at low priority. Returns false if it was dropped. */
 bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame);
 struct peer_link *peers_find(struct node *n, raft_id id);
+/* Returns true if a peer has recently reported that its state has diverged; see divergence.h. */
+bool peers_has_withdrawn(struct node *n, raft_id id);
 /* Returns the cached entries [lo, hi) in a scratch array for store_write(). */
 struct store_entry *peers_store_entries(struct node *n, raft_index lo, raft_index hi);
 /* Updates the peer set to match the membership. */

@@ -493,7 +493,7 @@ static void fill_view_peers(struct node *n, struct script_view *view,
         text_copy(peer->http, sizeof peer->http, peers_http_address(n, m->id));
         peer->voter = m->voter;
         peer->online =
-            m->id == n->id || (link != NULL && link->up && !divergence_has_withdrawn(n, m->id));
+            m->id == n->id || (link != NULL && link->up && !peers_has_withdrawn(n, m->id));
         peer->reachable = presence_is_online(n, m->id);
         peer->match = m->id == n->id ? status->durable_index : 0;
         peer->rtt_us = 0;

@@ -156,8 +156,8 @@ static bool check_peer(struct node *n, const struct raft_peer_status *peer, uint
         return false;
     }
     uint64_t silent_us = now_us - peer->last_contact_us;
-    bool silent = silent_us >= raft_stall_timeout_us(&n->options.raft) ||
-                  divergence_has_withdrawn(n, peer->id);
+    bool silent =
+        silent_us >= raft_stall_timeout_us(&n->options.raft) || peers_has_withdrawn(n, peer->id);
     bool contacted =
         peer->last_contact_us > n->presence.leader_since_us; /* Ignore contact before this term. */
     if (silent || !contacted) {
@@ -210,7 +210,8 @@ static void check_members(struct node *n, uint64_t now_us)
     prune_removed_members(n);
     struct presence_member *self = find_or_add_member(n, n->id);
     if (self != NULL) {
-        changed = set_status(n, self, !divergence_is_active(n), clock_wall_ms(n->ports.clock));
+        changed = set_status(n, self, !divergence_is_active(&n->divergence),
+                             clock_wall_ms(n->ports.clock));
     }
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         struct raft_peer_status peer = raft_peer_status(n->raft, i);

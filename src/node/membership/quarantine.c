@@ -109,7 +109,7 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
                    "or run moonkeeper transfer if there is a leader");
         return QUARANTINE_ROLLED_BACK;
     }
-    if (divergence_is_active(n)) {
+    if (divergence_is_active(&n->divergence)) {
         err_format(
             message, ERR_STUCK,
             "the state of %s has diverged from that of the majority. Copy its data directory for a "

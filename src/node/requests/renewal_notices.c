@@ -52,7 +52,7 @@ static bool take_allowance(struct renewal_notices *notices, uint64_t now_us)
 void renewal_notices_on_applied(struct node *n, const struct entry *e, struct bytes result)
 {
     if (e->seq == 0 || result.size > RESULT_BYTES_MAX || !node_is_leader(n) ||
-        divergence_is_active(n)) {
+        divergence_is_active(&n->divergence)) {
         return;
     }
     struct peer_link *peer = find_proposer(n, e);

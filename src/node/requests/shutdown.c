@@ -135,7 +135,7 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         confirm_leadership(n, timeout_us, reply, ctx);
         return;
     }
-    if (divergence_has_withdrawn(n, target)) {
+    if (peers_has_withdrawn(n, target)) {
         const char *message = "cannot transfer leadership: the state of the target has diverged. "
                               "Run moonkeeper status for the remedy";
         node_reply_later(n, reply, ctx,
