@@ -16,6 +16,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
+from scheduling import serial  # noqa: E402
 
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 
@@ -276,8 +277,9 @@ class Bench(unittest.TestCase):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.addCleanup(shutil.rmtree, self.directory)
 
+    @serial
     def test_throughput_latency_and_failover_are_measured(self):
-        done = moonkeeper("bench", "--for", "400ms", "--port", str(free_port_base()), "-o", "json",
+        done = moonkeeper("bench", "--for", "1s", "--port", str(free_port_base()), "-o", "json",
                           timeout=120, env={"TMPDIR": self.directory})
         self.assertEqual(done.returncode, 0, done.stderr)
         result = json.loads(done.stdout)

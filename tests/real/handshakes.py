@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Limits on TLS handshakes, on every port. tests/unit/net/test_admission.c covers their scheduling.
 
-A slow host can miss the node's deadlines for authentication, so steps that must succeed are repeated."""
+The tests run alone, because they must meet the node's deadlines for authentication."""
 import contextlib
 import os
 import re
@@ -11,8 +11,8 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import hostile_tls  # noqa: E402
-from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
+from scheduling import serial  # noqa: E402
 from secured import TIMEOUT, TLS, https, request, rpc, secured_cluster, users  # noqa: E402
 
 
@@ -22,6 +22,7 @@ def first_byte(connection):
     return b""
 
 
+@serial
 class Handshakes(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -42,7 +43,7 @@ class Handshakes(unittest.TestCase):
     def test_expensive_hellos_are_rejected(self):
         for port in (self.node.peer, self.node.client, self.node.http):
             ordinary = hostile_tls.client_hello(hostile_tls.authorities(10) + hostile_tls.padding(4000))
-            wait_until(lambda: self.accepts(port, ordinary), TIMEOUT, "an ordinary hello to be accepted")
+            self.assertTrue(self.accepts(port, ordinary))
             for name, hello in hostile_tls.REJECTED_HELLOS.items():
                 with self.subTest(port=port, hello=name):
                     self.assertIn(first_byte(self.send(port, hello)), (b"", hostile_tls.ALERT))
@@ -57,29 +58,24 @@ class Handshakes(unittest.TestCase):
         self.assertRaises(OSError, get, 4000)
         self.assertRaises(OSError, get, 4000, 0x10)  # OpenSSL accepts a list that is marked as primitive.
 
-    def try_to_exhaust_the_budget(self, token):
-        """Returns true if evictions start with the third port and spare another address."""
-        def count_evictions():
-            metrics = request(self.node, "GET", "/metrics", token=token)[1]
-            return int(re.search(rb"^moonkeeper_clients_evicted_total (\d+)", metrics, re.MULTILINE)[1])
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            before, has_evicted = count_evictions(), []
-            other = stack.enter_context(TLS.wrap_socket(self.send(self.node.http, b"", "127.0.0.2")))
-            for port in (self.node.http, self.node.client, self.node.peer):
-                for _ in range(22):
-                    stack.enter_context(self.send(port, hostile_tls.UNFINISHED_HELLO))
-                # The connections of one address start in order, so this one waits for the others.
-                if not self.accepts(port, hostile_tls.client_hello()):
-                    return False
-                has_evicted.append(count_evictions() > before)
-            other.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
-            return has_evicted == [False, False, True] and b" 200 " in other.recv(100)
-        return False
+    def count_evictions(self, token):
+        metrics = request(self.node, "GET", "/metrics", token=token)[1]
+        return int(re.search(rb"^moonkeeper_clients_evicted_total (\d+)", metrics, re.MULTILINE)[1])
 
     def test_all_ports_share_a_budget_that_spares_other_addresses_and_established_clients(self):
         token = users(self.node, "add", "a", "--observe")
         established = self.enterContext(contextlib.closing(rpc(self.node, token)))
-        wait_until(lambda: self.try_to_exhaust_the_budget(token), TIMEOUT, "evictions from the flooding address only")
+        other = self.enterContext(TLS.wrap_socket(self.send(self.node.http, b"", "127.0.0.2")))
+        before, has_evicted = self.count_evictions(token), []
+        for port in (self.node.http, self.node.client, self.node.peer):
+            for _ in range(22):
+                self.send(port, hostile_tls.UNFINISHED_HELLO)
+            # The connections of one address start in order, so this one waits for the others.
+            self.assertTrue(self.accepts(port, hostile_tls.client_hello()))
+            has_evicted.append(self.count_evictions(token) > before)
+        self.assertEqual(has_evicted, [False, False, True])
+        other.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
+        self.assertIn(b" 200 ", other.recv(100))
         self.assertIn("clients_evicted", [problem["code"] for problem in established.call("health")["problems"]])
 
 

@@ -394,7 +394,8 @@ class Tokens(unittest.TestCase):
         ticket = {"prefix": "lock/a/", "value": 1}
         self.assertTrue(self.is_denied(holder, "propose", "kv", "create", {**ticket, "lease": lease}))
         holder.call("propose", "kv", "create", ticket)
-        holder.call("propose", "kv", "fence", {"name": "a", "token": 1})
+        oldest = holder.call("query", "kv", "list", {"prefix": "lock/a/"})["items"][0]
+        holder.call("propose", "kv", "fence", {"name": "a", "token": oldest["version"]})
         self.assertTrue(self.is_denied(writer, "propose", "kv", "create", ticket))
         self.assertTrue(self.is_denied(writer, "propose", "kv", "set", {
             "key": "a/3", "value": 1, "fence": {"name": "a", "token": 1 << 40}}))

@@ -38,6 +38,7 @@ local function commit(c, id, value, count)
     t.lt(c:now_ms(), give_up_ms, "n" .. id .. " remains leader long enough to commit")
     local node = elect(c, id)
     local index, term = node:submit(value)
+    if not index then c:run_for(10) end -- A new leader does not accept commands at once.
     local done = index and c:run_until(function()
       if lab.committed(c, index) >= count then return "committed" end
       return node:term() ~= term and "deposed"
