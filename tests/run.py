@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs tests with CTest, to which it passes any other options, and prints a summary.
+"""Runs tests with CTest and prints a summary.
 
 The last line of output is "N passed, N failed, N skipped". A test program reports each case that it
 cannot run with a line "skipped: REASON", and then counts as skipped even if its other cases pass.
@@ -50,7 +50,6 @@ def positive_integer(text):
 
 
 def parse_arguments():
-    """Returns the arguments of this program and the options for CTest."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("build_dir")
     parser.add_argument("--suite", action="append", choices=SLOTS,
@@ -58,7 +57,9 @@ def parse_arguments():
     parser.add_argument("--repeat", type=positive_integer, default=1, metavar="N",
                         help="run each test N times; it fails if any run fails")
     parser.add_argument("--stress", action="store_true", help="load every CPU and delay every disk sync")
-    return parser.parse_known_args()
+    parser.add_argument("-R", dest="pattern", default=".", metavar="REGEX", help="run only the matching tests")
+    parser.add_argument("--parallel", type=positive_integer, metavar="N", help="number of tests at the same time")
+    return parser.parse_args()
 
 
 def select_suites(suites):
@@ -67,7 +68,7 @@ def select_suites(suites):
         option, labels = "--label-exclude", {*SLOTS, "unsupported"} - set(suites)
     else:
         option, labels = "--label-regex", suites
-    return [option, f"^({'|'.join(labels)})$", "--parallel", str(min(SLOTS[suite] for suite in suites))]
+    return [option, f"^({'|'.join(labels)})$"]
 
 
 def start_stress(build_dir, cleanup):
@@ -83,7 +84,9 @@ def start_stress(build_dir, cleanup):
 
 
 def main():
-    arguments, options = parse_arguments()
+    arguments = parse_arguments()
+    suites = arguments.suite or ["default", "real"]
+    slots = arguments.parallel or min(SLOTS[suite] for suite in suites)
     with contextlib.ExitStack() as cleanup:
         report = cleanup.enter_context(tempfile.NamedTemporaryFile(suffix=".xml"))
         launcher = start_stress(arguments.build_dir, cleanup) if arguments.stress else []
@@ -91,7 +94,7 @@ def main():
             [*launcher, "ctest", "--test-dir", arguments.build_dir, "--output-on-failure", "--no-tests=error",
              "--output-junit", report.name, "--test-output-size-passed", OUTPUT_BYTES,
              "--test-output-size-failed", OUTPUT_BYTES, "--repeat", f"until-fail:{arguments.repeat}",
-             *select_suites(arguments.suite or ["default", "real"]), *options], check=False)
+             "--parallel", str(slots), "-R", arguments.pattern, *select_suites(suites)], check=False)
         if os.path.getsize(report.name) == 0:
             return "ctest did not run any tests"
         cases = ElementTree.parse(report.name).iter("testcase")
