@@ -12,7 +12,7 @@ import unittest
 import urllib.parse
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from etcd_grpc import METHODS, EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
@@ -124,7 +124,7 @@ class Tokens(unittest.TestCase):
     """A node that requires tokens."""
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster(BINARY, n=1, extra="tokens = true,")
+        cls.cluster = Cluster(BINARY, n=1, extra="tokens = true,", election_ms=SHORT_ELECTION_MS)
         script = os.path.join(cls.cluster.directory, "routes.lua")
         with open(script, "w") as f:
             f.write(ROUTES)
