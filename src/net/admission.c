@@ -16,7 +16,9 @@ enum {
     PERIOD_US = 20000,
     SLICE_US_MIN = 250,
     SLICE_US_MAX = 5000,
-    LOGIN_TURNS = 5,              /* enough for a TLS handshake and the first request */
+    /* Enough for the longest login: TLS, the HTTP/2 settings, etcd's Authenticate and a call with
+     * the token. Each read and each completed write of a gRPC connection takes a turn. */
+    LOGIN_TURNS = 16,
     ORDINARY_BYTES = 50 << 10,    /* the memory per open connection that SECURITY.md states */
     COMPARISON_BYTES = 256 << 10, /* more than any single handshake holds */
 };

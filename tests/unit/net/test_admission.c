@@ -116,12 +116,12 @@ static void a_connection_precedes_new_ones_only_while_it_may_be_logging_in(void 
 {
     (void)ctx;
     struct client *first = arrive(0, 1, 0);
-    for (int i = 0; i < 6; i++) {
+    for (int i = 0; i < 17; i++) {
         arrive(0, 1, 0);
         applicant_request_turn(&first->applicant);
         run_turns();
     }
-    assert_string_equal(rig.turns, "abacadaeafga");
+    assert_string_equal(rig.turns, "abacadaeafagahaiajakalamanaoapaqra");
 }
 
 /* A slow host can only lengthen the measured time. */
