@@ -300,7 +300,7 @@ static void process_metrics(struct metrics *m, const struct daemon_metrics_sourc
     gauge(m, "client_memory_bytes", "Memory held for clients; see limits.client_bytes.",
           (double)budget_used_bytes(sources->budget));
     counter(m, "clients_evicted_total",
-            "Client connections closed because their user exceeded limits.client_bytes.",
+            "Client connections closed to free memory; see limits.client_bytes.",
             (double)node_counters(sources->node)->clients_evicted);
     counter(m, "clients_refused_total",
             "Client connections rejected because of the connection limit.",
