@@ -241,6 +241,10 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
         out->is_control_record =
             writes_record(&o) && starts_with(o.key, CONTROL_PREFIX) && has_type(o.value, WIRE_MAP);
     }
+    if (out->is_control_record) {
+        out->state = decode_string(view_get(o.value, "state"));
+        out->description = decode_string(view_get(o.value, "action"));
+    }
     return ERR_OK;
 }
 

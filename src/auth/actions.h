@@ -14,6 +14,8 @@ struct admin_action {
     bool is_administrative;
     /* The command only sets a control record, which every node adds to the event history. */
     bool is_control_record;
+    /* That record's `state` and `action`. Both point into the request. */
+    struct bytes state, description;
     struct buffer subject; /* the affected keys or name; never a value, which may be secret */
     /* If not empty, the arguments to propose instead, in which the fields `user` and `at_ms` of
      * control records and cron requests have been replaced. */

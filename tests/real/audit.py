@@ -66,6 +66,16 @@ class Audit(unittest.TestCase):
             lift()
             self.expect_event(f"oncall {message} {key}")
 
+    def test_the_log_distinguishes_setting_a_state_from_lifting_it(self):
+        def logged():
+            return [(line["state"], line["action"]) for line in node_log.lines(self.node, "administrative request")
+                    if line.get("subject") == key]
+        key = "mk.control/cron/logged"
+        self.propose("set", key=key, value={"state": "paused", "action": "paused\nit"})
+        self.propose("set", key=key, value={"action": "resumed it"})
+        wait_until(lambda: len(logged()) == 2, TIMEOUT, "the log")
+        self.assertEqual(logged(), [("paused", "paused?it"), ("", "resumed it")])
+
     def test_a_long_key_cannot_hide_another_from_the_record(self):
         ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("cron/" + "a" * 300, "node/n9/drain")]
         self.assertRaisesRegex(RpcError, "cannot audit", self.propose, "txn", ops=ops)

@@ -19,7 +19,8 @@ struct record {
     struct node *n;
     struct audit_reply reply;
     char user[TEXT_BYTES], method[TEXT_BYTES], subject[TEXT_BYTES];
-    bool is_owner, is_logged, needs_event;
+    char state[TEXT_BYTES], action[TEXT_BYTES]; /* of a control record */
+    bool is_owner, is_logged, is_control_record;
 };
 
 /* Replaces control characters, so that a key cannot imitate or hide a line of output. */
@@ -34,7 +35,7 @@ static void copy_printable(struct bytes text, char out[TEXT_BYTES])
 
 static struct record make_record(struct node *n, const struct user *user, const char *method)
 {
-    struct record r = {.n = n, .is_owner = user->is_owner, .needs_event = true};
+    struct record r = {.n = n, .is_owner = user->is_owner};
     copy_printable(admin_action_user_name(user), r.user);
     copy_printable(bytes_of_string(method), r.method);
     return r;
@@ -45,8 +46,10 @@ static void write_log_line(struct record *r)
     bool names_member = strncmp(r->method, "members_", strlen("members_")) == 0;
     const struct log_field fields[] = {log_text("method", r->method),
                                        log_text(names_member ? "member" : "subject", r->subject),
-                                       log_text("by", r->is_owner ? "(host)" : r->user)};
-    users_log_audit(r->n, "administrative request", fields, sizeof fields / sizeof *fields);
+                                       log_text("by", r->is_owner ? "(host)" : r->user),
+                                       log_text("state", r->state), log_text("action", r->action)};
+    size_t count = sizeof fields / sizeof *fields - (r->is_control_record ? 0 : 2);
+    users_log_audit(r->n, "administrative request", fields, count);
     r->is_logged = true;
 }
 
@@ -74,7 +77,7 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         if (!r->is_logged) {
             write_log_line(r);
         }
-        if (r->needs_event) {
+        if (!r->is_control_record) {
             emit_event(r, reply->err == ERR_OK);
         }
     }
@@ -141,7 +144,9 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
                  (const char *)q->machine.data, (int)q->name.size, (const char *)q->name.data);
         struct record r = make_record(c->n, &user, method);
         copy_printable(buffer_bytes(&action.subject), r.subject);
-        r.needs_event = !action.is_control_record;
+        copy_printable(action.state, r.state);
+        copy_printable(action.description, r.action);
+        r.is_control_record = action.is_control_record;
         *reply = await_reply(c, &r);
     }
     write_raw(args, action.args.size > 0 ? buffer_bytes(&action.args) : q->args);
