@@ -219,9 +219,9 @@ do_coverage() {
     install_packages gcovr
     mkdir -p build-coverage/report
     find build-coverage -name '*.gcda' -delete
-    [ $# -gt 0 ] || set -- .
     status=0
     ./do test --preset coverage "$@" || status=$?
+    [ $# -gt 0 ] || ./do test --preset coverage --real || status=$?
     gcovr --filter src/ --gcov-ignore-parse-errors --print-summary \
         --html-details build-coverage/report/index.html build-coverage/CMakeFiles
     log "coverage report: build-coverage/report/index.html"
