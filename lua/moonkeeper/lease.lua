@@ -74,13 +74,10 @@ function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.tt
 function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
 
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
--- In leader-only work, the leadership token takes precedence.
 function Lease:environment(env)
   if not self.holder then return self.outer and self.outer:environment(env) or env end
   if env and env.MOONKEEPER_FENCE then return env end
-  local leader_token = core.leader_token()
-  local merged = { MOONKEEPER_FENCE = tostring(leader_token or self.holder.token) }
-  if not leader_token then merged.MOONKEEPER_FENCE_KEY = self.holder.key end
+  local merged = { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
   for name, value in pairs(env or {}) do merged[name] = value end
   return merged
 end

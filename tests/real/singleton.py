@@ -160,7 +160,7 @@ local function record(name, holder)
 end
 mk.while_leader("w", function(lead)
   record("leader", lead)
-  mk.lock.with("l", function() mk.exec.defer(record("leader", lead)) end)
+  mk.lock.with("l", function(lock) mk.exec.defer(record("leader", lock)) end)
   mk.singleton("s", function(held)
     mk.lock.with("l", function(lock)
       mk.exec.defer(record("lock", lock))

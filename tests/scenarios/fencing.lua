@@ -220,6 +220,19 @@ t.describe("under one leader", function()
     t.eq({ write_as(c:programs()[1]), (write_as(c:programs()[2])) }, { "run_ended", "ok" })
   end, SIM)
 
+  t.it("a program under a lock receives the fence of the lock", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program("work", { run_ms = 1 })
+    eval(c, START .. [[
+      return start("x", function()
+        mk.lock.with("l", function() mk.exec.run { "work" } end)
+      end).key
+    ]])
+    c:run_for(500)
+    local run = c:programs()[1]
+    t.eq(run.env.MOONKEEPER_FENCE_KEY, ("lock/l/%016x"):format(run.env.MOONKEEPER_FENCE))
+  end, SIM)
+
   t.it("a program of a run's hook receives the key in addition to all other variables", function()
     local c <close> = t.cluster { n = 1 }
     c:program("work", { run_ms = 1 })

@@ -283,11 +283,6 @@ function core.json.decode(...) end
 ---@return any ...
 function core.lead_methods(...) end
 
--- leader_token() -> fencing token of the leader-only work that the current task is part of, or nil
--- (src/script/api/lead.c)
----@return any ...
-function core.leader_token(...) end
-
 -- log(level, message, fields?) (src/script/api/node.c)
 ---@return any ...
 function core.log(...) end

@@ -187,6 +187,8 @@ int cmd_lead(struct cli *cli, int argc, char **argv)
             "killed),\n"
             "3 if --wait expires, or 7 if leadership is lost. In that case COMMAND and all its\n"
             "descendants are terminated before another node starts leader-only work.\n\n"
+            "Writes over HTTP or RPC must also pass MOONKEEPER_FENCE_KEY, for example:\n"
+            "  PUT /kv/KEY?fence=$MOONKEEPER_FENCE&fence_key=$MOONKEEPER_FENCE_KEY\n\n"
             "Without COMMAND, print the token and wait for EOF on stdin. If stdin is /dev/null\n"
             "or closed, as in a background job, wait for a signal or for the parent to exit.",
         .flags = flags,

@@ -108,18 +108,6 @@ static int core_lead_methods(lua_State *L)
     return 1;
 }
 
-/* leader_token() -> fencing token of the leader-only work that the current task is part of, or nil */
-static int core_leader_token(lua_State *L)
-{
-    const struct task *task = thread_app(L)->host->current;
-    if (task == NULL || task->lead == NULL) {
-        lua_pushnil(L);
-    } else {
-        lua_pushinteger(L, (lua_Integer)task->lead->lead.token);
-    }
-    return 1;
-}
-
 void api_lead_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
@@ -143,6 +131,4 @@ void api_lead_add(lua_State *L)
 {
     lua_pushcfunction(L, core_lead_methods);
     lua_setfield(L, -2, "lead_methods");
-    lua_pushcfunction(L, core_leader_token);
-    lua_setfield(L, -2, "leader_token");
 }
