@@ -233,6 +233,25 @@ t.describe("under one leader", function()
     t.eq(run.env.MOONKEEPER_FENCE_KEY, ("lock/l/%016x"):format(run.env.MOONKEEPER_FENCE))
   end, SIM)
 
+  t.it("a fenced write leaves its idempotency key to the next run", function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    c:disk(1, "slow", { ms = 20 })
+    t.eq(t.ok(c:wait_leader():eval(START .. [[
+      local former, current = start("x", wait), start("x", wait)
+      local codes = {}
+      -- The former run's write has failed, is still pending, or times out before or after the retry.
+      for i, case in ipairs { { 500, 1000 }, { 1, 1000 }, { 10, 2 }, { 1, 5 } } do
+        local id, pause_ms, timeout_ms = "id" .. i, table.unpack(case)
+        mk.task.spawn(mk.kv.set, "k", 1, { id = id, fence = former, timeout_ms = timeout_ms })
+        mk.task.sleep(pause_ms)
+        local _, err = mk.kv.set("k", 1, { id = id, fence = current })
+        codes[i] = err and err.code or "ok"
+      end
+      return codes
+    ]])), { "ok", "ok", "ok", "ok" })
+  end, SIM)
+
   t.it("a program of a run's hook receives the key in addition to all other variables", function()
     local c <close> = t.cluster { n = 1 }
     c:program("work", { run_ms = 1 })
@@ -259,4 +278,16 @@ t.it("a named fence rejects a former holder before the lock's next holder has wr
     end)
     return select(2, mk.kv.set("k", 2, opts)).code
   ]]), "fenced")
+end, SIM)
+
+t.it("a fenced write with an idempotency key stays rejected until its fence changes", function()
+  local c <close> = t.cluster { n = 1 }
+  t.eq(eval(c, [[
+    local function write(lock)
+      local _, err = mk.kv.set("k", 1, { id = "once", fence = { name = "x", token = lock.token } })
+      return err and err.code or "ok"
+    end
+    local former = mk.lock.with("x", function(lock) return lock end)
+    return { mk.lock.with("x", function() return write(former) end), write(former), mk.lock.with("x", write) }
+  ]]), { "fenced", "fenced", "ok" })
 end, SIM)

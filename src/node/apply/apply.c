@@ -2,6 +2,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
@@ -191,6 +192,26 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
     }
 }
 
+/* Returns the entry under which the outcome FENCED is recorded. Its idempotency key also covers the
+ * payload, so copies of the command keep failing, but the next holder can use the original key. */
+static struct entry qualify_key(const struct entry *e)
+{
+    struct entry qualified = *e;
+    XXH128_canonical_t hash;
+    XXH128_canonicalFromHash(&hash, XXH3_128bits(e->payload.data, e->payload.size));
+    for (size_t i = 0; i < sizeof hash.digest; i++) {
+        qualified.session[i] ^= hash.digest[i];
+    }
+    return qualified;
+}
+
+static bool has_qualified_key(const struct node *n, const struct entry *e)
+{
+    static const uint8_t no_key[ENTRY_SESSION_BYTES];
+    return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0 &&
+           n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN;
+}
+
 static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
                                           const struct entry *e, struct outcome *outcome,
                                           struct errmsg *errmsg)
@@ -204,6 +225,13 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
         return SESSION_FRESH;
     }
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
+    const struct entry *if_fenced = e;
+    struct entry qualified;
+    if (verdict == SESSION_FRESH && has_qualified_key(n, e)) {
+        qualified = qualify_key(e);
+        if_fenced = &qualified;
+        verdict = sessions_check(&n->sessions, if_fenced, outcome);
+    }
     if (verdict == SESSION_FRESH) {
         outcome->err = rejected ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
                                 : run_command(n, pos, e, errmsg);
@@ -218,7 +246,7 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     outcome->message = bytes_of_string(errmsg->text);
     outcome->result = buffer_bytes(&n->apply.result);
     if (verdict == SESSION_FRESH && outcome->err != ERR_IO) {
-        sessions_record(&n->sessions, e, outcome);
+        sessions_record(&n->sessions, outcome->err == ERR_FENCED ? if_fenced : e, outcome);
     }
     return verdict;
 }

@@ -41,13 +41,13 @@ static enum err check_holder(struct node *n, const struct entry_origin *origin,
 enum err fence_check(struct node *n, const struct entry_origin *origin,
                      const struct machine_position *at, struct errmsg *errmsg)
 {
-    if (origin->fence_key.size > 0) {
-        return check_holder(n, origin, at, errmsg);
-    }
     if (origin->fence == FENCE_RUN_ENDED &&
         n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN) {
         return err_format(errmsg, ERR_FENCED,
                           "stale fence: this run of the leader-only work has ended");
+    }
+    if (origin->fence_key.size > 0) {
+        return check_holder(n, origin, at, errmsg);
     }
     if (origin->fence != 0 && origin->fence != n->apply.fencing_token) {
         return err_format(errmsg, ERR_FENCED, "stale fencing token: leadership has changed");

@@ -97,7 +97,11 @@ struct bytes leader_runs_resolve_fence(struct node *n, struct bytes payload)
     if (!is_open && origin.fence == n->hook_events.ready_index) {
         origin.fence = FENCE_RUN_ENDED;
     }
-    origin.fence_key = (struct bytes){0};
+    /* The key of an ended run tells the proposers whose command has failed. */
+    if (origin.fence != FENCE_RUN_ENDED ||
+        n->cluster_version.current < MACHINES_VERSION_FENCE_RUN) {
+        origin.fence_key = (struct bytes){0};
+    }
     struct buffer *out = &n->leader_runs.payload;
     buffer_clear(out);
     entry_begin_command(&origin, out);

@@ -111,19 +111,6 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
     free(x);
 }
 
-void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply)
-{
-    if (!x->slot.is_waiting) {
-        list_remove(&n->proposals, x);
-        table_remove(&n->proposals, x);
-    }
-    while (x != NULL) {
-        struct pending *next = x->next_same_key;
-        complete_call(n, x, reply);
-        x = next;
-    }
-}
-
 /* Inserts x after the first call with the same key. */
 static void chain_insert(struct pending *first, struct pending *x)
 {
@@ -143,9 +130,8 @@ static void chain_remove(struct pending *x)
     }
 }
 
-/* Makes the next call with the same key the primary. It inherits the command, because copies may
- * already be in flight. */
-static void promote_duplicate(struct proposals *p, struct pending *x)
+/* Passes the command to the next call with the same key, because copies may already be in flight. */
+static void hand_over_command(struct pending *x)
 {
     struct pending *successor = x->next_same_key;
     struct slice content = successor->content;
@@ -153,10 +139,16 @@ static void promote_duplicate(struct proposals *p, struct pending *x)
     successor->content = x->content;
     successor->machine_size = x->machine_size;
     successor->counted_bytes = x->counted_bytes;
-    successor->previous_same_key = NULL;
     x->content = content;
     x->machine_size = machine_size;
     x->counted_bytes = counted_bytes;
+}
+
+/* Makes the next call with the same key the primary. */
+static void promote_duplicate(struct proposals *p, struct pending *x)
+{
+    struct pending *successor = x->next_same_key;
+    successor->previous_same_key = NULL;
     struct keyed_pending *k;
     HASH_FIND(hh, p->keyed, x->session, ENTRY_SESSION_BYTES, k);
     ASSERT(k != NULL);
@@ -170,6 +162,37 @@ static void promote_duplicate(struct proposals *p, struct pending *x)
     TAILQ_REMOVE(list, x, link);
 }
 
+/* Makes the next call with the same key the primary and sends its own command, whose fence may be
+ * newer. */
+static void retry_duplicate(struct node *n, struct pending *x)
+{
+    struct proposals *p = &n->proposals;
+    struct pending *successor = x->next_same_key;
+    promote_duplicate(p, x);
+    list_remove(p, successor);
+    successor->sent = false;
+    TAILQ_INSERT_TAIL(&p->queued, successor, link);
+    node_request_round(n);
+}
+
+void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply)
+{
+    if (reply->err == ERR_FENCED && x->next_same_key != NULL) {
+        retry_duplicate(n, x);
+        complete_call(n, x, reply);
+        return;
+    }
+    if (!x->slot.is_waiting) {
+        list_remove(&n->proposals, x);
+        table_remove(&n->proposals, x);
+    }
+    while (x != NULL) {
+        struct pending *next = x->next_same_key;
+        complete_call(n, x, reply);
+        x = next;
+    }
+}
+
 void pending_expire(struct node *n, struct pending *x, enum err err)
 {
     struct proposals *p = &n->proposals;
@@ -178,7 +201,10 @@ void pending_expire(struct node *n, struct pending *x, enum err err)
         pending_reply_error(n, x, err);
         return;
     }
-    if (x == first) {
+    if (x == first && x->arrival != 0) {
+        retry_duplicate(n, x);
+    } else if (x == first) {
+        hand_over_command(x);
         promote_duplicate(p, x);
     } else {
         chain_remove(x);

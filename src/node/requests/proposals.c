@@ -10,6 +10,7 @@
 
 #include "base/alloc.h"
 #include "node/node_internal.h"
+#include "wire/fence.h"
 
 enum {
     PENDING_BYTES_MAX = 64 << 20,
@@ -384,6 +385,19 @@ static void reply_applied(struct node *n, struct pending *x, enum session_verdic
                                        .result = outcome->result});
 }
 
+/* Returns false if the entry only shares its idempotency key with x. The leader may have rewritten
+ * the fence; see leader_runs_resolve_fence(). */
+static bool is_copy_of(const struct entry *e, const struct pending *x)
+{
+    const struct bytes payload =
+        bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size);
+    struct entry_origin logged, own;
+    return e->first_sent_ms == x->first_sent_ms &&
+           bytes_equal(entry_command(e->payload, &logged), entry_command(payload, &own)) &&
+           (logged.fence == own.fence || logged.fence == FENCE_RUN_ENDED) &&
+           (logged.fence_key.size == 0 || bytes_equal(logged.fence_key, own.fence_key));
+}
+
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome)
 {
@@ -414,6 +428,9 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
             requeue_sent(n);
         }
         return;
+    }
+    if (outcome->err == ERR_FENCED && x->keyed && !is_copy_of(e, x)) {
+        return; /* A former holder has failed, but this command can still succeed. */
     }
     reply_applied(n, x, verdict, outcome);
 }
