@@ -72,17 +72,12 @@ void divergence_on_state_replaced(struct node *n, bool is_saved)
 /* Tries the voters in turn, because one that is connected may still be unable to lead. */
 static void transfer_leadership(struct node *n)
 {
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        n->divergence.successor = (n->divergence.successor + 1) % members->count;
-        const struct membership_member *m = &members->at[n->divergence.successor];
-        const struct peer_link *link = peers_find(n, m->id);
-        if (m->voter && link != NULL && link->up && !peers_has_withdrawn(n, m->id)) {
-            log_warn(n->ports.log, "state has diverged; transferring leadership",
-                     log_text("to", m->name));
-            transfer_evacuate(n, m->id, TRANSFER_TIMEOUT_US, NULL, NULL);
-            return;
-        }
+    const raft_id to = transfer_next_voter(n, n->divergence.successor, NULL);
+    if (to != 0) {
+        n->divergence.successor = to;
+        log_warn(n->ports.log, "state has diverged; transferring leadership",
+                 log_text("to", members_name(n, to)));
+        transfer_evacuate(n, to, TRANSFER_TIMEOUT_US, NULL, NULL);
     }
 }
 

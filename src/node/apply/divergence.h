@@ -23,8 +23,8 @@ struct divergence {
     struct marker stage;
     /* Lowest index at which a local snapshot is correct, or 0 if the state has not been replaced. */
     raft_index repaired_index;
-    uint64_t due_us;    /* Time of the next step. */
-    uint32_t successor; /* Position in the membership of the last transfer's target. */
+    uint64_t due_us;   /* Time of the next step. */
+    raft_id successor; /* Target of the last transfer, or 0. */
 };
 
 /* Blocks. Errors: CORRUPT, IO. */

@@ -265,20 +265,20 @@ static void try_resync(struct node *n)
 
 /* ---- Leadership transfer --------------------------------------------------------------------- */
 
+static bool has_applied_entry(struct node *n, raft_id peer)
+{
+    raft_index applied;
+    return stuck_peer_applied(n, peer, &applied) && applied >= stuck_required_index(n);
+}
+
 static void transfer_leadership(struct node *n, uint64_t now_us)
 {
-    const struct membership *members = members_current(n);
-    for (uint32_t i = 0; i < members->count; i++) {
-        raft_index applied;
-        const struct membership_member *m = &members->at[i];
-        if (m->voter && m->id != n->id && stuck_peer_applied(n, m->id, &applied) &&
-            applied >= stuck_required_index(n) && !peers_has_withdrawn(n, m->id)) {
-            n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
-            log_warn(n->ports.log, "cannot apply the log; transferring leadership",
-                     log_text("to", m->name));
-            transfer_evacuate(n, m->id, TRANSFER_PAUSE_US, NULL, NULL);
-            return;
-        }
+    const raft_id to = transfer_next_voter(n, 0, has_applied_entry);
+    if (to != 0) {
+        n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
+        log_warn(n->ports.log, "cannot apply the log; transferring leadership",
+                 log_text("to", members_name(n, to)));
+        transfer_evacuate(n, to, TRANSFER_PAUSE_US, NULL, NULL);
     }
 }
 

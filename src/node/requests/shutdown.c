@@ -278,9 +278,7 @@ void node_shutdown(struct node *n, uint64_t timeout_us, void (*done)(void *ctx),
     node_request_round(n);
 }
 
-/* Returns the first connected voter that follows a member in the circular order of the membership,
- * or 0. */
-static raft_id find_next_voter(struct node *n, raft_id after)
+raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struct node *, raft_id))
 {
     const struct membership *members = members_current(n);
     uint32_t first = 0;
@@ -289,7 +287,8 @@ static raft_id find_next_voter(struct node *n, raft_id after)
     }
     for (uint32_t i = 0; i < members->count; i++) {
         const struct membership_member *m = &members->at[(first + i) % members->count];
-        if (is_connected_voter(n, m)) {
+        if (is_connected_voter(n, m) && !peers_has_withdrawn(n, m->id) &&
+            (accepts == NULL || accepts(n, m->id))) {
             return m->id;
         }
     }
@@ -362,7 +361,7 @@ static void advance_hooks(struct node *n)
          * up-to-date voter may also be stopping and would hand the leadership back, so the voters
          * take turns. */
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
-        s->last_target = find_next_voter(n, s->last_target != 0 ? s->last_target : n->id);
+        s->last_target = transfer_next_voter(n, s->last_target != 0 ? s->last_target : n->id, NULL);
         poll_transfer(n, s->last_target);
     }
 }

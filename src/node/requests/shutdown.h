@@ -49,6 +49,9 @@ void transfer_hurry(struct node *n);
 void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
                        void *ctx);
 bool transfer_can_evacuate(const struct node *n);
+/* Returns the first possible successor that follows the member `after` in the circular order of the
+ * membership, or 0. `accepts` is an additional condition, or NULL. */
+raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struct node *, raft_id));
 /* Returns an upper bound on the time that scripts take to stop any work. */
 uint64_t transfer_grace_us(const struct node *n);
 void transfer_leader_changed(struct node *n);
