@@ -62,7 +62,10 @@ void cluster_version_round(struct node *n)
         return;
     }
     raft_term term = raft_current_term(n->raft);
-    uint32_t version = max_common_version(n);
+    /* A new cluster gets the kv source of this release, which an older member would apply with other
+     * limits. The version entry makes such a member stop and ask for an upgrade instead. */
+    uint32_t version =
+        n->proposals.kv_is_new ? cluster_version_supported(n) : max_common_version(n);
     if (version <= v->current || (v->proposed_term == term && version <= v->proposed)) {
         return;
     }

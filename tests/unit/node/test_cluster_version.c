@@ -199,6 +199,25 @@ static void installed_machines_become_portable_at_the_same_index(void **ctx)
     rig_end(c);
 }
 
+static void older_founder_does_not_apply_a_newer_kv(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(12);
+    o.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    o.kv_source = "return { name = 'kv', version = 2, apply = {}, query = {} }";
+    o.kv_source_size = strlen(o.kv_source);
+    struct cluster *c = cluster_new(&o);
+    cluster_host(c, 2)->options.node.max_cluster_version = MACHINES_CLUSTER_VERSION - 1;
+    cluster_boot_all(c);
+    assert_true(cluster_run(c, 5 * SECOND));
+    assert_int_equal(kv_version(c), 2);
+    assert_int_equal(node_of(c, 2)->stuck.reason, STUCK_VERSION);
+    assert_false(machines_list(node_of(c, 2)->machines, 0, &(struct machine_info){0}));
+    restart_with_version(c, 2, MACHINES_CLUSTER_VERSION);
+    assert_true(cluster_await_convergence(c, 10 * SECOND));
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -208,6 +227,7 @@ int main(void)
         cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
         cmocka_unit_test(member_of_an_unsupported_release_is_reported),
         cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
+        cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
