@@ -131,8 +131,7 @@ void proposals_fail_all(struct node *n);
 void proposals_add(struct node *n, const struct proposal *p);
 /* Queues the commands that now fit into their users' windows. */
 void proposals_admit_waiting(struct node *n);
-/* Queues an encoded entry on the leader. from is the forwarding node; if it is this node,
- * rejections are not reported. */
+/* Queues an encoded entry on the leader. from is the forwarding node. */
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body);
 /* Returns true if a command that may have a fence, and whose number is at most `arrival`, may still
  * be appended. */

@@ -35,22 +35,19 @@ struct bytes node_test_entry_command(const struct entry *e)
 enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at)
 {
     batch_round(n); /* Flush earlier proposals to preserve order. */
-    if (!TAILQ_EMPTY(&n->proposals.queued) || n->proposals.windows.waiting_count > 0 ||
-        n->proposals.forwarded_count > 0) {
+    const struct proposals *p = &n->proposals;
+    const bool has_backlog =
+        !TAILQ_EMPTY(&p->queued) || p->windows.waiting_count > 0 || p->forwarded_count > 0;
+    if (has_backlog && !p->kv_is_undecided) { /* A test entry need not wait for kv. */
         return ERR_BUSY;
     }
     struct buffer body = {0};
+    struct entry e;
     node_test_entry_encode(command, &body);
-    proposals_add_forwarded(n, n->id, buffer_bytes(&body));
+    enum err err = entry_decode(buffer_bytes(&body), &e);
+    err = err == ERR_OK ? batch_propose_entry(n, &e, NULL, at) : err;
     buffer_close(&body);
-    batch_round(n);
-    if (n->proposals.forwarded_count > 0) {
-        batch_drop_forwarded(&n->proposals, n->proposals.forwarded_count);
-        return ERR_BUSY;
-    }
-    at->index = raft_last_index(n->raft);
-    at->term = raft_current_term(n->raft);
-    return ERR_OK;
+    return err == ERR_OK ? ERR_OK : ERR_BUSY;
 }
 
 const char *node_entry_kind_name(const struct entry *e)

@@ -218,6 +218,24 @@ static void older_founder_does_not_apply_a_newer_kv(void **ctx)
     rig_end(c);
 }
 
+static void restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = rig_start(3);
+    for (uint32_t i = 0; i < 3; i++) {
+        sim_process_terminate(cluster_host(c, i), SIM_END_GUARDIAN);
+    }
+    cluster_boot_all(c);
+    struct node *n = NULL;
+    for (uint32_t i = 0; n == NULL || !n->proposals.kv_is_undecided; i++) {
+        assert_in_range(i, 0, 1000000);
+        assert_true(cluster_run(c, 10));
+        n = node_of(c, i % 3);
+    }
+    assert_int_equal(test_entry_append(n, bytes_of_string("x"), &(struct raft_pos){0}), ERR_OK);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -228,6 +246,7 @@ int main(void)
         cmocka_unit_test(member_of_an_unsupported_release_is_reported),
         cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
         cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),
+        cmocka_unit_test(restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
