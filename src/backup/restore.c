@@ -327,7 +327,8 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
 {
     bool is_done = false;
     struct state *state = state_new();
-    enum err err = remove_stale_snapshots(r, errmsg);
+    enum err err = machines_self_test(errmsg);
+    err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
     err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
     err = err == ERR_OK && !is_done ? create_marker(r, errmsg) : err;
     err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
@@ -459,7 +460,8 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
                                         .address = member != NULL ? member->address : "",
                                         .key = member != NULL ? member->key : NULL};
     struct term_update term_update = {0};
-    enum err err = remove_stale_snapshots(r, errmsg);
+    enum err err = machines_self_test(errmsg);
+    err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
     if (err == ERR_OK) {
         err = raise_term(r, NULL, 0, &term_update, errmsg);
         store_close(term_update.store);

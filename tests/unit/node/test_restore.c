@@ -1,5 +1,6 @@
 /* Tests creating a single-node cluster from a surviving member or a backup. The result must keep
  * all data, advance the term and index far enough, and tolerate a crash at any step. */
+#include <fenv.h>
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -557,6 +558,18 @@ static void node_does_not_start_after_interrupted_restore(void **unused)
     fixture_close(&from);
 }
 
+static void libraries_are_tested_before_any_file_is_used(void **ctx)
+{
+    (void)ctx;
+    const struct restore_env none = {0};
+    fesetround(FE_UPWARD);
+    const enum err restored = restore_from_backup(&none, NULL, NULL, NULL, NULL);
+    const enum err recovered = restore_from_survivor(&none, &(struct survivor){0}, NULL);
+    fesetround(FE_TONEAREST);
+    assert_int_equal(restored, ERR_VERSION);
+    assert_int_equal(recovered, ERR_VERSION);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -568,6 +581,7 @@ int main(void)
         cmocka_unit_test(restored_clusters_never_reuse_tokens),
         cmocka_unit_test(interrupted_restore_can_be_retried),
         cmocka_unit_test(node_does_not_start_after_interrupted_restore),
+        cmocka_unit_test(libraries_are_tested_before_any_file_is_used),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
