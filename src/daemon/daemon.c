@@ -776,6 +776,9 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
     } else {
         announce_ready(&d);
         loop_run(d.loop);
+        if (d.exit_status == EXIT_OK) { /* A node that has failed must not run again. */
+            daemon_http_end_waits(d.http);
+        }
         log_info(log, "stopped");
     }
     close_all(&d);

@@ -645,6 +645,18 @@ void daemon_http_set_scripts(struct daemon_http *h, struct script_host *scripts)
     }
 }
 
+void daemon_http_end_waits(struct daemon_http *h)
+{
+    if (h == NULL || h->routes == NULL) {
+        return;
+    }
+    /* A round may write as little as one response. The others are for the scripts' last replies. */
+    enum { EXTRA_ROUNDS = 8 };
+    for (size_t left = daemon_routes_end_waits(h->routes) + EXTRA_ROUNDS; left > 0; left--) {
+        loop_round(h->loop, 0);
+    }
+}
+
 void daemon_http_close(struct daemon_http *h)
 {
     if (h != NULL) {

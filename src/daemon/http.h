@@ -36,6 +36,9 @@ struct daemon_http_options {
 /* Errors: same as address_listen(). */
 enum err daemon_http_open(const struct daemon_http_options *options, struct daemon_http **out,
                           struct errmsg *errmsg);
+/* Fails the calls that wait in scripts, and runs the stopped loop to send the responses. Never
+ * blocks. Accepts NULL. */
+void daemon_http_end_waits(struct daemon_http *h);
 /* Accepts NULL. */
 void daemon_http_close(struct daemon_http *h);
 /* Enables script routes and metrics. scripts is borrowed until close. h may be NULL. */

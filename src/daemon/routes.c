@@ -385,6 +385,21 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
     return d;
 }
 
+size_t daemon_routes_end_waits(struct daemon_routes *d)
+{
+    size_t count = 0;
+    for (struct route_request *a = LIST_FIRST(&d->streams), *next; a != NULL; a = next) {
+        next = LIST_NEXT(a, link);
+        if (a->response == RESPONSE_DEFERRED) {
+            unlink_stream(a);
+            http_fail(a->call, 503, ERR_SHUTDOWN, NULL);
+            a->call = NULL;
+            count++;
+        }
+    }
+    return count;
+}
+
 void daemon_routes_free(struct daemon_routes *d)
 {
     if (d != NULL) {

@@ -66,6 +66,17 @@ class WaitingCalls(unittest.TestCase):
         self.assertEqual(connection.getresponse().status, 503)
         self.assertRaisesRegex(GrpcError, "status 14", call.receive)
 
+    def test_shutdown_ends_the_wait_with_a_status_that_clients_retry(self):
+        self.node = self.enterContext(secured_cluster("", n=1)).nodes[0]
+        self.token = users(self.node, "add", "operator", "--admin")
+        self.setUp()
+        connection = self.wait_over_json()
+        call = self.client.open("Lock").send(end=True, name=self.name)
+        self.wait_for_waiters(2)
+        self.node.stop()
+        self.assertEqual(connection.getresponse().status, 503)
+        self.assertRaisesRegex(GrpcError, "status 14", call.receive)
+
     def test_grpc_waiters_get_no_headers_and_do_not_block_their_method(self):
         calls = [self.client.open("Lock").send(end=True, name=self.name) for _ in range(130)]
         self.wait_for_waiters(len(calls))
