@@ -1,0 +1,60 @@
+/* Query parameters of a request; see server.h. */
+#include <stdio.h>
+#include <string.h>
+
+#include <event2/http.h>
+#include <event2/keyvalq_struct.h>
+#include <sys/queue.h>
+
+#include "net/http/server.h"
+
+bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity)
+{
+    struct evkeyvalq pairs = {0};
+    if (evhttp_parse_query_str(request->query, &pairs) != 0) {
+        return false;
+    }
+    const char *value = evhttp_find_header(&pairs, key);
+    bool fits = value != NULL && strlen(value) < capacity;
+    if (fits) {
+        memcpy(out, value, strlen(value) + 1);
+    }
+    evhttp_clear_headers(&pairs);
+    return fits;
+}
+
+static bool is_one_of(const char *name, const char *const *known)
+{
+    while (*known != NULL && strcmp(*known, name) != 0) {
+        known++;
+    }
+    return *known != NULL;
+}
+
+bool http_query_find_invalid(const struct http_request *request, const char *const *known,
+                             char *name, size_t capacity)
+{
+    struct evkeyvalq pairs = {0};
+    const struct evkeyval *pair, *other;
+    if (*request->query == 0) {
+        return false;
+    }
+    if (evhttp_parse_query_str(request->query, &pairs) != 0) {
+        snprintf(name, capacity, "%s", request->query);
+        return true;
+    }
+    bool invalid = false;
+    TAILQ_FOREACH (pair, &pairs, next) {
+        invalid = invalid || !is_one_of(pair->key, known);
+        for (other = TAILQ_FIRST(&pairs); other != pair && !invalid;
+             other = TAILQ_NEXT(other, next)) {
+            invalid = strcmp(other->key, pair->key) == 0;
+        }
+        if (invalid) {
+            snprintf(name, capacity, "%s", pair->key);
+            break;
+        }
+    }
+    evhttp_clear_headers(&pairs);
+    return invalid;
+}
