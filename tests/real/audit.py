@@ -76,6 +76,17 @@ class Audit(unittest.TestCase):
         wait_until(lambda: len(logged()) == 2, TIMEOUT, "the log")
         self.assertEqual(logged(), [("paused", "paused?it"), ("", "resumed it")])
 
+    def test_a_user_cannot_displace_the_records_of_another(self):
+        self.cli(self.boss, "kv", "put", "mk.control/cron/kept", "1")
+        self.expect_event("boss requested kv set mk.control/cron/kept")
+        for batch in range(10):
+            keys = [f"mk.control/cron/{batch}/{i}".ljust(150, "x") for i in range(60)]
+            for sent in [self.client.send("propose", "kv", "delete", {"key": key}) for key in keys]:
+                self.client.wait(sent, TIMEOUT)
+            self.expect_event("oncall requested kv delete " + keys[-1])
+        self.assertNotIn("mk.control/cron/0/0", str(self.messages()))
+        self.assertIn("boss requested kv set mk.control/cron/kept", self.messages())
+
     def test_a_long_key_cannot_hide_another_from_the_record(self):
         ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("cron/" + "a" * 300, "node/n9/drain")]
         self.assertRaisesRegex(RpcError, "cannot audit", self.propose, "txn", ops=ops)

@@ -6,7 +6,7 @@ local BYTES_MAX = 192 * 1024 -- All records must fit in one message between node
 
 -- Fields:
 --   entries   { record, bytes, revision } by record ID
---   streams   { name, bytes, entries } by source and app
+--   streams   { name, bytes, entries } by source, app and user
 --   revision  number of changes made to the journal
 local Journal = {}
 Journal.__index = Journal
@@ -30,7 +30,9 @@ local function supersedes(new, old)
   return Journal.is_before(new, old)
 end
 
-local function stream_name(record) return record.source .. "/" .. (record.app or "") end
+local function stream_name(record)
+  return ("%s/%s/%s"):format(record.source, record.app or "", record.user or "")
+end
 
 local function remove(self, entry)
   local id, name = entry.record.id, stream_name(entry.record)
@@ -42,8 +44,8 @@ end
 
 local function is_larger(a, b) return a.bytes > b.bytes or a.bytes == b.bytes and a.name < b.name end
 
--- Discards the oldest record in the largest stream, so that a noisy app cannot displace events from other
--- sources.
+-- Discards the oldest record in the largest stream, so that an app or a user cannot displace the events of
+-- others.
 local function evict(self)
   local largest, oldest
   for _, stream in pairs(self.streams) do
