@@ -44,6 +44,7 @@ enum read_lane_kind {
     READ_LANE_NEW,         /* includes blocked reads that were woken for the first time */
     READ_LANE_WOKEN_AGAIN, /* blocked reads that an earlier write has woken in vain */
     READ_LANE_OVER_BUDGET, /* reads whose results did not fit into the user's memory budget */
+    READ_LANE_HARD_LIMIT,  /* the same, for callers that ignore the soft limit */
 };
 
 struct read_lane {

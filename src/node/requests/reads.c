@@ -345,7 +345,14 @@ static size_t room_for_result(const struct pending_read *x)
 static void wait_for_room(struct node *n, struct pending_read *x, size_t bytes)
 {
     x->wanted_bytes = bytes;
-    read_lanes_add(&n->reads, budget_user(x->caller.account), READ_LANE_OVER_BUDGET, x);
+    read_lanes_add(&n->reads, budget_user(x->caller.account),
+                   x->caller.ignores_soft_limit ? READ_LANE_HARD_LIMIT : READ_LANE_OVER_BUDGET, x);
+}
+
+static bool still_lacks_room(const struct pending_read *x)
+{
+    return x->wanted_bytes > 0 &&
+           (budget_is_exceeded(x->caller.account) || x->wanted_bytes > room_for_result(x));
 }
 
 /* Completes a read that can safely run again. Its result so far exists only in the node's scratch
@@ -545,7 +552,7 @@ static void serve_lane(struct node *n, struct read_lane *lane)
     const uint32_t count = r->count;
     const uint64_t start_us = node_now(n);
     struct pending_read *x = read_queue_first(&lane->ready);
-    if (lane->kind == READ_LANE_OVER_BUDGET && !budget_admits(x->caller.account, x->wanted_bytes)) {
+    if (still_lacks_room(x)) {
         if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
             complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
         } else {

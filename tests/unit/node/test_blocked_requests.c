@@ -1,6 +1,7 @@
 /* Tests requests that are blocked by client backpressure or by a leader that cannot commit. */
 #include "rig.h"
 
+#include "auth/budget.h"
 #include "wire/writer.h"
 
 struct caller {
@@ -205,6 +206,44 @@ static void set_key(struct cluster *c, const char *key, int value_bytes)
     buffer_close(&params);
 }
 
+/* See script/tasks/heap_claims.h: the account stays at its soft limit until this read completes. */
+static void a_read_that_ignores_the_soft_limit_resumes_above_it(void **ctx)
+{
+    (void)ctx;
+    enum { SOFT_BYTES = 300000, HARD_BYTES = 400000 };
+    struct cluster *c = rig_start(1);
+    struct budget *budget = budget_new(SOFT_BYTES);
+    struct budget_account *account = budget_account(budget, SHARE_EXEMPT);
+    struct reply ordinary = {0}, finisher = {0};
+    struct buffer params = {0};
+    set_key(c, "k", 2 * BUDGET_SMALL_BYTES);
+    assert_int_equal(
+        json_to_msgpack(bytes_of_string("[\"kv\",\"get\",{\"key\":\"k\"}]"), &params, NULL),
+        ERR_OK);
+
+    budget_add(account, HARD_BYTES);
+    struct node_caller caller = {.reply = rig_on_reply, .ctx = &ordinary, .account = account};
+    node_call_from(node_of(c, 0), bytes_of_string("query"), buffer_bytes(&params), &caller);
+    caller.ctx = &finisher;
+    caller.ignores_soft_limit = true;
+    node_call_from(node_of(c, 0), bytes_of_string("query"), buffer_bytes(&params), &caller);
+    sim_process_after_event(cluster_host(c, 0));
+    assert_true(cluster_run(c, SECOND));
+    assert_int_equal(finisher.count, 0);
+
+    budget_subtract(account, HARD_BYTES - SOFT_BYTES);
+    rig_await(c, &finisher, SECOND);
+    assert_int_equal(finisher.err, ERR_OK);
+    assert_int_equal(ordinary.count, 0);
+
+    budget_subtract(account, SOFT_BYTES);
+    rig_await(c, &ordinary, SECOND);
+    assert_int_equal(ordinary.err, ERR_OK);
+    buffer_close(&params);
+    rig_end(c);
+    budget_free(budget);
+}
+
 static void unrelated_writes_neither_run_a_long_poll_nor_cause_a_gap(void **ctx)
 {
     (void)ctx;
@@ -239,6 +278,7 @@ int main(void)
         cmocka_unit_test(deferred_read_does_not_time_out_on_resume),
         cmocka_unit_test(query_waits_for_minimum_index),
         cmocka_unit_test(long_poll_does_not_delay_shutdown),
+        cmocka_unit_test(a_read_that_ignores_the_soft_limit_resumes_above_it),
         cmocka_unit_test(unrelated_writes_neither_run_a_long_poll_nor_cause_a_gap),
         cmocka_unit_test(forwarding_retries_back_off),
     };
