@@ -7,10 +7,14 @@ local expect = require "moonkeeper.test.expect"
 local t = {
   describe = cases.describe,
   it = cases.it,
+  pending = cases.pending,
+  before_each = cases.before_each,
+  after_each = cases.after_each,
   requires = cases.requires,
 }
 
-for _, name in ipairs { "eq", "ne", "gt", "ge", "lt", "le", "ok", "err", "match", "fail" } do
+for _, name in ipairs { "eq", "ne", "gt", "ge", "lt", "le", "ok", "err", "match", "fail", "has_error",
+  "error_matches" } do
   t[name] = expect[name]
 end
 

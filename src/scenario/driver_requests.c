@@ -19,6 +19,7 @@ static const struct {
     {"scenario_extend", action_extend, FREE},
     {"message_types", action_message_types, FREE},
     {"mock_calls", action_mock_calls, FREE},
+    {"locate_source", action_locate_source, FREE},
     {"list_lua_files", action_list_lua_files, FREE},
     {"read_source", action_read_source, FREE},
     {"cluster_prepare_deploy", action_prepare_deploy, CLUSTER},

@@ -102,11 +102,22 @@ static void choose_seeds(struct suite_case *c, const struct suite_options *o)
     }
 }
 
+static bool matches(const struct suite_filter *filter, const char *name)
+{
+    for (uint32_t i = 0; i < filter->count; i++) {
+        if (strstr(name, filter->texts[i]) != NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static void select_case(struct suite *s, const struct suite_options *o,
                         const struct scenario_file *file, uint32_t number)
 {
     const struct scenario_case *c = &file->cases[number];
-    if (o->filter != NULL && strstr(c->name, o->filter) == NULL) {
+    if ((o->filter.count > 0 && !matches(&o->filter, c->name)) ||
+        matches(&o->filter_out, c->name)) {
         return;
     }
     s->cases = alloc_resize(s->cases, s->cases_count + 1, sizeof *s->cases);

@@ -5,12 +5,17 @@
 
 #include "scenario/scenario.h"
 
+/* Matches the tests whose names contain one of the texts. */
+struct suite_filter {
+    const char **texts;
+    uint32_t count;
+};
+
 struct suite_options {
     bool real;
     const uint64_t *seed;   /* first seed; NULL to start at 1 */
     uint64_t seeds;         /* multiplier for each test's seed count; 0 if unset */
     const char *schedule;   /* faults for c:explore, instead of a search; or NULL */
-    const char *filter;     /* only tests whose name contains this; NULL: all */
     uint32_t jobs;          /* 0: one per CPU, or 1 in real mode */
     const char *trace;      /* trace file path, or NULL */
     const char *program;    /* see struct scenario_run */
@@ -18,6 +23,8 @@ struct suite_options {
     uint64_t limit_ms;      /* real-time limit per run; 0 for the default */
     uint32_t timeout_scale; /* see struct scenario_run */
     enum line_coverage_scope coverage;
+    /* A test runs if `filter` matches it or is empty, unless `filter_out` matches it. */
+    struct suite_filter filter, filter_out;
     bool records; /* see struct scenario_run */
 };
 

@@ -114,12 +114,72 @@ class Flags(Runner):
         output = self.run_text(text, "--filter", "group > pass").stdout
         self.assertIn("1 passed, 0 failed; 1 runs", output)
 
+    def test_filters_can_be_repeated(self):
+        text = HEAD + "".join(f't.it("{name}", print)\n' for name in ("ab", "ac", "ad", "e", "f"))
+        output = self.run_text(text, "--list", "-f", "a", "--filter", "e", "--filter-out", "c", "--filter-out=d").stdout
+        self.assertEqual(re.findall(r": (\w+) \(", output), ["ab", "e"])
+        self.assert_usage_error("no test passes the filters", self.file(text), "-f", "e", "--filter-out", "e")
+
     def test_parallel_results_are_printed_in_order(self):
         spin = 't.it("%s", function() local n = 0 for i = 1, %d do n = n + i end end)\n'
         text = HEAD + spin % ("long", 2000000) + spin % ("short", 1) + spin % ("third", 1)
         lines = self.run_text(text, "--jobs", "2").stdout.splitlines()
         self.assertEqual([line.split()[1] for line in lines if line.startswith("  ok")],
                          ["long", "short", "third"])
+
+
+class Conventions(Runner):
+    def test_hooks_surround_a_test_even_if_it_fails(self):
+        output = self.run_text(HEAD + """
+            local function say(text) return function() print("<" .. text .. ">") end end
+            t.before_each(say "a")
+            t.after_each(function() say "e"() t.fail "later failure" end)
+            t.describe("other", function() t.before_each(say "x") end)
+            t.describe("group", function()
+              t.before_each(say "b")
+              t.after_each(say "d")
+              t.it("fails", function() say "c"() t.fail "first failure" end)
+            end)""", code=1).stdout
+        self.assertEqual("".join(re.findall(r"<(\w)>", output)), "abcde")
+        self.assertIn("first failure", output)
+
+    def test_failed_hook_fails_the_test(self):
+        test = 't.it("a", function() print "has run" end)'
+        self.assertNotIn("has run", self.run_text(HEAD + "t.before_each(t.fail) " + test, code=1).stdout)
+        self.assertIn("has run", self.run_text(HEAD + "t.after_each(t.fail) " + test, code=1).stdout)
+
+    def test_pending_tests_are_skipped(self):
+        text = HEAD + 't.pending("a", t.fail) t.it "b" t.it("c", function() t.pending "no model" t.fail() end)'
+        self.assertRegex(self.run_text(text).stdout, "(?s)pending: no model.*0 passed, 0 failed, 3 skipped")
+
+    def test_assertions_on_raised_errors(self):
+        for code, call in ((0, "has_error(raise)"), (0, 'has_error(raise, "boom")'), (0, 'error_matches(raise, "o+m")'),
+                           (1, "has_error(print)"), (1, 'has_error(raise, "boo")'), (1, 'error_matches(raise, "bam")'),
+                           (1, "has_error(nil)"), (1, "has_error(function() error { 1 } end, { 2 })")):
+            self.run_text(HEAD + f'local function raise() error "boom" end t.it("a", function() t.{call} end)', code=code)
+
+    def test_scripts_are_found_next_to_the_test(self):
+        os.mkdir(os.path.join(self.directory, "lib"))
+        self.file("", "lib/module.lua")
+        self.file('require "module"', "user.lua")
+        self.file("", "app.lua")
+        self.run_text(HEAD + """t.it("a", function()
+              local c <close> = t.cluster { n = 1, scripts = { { script = "user.lua", lua_path = "lib/?.lua" } } }
+              c:start()
+              t.ok(c:deploy("deployed", "app.lua", { trial_ms = 0 }))
+              for _, app in ipairs(t.ok(c:reload(1, { scripts = { "app.lua" } }))) do t.ne(app.outcome, "failed") end
+            end)""")
+
+    def test_both_forms_of_a_mock_accept_the_same_values(self):
+        self.run_text(HEAD + """t.it("a", function()
+              local c <close> = t.cluster { n = 1 }
+              c:program("daemon", { run_ms = math.huge })
+              c:http_server("http://a.example/", function() return { status = { 503, 200 } } end)
+              c:start()
+              for _, status in ipairs { 503, 200, 200 } do
+                t.eq(c:node(1):eval 'return mk.http.get("http://a.example/").status', status)
+              end
+            end)""")
 
 
 class Failures(Runner):

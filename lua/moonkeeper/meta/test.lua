@@ -24,9 +24,21 @@ local t = {}
 function t.describe(name, fn) end
 
 ---@param name string
----@param fn fun(mode: t.Mode)
+---@param fn fun(mode: t.Mode)? Without a function, the test is pending.
 ---@param opts t.CaseOptions?
 function t.it(name, fn, opts) end
+
+---Defines a test that is reported as skipped. Inside a test, skips the rest of it with this reason.
+---@param name string
+---@param ... any The other arguments of t.it, which are ignored.
+function t.pending(name, ...) end
+
+---Calls fn before each test of the group or file, after the functions of the enclosing groups.
+---@param fn async fun(mode: t.Mode)
+function t.before_each(fn) end
+---Calls fn after each test of the group or file, even one that has raised an error.
+---@param fn async fun(mode: t.Mode)
+function t.after_each(fn) end
 
 ---Restricts the current test to one mode. Outside a test, restricts the rest of the group or file.
 ---@param mode t.Mode
@@ -75,6 +87,18 @@ function t.err(code, value, err) end
 function t.match(text, pattern, message) end
 ---@param message string?
 function t.fail(message) end
+---Asserts that fn raises an error, and returns the error.
+---@param fn async fun()
+---@param expected any If not nil, the error. A string need not include the leading file and line.
+---@param message string?
+---@return any
+function t.has_error(fn, expected, message) end
+---Asserts that fn raises an error that matches a Lua pattern, and returns the error.
+---@param fn async fun()
+---@param pattern string
+---@param message string?
+---@return any
+function t.error_matches(fn, pattern, message) end
 
 -- Clusters ----------------------------------------------------------------------------------------
 
@@ -272,7 +296,7 @@ function Cluster:set_wall(id, wall_ms) end
 function Cluster:disk(id, kind, opts) end
 
 ---@class t.ProgramOptions
----@field run_ms number|number[]|nil Run time or { min, max }. Default: unlimited.
+---@field run_ms number|number[]|nil Run time or { min, max }. Default: math.huge, which runs until stopped.
 ---@field code integer? Exit code. Default: 0.
 ---@field stdout string? Output written at startup.
 ---@field stderr string?
@@ -306,7 +330,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field stderr string?
 
 ---@alias t.HttpRequest {method: string, url: string, path: string, headers: table<string, string>, body: string}
----@alias t.HttpResponse {status: integer?, headers: table<string, string>?, body: string?}
+---@alias t.HttpResponse {status: integer|integer[]|nil, headers: table<string, string>?, body: string?}
 
 ---Defines a simulated program for mk.exec. If `behavior` is a function, it is called in a new task
 ---whenever the program starts; argv[1] is the program name.

@@ -19,6 +19,37 @@ function fs.list(path)
   return paths
 end
 
+local function copy(fields)
+  local result = {}
+  for name, value in pairs(fields) do result[name] = value end
+  return result
+end
+
+local function locate(path) return type(path) == "string" and core.request("locate_source", path) or path end
+
+local function locate_script(script)
+  if type(script) ~= "table" then return locate(script) end
+  local located = copy(script)
+  located.script = locate(script.script)
+  if located.script ~= script.script and type(script.lua_path) == "string" then
+    local directory = located.script:sub(1, -#script.script - 1)
+    located.lua_path = script.lua_path:gsub("[^;]+", function(template)
+      if not template:find "^/" then return template .. ";" .. directory .. template end
+    end)
+  end
+  return located
+end
+
+--- Returns a copy of the options in which `scripts` are also looked for next to the test file. Invalid
+--- options are left for the driver to reject.
+function apps.locate_scripts(opts)
+  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then return opts end
+  opts = copy(opts)
+  opts.scripts = copy(opts.scripts)
+  for i, script in ipairs(opts.scripts) do opts.scripts[i] = locate_script(script) end
+  return opts
+end
+
 local function build_args(name, deployment)
   local encoded = core.msgpack.encode(deployment.bundle)
   return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
@@ -41,7 +72,7 @@ function apps.deploy(c, name, origin, opts)
   opts = check.options("deploy", opts) or {}
   local deployment = { origin = origin, trial_ms = opts.trial_ms }
   local ok, args = pcall(function()
-    deployment.bundle = bundle.collect(fs, name, origin, opts.config or {})
+    deployment.bundle = bundle.collect(fs, name, locate(origin), opts.config or {})
     return build_args(name, deployment)
   end)
   if not ok then expect.usage_error("deploy: " .. tostring(args)) end

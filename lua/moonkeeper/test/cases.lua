@@ -6,15 +6,18 @@ local TIMEOUT_MS = 60000
 
 local cases = { list = {} }
 
-local groups = {}  -- names of the enclosing describe blocks
-local required = {} -- mode set by t.requires, indexed by nesting depth
-local running      -- mode of the current test
+-- The innermost describe block, or the file. `prefix` starts the names of its tests, and `mode` is set by
+-- t.requires.
+local group = { prefix = "", before_each = {}, after_each = {} }
+local running -- mode of the current test
 
 -- Returns the mode of the current test, or nil outside a test.
 function cases.mode() return running end
 
--- Error object that skips a test. Raised by t.requires and caught by cases.run.
-local Skip = { __name = "skipped test", __tostring = function(skip) return skip.message end }
+-- Error object that skips a test. cases.run catches it.
+local Skip = { __name = "skipped test", __tostring = function(self) return self.message end }
+
+local function skip(message) error(setmetatable({ message = message }, Skip), 0) end
 
 local function checked_modes(modes)
   for _, mode in ipairs(modes) do
@@ -40,14 +43,22 @@ function cases.describe(name, fn)
   if type(name) ~= "string" or type(fn) ~= "function" then
     error("t.describe(name, fn): expected a name and a function", 2)
   end
-  groups[#groups + 1] = name
+  group = { outer = group, prefix = group.prefix .. name .. " > ", mode = group.mode, before_each = {},
+    after_each = {} }
   fn()
-  required[#groups] = nil
-  groups[#groups] = nil
+  group = group.outer
+end
+
+for _, name in ipairs { "before_each", "after_each" } do
+  cases[name] = function(fn)
+    if type(fn) ~= "function" then error(("t.%s(fn): expected a function"):format(name), 2) end
+    if running then error(("t.%s must be called outside tests"):format(name), 2) end
+    table.insert(group[name], fn)
+  end
 end
 
 function cases.it(name, fn, opts)
-  if type(name) ~= "string" or type(fn) ~= "function" then
+  if type(name) ~= "string" or fn ~= nil and type(fn) ~= "function" then
     error("t.it(name, fn, opts): expected a name and a function", 2)
   elseif running then
     error("t.it: tests cannot be nested", 2)
@@ -57,45 +68,70 @@ function cases.it(name, fn, opts)
   opts = opts or {}
   check_options(opts)
   local modes = checked_modes(opts.modes or MODES)
-  for depth = 0, #groups do
-    if required[depth] then modes = { required[depth] } end
-  end
-  groups[#groups + 1] = name
+  if group.mode then modes = { group.mode } end
   cases.list[#cases.list + 1] = {
-    name = table.concat(groups, " > "),
+    name = group.prefix .. name,
     line = tonumber((expect.location() or ""):match ":(%d+)$"),
     modes = modes,
     seeds = opts.seeds or 1,
     timeout_ms = opts.timeout_ms or TIMEOUT_MS,
     fn = fn,
+    group = group,
   }
-  groups[#groups] = nil
+end
+
+-- Defines a test that does not run yet or, inside a test, skips the rest of it.
+function cases.pending(text)
+  if running then skip(text and "pending: " .. tostring(text) or "pending") end
+  if type(text) ~= "string" then error("t.pending(name, fn): expected a name", 2) end
+  cases.it(text)
 end
 
 -- Restricts the current test to one mode. Outside a test, restricts the rest of the group or file.
 function cases.requires(mode)
   checked_modes { mode }
   if not running then
-    required[#groups] = mode
+    group.mode = mode
   elseif running ~= mode then
-    error(setmetatable({ message = "needs mode \"" .. mode .. "\"" }, Skip), 0)
+    skip("needs mode \"" .. mode .. "\"")
   end
 end
 
--- Runs a test case and returns the report for the driver.
-function cases.run(case, mode, seed)
-  running = mode
-  math.randomseed(seed)
+-- Calls a test or a hook. Returns a report unless it passes.
+local function call(fn)
   local trace
-  local ok, err = xpcall(case.fn, function(raised)
+  local ok, err = xpcall(fn, function(raised)
     trace = debug.traceback("", 2)
     return raised
-  end, mode)
-  if ok then return { outcome = "passed" } end
+  end, running)
+  if ok then return nil end
   if getmetatable(err) == Skip then return { outcome = "skipped", message = err.message } end
   local report = expect.describe(err, trace)
   report.outcome = "failed"
   return report
+end
+
+-- Calls body() between the hooks of a group and of those around it. Returns the first failure or skip.
+local function call_within(block, body)
+  if not block then return body() end
+  return call_within(block.outer, function()
+    local report
+    for _, hook in ipairs(block.before_each) do report = report or call(hook) end
+    report = report or body()
+    for _, hook in ipairs(block.after_each) do
+      local later = call(hook)
+      if later and not (report and report.outcome == "failed") then report = later end
+    end
+    return report
+  end)
+end
+
+-- Runs a test case and returns the report for the driver.
+function cases.run(case, mode, seed)
+  if not case.fn then return { outcome = "skipped", message = "pending" } end
+  running = mode
+  math.randomseed(seed)
+  return call_within(case.group, function() return call(case.fn) end) or { outcome = "passed" }
 end
 
 return cases

@@ -23,7 +23,7 @@ local OPTIONS = {
   ["program result"] = { run_ms = true, code = "number", stdout = "string", stderr = "string" },
   ["http_server with a function"] = { latency_ms = true, failure_rate = "number", down = "boolean",
     blocked_nodes = "table" },
-  ["http_server result"] = { status = "number", body = "string", headers = "table" },
+  ["http_server result"] = { status = true, body = "string", headers = "table" },
   tcp_server = { latency_ms = true, blocked_nodes = "table" },
   udp_server = { latency_ms = true, blocked_nodes = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },

@@ -51,7 +51,8 @@ end
 
 function Cluster.new(options, mode)
   if type(options) == "table" then check.mode(options.mode, mode) end
-  local opened, err = core.request("cluster_open", options or {})
+  options = deployment.locate_scripts(options or {})
+  local opened, err = core.request("cluster_open", options)
   if not opened then usage_error(err.message) end
   local c = setmetatable({
     number = opened.number,
@@ -115,7 +116,7 @@ function Cluster:wipe(id) disturb(self, "cluster_wipe", self:node(id).id) end
 -- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
 -- application, or nil and an error.
 function Cluster:reload(id, opts)
-  opts = check.options("reload", opts) or {}
+  opts = deployment.locate_scripts(check.options("reload", opts) or {})
   local apps = (opts.scripts or opts.config) and { scripts = opts.scripts, config = opts.config }
   local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
   return reply and reply.apps, err
@@ -303,6 +304,7 @@ function Cluster:program(name, behavior, opts)
     try("cluster_program_result", self.number, number, { code = result.code, stdout = result.stdout,
       stderr = result.stderr, run_ms = result.run_ms ~= math.huge and (result.run_ms or 0) or nil })
   end)
+  if given.run_ms == math.huge then given.run_ms = nil end
   try("cluster_program", self.number, name, given, handler)
   self.mocked_programs[name] = true
 end
@@ -334,10 +336,15 @@ end
 
 -- Defines a mock HTTP server for a URL prefix.
 function Cluster:http_server(url, behavior, opts)
+  local count = 0
   local given, handler = prepare_mock(self, "http_server", behavior, opts, function(node, request, number)
     request.headers, request.path = index_headers(request.headers), request.url:match "^%a+://[^/]*([^?]*)"
-    local response = check.options("http_server result", (behavior(node, request)))
-    try("cluster_http_response", self.number, number, response or {})
+    local response = check.options("http_server result", (behavior(node, request))) or {}
+    local status = response.status
+    count = count + 1
+    if type(status) == "table" then status = status[math.min(count, #status)] end
+    try("cluster_http_response", self.number, number,
+      { status = status, body = response.body, headers = response.headers })
   end)
   if type(given.status) == "table" then given.status = core.array(given.status) end
   given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)

@@ -99,6 +99,30 @@ function expect.match(text, pattern, message)
   end
 end
 
+local function catch(usage, fn, message)
+  if type(fn) ~= "function" then expect.usage_error(usage .. ": fn must be a function, got " .. type(fn)) end
+  local ok, err = pcall(fn)
+  if ok then fail("expected an error, but the function returned", message) end
+  return err
+end
+
+-- Asserts that fn raises an error, and returns it. A string is compared without the leading location.
+function expect.has_error(fn, expected, message)
+  local err = catch("has_error(fn, expected)", fn, message)
+  if type(expected) == "string" and tostring(err) ~= expected then
+    expect.eq(tostring(err):gsub("^.-:%d+: ", ""), expected, message)
+  elseif type(expected) ~= "string" and expected ~= nil then
+    expect.eq(err, expected, message)
+  end
+  return err
+end
+
+function expect.error_matches(fn, pattern, message)
+  local err = catch("error_matches(fn, pattern)", fn, message)
+  expect.match(tostring(err), pattern, message)
+  return err
+end
+
 -- Converts any error value into a report for the driver.
 function expect.describe(err, trace)
   local report = { trace = trace }

@@ -5,6 +5,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "base/alloc.h"
 #include "cli/cli.h"
 #include "cli/dev/test_swarm.h"
 #include "os/loop.h"
@@ -23,6 +24,7 @@ struct test {
     struct cli *cli;
     const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
     const char *coverage_path, *report_path;
+    const char *filter, *filter_out; /* the last values, which may come from the environment */
     bool coverage, coverage_builtin;
     bool list;
     bool shows_progress;      /* the terminal displays a progress line */
@@ -46,8 +48,30 @@ static bool parse_number(const char *text, uint64_t max, uint64_t *out)
     return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && value <= max;
 }
 
+static void add_filter(struct suite_filter *filter, const char *text)
+{
+    filter->texts = alloc_resize(filter->texts, filter->count + 1, sizeof *filter->texts);
+    filter->texts[filter->count++] = text;
+}
+
+static void on_flag(void *ctx, const char *name, const char *value)
+{
+    struct suite_options *o = ctx;
+    if (strcmp(name, "filter") == 0) {
+        add_filter(&o->filter, value);
+    } else if (strcmp(name, "filter-out") == 0) {
+        add_filter(&o->filter_out, value);
+    }
+}
+
 static bool parse_flags(struct test *t, int *exit_code)
 {
+    if (t->filter != NULL && t->options.filter.count == 0) {
+        add_filter(&t->options.filter, t->filter);
+    }
+    if (t->filter_out != NULL && t->options.filter_out.count == 0) {
+        add_filter(&t->options.filter_out, t->filter_out);
+    }
     uint64_t jobs = 0, timeout_scale = 0;
     *exit_code = EXIT_USAGE;
     if (t->seed_text != NULL) {
@@ -191,10 +215,11 @@ static bool any_explored(const struct suite *s)
     return false;
 }
 
-static bool all_skipped(const struct suite *s)
+static bool all_need_other_mode(const struct suite *s)
 {
     for (uint32_t i = 0; i < s->cases_count; i++) {
-        if (s->cases[i].skipped == 0) {
+        const struct bytes reason = buffer_bytes(&s->cases[i].skip_reason);
+        if (!bytes_is(reason, "needs mode \"sim\"") && !bytes_is(reason, "needs mode \"real\"")) {
             return false;
         }
     }
@@ -279,7 +304,7 @@ static int run(struct test *t, struct suite *s)
         return cli_usage_error(t->cli,
                                "--schedule had no effect: no selected test calls c:explore");
     }
-    return all_skipped(s)
+    return all_need_other_mode(s)
                ? cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
                                  t->options.real ? "a run without" : "a run with")
                : EXIT_OK;
@@ -299,11 +324,12 @@ static int load_and_run(struct test *t, int count, char **paths)
     }
     if (exit_code == EXIT_OK) {
         suite_select(&s, &t->options);
-        if (s.cases_count == 0) {
-            exit_code =
-                t->options.filter != NULL
-                    ? cli_usage_error(t->cli, "no test has \"%s\" in its name", t->options.filter)
-                    : cli_usage_error(t->cli, "no tests found in %s", paths[0]);
+        if (s.cases_count == 0 && (t->options.filter.count > 1 || t->filter_out != NULL)) {
+            exit_code = cli_usage_error(t->cli, "no test passes the filters; see --list");
+        } else if (s.cases_count == 0) {
+            exit_code = t->filter != NULL
+                            ? cli_usage_error(t->cli, "no test has \"%s\" in its name", t->filter)
+                            : cli_usage_error(t->cli, "no tests found in %s", paths[0]);
         } else if (t->list) {
             list(&s);
         } else {
@@ -322,7 +348,8 @@ static int run_swarm(struct test *t, int count)
     if (count > 0) {
         return cli_usage_error(t->cli, "--swarm takes no test files");
     }
-    if (o->real || o->filter != NULL || t->list || t->format_name != NULL) {
+    if (o->real || t->filter != NULL || t->filter_out != NULL || t->list ||
+        t->format_name != NULL) {
         return cli_usage_error(
             t->cli, "--real, --filter, --list and --format are for test files; --swarm "
                     "accepts --seeds, --seed, --jobs, --trace, --liveness, --operations, "
@@ -351,6 +378,35 @@ static int run_swarm(struct test *t, int count)
                       t->knobs);
 }
 
+static int run_command(struct test *t, int count, char **argv)
+{
+    struct cli *cli = t->cli;
+    if (!parse_coverage_flags(t)) {
+        return EXIT_USAGE;
+    }
+    if (t->options.schedule != NULL && (t->swarm || t->options.real)) {
+        return cli_usage_error(cli, "--schedule works only for test files in simulation");
+    }
+    t->options.records = t->report_path != NULL;
+    t->options.tmp_dir = getenv("TMPDIR");
+    t->style = (struct report_style){.color = cli->color,
+                                     .real = t->options.real,
+                                     .timeout_scale = t->options.timeout_scale,
+                                     .hashes = t->options.trace != NULL,
+                                     .program = cli->program};
+    if (t->swarm) {
+        return run_swarm(t, count);
+    }
+    if (count == 0) {
+        return cli_usage_error(cli, "test requires a file, a directory or --swarm");
+    }
+    if (t->liveness || t->operations || t->twice || t->knobs) {
+        return cli_usage_error(cli,
+                               "--liveness, --operations, --twice and --knobs require --swarm");
+    }
+    return load_and_run(t, count, argv);
+}
+
 int cmd_test(struct cli *cli, int argc, char **argv)
 {
     struct test t = {.cli = cli};
@@ -360,7 +416,10 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"schedule", 0, "FAULTS", "make c:explore inject these faults instead of searching",
          &t.options.schedule, NULL},
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
-        {"filter", 'f', "TEXT", "run only tests whose name contains TEXT", &t.options.filter, NULL},
+        {"filter", 'f', "TEXT", "run only tests whose name contains TEXT; can be repeated",
+         &t.filter, NULL},
+        {"filter-out", 0, "TEXT", "omit tests whose name contains TEXT; can be repeated",
+         &t.filter_out, NULL},
         {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
          NULL},
         {"report", 0, "FILE", "write an HTML page with a timeline of each node", &t.report_path,
@@ -393,39 +452,21 @@ int cmd_test(struct cli *cli, int argc, char **argv)
             "it.\n\n"
             "With --swarm, each seed generates a cluster, a workload and faults. Invariants are\n"
             "checked after every event, and the client history must be linearizable.\n\n"
-            "Exit code: 0 all passed, 1 failures, 2 load error, usage error or all tests skipped.",
+            "Exit code: 0 all passed, 1 failures, 2 load error, usage error or no test for this "
+            "mode.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
+        .on_flag = on_flag,
+        .on_flag_ctx = &t.options,
         .arguments_min = 0,
         .arguments_max = 1000,
     };
     int exit_code;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
-    if (count < 0 || !parse_flags(&t, &exit_code)) {
-        return exit_code;
+    if (count >= 0 && parse_flags(&t, &exit_code)) {
+        exit_code = run_command(&t, count, argv);
     }
-    if (!parse_coverage_flags(&t)) {
-        return EXIT_USAGE;
-    }
-    if (t.options.schedule != NULL && (t.swarm || t.options.real)) {
-        return cli_usage_error(cli, "--schedule works only for test files in simulation");
-    }
-    t.options.records = t.report_path != NULL;
-    t.options.tmp_dir = getenv("TMPDIR");
-    t.style = (struct report_style){.color = cli->color,
-                                    .real = t.options.real,
-                                    .timeout_scale = t.options.timeout_scale,
-                                    .hashes = t.options.trace != NULL,
-                                    .program = cli->program};
-    if (t.swarm) {
-        return run_swarm(&t, count);
-    }
-    if (count == 0) {
-        return cli_usage_error(cli, "test requires a file, a directory or --swarm");
-    }
-    if (t.liveness || t.operations || t.twice || t.knobs) {
-        return cli_usage_error(cli,
-                               "--liveness, --operations, --twice and --knobs require --swarm");
-    }
-    return load_and_run(&t, count, argv);
+    free(t.options.filter.texts);
+    free(t.options.filter_out.texts);
+    return exit_code;
 }

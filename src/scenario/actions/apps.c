@@ -1,11 +1,32 @@
 /* Actions that support c:deploy(). Paths are relative to the working directory. */
 #include <limits.h>
+#include <string.h>
+#include <unistd.h>
 
 #include "lua/embed.h"
 #include "os/lua_files.h"
 #include "scenario/actions/actions.h"
 #include "script/sources.h"
 #include "wire/writer.h"
+
+/* locate_source [path] -> the path within the directory of the test file if it exists only there,
+ * or else nil */
+void action_locate_source(struct test_request *a)
+{
+    char path[PATH_MAX];
+    test_request_next_text(a, path, sizeof path);
+    const char *file = a->driver->run->file->path, *slash = strrchr(file, '/');
+    struct buffer nearby = {0}, out = {0};
+    buffer_add_format(&nearby, "%.*s%s", slash != NULL ? (int)(slash + 1 - file) : 0, file, path);
+    bool is_relative = path[0] != 0 && path[0] != '/';
+    if (is_relative && access(path, F_OK) != 0 && access(buffer_text(&nearby), F_OK) == 0) {
+        write_str(&out, buffer_bytes(&nearby));
+        test_request_reply_buffer(a, &out);
+    } else {
+        test_request_reply_nil(a);
+    }
+    buffer_close(&nearby);
+}
 
 /* list_lua_files [directory] -> relative paths */
 void action_list_lua_files(struct test_request *a)
