@@ -104,13 +104,10 @@ static bool is_one_of(struct bytes text, const char *const *names)
 void recording_add_request(struct recording *r, uint64_t time_us, const char *method,
                            struct bytes params)
 {
-    static const char *const faults[] = {"cluster_stop",     "cluster_crash",
-                                         "cluster_pause",    "cluster_wipe",
-                                         "cluster_reload",   "cluster_cut",
-                                         "cluster_heal",     "cluster_delay",
-                                         "cluster_drop",     "cluster_skew",
-                                         "cluster_set_wall", "cluster_step_wall",
-                                         "cluster_disk",     NULL};
+    static const char *const faults[] = {
+        "cluster_stop",     "cluster_crash",     "cluster_pause", "cluster_wipe", "cluster_reload",
+        "cluster_cut",      "cluster_heal",      "cluster_delay", "cluster_drop", "cluster_skew",
+        "cluster_set_wall", "cluster_step_wall", "cluster_disk",  "cluster_mark", NULL};
     static const char *const calls[] = {"propose",         "transfer",       "members_add",
                                         "members_promote", "members_remove", NULL};
     char call[32];
@@ -147,7 +144,7 @@ static void write_action(struct buffer *out, const struct script_action *a)
     write_u64(out, a->effect_us);
     write_u64(out, a->returned_us);
     write_text(out, a->returned_us != 0 && a->err != ERR_OK ? err_name(a->err) : "");
-    write_text(out, script_action_loss_name(a->loss));
+    write_text(out, call_fault_name(a->fault.kind));
 }
 
 /* Returns true for watches, lease renewals and the work of the app manager, which go on whatever

@@ -163,7 +163,7 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
     } else if (is_served) {
         status = next_status(s);
     } else if (outcome == HTTP_ERROR) {
-        status = STATUS_UNAVAILABLE;
+        status = request->error_status != 0 ? request->error_status : STATUS_UNAVAILABLE;
     }
     if (all->count == all->capacity) {
         all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
@@ -222,6 +222,12 @@ void http_servers_write_response(const struct http_servers *all, uint64_t number
     const struct http_received *r = http_servers_received(all, number);
     if (r->response.size > 0) {
         buffer_add_bytes(out, slice_bytes(r->response));
+        return;
+    }
+    if (!r->is_served) { /* As from a proxy, whose error page is not what the script expects. */
+        write_http_reply(
+            out, &(struct http_reply){.status = r->status,
+                                      .body = bytes_of_string("<html>simulated failure</html>\n")});
         return;
     }
     const struct server *s = find_server(all, r->url);

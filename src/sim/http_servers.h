@@ -38,7 +38,7 @@ enum http_outcome {
     HTTP_LOST,           /* connection lost before the request arrives */
     HTTP_REPLY_LOST,     /* connection lost after the request arrives */
     HTTP_NO_RESPONSE,    /* request arrives, but the server never responds */
-    HTTP_ERROR,          /* server responds with 503 */
+    HTTP_ERROR,          /* server responds with an error, without processing the request */
     HTTP_OUTCOME_COUNT
 };
 
@@ -81,6 +81,7 @@ struct http_incoming {
     uint32_t host;
     const char *method, *url;
     struct bytes fields, body;
+    int error_status; /* the response for HTTP_ERROR; 0 for 503 */
 };
 /* Records a request, selects its response status (0 if there is no response) and returns the
  * request number. */

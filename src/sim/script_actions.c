@@ -31,19 +31,25 @@ const char *script_action_kind_name(enum script_action_kind kind)
     static const char *const names[] = {
         [ACTION_HTTP] = "http",       [ACTION_PROGRAM] = "program", [ACTION_READ] = "read",
         [ACTION_WRITE] = "write",     [ACTION_MESSAGE] = "message", [ACTION_ACQUIRE] = "acquire",
-        [ACTION_RELEASE] = "release", [ACTION_SOCKET] = "socket",
+        [ACTION_RELEASE] = "release", [ACTION_SOCKET] = "socket",   [ACTION_FILE] = "file",
     };
     return names[kind];
 }
 
-const char *script_action_loss_name(enum script_action_loss loss)
+const char *call_fault_name(enum call_fault_kind kind)
 {
-    static const char *const names[ACTION_LOSSES] = {
-        [ACTION_LOSS_NONE] = "",           [ACTION_LOSS_REQUEST] = "request",
-        [ACTION_LOSS_REPLY] = "reply",     [ACTION_LOSS_RESET] = "reset",
-        [ACTION_LOSS_PARTIAL] = "partial",
+    static const char *const names[CALL_FAULT_KINDS] = {
+        [CALL_FAULT_NONE] = "",
+        [CALL_FAULT_LOSE_REQUEST] = "lose_request",
+        [CALL_FAULT_LOSE_REPLY] = "lose_reply",
+        [CALL_FAULT_RESET] = "reset",
+        [CALL_FAULT_PARTIAL] = "partial",
+        [CALL_FAULT_REFUSE] = "refuse",
+        [CALL_FAULT_ERROR] = "error",
+        [CALL_FAULT_SLOW] = "slow",
+        [CALL_FAULT_LATE] = "late",
     };
-    return names[loss];
+    return names[kind];
 }
 
 struct script_actions *script_actions_new(struct world *w)
@@ -86,31 +92,42 @@ const struct script_action *script_actions_at(const struct script_actions *all, 
     return &all->actions[number - 1];
 }
 
-bool script_actions_lose(struct script_actions *all, uint64_t number, enum script_action_loss loss)
+bool script_actions_set_fault(struct script_actions *all, uint64_t number, struct call_fault fault)
 {
-    if (number < 1 || number > all->count || all->actions[number - 1].timeout_us == 0) {
+    if (number < 1 || number > all->count) {
         return false;
     }
-    all->actions[number - 1].loss = loss;
+    all->actions[number - 1].fault = fault;
     return true;
 }
 
-enum script_action_loss script_actions_loss(const struct script_actions *all, uint64_t number)
+struct call_fault script_actions_fault(const struct script_actions *all, uint64_t number)
 {
-    return number != 0 ? script_actions_at(all, number)->loss : ACTION_LOSS_NONE;
+    return number != 0 ? script_actions_at(all, number)->fault : (struct call_fault){0};
 }
 
 /* ---- points ---------------------------------------------------------------------------------- */
 
-static void notify(const struct script_actions *all, uint64_t number, const char *point)
+static void submit_take(const struct script_actions *all, uint64_t number, struct buffer *input)
 {
-    if (all->observer.submit == NULL) {
-        return;
+    if (all->observer.submit != NULL) {
+        const struct mock_call call = {.handler_id = all->observer.id,
+                                       .number = number,
+                                       .host = script_actions_at(all, number)->host,
+                                       .input = buffer_bytes(input)};
+        all->observer.submit(all->observer.ctx, &call);
     }
-    const struct script_action *a = script_actions_at(all, number);
+    buffer_close(input);
+}
+
+/* Reports the first point of the newest action, and returns its number. */
+static uint64_t announce(const struct script_actions *all, const char *mock)
+{
+    const struct script_action *a = script_actions_at(all, all->count);
     struct buffer input = {0};
     write_map(&input, 13);
-    write_text_field(&input, "point", point);
+    write_text_field(&input, "point", a->returned_us != 0 ? "after" : "before");
+    write_text_field(&input, "mock", mock);
     write_text_field(&input, "kind", script_action_kind_name(a->kind));
     write_text_field(&input, "call", a->call);
     write_text(&input, "subject");
@@ -123,13 +140,27 @@ static void notify(const struct script_actions *all, uint64_t number, const char
     write_bool_field(&input, "is_stream", a->is_stream);
     write_u64_field(&input, "timeout_ms", a->timeout_us / US_PER_MS);
     write_u64_field(&input, "ttl_ms", a->ttl_ms);
-    write_text_field(&input, "error",
-                     a->returned_us != 0 && a->err != ERR_OK ? err_name(a->err) : "");
-    all->observer.submit(all->observer.ctx, &(struct mock_call){.handler_id = all->observer.id,
-                                                                .number = number,
-                                                                .host = a->host,
-                                                                .input = buffer_bytes(&input)});
-    buffer_close(&input);
+    submit_take(all, all->count, &input);
+    return all->count;
+}
+
+static void notify(const struct script_actions *all, uint64_t number, const char *point)
+{
+    const struct script_action *a = script_actions_at(all, number);
+    struct buffer input = {0};
+    write_map(&input, 3);
+    write_text_field(&input, "point", point);
+    write_text_field(&input, "error", a->err != ERR_OK ? err_name(a->err) : "");
+    write_text(&input, "status");
+    write_i64(&input, a->status);
+    submit_take(all, number, &input);
+}
+
+void script_actions_set_status(struct script_actions *all, uint64_t number, int status)
+{
+    if (number != 0) {
+        all->actions[number - 1].status = status;
+    }
 }
 
 void script_actions_on_effect(struct script_actions *all, uint64_t number)
@@ -220,7 +251,7 @@ static void add_subject(struct script_action *a, struct bytes text)
 }
 
 uint64_t script_actions_begin_http(struct script_actions *all, struct script_action_origin origin,
-                                   const struct http_spec *spec)
+                                   const struct http_spec *spec, const char *mock_url)
 {
     if (!is_recording(all)) {
         return 0;
@@ -230,8 +261,7 @@ uint64_t script_actions_begin_http(struct script_actions *all, struct script_act
     add_call(a, bytes_of_string(spec->method));
     add_subject(a, bytes_of_string(url_text(spec->url, url)));
     a->timeout_us = spec->timeout_us;
-    notify(all, all->count, "before");
-    return all->count;
+    return announce(all, mock_url);
 }
 
 uint64_t script_actions_begin_socket(struct script_actions *all, struct script_action_origin origin,
@@ -250,8 +280,7 @@ uint64_t script_actions_begin_socket(struct script_actions *all, struct script_a
     add_subject(a, text);
     a->is_stream = !what->is_datagram;
     a->timeout_us = what->timeout_us;
-    notify(all, all->count, "before");
-    return all->count;
+    return announce(all, what->address);
 }
 
 uint64_t script_actions_begin_program(struct script_actions *all,
@@ -265,8 +294,24 @@ uint64_t script_actions_begin_program(struct script_actions *all,
     for (size_t i = 1; argv[i] != NULL; i++) {
         add_subject(a, bytes_of_string(argv[i]));
     }
-    notify(all, all->count, "before");
-    return all->count;
+    return announce(all, argv[0]);
+}
+
+uint64_t script_actions_begin_file(struct script_actions *all, struct script_action_origin origin,
+                                   const struct files_request *request)
+{
+    static const char *const names[] = {[FILES_READ] = "fs.read",
+                                        [FILES_WRITE] = "fs.write",
+                                        [FILES_STAT] = "fs.stat",
+                                        [FILES_LIST] = "fs.list",
+                                        [FILES_REMOVE] = "fs.remove"};
+    if (!is_recording(all)) {
+        return 0;
+    }
+    struct script_action *a = add_action(all, origin, ACTION_FILE);
+    add_call(a, bytes_of_string(names[request->operation]));
+    add_subject(a, bytes_of_string(request->path));
+    return announce(all, "mk.fs");
 }
 
 void script_actions_add_lease(struct script_actions *all, struct script_action_origin origin,
@@ -278,7 +323,7 @@ void script_actions_add_lease(struct script_actions *all, struct script_action_o
         add_call(a, bytes_of_string(script_action_kind_name(a->kind)));
         add_subject(a, bytes_of_string(name));
         a->effect_us = a->returned_us = a->called_us;
-        notify(all, all->count, "after");
+        announce(all, "");
     }
 }
 
@@ -352,6 +397,5 @@ uint64_t script_actions_begin_request(struct script_actions *all,
     } else {
         return 0;
     }
-    notify(all, all->count, "before");
-    return all->count;
+    return announce(all, "");
 }

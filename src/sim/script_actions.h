@@ -28,6 +28,7 @@ enum script_action_kind {
     ACTION_HTTP,
     ACTION_SOCKET, /* connecting or sending; the reply is the next input from the server */
     ACTION_PROGRAM,
+    ACTION_FILE,
     ACTION_READ,
     ACTION_WRITE,
     ACTION_MESSAGE, /* mk.cluster.call or mk.cluster.send */
@@ -37,16 +38,30 @@ enum script_action_kind {
 /* Returns the name that tests use, such as "http". */
 const char *script_action_kind_name(enum script_action_kind kind);
 
-enum script_action_loss {
-    ACTION_LOSS_NONE,
-    ACTION_LOSS_REQUEST,
-    ACTION_LOSS_REPLY,
-    ACTION_LOSS_RESET,   /* The connection is reset when the request has arrived. */
-    ACTION_LOSS_PARTIAL, /* The connection is reset when half of the reply has arrived. */
-    ACTION_LOSSES,
+/* What a test can do to one call. lua/moonkeeper/test/fault_kinds.lua decides which calls each fault
+ * applies to; the ports ignore other combinations. */
+enum call_fault_kind {
+    CALL_FAULT_NONE,
+    CALL_FAULT_LOSE_REQUEST,
+    CALL_FAULT_LOSE_REPLY,
+    CALL_FAULT_RESET, /* The connection is reset when the request has arrived. */
+    /* Half of the reply or output arrives. Then the connection is reset, or the program fails within
+     * delay_us. */
+    CALL_FAULT_PARTIAL,
+    CALL_FAULT_REFUSE, /* Connecting fails after delay_us, or the program cannot start. */
+    CALL_FAULT_ERROR,  /* The call has no effect, and ends with `status` after delay_us. */
+    CALL_FAULT_SLOW, /* The reply takes at least delay_us, or the program runs that much longer. */
+    CALL_FAULT_LATE, /* The request takes delay_us to arrive. */
+    CALL_FAULT_KINDS,
 };
-/* Returns the name that tests use, such as "reply". That of ACTION_LOSS_NONE is empty. */
-const char *script_action_loss_name(enum script_action_loss loss);
+/* Returns the name that tests use, such as "lose_reply". That of CALL_FAULT_NONE is empty. */
+const char *call_fault_name(enum call_fault_kind kind);
+
+struct call_fault {
+    enum call_fault_kind kind;
+    uint64_t delay_us;
+    int status; /* HTTP status or exit code */
+};
 
 enum { ACTION_CALL_MAX = 64, ACTION_SUBJECT_MAX = 160 };
 
@@ -54,8 +69,8 @@ enum { ACTION_CALL_MAX = 64, ACTION_SUBJECT_MAX = 160 };
 struct script_action {
     uint32_t host;
     enum script_action_kind kind;
-    /* The HTTP method, the program, the kv command or query, "MACHINE.NAME" for another state
-     * machine, or the name of the kind. */
+    /* The HTTP method, the program, the file operation, the kv command or query, "MACHINE.NAME" for
+     * another state machine, or the name of the kind. */
     char call[ACTION_CALL_MAX];
     /* The URL, the arguments, the key, the topic, or a lease such as "the lock deploy". */
     char subject[ACTION_SUBJECT_MAX];
@@ -64,10 +79,11 @@ struct script_action {
     uint64_t ttl_ms;     /* TTL that the command requests for a lease, or 0 */
     bool is_blocking;    /* a read that waits for a change */
     bool is_stream;      /* a call on a stream socket, which can be reset */
-    enum script_action_loss loss;
+    struct call_fault fault;
     uint64_t called_us;
     uint64_t effect_us, returned_us; /* 0 until the point is reached */
     enum err err;                    /* the reply; valid after returned_us */
+    int status; /* HTTP status, exit code or negated signal number; otherwise 0 */
 };
 
 struct script_actions;
@@ -75,9 +91,10 @@ struct script_actions *script_actions_new(struct world *w);
 /* Accepts NULL. */
 void script_actions_free(struct script_actions *all);
 
-/* Replaces the observer, which may be zeroed. It receives the action's number and {point, kind,
- * call, subject, app, at, callers, is_library, is_blocking, is_stream, timeout_ms, ttl_ms,
- * error}. */
+/* Replaces the observer, which may be zeroed. It receives the action's number and, at its first
+ * point, {point, kind, call, subject, mock, app, at, callers, is_library, is_blocking, is_stream,
+ * timeout_ms, ttl_ms}. `mock` is the name, URL prefix or address under which the test has defined the
+ * dependency, or "mk.fs". The later points have only {point, error, status}. */
 void script_actions_observe(struct script_actions *all, const struct mock_handler *observer);
 /* Records all further actions, with or without an observer. */
 void script_actions_record_all(struct script_actions *all);
@@ -85,9 +102,8 @@ void script_actions_record_all(struct script_actions *all);
 uint64_t script_actions_count(const struct script_actions *all);
 /* Returns an action, which is borrowed until the next action begins. */
 const struct script_action *script_actions_at(const struct script_actions *all, uint64_t number);
-/* Makes an action lose its request or reply, so that the script sees a timeout. Call this at the
- * point "before". Returns false if the action does not exist or cannot be lost. */
-bool script_actions_lose(struct script_actions *all, uint64_t number, enum script_action_loss loss);
+/* Applies a fault to an action at its point "before". Returns false if there is no such action. */
+bool script_actions_set_fault(struct script_actions *all, uint64_t number, struct call_fault fault);
 
 /* ---- for the ports of a simulated process ---------------------------------------------------- */
 
@@ -108,11 +124,13 @@ struct script_socket_call {
 /* Each of these functions begins an action of the running task and returns its number. The result
  * is 0 if the action is not recorded. The functions further below accept 0 and ignore it. */
 uint64_t script_actions_begin_http(struct script_actions *all, struct script_action_origin origin,
-                                   const struct http_spec *spec);
+                                   const struct http_spec *spec, const char *mock_url);
 uint64_t script_actions_begin_socket(struct script_actions *all, struct script_action_origin origin,
                                      const struct script_socket_call *what);
 uint64_t script_actions_begin_program(struct script_actions *all,
                                       struct script_action_origin origin, const char *const *argv);
+uint64_t script_actions_begin_file(struct script_actions *all, struct script_action_origin origin,
+                                   const struct files_request *request);
 /* Ignores the requests that only inspect the local node. */
 uint64_t script_actions_begin_request(struct script_actions *all,
                                       struct script_action_origin origin,
@@ -120,8 +138,9 @@ uint64_t script_actions_begin_request(struct script_actions *all,
 void script_actions_add_lease(struct script_actions *all, struct script_action_origin origin,
                               const char *name, bool is_held);
 
-enum script_action_loss script_actions_loss(const struct script_actions *all, uint64_t number);
+struct call_fault script_actions_fault(const struct script_actions *all, uint64_t number);
 void script_actions_on_effect(struct script_actions *all, uint64_t number);
+void script_actions_set_status(struct script_actions *all, uint64_t number, int status);
 /* Notes that the reply has been queued for the script. Only the first reply counts. */
 void script_actions_on_reply(struct script_actions *all, uint64_t number, enum err err);
 /* Completes the actions whose replies the host's scripts have now received. */

@@ -7,6 +7,7 @@
 #include <sys/queue.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "script/script.h"
 #include "sim/process/internal.h"
 #include "sim/sim_programs.h"
@@ -29,7 +30,7 @@ struct child {
     struct sim_command command;
     uint64_t start_call;
     uint64_t action;            /* see script_actions.h */
-    struct sim_program program; /* output is copied to texts */
+    struct sim_program program; /* its output points into texts, until the run begins */
     bool read[PROCESS_STREAMS];
     uint64_t token;
     /* Earlier of the two deadlines below, on the host's clock, or NEVER. */
@@ -128,6 +129,7 @@ static void reply_exit_status(struct child *c, uint64_t call)
 {
     struct buffer result = {0};
     write_i64(&result, c->status);
+    script_actions_set_status(c->exec->process->options.actions, c->action, c->status);
     script_actions_on_reply(c->exec->process->options.actions, c->action, ERR_OK);
     send_reply(c->exec, call, ERR_OK, NULL, &result);
 }
@@ -239,19 +241,72 @@ static void on_deadline(void *ctx, uint64_t key)
     }
 }
 
-static void on_handler_result(void *ctx, const struct sim_program *result)
+static struct call_fault get_fault(const struct child *c)
+{
+    return script_actions_fault(c->exec->process->options.actions, c->action);
+}
+
+/* Sets the output and the end of a run from the mock's definition or from the result of its
+ * handler. */
+static void apply_result(void *ctx, const struct sim_program *result)
 {
     struct child *c = ctx;
+    const struct call_fault fault = get_fault(c);
+    const uint64_t now_us = world_now_us(get_world(c->exec));
+    uint64_t end_us =
+        result->forever ? NEVER : now_us + sim_span_sample(result->run, &c->exec->rng);
+    struct bytes output = result->output;
+    int code = result->code;
+    if (fault.kind == CALL_FAULT_PARTIAL) {
+        output.size /= 2;
+        end_us = min_u64(end_us, now_us + fault.delay_us);
+        code = fault.status;
+    } else if (fault.kind == CALL_FAULT_SLOW && end_us != NEVER) {
+        end_us += fault.delay_us;
+    }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
+        /* The result may point into the previous text. */
+        const struct slice text = slice_copy(i == PROCESS_STDOUT ? output : result->errors);
         slice_close(&c->texts[i]);
-        c->texts[i] = slice_copy(i == PROCESS_STDOUT ? result->output : result->errors);
+        c->texts[i] = text;
         serve_reader(c, (enum process_stream)i);
     }
-    uint64_t end_us =
-        world_now_us(get_world(c->exec)) + sim_span_sample(result->run, &c->exec->rng);
-    if (!result->forever && end_us < c->end_us) {
-        schedule_exit(c, end_us, result->code);
+    if (end_us < c->end_us) {
+        schedule_exit(c, end_us, code);
     }
+}
+
+static void begin_run(struct child *c)
+{
+    struct sim_process *p = c->exec->process;
+    const struct call_fault fault = get_fault(c);
+    c->state = CHILD_RUNNING;
+    c->has_started = true;
+    c->run = sim_process_begin_run(p, &c->command, c->token);
+    c->end_us = NEVER;
+    if (fault.kind == CALL_FAULT_ERROR) {
+        apply_result(c, &(struct sim_program){
+                            .run = {.min_us = fault.delay_us, .max_us = fault.delay_us + 1},
+                            .code = fault.status,
+                            .errors = bytes_of_string("simulated failure\n")});
+    } else if (c->program.handler.submit == NULL) {
+        apply_result(c, &c->program);
+    } else {
+        sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->command.argv,
+                                  (struct sim_run_waiter){.resume = apply_result, .ctx = c});
+    }
+    script_actions_on_effect(p->options.actions, c->action);
+    arm_deadline(c);
+}
+
+static void refuse_start(struct child *c)
+{
+    struct errmsg errmsg;
+    err_format(&errmsg, ERR_NOT_FOUND, "cannot run %s: No such file or directory",
+               c->command.argv[0]);
+    c->state = CHILD_EXITED;
+    script_actions_on_reply(c->exec->process->options.actions, c->action, ERR_NOT_FOUND);
+    reply_error(c->exec, c->start_call, ERR_NOT_FOUND, errmsg.text);
 }
 
 static void on_spawn(void *ctx, uint64_t key)
@@ -269,25 +324,14 @@ static void on_spawn(void *ctx, uint64_t key)
                     leased ? "the required lock was lost" : "the lease has expired");
         return;
     }
-    uint64_t now_us = world_now_us(p->world);
-    c->state = CHILD_RUNNING;
-    c->has_started = true;
-    c->run = sim_process_begin_run(p, &c->command, c->token);
-    const struct sim_run *run = sim_programs_run(p->options.programs, c->run);
-    c->end_us = NEVER;
-    if (!c->program.forever) {
-        schedule_exit(c, now_us + sim_span_sample(c->program.run, &exec->rng), c->program.code);
+    if (get_fault(c).kind == CALL_FAULT_REFUSE) {
+        refuse_start(c);
+        return;
     }
-    sim_programs_call_handler(p->options.programs, c->run, &c->program.handler, c->command.argv,
-                              (struct sim_run_waiter){.resume = on_handler_result, .ctx = c});
-    script_actions_on_effect(p->options.actions, c->action);
-    arm_deadline(c);
+    begin_run(c);
     struct buffer result = {0};
-    write_u64(&result, run->number);
+    write_u64(&result, sim_programs_run(p->options.programs, c->run)->number);
     send_reply(exec, c->start_call, ERR_OK, NULL, &result);
-    for (int i = 0; i < PROCESS_STREAMS; i++) {
-        serve_reader(c, (enum process_stream)i);
-    }
 }
 
 /* port operations */
@@ -397,6 +441,8 @@ static void port_start(void *ctx, uint64_t call, uint64_t id, const struct proce
         p->options.actions, (struct script_action_origin){exec->host, p->options.host}, spec->argv);
     c->texts[PROCESS_STDOUT] = slice_copy(program->output);
     c->texts[PROCESS_STDERR] = slice_copy(program->errors);
+    c->program.output = slice_bytes(c->texts[PROCESS_STDOUT]);
+    c->program.errors = slice_bytes(c->texts[PROCESS_STDERR]);
     world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
                 timer_key(c));
 }
@@ -594,6 +640,20 @@ void sim_exec_resume(struct sim_exec *exec)
     LIST_FOREACH (c, &exec->children, link) {
         if (c->state == CHILD_STARTING) {
             world_after(get_world(exec), 0, on_spawn, exec->process, timer_key(c));
+        }
+    }
+}
+
+void sim_exec_fail_runs(struct sim_process *p, const char *name)
+{
+    struct sim_exec *exec = sim_scripts_exec(p->scripts);
+    if (exec == NULL) {
+        return;
+    }
+    struct child *c;
+    LIST_FOREACH (c, &exec->children, link) {
+        if (c->state == CHILD_RUNNING && strcmp(c->command.argv[0], name) == 0) {
+            schedule_exit(c, world_now_us(get_world(exec)), EXIT_FAILURE);
         }
     }
 }

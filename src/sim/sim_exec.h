@@ -18,6 +18,8 @@ void sim_exec_set_host(struct sim_exec *exec, struct script_host *host);
 const struct process_port *sim_exec_port(const struct sim_exec *exec);
 /* Starts the programs that the node could not start while it was paused. */
 void sim_exec_resume(struct sim_exec *exec);
+/* Makes the running instances of a program exit with status 1, except for cleanup commands. */
+void sim_exec_fail_runs(struct sim_process *p, const char *name);
 /* Kills all child processes when the node crashes or stops. */
 void sim_exec_kill_all(struct sim_exec *exec);
 void sim_exec_free(struct sim_exec *exec);

@@ -30,6 +30,7 @@ struct job {
     struct executor_job job;
     struct sim_files *files;
     uint64_t call;
+    uint64_t action; /* see script_actions.h */
     enum files_operation operation;
     char *path;
     struct slice data;
@@ -283,7 +284,12 @@ static enum err run_operation(struct job *job)
 static void run(struct executor_job *executor_job)
 {
     struct job *job = (struct job *)executor_job;
-    job->err = run_operation(job);
+    const struct script_actions *actions = job->files->process->options.actions;
+    if (script_actions_fault(actions, job->action).kind != CALL_FAULT_ERROR) {
+        job->err = run_operation(job);
+    } else {
+        job->err = job->operation == FILES_WRITE ? ERR_NO_SPACE : ERR_IO;
+    }
 }
 
 static void job_free(struct job *job)
@@ -315,7 +321,10 @@ static void on_finished(void *ctx, struct executor_job *executor_job, uint64_t o
     world_mix(f->process->world, job->call, (uint64_t)job->err);
     if (job->err != ERR_OK) {
         buffer_add_format(&message, "%s: %s", job->path, describe_error(job));
+    } else {
+        script_actions_on_effect(f->process->options.actions, job->action);
     }
+    script_actions_on_reply(f->process->options.actions, job->action, job->err);
     script_host_reply(f->host, job->call, job->err,
                       job->err != ERR_OK ? buffer_text(&message) : NULL,
                       slice_copy(buffer_bytes(&job->result)));
@@ -366,6 +375,9 @@ static void port_submit(void *ctx, uint64_t call, const struct files_request *re
     job->files = f;
     job->job.run = run;
     job->call = call;
+    job->action = script_actions_begin_file(
+        f->process->options.actions,
+        (struct script_action_origin){f->host, f->process->options.host}, request);
     job->operation = request->operation;
     job->path = alloc_string(request->path);
     job->data = slice_copy(request->data);

@@ -6,6 +6,7 @@
 #include <sys/queue.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "script/script.h"
 #include "sim/http_servers.h"
 #include "sim/process/internal.h"
@@ -33,9 +34,9 @@ struct exchange {
     struct sim_http_flight *flight; /* NULL once sent */
     uint64_t received;              /* request number assigned on arrival */
     size_t reply_bytes_max;
-    uint64_t timeout_us; /* true time */
+    uint64_t called_us, timeout_us; /* true time */
     /* First step deferred while the process is paused. */
-    enum step { STEP_NONE, STEP_SEND, STEP_REPLY, STEP_BREAK, STEP_TIMEOUT } deferred;
+    enum step { STEP_NONE, STEP_SEND, STEP_REFUSE, STEP_REPLY, STEP_BREAK, STEP_TIMEOUT } deferred;
     LIST_ENTRY(exchange) link;
 };
 
@@ -115,6 +116,8 @@ static void reply(struct exchange *x)
         finish_exchange(x, ERR_TOO_LARGE, "response exceeds max_body", NULL);
     } else {
         http_servers_mark_delivered(servers, x->received);
+        script_actions_set_status(x->http->process->options.actions, x->action,
+                                  http_servers_received(servers, x->received)->status);
         finish_exchange(x, ERR_OK, NULL, &out);
     }
     buffer_close(&out);
@@ -127,6 +130,7 @@ static void schedule(struct exchange *x, uint64_t time_us, world_fn fn)
     world_at(get_world(x->http), time_us, fn, x->http->process, timer_key(x));
 }
 
+static void on_refusal(void *ctx, uint64_t key);
 static void on_reply(void *ctx, uint64_t key);
 static void on_disconnect(void *ctx, uint64_t key);
 
@@ -147,7 +151,7 @@ static void on_arrival(void *ctx, uint64_t arg)
         }
         script_actions_on_effect(p->options.actions, f->action);
     }
-    if (script_actions_loss(p->options.actions, f->action) == ACTION_LOSS_REPLY) {
+    if (script_actions_fault(p->options.actions, f->action).kind == CALL_FAULT_LOSE_REPLY) {
         x = NULL; /* The exchange will time out. */
     }
     if (x != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
@@ -158,24 +162,51 @@ static void on_arrival(void *ctx, uint64_t arg)
     flight_free(f);
 }
 
-static void run_step(struct exchange *x, enum step step)
+static void refuse(struct exchange *x)
+{
+    finish_exchange(x, ERR_UNREACHABLE,
+                    "cannot connect: connection refused by the scenario's server", NULL);
+}
+
+static void send_request(struct exchange *x)
 {
     struct sim_http_flight *f = x->flight;
+    const struct call_fault fault = script_actions_fault(f->process->options.actions, x->action);
+    const uint64_t now_us = world_now_us(get_world(x->http));
+    if (fault.kind == CALL_FAULT_LOSE_REQUEST) {
+        return; /* The exchange will time out. */
+    }
+    if (f->outcome == HTTP_CONNECT_FAILED) {
+        refuse(x);
+        return;
+    }
+    if (fault.kind == CALL_FAULT_REFUSE) {
+        schedule(x, now_us + fault.delay_us, on_refusal);
+        return;
+    }
+    if (fault.kind == CALL_FAULT_ERROR) {
+        f->outcome = HTTP_ERROR;
+        f->request.error_status = fault.status;
+    }
+    /* A slow reply must stay within the timeout, which includes the time to connect. */
+    const uint64_t delayed_us = x->called_us + fault.delay_us;
+    uint64_t arrival_us = now_us + f->reply_us / 2;
+    if (fault.kind == CALL_FAULT_LATE) {
+        arrival_us = max_u64(arrival_us, delayed_us);
+    }
+    f->reply_us = max_u64(now_us + f->reply_us, delayed_us);
+    x->flight = NULL;
+    world_at(get_world(x->http), arrival_us, on_arrival, f, 0);
+}
+
+static void run_step(struct exchange *x, enum step step)
+{
     switch (step) {
     case STEP_SEND:
-        if (script_actions_loss(x->http->process->options.actions, x->action) ==
-            ACTION_LOSS_REQUEST) {
-            return; /* The exchange will time out. */
-        }
-        if (f->outcome == HTTP_CONNECT_FAILED) {
-            finish_exchange(x, ERR_UNREACHABLE,
-                            "cannot connect: connection refused by the scenario's server", NULL);
-            return;
-        }
-        x->flight = NULL;
-        f->reply_us += world_now_us(get_world(x->http));
-        world_after(get_world(x->http), (f->reply_us - world_now_us(get_world(x->http))) / 2,
-                    on_arrival, f, 0);
+        send_request(x);
+        return;
+    case STEP_REFUSE:
+        refuse(x);
         return;
     case STEP_REPLY:
         reply(x);
@@ -205,6 +236,11 @@ static void step(struct sim_process *p, uint64_t key, enum step what)
 static void on_send(void *ctx, uint64_t key)
 {
     step(ctx, key, STEP_SEND);
+}
+
+static void on_refusal(void *ctx, uint64_t key)
+{
+    step(ctx, key, STEP_REFUSE);
 }
 
 static void on_reply(void *ctx, uint64_t key)
@@ -300,7 +336,8 @@ static void request(void *ctx, uint64_t call, const struct http_spec *spec)
     x->number = ++http->numbers;
     x->call = call;
     x->action = script_actions_begin_http(
-        p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec);
+        p->options.actions, (struct script_action_origin){http->host, p->options.host}, spec,
+        rule->url);
     x->reply_bytes_max = spec->reply_bytes_max;
     LIST_INSERT_HEAD(&http->exchanges, x, link);
     x->flight = flight_new(x, url, spec);
@@ -313,6 +350,7 @@ static void request(void *ctx, uint64_t call, const struct http_spec *spec)
         x->flight->reply_us = latency_us - connect_us; /* relative to the send time */
         schedule(x, now_us + connect_us, on_send);
     }
+    x->called_us = now_us;
     x->timeout_us = now_us + spec->timeout_us;
     schedule(x, x->timeout_us, on_timeout);
 }

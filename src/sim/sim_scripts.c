@@ -183,10 +183,10 @@ static void on_lost_call_due(void *ctx, uint64_t action)
 
 /* Returns true, and schedules the timeout, if the request has this kind of loss. */
 static bool apply_loss(struct sim_scripts *s, const struct recorded_request *r,
-                       enum script_action_loss loss)
+                       enum call_fault_kind loss)
 {
     struct sim_process *p = s->process;
-    if (r == NULL || script_actions_loss(p->options.actions, r->action) != loss) {
+    if (r == NULL || script_actions_fault(p->options.actions, r->action).kind != loss) {
         return false;
     }
     const struct script_action *a = script_actions_at(p->options.actions, r->action);
@@ -205,7 +205,7 @@ static bool accepts_reply(void *ctx, uint64_t id, enum err err)
     if (err == ERR_OK) {
         script_actions_on_effect(s->process->options.actions, r->action);
     }
-    if (apply_loss(s, r, ACTION_LOSS_REPLY)) {
+    if (apply_loss(s, r, CALL_FAULT_LOSE_REPLY)) {
         return false;
     }
     complete_recorded(s, r, err);
@@ -246,7 +246,7 @@ void sim_scripts_drain(struct sim_scripts *s)
 {
     struct script_request *next;
     while (s != NULL && (next = queue_pop(&s->requests)) != NULL) {
-        if (apply_loss(s, find_recorded(s, next->id), ACTION_LOSS_REQUEST)) {
+        if (apply_loss(s, find_recorded(s, next->id), CALL_FAULT_LOSE_REQUEST)) {
             script_request_free(next);
         } else {
             node_script_request(s->process->node, next);

@@ -91,7 +91,7 @@ static void free_socket(struct sim_socket *s)
 /* ---- from the scripts to the servers --------------------------------------------------------- */
 
 static void notify_server(const struct sim_socket *s, const char *event, struct bytes data,
-                          enum script_action_loss loss)
+                          struct call_fault fault)
 {
     struct sim_process *p = s->all->process;
     const struct mock_handler *handler = &p->socket_handler;
@@ -99,12 +99,13 @@ static void notify_server(const struct sim_socket *s, const char *event, struct 
         return;
     }
     struct buffer input = {0};
-    write_map(&input, 4);
+    write_map(&input, 5);
     write_text_field(&input, "event", event);
     write_text(&input, "data");
     write_bin(&input, data);
     write_bool_field(&input, "is_datagram", s->is_datagram);
-    write_text_field(&input, "loss", script_action_loss_name(loss));
+    write_text_field(&input, "fault", call_fault_name(fault.kind));
+    write_u64_field(&input, "delay_ms", fault.delay_us / 1000);
     world_mix_bytes(p->world, buffer_bytes(&input));
     handler->submit(handler->ctx, &(struct mock_call){.handler_id = handler->id,
                                                       .number = s->number,
@@ -134,13 +135,14 @@ static void depart(struct departure *d)
     struct script_actions *actions = s->all->process->options.actions;
     /* Not every send gets a reply, so the next step also ends the previous action. */
     if (d->action != 0 || d->is_last) {
-        bool was_lost = script_actions_loss(actions, s->action) != ACTION_LOSS_NONE;
+        bool was_lost = script_actions_fault(actions, s->action).kind != CALL_FAULT_NONE;
         finish_action(s, was_lost ? ERR_TIMEOUT : ERR_OK);
         s->action = d->action;
     }
-    enum script_action_loss loss = script_actions_loss(actions, d->action);
-    notify_server(s, d->event, slice_bytes(d->data), loss);
-    if (loss != ACTION_LOSS_REQUEST) {
+    const struct call_fault fault = script_actions_fault(actions, d->action);
+    notify_server(s, d->event, slice_bytes(d->data), fault);
+    if (fault.kind != CALL_FAULT_LOSE_REQUEST && fault.kind != CALL_FAULT_REFUSE &&
+        fault.kind != CALL_FAULT_LATE) {
         script_actions_on_effect(actions, d->action);
     }
     if (d->is_last) {
@@ -416,7 +418,7 @@ void sim_sockets_free(struct sim_sockets *all, bool is_graceful)
     }
     for (struct sim_socket *s = LIST_FIRST(&all->sockets), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        notify_server(s, "reset", (struct bytes){0}, ACTION_LOSS_NONE);
+        notify_server(s, "reset", (struct bytes){0}, (struct call_fault){0});
         free_socket(s);
     }
     free(all);

@@ -14,9 +14,21 @@ local listeners = {} -- a list of functions for each observed cluster
 function actions.observe(c)
   if listeners[c] then return end
   listeners[c] = {}
-  local handler = mocks.register(c, function(node, action, number)
-    action.node, action.number, action.time_ms = node.id, number, core.now_ms()
-    if action.error == "" then action.error = nil end
+  local pending = {} -- by number, metatables that give the later points the fields of the first
+  local handler = mocks.register_inline(c, function(node, action, number)
+    if action.kind then
+      action.node, action.number = node.id, number
+      if action.mock == "" then action.mock = nil end
+      pending[number] = { __index = action }
+    elseif pending[number] then
+      if action.error == "" then action.error = nil end
+      if action.status == 0 then action.status = nil end
+      setmetatable(action, pending[number])
+    else
+      return
+    end
+    if action.point == "after" then pending[number] = nil end
+    action.time_ms = core.now_ms()
     for _, listener in ipairs(listeners[c]) do listener(action) end
   end)
   core.notify("cluster_observe_actions", c.number, handler)

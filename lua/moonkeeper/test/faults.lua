@@ -95,8 +95,8 @@ faults.KINDS = {
   redeploy = { verb = "had its apps redeployed", layer = "apps",
     inject = function(c, node) apps.redeploy(c, node) end },
 
-  lose_request = { verb = "lost the request", loses = "request", can_hit = can_be_lost },
-  lose_reply = { verb = "lost the reply to", loses = "reply", can_hit = can_be_lost },
+  lose_request = { verb = "lost the request", loses = "lose_request", can_hit = can_be_lost },
+  lose_reply = { verb = "lost the reply to", loses = "lose_reply", can_hit = can_be_lost },
 
   reset = { verb = "had its connection reset after", loses = "reset",
     can_hit = function(action) return action.is_stream end },

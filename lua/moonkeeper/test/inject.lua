@@ -19,7 +19,7 @@ local inject = {}
 
 local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth = "number",
   point = { "before", "effect", "after" },
-  kind = { "http", "socket", "program", "read", "write", "message", "acquire", "release" } }
+  kind = { "http", "socket", "program", "file", "read", "write", "message", "acquire", "release" } }
 
 local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", for_ms = "number",
   by_ms = "number", heal_at = "table", interval = "number" } -- `interval` matters only in a schedule.
@@ -97,7 +97,7 @@ end
 -- Returns false if the action cannot be lost.
 local function try_lose(self, kind, action)
   if not kind.can_hit(action) then return false end
-  core.notify("cluster_lose", self.cluster.number, action.number, kind.loses)
+  core.notify("cluster_fault_call", self.cluster.number, action.number, kind.loses, 0, 0)
   activate(self, self.cluster.members[action.node], action)
   core.sleep(action.timeout_ms + 1) -- The script has then received the error.
   return true

@@ -11,6 +11,13 @@ function mocks.register(c, fn)
   return #handlers
 end
 
+-- Like register, for a function that never waits and therefore needs no task.
+function mocks.register_inline(c, fn)
+  local id = mocks.register(c, fn)
+  handlers[id].is_inline = true
+  return id
+end
+
 -- If a cluster is closed while a handler is waiting, the handler's remaining requests fail. Such errors
 -- are ignored.
 local function run_handler(id, number, node_id, input)
@@ -24,7 +31,11 @@ end
 function mocks.serve()
   while true do
     for _, call in ipairs(assert(core.request "mock_calls")) do
-      core.spawn_in_scope(run_handler, table.unpack(call))
+      if handlers[call[1]].is_inline then
+        run_handler(table.unpack(call))
+      else
+        core.spawn_in_scope(run_handler, table.unpack(call))
+      end
     end
   end
 end

@@ -1,6 +1,6 @@
 -- c:tcp_server and c:udp_server: the far end of the simulated sockets (src/sim/sim_sockets.h).
 --
--- The faults that tests aim at sockets are applied here. An event that a fault has hit names the loss.
+-- The faults that tests aim at sockets are applied here. An event that a fault has hit names it.
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
@@ -18,7 +18,8 @@ local function closed_error() return core.error("unreachable", "the socket is cl
 -- ---- connections ---------------------------------------------------------------------------------
 
 -- A connection is the server's end of a socket. `ending` is the error that follows the unread chunks.
--- is_deaf and is_mute mean that the network drops everything to and from the server.
+-- is_deaf and is_mute mean that the network drops everything to and from the server. Replies are held back
+-- until slow_until_ms, and `held` lists the events that are stuck behind a late one.
 local Connection = { __name = "connection" }
 Connection.__index = Connection
 
@@ -36,7 +37,7 @@ end
 local function wait_for_network(self)
   local latency_ms = self.server.latency_ms
   if type(latency_ms) == "table" then latency_ms = math.random(latency_ms[1], latency_ms[2]) end
-  core.sleep(latency_ms)
+  core.sleep(math.max(latency_ms, self.slow_until_ms - core.now_ms()))
 end
 
 local function end_input(self, err)
@@ -110,30 +111,47 @@ function stream_events.shutdown(self) end_input(self, closed_error()) end
 
 stream_events.close = stream_events.shutdown
 
-local function on_datagram(self, data, loss)
-  if loss == "request" or self.server:refuses(self.node) then return end
-  for _, reply in ipairs { self.server.handle(self.node, data) } do
+local function on_datagram(self, message)
+  if message.fault == "late" then core.sleep(message.delay_ms) end
+  if message.fault == "lose_request" or self.server:refuses(self.node) then return end
+  for _, reply in ipairs { self.server.handle(self.node, message.data) } do
     if type(reply) ~= "string" or #reply > DATAGRAM_BYTES_MAX then
       expect.usage_error("udp_server: a reply must be a string of at most " .. DATAGRAM_BYTES_MAX .. " bytes")
     end
     wait_for_network(self)
-    if loss ~= "reply" then deliver(self, "data", reply) end
+    if message.fault == "slow" then core.sleep(message.delay_ms) end
+    if message.fault ~= "lose_reply" then deliver(self, "data", reply) end
   end
 end
 
 -- TCP delivers in order, so everything that follows a lost segment is stuck behind it.
 local function on_stream_event(self, message)
-  self.is_deaf = self.is_deaf or message.loss == "request"
-  self.is_mute = self.is_mute or self.is_deaf or message.loss == "reply"
-  self.cuts_reply = self.cuts_reply or message.loss == "partial"
+  self.is_deaf = self.is_deaf or message.fault == "lose_request"
+  self.is_mute = self.is_mute or self.is_deaf or message.fault == "lose_reply"
+  self.cuts_reply = self.cuts_reply or message.fault == "partial"
   if message.event == "reset" or self.is_deaf and message.event == "close" then
     self.is_gone = true
     return end_input(self, core.error("unreachable", "the connection was reset"))
   end
   if self.is_deaf then return end
-  if message.loss ~= "reset" then return stream_events[message.event](self, message.data) end
+  if message.fault == "slow" then self.slow_until_ms = core.now_ms() + message.delay_ms end
+  if message.fault == "refuse" then
+    self.is_deaf = true
+    core.sleep(message.delay_ms)
+    return fail(self, message.event == "connect" and "connection refused" or "connection reset by peer")
+  end
+  if message.fault ~= "reset" then return stream_events[message.event](self, message.data) end
   if message.event == "data" then stream_events.data(self, message.data) end
   self:reset()
+end
+
+local function receive_in_order(self, message)
+  if self.held then return table.insert(self.held, message) end
+  if message.fault ~= "late" then return on_stream_event(self, message) end
+  self.held = { message }
+  core.sleep(message.delay_ms)
+  for _, held in ipairs(self.held) do on_stream_event(self, held) end
+  self.held = nil
 end
 
 local function on_event(network, node, message, number)
@@ -141,7 +159,7 @@ local function on_event(network, node, message, number)
   local protocol = message.is_datagram and "udp" or "tcp"
   if message.event == "connect" then
     network.connections[key] = setmetatable({ node = node, number = number, address = message.data,
-      server = network[protocol][message.data], chunks = {}, changed = task.event(),
+      server = network[protocol][message.data], chunks = {}, changed = task.event(), slow_until_ms = 0,
       reader = new_reader(fetch, math.maxinteger // 2) }, Connection)
   end
   local self = network.connections[key]
@@ -150,9 +168,9 @@ local function on_event(network, node, message, number)
   if not self.server then
     return fail(self, ("the scenario has no such server (c:%s_server)"):format(protocol))
   end
-  if not message.is_datagram then return on_stream_event(self, message) end
+  if not message.is_datagram then return receive_in_order(self, message) end
   if message.event == "connect" then return deliver(self, "accept") end
-  if message.event == "data" then return on_datagram(self, message.data, message.loss) end
+  if message.event == "data" then return on_datagram(self, message) end
 end
 
 -- ---- servers -------------------------------------------------------------------------------------

@@ -39,7 +39,9 @@ void action_disk(struct test_request *a);
 /* ---- explore.c ----------------------------------------------------------------------- */
 
 void action_observe_actions(struct test_request *a);
-void action_lose(struct test_request *a);
+void action_fault_call(struct test_request *a);
+void action_fail_runs(struct test_request *a);
+void action_mark(struct test_request *a);
 void action_faults(struct test_request *a);
 void action_exploration(struct test_request *a);
 void action_extend(struct test_request *a);

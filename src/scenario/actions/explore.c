@@ -25,8 +25,8 @@ void action_observe_actions(struct test_request *a)
     }
 }
 
-/* cluster_lose [cluster, action, script_action_loss_name()] */
-void action_lose(struct test_request *a)
+/* cluster_fault_call [cluster, action, call_fault_name(), delay_ms, status] */
+void action_fault_call(struct test_request *a)
 {
     struct script_actions *actions = require_actions(a);
     if (actions == NULL) {
@@ -34,15 +34,34 @@ void action_lose(struct test_request *a)
     }
     uint64_t number = read_u64(&a->params);
     struct bytes name = read_str_or_bin(&a->params, TEST_REQUEST_NAME_MAX);
-    enum script_action_loss loss = ACTION_LOSS_REQUEST;
-    while (loss < ACTION_LOSSES && !bytes_is(name, script_action_loss_name(loss))) {
-        loss++;
+    struct call_fault fault = {.delay_us = read_ms_as_us(&a->params)};
+    fault.status = (int)read_u32_max(&a->params, INT32_MAX);
+    while (fault.kind < CALL_FAULT_KINDS && !bytes_is(name, call_fault_name(fault.kind))) {
+        fault.kind++;
     }
-    if (loss < ACTION_LOSSES && script_actions_lose(actions, number, loss)) {
+    if (fault.kind < CALL_FAULT_KINDS && script_actions_set_fault(actions, number, fault)) {
         test_request_reply_nil(a);
     } else {
-        test_request_fail(a, ERR_INVALID, "the action cannot be lost");
+        test_request_fail(a, ERR_INVALID, "no such action or fault");
     }
+}
+
+/* node_fail_runs [cluster, node, program] */
+void action_fail_runs(struct test_request *a)
+{
+    if (require_actions(a) != NULL) {
+        char name[TEST_REQUEST_NAME_MAX];
+        test_request_next_text(a, name, sizeof name);
+        a->cluster->target->vtable->fail_runs(a->cluster->target, a->node, name);
+        test_request_reply_nil(a);
+    }
+}
+
+/* cluster_mark [cluster, node, label, is_start, time_ms]: starts or ends a period on the report page,
+ * which gets it from the recorded requests. Node 0 stands for an outage of the work. */
+void action_mark(struct test_request *a)
+{
+    test_request_reply_nil(a);
 }
 
 static void replace(struct buffer *out, struct bytes contents)

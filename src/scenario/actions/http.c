@@ -82,7 +82,7 @@ static bool parse_server_option(struct reader *r, struct bytes key, void *ctx)
     return true;
 }
 
-/* cluster_http_server [cluster, url, options, handler?] */
+/* cluster_http_server [cluster, url, options, handler?] -> the normalized URL */
 void action_http_server(struct test_request *a)
 {
     struct target *t = a->cluster->target;
@@ -102,7 +102,9 @@ void action_http_server(struct test_request *a)
             o.rule.fields = buffer_bytes(&o.fields);
             o.rule.handler = action_next_handler(a);
             http_servers_define(t->vtable->http_servers(t), &o.rule);
-            test_request_reply_nil(a);
+            struct buffer out = {0};
+            write_text(&out, o.rule.url);
+            test_request_reply_buffer(a, &out);
         }
     }
     buffer_close(&o.fields);

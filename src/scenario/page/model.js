@@ -12,7 +12,13 @@
 //   isBackground Hidden by default.
 //   isBlamed     The failure message mentions its time.
 
-const ROWS = ["Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Messages", "Writes", "Reads", "Log"];
+const ROWS = ["Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Files", "Messages", "Writes", "Reads", "Log"];
+
+// By the names in sim/script_actions.c.
+const CALL_FAULTS = {
+  lose_request: "request lost", lose_reply: "reply lost", reset: "reset", partial: "cut off", refuse: "refused",
+  error: "injected", slow: "slow", late: "request late",
+};
 
 const formatTime = (us) => (us / 1e6).toFixed(6);
 
@@ -117,7 +123,7 @@ class Model {
   // ---- the test ----
 
   addFaults(requests) {
-    const pauses = new Map();
+    const [pauses, periods] = [new Map(), new Map()];
     const links = new Links(this);
     for (const [index, [start, method, [, node, ...args]]] of requests.entries()) {
       const place = { node, row: "Faults", kind: "fault", start };
@@ -130,6 +136,11 @@ class Model {
           pauses.set(node, this.add({ ...place, kind: "paused", end, label: "paused" }));
         }
         if (!args[0]) pauses.delete(node);
+      } else if (method === "cluster_mark") {
+        const [label, isStart, ms] = args;
+        const [key, time] = [`${node} ${label}`, Math.round(ms * 1000)];
+        if (isStart) periods.set(key, this.begin({ ...place, start: time, label }));
+        else if (periods.has(key)) periods.get(key).end = time;
       } else if (method === "cluster_cut") {
         links.set(node, args[0], args[1]);
       } else if (method === "cluster_heal") {
@@ -181,17 +192,16 @@ class Model {
   addCall(action, isBackground) {
     const [row, kind] = {
       http: ["HTTP", "http"], program: ["Programs", "program"], message: ["Messages", "http"],
-      socket: ["Sockets", "http"], write: ["Writes", "write"], read: ["Reads", "read"],
+      socket: ["Sockets", "http"], file: ["Files", "program"], write: ["Writes", "write"], read: ["Reads", "read"],
     }[action.kind];
     const label = `${action.call} ${action.subject}`.trim();
     const end = action.returned || this.exitAfter(action.node, action.called);
     const isAbandoned = !action.returned && end < this.end;
-    const loss = { request: "request lost", reply: "reply lost", reset: "reset", partial: "reply cut off" };
-    const outcome = [loss[action.loss], action.error, isAbandoned && "no reply"]
+    const outcome = [CALL_FAULTS[action.fault], action.error, isAbandoned && "no reply"]
       .filter(Boolean).join(", ");
     return this.add({
       node: action.node, row, kind, start: action.called, effect: action.effect || undefined, end, label,
-      short: label.replace(/ https?:\/\/[^/]*/, " "), outcome, isError: outcome !== "", isLost: action.loss !== "",
+      short: label.replace(/ https?:\/\/[^/]*/, " "), outcome, isError: outcome !== "", hasFault: action.fault !== "",
       isBackground, ...describeSite(action),
     });
   }
@@ -235,7 +245,7 @@ class Model {
   // Parses the lines "SECONDS TEXT" of the fault list. Their times are rounded to milliseconds, so they are
   // replaced by that of the nearest fault on the timeline.
   locateFaults(text) {
-    const faults = this.items.filter((item) => item.row === "Faults" || item.isLost);
+    const faults = this.items.filter((item) => item.row === "Faults" || item.hasFault);
     return text.split("\n").filter(Boolean).map((line) => {
       const [, seconds, label] = line.match(/^ *([\d.]*) *(.*)/);
       const listed = seconds * 1e6;
@@ -298,8 +308,8 @@ function groupBy(items, keyOf) {
   return groups;
 }
 
-function parseAction([node, kind, call, subject, app, line, callers, called, effect, returned, error, loss]) {
-  return { node, kind, call, subject, app, line, callers, called, effect, returned, error, loss };
+function parseAction([node, kind, call, subject, app, line, callers, called, effect, returned, error, fault]) {
+  return { node, kind, call, subject, app, line, callers, called, effect, returned, error, fault };
 }
 
 function describeSite(action) {

@@ -6,6 +6,7 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "scenario/sim/internal.h"
+#include "sim/sim_exec.h"
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
 
@@ -40,6 +41,11 @@ void target_sim_program(struct target *target, const struct target_program *p)
 {
     const struct sim_program program = convert_program(p);
     sim_programs_define(cluster_programs(target_sim_of(target)->cluster), &program);
+}
+
+void target_sim_fail_runs(struct target *target, uint32_t node, const char *name)
+{
+    sim_exec_fail_runs(target_sim_process(target_sim_of(target), node), name);
 }
 
 void target_sim_allow_user(struct target *target, uint32_t node, const char *user, bool is_allowed)

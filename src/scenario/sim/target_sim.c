@@ -247,6 +247,7 @@ static const struct target_vtable sim_vtable = {
     .program = target_sim_program,
     .allow_user = target_sim_allow_user,
     .program_result = target_sim_program_result,
+    .fail_runs = target_sim_fail_runs,
     .programs = target_sim_programs,
     .actions = sim_actions,
     .serve_sockets = sim_serve_sockets,

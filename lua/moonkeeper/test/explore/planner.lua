@@ -29,7 +29,7 @@ local FAULT_WEIGHTS = {
   heal = { effect = 1, after = 2 },
 }
 local KIND_WEIGHTS = { http = 1.5, socket = 1.5, program = 1.5, write = 1, message = 1, read = 0.7,
-  acquire = 0.7, release = 0.5, time = 1 }
+  file = 0.7, acquire = 0.7, release = 0.5, time = 1 }
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
 -- has probably never been tested.
