@@ -9,6 +9,7 @@ local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit o
 local config = {}
 
 local current = core.config()
+current[names.HIDDEN_SETTING] = nil
 local declared_schema, has_handler
 
 local function lookup(path)
@@ -261,6 +262,7 @@ function config.on_change(fn)
   if has_handler then error("an application can call mk.config.on_change or reconcile only once", 2) end
   has_handler = true
   core.on_reconfigure(function(values)
+    values[names.HIDDEN_SETTING] = nil
     local problem = declared_schema and validate(values, declared_schema)
     if problem then error(problem, 0) end
     if fn(values, current) == false then return false end

@@ -1,6 +1,9 @@
 -- Validation of option and field names, with spelling suggestions.
 local names = {}
 
+--- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any schema.
+names.HIDDEN_SETTING = "mk.revision"
+
 -- Returns the Levenshtein distance between two strings.
 local function distance(a, b)
   local row = {}

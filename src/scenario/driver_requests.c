@@ -54,7 +54,7 @@ static const struct {
     {"cluster_events", action_events, CLUSTER},
     {"cluster_check", action_check, CLUSTER},
     {"cluster_trace", action_trace, CLUSTER},
-    {"node_alive", action_alive, NODE},
+    {"node_process", action_process, NODE},
     {"node_fail_runs", action_fail_runs, NODE},
     {"node_http", action_http, NODE},
     {"node_serve_sockets", action_serve_sockets, NODE},

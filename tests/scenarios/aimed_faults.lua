@@ -252,7 +252,7 @@ t.describe("inject", function()
       ["nth must be"] = { fault = "crash", at = "a.lua", nth = 0 },
       ["nth and point require"] = { fault = "crash", point = "before" },
       ["accepts no point"] = { fault = "lose_reply", at = "a.lua", point = "after" },
-      ["neither for_ms nor heal_at"] = { fault = "transfer", for_ms = 1 },
+      ["accepts no for_ms"] = { fault = "transfer", for_ms = 1 },
       ["requires by_ms"] = { fault = "clock_step" },
       ["only to clock_step"] = { fault = "crash", by_ms = 1 },
       ["non%-negative"] = { fault = "crash", delay_ms = -1 },

@@ -109,6 +109,13 @@ function actions.describe(action)
   return text
 end
 
+--- Returns a text such as "timeout" or "status 503" if the action has ended without success.
+function actions.describe_failure(action)
+  local status = action.status
+  if not status or action.kind == "http" and status < 400 then return action.error end
+  return status < 0 and "signal " .. -status or "status " .. status
+end
+
 local CALL_POINTS = {
   before = "before %s was sent", effect = "after %s took effect but before it returned",
   after = "after %s returned",
@@ -126,8 +133,8 @@ function actions.describe_point(action)
   local is_lease = action.kind == "acquire" or action.kind == "release"
   local text = (POINTS[action.kind] or CALL_POINTS)[action.point]
     :format(is_lease and action.subject or actions.describe(action))
-  if action.error then return ("%s `%s`"):format(text, action.error) end
-  return text
+  local failure = actions.describe_failure(action)
+  return failure and ("%s `%s`"):format(text, failure) or text
 end
 
 --- Returns " (pay.lua:8)", or an empty string for an action without a location.

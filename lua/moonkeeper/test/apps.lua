@@ -3,8 +3,12 @@ local core = require "moonkeeper.core"
 local bundle = require "moonkeeper.apps.bundle"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
+local fault_log = require "moonkeeper.test.fault_log"
+local names = require "moonkeeper.names"
 
 local MACHINE, POLL_MS, ROLLOUT_TIMEOUT_MS = "mk.apps", 50, 120000
+local IS_TRANSIENT = { not_leader = true, outcome_unknown = true, shutdown = true, timeout = true,
+  unreachable = true }
 
 local apps, fs = {}, {}
 
@@ -65,6 +69,30 @@ function apps.wait_rollout(c, name, timeout_ms)
   return latest.version
 end
 
+-- Proposes a deployment until its outcome is known, because nodes may be down.
+local function commit(c, args)
+  local source = core.request("cluster_prepare_deploy", c.number)
+  local opts = { id = ("deploy %s %s"):format(args.name, core.now_ms()) }
+  local result, err
+  c:run_until(function()
+    local leader = c.members[core.request("cluster_leader", c.number, nil, true)]
+    if not leader then return false end
+    result, err = core.request("node_call", c.number, leader.id, "load", { source })
+    if result then result, err = c:propose(MACHINE, "deploy", args, opts) end
+    return result or not IS_TRANSIENT[err.code]
+  end, ROLLOUT_TIMEOUT_MS, "cannot deploy " .. args.name)
+  return result, err
+end
+
+local function roll_out(c, args, opts)
+  local result, err = commit(c, args)
+  if not result then return nil, err end
+  if result.unchanged or opts.wait == false then return result.version end
+  return apps.wait_rollout(c, args.name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
+end
+
+local function is_explored(entry) return entry.is_explored end
+
 function apps.deploy(c, name, origin, opts)
   if type(name) ~= "string" or type(origin) ~= "string" then
     expect.usage_error "deploy(name, source, opts): name and source must be strings"
@@ -76,32 +104,20 @@ function apps.deploy(c, name, origin, opts)
     return build_args(name, deployment)
   end)
   if not ok then expect.usage_error("deploy: " .. tostring(args)) end
-  local source = core.request("cluster_prepare_deploy", c.number)
-  local result, err = core.request("node_call", c.number, c:wait_leader().id, "load", { source })
-  if result then result, err = c:propose(MACHINE, "deploy", args) end
-  if not result then return nil, err end
-  local version = result.version
-  if not result.unchanged and opts.wait ~= false then
-    version, err = apps.wait_rollout(c, name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
-  end
-  if version then c.deployed[name] = deployment end
-  return version, err
-end
-
--- Restarts a node's local apps, and deploys a new version of each deployed app with the same behavior. Waits
--- until the rollouts have ended. Other faults can make any of this fail, as they could for an operator.
-function apps.redeploy(c, node)
-  c:reload(node.id, { force = true })
-  for name, deployment in pairs(c.deployed) do
-    -- A deployment has no effect unless its bundle differs from the current one.
-    local files, path = deployment.bundle.files, name .. "/redeployment.lua"
-    files[path] = (files[path] or "") .. "\n"
-    c:propose(MACHINE, "deploy", build_args(name, deployment))
-    c:run_until(function()
-      core.sleep(POLL_MS)
-      local list = c:query(MACHINE, "list")
-      return list and not (list[name] and list[name].rollout)
-    end, ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0), "the rollout of " .. name .. " did not end")
+  -- A fault must not deploy the previous version over this one.
+  local previous = c.deployed[name]
+  c.deployed[name] = nil
+  while previous and previous.is_busy do core.sleep(POLL_MS) end
+  if c.mode == "real" then c:wait_leader() end -- This lets a new cluster settle.
+  -- A fault can make a correct version fail its trial. Like an operator, the test then tries again.
+  while true do
+    local start_ms = core.now_ms()
+    local version, err = roll_out(c, args, opts)
+    if version or not fault_log.was_active(c, start_ms, is_explored) then
+      c.deployed[name] = version and deployment or previous
+      return version, err
+    end
+    repeat core.sleep(POLL_MS) until not fault_log.was_active(c, core.now_ms(), is_explored)
   end
 end
 
@@ -113,6 +129,75 @@ end
 function apps.remove(c, name)
   c.deployed[name] = nil
   return c:propose(MACHINE, "remove", { name = name })
+end
+
+-- ---- faults --------------------------------------------------------------------------------------
+
+-- Deploys a new version of each deployed app after change(bundle, name), and waits until the rollouts have
+-- ended. Other faults can make them fail, as they could for an operator.
+local function deploy_again(c, change)
+  for _, name in ipairs(names.sorted_keys(c.deployed)) do
+    local deployment = c.deployed[name]
+    if deployment and not deployment.is_busy then
+      deployment.is_busy = true
+      change(deployment.bundle, name)
+      commit(c, build_args(name, deployment))
+      c:run_until(function()
+        core.sleep(POLL_MS)
+        local list = c:query(MACHINE, "list")
+        return list and not (list[name] and list[name].rollout)
+      end, ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0), "the rollout of " .. name .. " did not end")
+      deployment.is_busy = false
+    end
+  end
+end
+
+--- Restarts a node's local apps, and deploys new source code with the same behavior.
+function apps.redeploy(c, node)
+  c:reload(node.id, { force = true })
+  deploy_again(c, function(contents, name)
+    local path = name .. "/redeployment.lua"
+    contents.files[path] = (contents.files[path] or "") .. "\n"
+  end)
+end
+
+-- Returns a node's local apps in the table form of the option `scripts`, with their names and settings.
+local function list_local_apps(node)
+  local list = {}
+  for i, script in ipairs(node.apps.scripts or {}) do
+    local app = type(script) == "table" and copy(script) or { script = script }
+    app.name = app.name or app.script:match "[^/:]*$":gsub("(.)%.[^.]*$", "%1"):gsub("[^%w_.-]", "_")
+    app.config = app.config or node.apps.config or {}
+    list[i] = app
+  end
+  return list
+end
+
+local function change_config(config, changes)
+  config = copy(config)
+  for name, value in pairs(changes or {}) do config[name] = value end
+  config[names.HIDDEN_SETTING] = (config[names.HIDDEN_SETTING] or 0) + 1
+  return config
+end
+
+--- Changes the configuration of a node's local apps and of the deployed apps. `settings` has new values by
+--- app. Each app also gets a new value for a setting that it cannot see.
+function apps.reconfigure(c, node, settings)
+  local scripts = list_local_apps(node)
+  for _, app in ipairs(scripts) do app.config = change_config(app.config, settings[app.name]) end
+  if #scripts > 0 then c:reload(node.id, { scripts = scripts }) end
+  deploy_again(c, function(contents, name)
+    contents.config = change_config(contents.config, settings[name])
+  end)
+end
+
+--- Raises a usage error unless the option `settings` is nil, or has a table for known apps only.
+function apps.check_settings(c, method, settings)
+  local known = {}
+  for name in pairs(c.deployed) do known[name] = "table" end
+  for _, app in ipairs(list_local_apps(c:node(1))) do known[app.name] = "table" end
+  local err = names.option_error(settings, known)
+  if err then expect.usage_error(method .. ": settings must have a table for each app: " .. err) end
 end
 
 return apps

@@ -28,7 +28,8 @@ local OPTIONS = {
   udp_server = { latency_ms = true, blocked_nodes = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },
   deploy = { config = "table", trial_ms = "number", wait = "boolean" },
-  explore = { for_ms = "number", faults = "table", max_faults = "number", runs = "number" },
+  explore = { for_ms = "number", faults = "table", exclude = "table", settings = "table",
+    max_faults = "number", runs = "number" },
   leader = { among = "table" },
   wait_leader = { among = "table" },
   propose = options.propose,
@@ -47,6 +48,11 @@ local OPTIONS = {
   check_token_order = { program = true, url = "string", where = "function", key = "function",
     token = "function" },
 }
+
+for _, method in ipairs { "program", "program with a function", "http_server", "http_server with a function",
+  "tcp_server", "udp_server" } do
+  OPTIONS[method].faults = "table"
+end
 
 -- Valid message types, fetched from the driver on first use.
 local message_types

@@ -9,6 +9,7 @@ local explore = require "moonkeeper.test.explore"
 local inject = require "moonkeeper.test.inject"
 local maintenance = require "moonkeeper.test.maintenance"
 local mocks = require "moonkeeper.test.mocks"
+local names = require "moonkeeper.names"
 local script_errors = require "moonkeeper.test.script_errors"
 local servers = require "moonkeeper.test.servers"
 
@@ -66,11 +67,12 @@ function Cluster.new(options, mode)
     members = {},
     isolated = {},
     cuts = {},
-    mocked_programs = {},
-    mocked_urls = {},
+    mocks = { ["mk.fs"] = { kind = "file" } }, -- by name; see mocks.declare
     deployed = {}, -- the last deployment of each app, by name
   }, Cluster)
-  for id = 1, c.hosts do c.members[id] = setmetatable({ id = id, cluster = c }, Node) end
+  for id = 1, c.hosts do
+    c.members[id] = setmetatable({ id = id, cluster = c, broken = {}, apps = options }, Node)
+  end
   script_errors.track(c)
   explore.prepare(c)
   return c
@@ -119,6 +121,7 @@ function Cluster:reload(id, opts)
   opts = deployment.locate_scripts(check.options("reload", opts) or {})
   local apps = (opts.scripts or opts.config) and { scripts = opts.scripts, config = opts.config }
   local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
+  if apps then self:node(id).apps = apps end
   return reply and reply.apps, err
 end
 
@@ -268,7 +271,7 @@ end
 
 -- Mocks -------------------------------------------------------------------------------------------
 
--- Returns a copy of a mock's options. If `behavior` is a function, also returns a handler ID.
+-- Returns a mock's options for the driver, a handler ID if `behavior` is a function, and the option `faults`.
 local function prepare_mock(c, method, behavior, opts, handle)
   local given, has_handler = {}, type(behavior) == "function"
   if has_handler then
@@ -279,7 +282,8 @@ local function prepare_mock(c, method, behavior, opts, handle)
     opts = check.options(method, behavior)
   end
   for name, value in pairs(opts or {}) do given[name] = value end
-  return given, has_handler and mocks.register(c, handle) or nil
+  given.faults = nil
+  return given, has_handler and mocks.register(c, handle) or nil, opts and opts.faults
 end
 
 -- Returns the third argument of a program's function.
@@ -298,15 +302,18 @@ end
 
 -- Defines a simulated program for mk.exec.
 function Cluster:program(name, behavior, opts)
-  local given, handler = prepare_mock(self, "program", behavior, opts, function(node, argv, number)
+  local function handle(node, argv, number)
     local process = describe_process(self, number)
     local result = check.options("program result", (behavior(node, argv, process))) or {}
+    if result.run_ms == math.huge then self.mocks[name].is_endless = true end
     try("cluster_program_result", self.number, number, { code = result.code, stdout = result.stdout,
       stderr = result.stderr, run_ms = result.run_ms ~= math.huge and (result.run_ms or 0) or nil })
-  end)
+  end
+  local given, handler, faults = prepare_mock(self, "program", behavior, opts, handle)
   if given.run_ms == math.huge then given.run_ms = nil end
   try("cluster_program", self.number, name, given, handler)
-  self.mocked_programs[name] = true
+  local mock = mocks.declare(self, name, "program", faults)
+  if not handler and not given.run_ms then mock.is_endless = true end
 end
 
 -- Lets simulated programs run under an account, as enabling its runner does on a real host.
@@ -337,7 +344,7 @@ end
 -- Defines a mock HTTP server for a URL prefix.
 function Cluster:http_server(url, behavior, opts)
   local count = 0
-  local given, handler = prepare_mock(self, "http_server", behavior, opts, function(node, request, number)
+  local function handle(node, request, number)
     request.headers, request.path = index_headers(request.headers), request.url:match "^%a+://[^/]*([^?]*)"
     local response = check.options("http_server result", (behavior(node, request))) or {}
     local status = response.status
@@ -345,11 +352,11 @@ function Cluster:http_server(url, behavior, opts)
     if type(status) == "table" then status = status[math.min(count, #status)] end
     try("cluster_http_response", self.number, number,
       { status = status, body = response.body, headers = response.headers })
-  end)
+  end
+  local given, handler, faults = prepare_mock(self, "http_server", behavior, opts, handle)
   if type(given.status) == "table" then given.status = core.array(given.status) end
   given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
-  try("cluster_http_server", self.number, url, given, handler)
-  self.mocked_urls[url] = true
+  mocks.declare(self, try("cluster_http_server", self.number, url, given, handler), "http", faults)
 end
 
 -- Returns the requests received by mock servers, optionally filtered by URL.
@@ -605,7 +612,19 @@ Node.commit_index = state_getter "commit_index"
 Node.last_applied = state_getter "last_applied"
 Node.last_index = state_getter "last_index"
 
-function Node:alive() return try("node_alive", self.cluster.number, self.id) end
+function Node:alive() return try("node_process", self.cluster.number, self.id) ~= "down" end
+
+-- Unlike alive(), returns false while the node is paused.
+function Node:is_running() return try("node_process", self.cluster.number, self.id) == "running" end
+
+-- Returns true during the faults host_error and host_hang, optionally only for one mock.
+function Node:is_broken(mock)
+  if mock == nil then return next(self.broken) ~= nil end
+  if not self.cluster.mocks[mock] then
+    check.one_of("is_broken", "mock", tostring(mock), names.sorted_keys(self.cluster.mocks))
+  end
+  return self.broken[mock] or false
+end
 
 function Node:leader()
   local current, err = control(self, "state")

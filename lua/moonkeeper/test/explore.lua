@@ -4,6 +4,7 @@
 -- search (explore/search.lua). The search runs the test again with many schedules. In each of those runs,
 -- c:explore injects the faults of the schedule and reports what the scripts did.
 local actions = require "moonkeeper.test.actions"
+local apps = require "moonkeeper.test.apps"
 local cases = require "moonkeeper.test.cases"
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
@@ -15,7 +16,7 @@ local names = require "moonkeeper.names"
 local new_survey = require "moonkeeper.test.explore.survey"
 local schedules = require "moonkeeper.test.explore.schedule"
 
-local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 320, 4
+local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 480, 4
 local FAULT_LIMIT_MS = 60000 -- A fault lasts at most this long, or for_ms if that is longer.
 local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
 
@@ -41,16 +42,24 @@ local function check_options(opts)
   if opts.faults and #opts.faults == 0 then
     expect.usage_error("explore: faults must be a list of names; " .. names.suggest(nil, faults.NAMES))
   end
-  for _, name in ipairs(opts.faults or {}) do
-    check.one_of("explore", "fault", tostring(name), faults.NAMES)
+  for _, list in ipairs { opts.faults or {}, opts.exclude } do
+    for _, name in pairs(list) do check.one_of("explore", "fault", tostring(name), faults.NAMES) end
   end
+end
+
+local function select_faults(opts)
+  local selected = core.array {}
+  for _, name in ipairs(opts.faults or faults.DEFAULT_NAMES) do
+    if not names.is_one_of(name, opts.exclude or {}) then table.insert(selected, name) end
+  end
+  return selected
 end
 
 local function new_interval(c, opts)
   return {
     start_ms = core.now_ms(), for_ms = math.floor(opts.for_ms), nodes = c.n, election_ms = c.election_ms,
     fault_limit_ms = math.max(FAULT_LIMIT_MS, math.floor(opts.for_ms)),
-    faults = opts.faults or faults.DEFAULT_NAMES,
+    faults = select_faults(opts),
     runs = opts.runs or DEFAULT_RUNS, max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
   }
 end
@@ -64,7 +73,7 @@ local function arm_faults(c)
   local injections = {}
   for position, fault in ipairs(schedule) do
     if (fault.interval or 1) == #intervals then
-      injections[position] = inject.arm(c, fault, "--schedule")
+      injections[position] = inject.arm(c, fault, schedule)
       injected[position] = injections[position]
     end
   end
@@ -83,9 +92,9 @@ local function describe_hits(injections)
   return hits
 end
 
--- Runs the interval with the faults of the schedule, and adds `sites`, `limits_ms` and `hits` to it.
+-- Runs the interval with the faults of the schedule, and adds `hits` and the survey to it.
 local function run_with_faults(c, interval)
-  local survey = new_survey()
+  local survey = new_survey(c)
   fault_log.follow(c)
   local injections = arm_faults(c)
   do
@@ -95,9 +104,8 @@ local function run_with_faults(c, interval)
   -- Disarm all faults before waiting for any, so that none begins after the interval.
   for _, injection in pairs(injections) do injection:disarm() end
   for _, injection in pairs(injections) do core.wait_task(injection.task) end
-  interval.sites, interval.hits, interval.limits_ms = core.array(survey.sites), describe_hits(injections),
-    core.array {}
-  for limit_ms in pairs(survey.limits_ms) do table.insert(interval.limits_ms, limit_ms) end
+  interval.hits = describe_hits(injections)
+  survey:complete(interval)
   send_report()
 end
 
@@ -121,7 +129,9 @@ end
 
 function explore.explore(c, opts)
   check_options(opts)
+  apps.check_settings(c, "explore", opts.settings)
   cases.requires "sim"
+  c.settings = opts.settings
   local interval = new_interval(c, opts)
   table.insert(intervals, interval)
   send_report()

@@ -3,14 +3,15 @@
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
-local faults = require "moonkeeper.test.faults"
+local KINDS = require "moonkeeper.test.fault_kinds"
 
 -- The numbers of actions that are shown before and after a fault begins or is healed.
 local ACTIONS_BEFORE, ACTIONS_AFTER = 3, 6
 
 local fault_log = {}
 
---- The faults so far, in order: { fault, node, action?, time_ms, was_leader, healed_ms?, heal_action? }.
+--- The faults so far, in order: { fault, node, action?, time_ms, was_leader, is_explored, healed_ms?,
+--- heal_action?, ended_ms? }. A fault has ended when its healing is complete.
 fault_log.entries = {}
 
 local followed = {}    -- set of clusters
@@ -33,12 +34,13 @@ local function describe_moment(action, node, delay_ms)
 end
 
 local function describe_fault(entry)
-  local fault, kind, action = entry.fault, faults.KINDS[entry.fault.fault], entry.action
-  if kind.loses then
-    return ("%s %s %s%s"):format(entry.node, kind.verb, actions.describe(action),
-      actions.describe_location(action))
+  local fault, kind, action = entry.fault, KINDS[entry.fault.fault], entry.action
+  if kind.call then
+    return ("%s %s %s%s%s"):format(entry.node, kind.verb, actions.describe(action),
+      actions.describe_location(action), fault.for_ms and ", delay " .. format_ms(fault.for_ms) or "")
   end
   local parts = { ("%s %s"):format(entry.node, entry.was_leader and kind.leader_verb or kind.verb) }
+  if kind.layer == "mock" then parts[1] = parts[1] .. " " .. (fault.mock or action.mock) end
   if fault.by_ms then parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms)) end
   if action then parts[1] = parts[1] .. " " .. describe_moment(action, entry.node, fault.delay_ms) end
   if entry.healed_ms then table.insert(parts, "for " .. format_ms(entry.healed_ms - entry.time_ms)) end
@@ -74,11 +76,11 @@ local function show_event(text)
 end
 
 -- A call is listed when it is made. Its error is added when it returns.
-local function record_error(action)
+local function record_error(action, failure)
   for _, list in ipairs { recent, shown } do
     for i = #list, 1, -1 do
       if list[i].number == action.number then
-        list[i].error = action.error
+        list[i].error = failure
         if list == shown then publish() end
         return
       end
@@ -102,7 +104,8 @@ end
 
 local function on_action(action)
   if actions.is_background(action) then return end
-  if action.error then return record_error(action) end
+  local failure = actions.describe_failure(action)
+  if failure then return record_error(action, failure) end
   if action.point ~= "before" and action.kind ~= "acquire" and action.kind ~= "release" then return end
   if merge_repetition(action) then return end
   local line = setmetatable({}, { __index = action }) -- The error must not appear in the fault's action.
@@ -136,6 +139,16 @@ end
 function fault_log.set_end(entry, action)
   entry.healed_ms, entry.heal_action = core.now_ms(), action
   show_event(("%s ! end of %s"):format(entry.node, entry.fault.fault))
+end
+
+--- Returns true if a fault in the cluster has been active at some time since since_ms.
+---@param accepts (fun(entry: table): any)? Selects the faults to consider.
+function fault_log.was_active(c, since_ms, accepts)
+  for _, entry in ipairs(fault_log.entries) do
+    local is_recent = entry.node.cluster == c and (entry.ended_ms or math.huge) >= since_ms
+    if is_recent and (not accepts or accepts(entry)) then return true end
+  end
+  return false
 end
 
 return fault_log

@@ -1,24 +1,67 @@
--- The faults that c:inject and c:explore aim at actions.
---
--- Each kind has these fields:
---   verb       What happened to the node, for reports. leader_verb replaces it if the node was the leader.
---   layer      Two faults of one layer never affect a node at the same time.
---   loses      The loss (src/sim/script_actions.h) if the fault affects the action instead of a node. `verb`
---              then precedes the description of the action.
---   can_hit    function(action) returns whether such a fault is possible.
---   has_length Whether the fault lasts for_ms.
---   is_unsafe  Whether the fault violates the documented assumptions, so that it must be requested by name.
---   inject     function(c, node, fault, hold) causes the fault, waits in hold(), and heals it.
---
--- The test may stop and start nodes at the same time, so a node can already be in the state that a fault
--- needs. The functions therefore ignore the errors "not_found" and "exists".
+-- Causes the faults that fault_kinds.lua declares.
+local actions = require "moonkeeper.test.actions"
 local apps = require "moonkeeper.test.apps"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
-
-local faults = {}
+local KINDS = require "moonkeeper.test.fault_kinds"
+local maintenance = require "moonkeeper.test.maintenance"
+local names = require "moonkeeper.names"
 
 local STOPPED_CLOCK_PPM = -999999
+local DEFAULT_STATUS = { http = 503, program = 1 }
+-- A failure takes this long, so that a loop that retries without a pause remains cheap to simulate.
+local FAILURE_MS = 100
+
+local faults = { DEFAULT_FOR_MS = 1000 }
+
+--- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.
+faults.NAMES, faults.DEFAULT_NAMES = names.sorted_keys(KINDS), {}
+for _, name in ipairs(faults.NAMES) do
+  if not KINDS[name].is_unsafe then table.insert(faults.DEFAULT_NAMES, name) end
+end
+
+--- Returns true unless the option `faults` of the mock, which may be nil, excludes the fault.
+function faults.is_allowed(name, mock)
+  return not (mock and mock.faults) or names.is_one_of(name, mock.faults)
+end
+
+-- ---- calls ---------------------------------------------------------------------------------------
+
+local function alter_call(c, action, effect, delay_ms, status)
+  action.has_fault = true
+  core.notify("cluster_fault_call", c.number, action.number, effect, delay_ms,
+    status or DEFAULT_STATUS[action.kind] or 0)
+end
+
+--- Applies a fault to an action at the point "before". Returns the time in ms for which it lasts.
+function faults.hit_call(c, fault, action)
+  local kind, delay_ms = KINDS[fault.fault], FAILURE_MS
+  if kind.call == "slow" and action.timeout_ms > 0 then
+    delay_ms = fault.for_ms or action.timeout_ms * 19 // 20
+  elseif kind.options and kind.options.for_ms then
+    delay_ms = fault.for_ms or faults.DEFAULT_FOR_MS
+  end
+  if kind.times_out then delay_ms = delay_ms + action.timeout_ms end
+  alter_call(c, action, kind.call, delay_ms, fault.status)
+  return delay_ms
+end
+
+-- ---- nodes ---------------------------------------------------------------------------------------
+
+--- By name, function(c, node, fault, hold, action) causes a fault, waits in hold(label), and heals it. The
+--- label marks the period on the report page. `action` is the trigger, if there is one.
+---
+--- The test may stop and start nodes at the same time, so a node can already be in the state that a fault
+--- needs. The functions therefore ignore the errors "not_found" and "exists".
+local hit_node = {}
+faults.hit_node = hit_node
+
+--- Returns false if the fault would have no effect, or if healing it would undo a step of the test.
+function faults.can_hit_node(node, fault)
+  if fault.fault == "drain" then return not node.is_drained end
+  if fault.fault == "move" then return #maintenance.list_singletons(node) > 0 end
+  return true
+end
 
 local function start(c, node)
   local started, err = c:restart(node.id)
@@ -31,86 +74,100 @@ local function step_wall_clock(c, node, by_ms)
   core.notify("cluster_step_wall", c.number, node.id, by_ms)
 end
 
-local function crash(c, node, opts, hold)
-  c:crash(node.id, opts)
+function hit_node.crash(c, node, fault, hold)
+  c:crash(node.id, { host = fault.fault == "power_loss" })
   hold()
   start(c, node)
 end
 
-local function pause(c, node, _, hold)
+hit_node.power_loss = hit_node.crash
+
+function hit_node.restart(c, node, _, hold)
+  core.request("cluster_stop", c.number, node.id)
+  hold()
+  start(c, node)
+end
+
+function hit_node.pause(c, node, _, hold)
   c:pause(node.id)
   hold()
   if node:alive() then c:resume(node.id) end
 end
 
-local function can_be_lost(action) return action.timeout_ms > 0 end
-
-faults.KINDS = {
-  crash = { verb = "crashed", layer = "process", has_length = true,
-    inject = function(c, node, _, hold) crash(c, node, {}, hold) end },
-
-  power_loss = { verb = "lost power", layer = "process", has_length = true,
-    inject = function(c, node, _, hold) crash(c, node, { host = true }, hold) end },
-
-  restart = { verb = "was shut down", layer = "process", has_length = true,
-    inject = function(c, node, _, hold)
-      core.request("cluster_stop", c.number, node.id)
-      hold()
-      start(c, node)
-    end },
-
-  pause = { verb = "was paused", layer = "process", has_length = true, inject = pause },
-
-  -- The clocks of a suspended virtual machine stop, so its supervisors miss their deadlines.
-  host_pause = { verb = "was suspended with its clocks", layer = "process", has_length = true,
-    is_unsafe = true,
-    inject = function(c, node, fault, hold)
-      local start_ms = core.now_ms()
-      c:skew(node.id, 0, STOPPED_CLOCK_PPM)
-      pause(c, node, fault, hold)
-      c:skew(node.id, 0, 0)
-      step_wall_clock(c, node, math.floor(core.now_ms() - start_ms))
-    end },
-
-  partition = { verb = "was cut off from the other nodes", layer = "network", has_length = true,
-    inject = function(c, node, _, hold)
-      local was_isolated = c:is_isolated(node.id)
-      c:isolate(node.id)
-      hold()
-      if not was_isolated then c:connect(node.id) end
-    end },
-
-  clock_step = { verb = "had its wall clock stepped", layer = "clock", has_length = true,
-    inject = function(c, node, fault, hold)
-      step_wall_clock(c, node, fault.by_ms)
-      hold()
-      step_wall_clock(c, node, -fault.by_ms)
-    end },
-
-  -- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
-  transfer = { verb = "was given the leadership", leader_verb = "gave up the leadership",
-    layer = "leadership",
-    inject = function(c, node) c:transfer(c:leader() ~= node and node.id or nil) end },
-
-  redeploy = { verb = "had its apps redeployed", layer = "apps",
-    inject = function(c, node) apps.redeploy(c, node) end },
-
-  lose_request = { verb = "lost the request", loses = "lose_request", can_hit = can_be_lost },
-  lose_reply = { verb = "lost the reply to", loses = "lose_reply", can_hit = can_be_lost },
-
-  reset = { verb = "had its connection reset after", loses = "reset",
-    can_hit = function(action) return action.is_stream end },
-
-  partial_reply = { verb = "received only a part of the reply to", loses = "partial",
-    can_hit = function(action) return action.is_stream and action.call == "send" end },
-}
-
---- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.
-faults.NAMES, faults.DEFAULT_NAMES = {}, {}
-for name in pairs(faults.KINDS) do table.insert(faults.NAMES, name) end
-table.sort(faults.NAMES)
-for _, name in ipairs(faults.NAMES) do
-  if not faults.KINDS[name].is_unsafe then table.insert(faults.DEFAULT_NAMES, name) end
+-- The clocks of a suspended virtual machine stop, so its supervisors miss their deadlines.
+function hit_node.host_pause(c, node, fault, hold)
+  local start_ms = core.now_ms()
+  c:skew(node.id, 0, STOPPED_CLOCK_PPM)
+  hit_node.pause(c, node, fault, hold)
+  c:skew(node.id, 0, 0)
+  step_wall_clock(c, node, math.floor(core.now_ms() - start_ms))
 end
+
+function hit_node.partition(c, node, _, hold)
+  local was_isolated = c:is_isolated(node.id)
+  c:isolate(node.id)
+  hold()
+  if not was_isolated then c:connect(node.id) end
+end
+
+function hit_node.clock_step(c, node, fault, hold)
+  step_wall_clock(c, node, fault.by_ms)
+  hold()
+  step_wall_clock(c, node, -fault.by_ms)
+end
+
+-- ---- operators -----------------------------------------------------------------------------------
+
+-- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
+function hit_node.transfer(c, node) c:transfer(c:leader() ~= node and node.id or nil) end
+
+function hit_node.redeploy(c, node) apps.redeploy(c, node) end
+
+function hit_node.reconfigure(c, node, fault)
+  apps.reconfigure(c, node, fault.settings or c.settings or {})
+end
+
+function hit_node.drain(c, node, _, hold)
+  maintenance.force_drain(c, node, true)
+  hold "drained"
+  if not node.is_drained then maintenance.force_drain(c, node, false) end
+end
+
+function hit_node.move(c, node) maintenance.move_singletons(c, node) end
+
+-- ---- broken hosts --------------------------------------------------------------------------------
+
+local function break_call(c, fault, action, remaining_ms)
+  local is_server = action.kind == "http" or action.is_stream
+  if action.kind == "program" and fault.fault == "host_hang" then
+    alter_call(c, action, "error", remaining_ms)
+  elseif fault.fault == "host_hang" or action.kind == "socket" and not action.is_stream then
+    alter_call(c, action, "lose_request", 0)
+  elseif action.is_stream or is_server and not fault.status then
+    alter_call(c, action, "refuse", FAILURE_MS)
+  else
+    alter_call(c, action, "error", FAILURE_MS, fault.status)
+  end
+end
+
+function hit_node.host_error(c, node, fault, hold, trigger)
+  local name, until_ms = fault.mock or trigger.mock, core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
+  local function on_action(action)
+    if action.point == "before" and action.node == node.id and action.mock == name then
+      break_call(c, fault, action, math.max(0, until_ms - core.now_ms()))
+    end
+  end
+  local _ <close> = actions.listen(c, on_action)
+  if trigger and not fault.delay_ms then on_action(trigger) end
+  node.broken[name] = true
+  if fault.fault == "host_error" then
+    core.notify("node_fail_runs", c.number, node.id, name)
+    if c.mocks[name].server then c.mocks[name].server:reset_connections(node) end
+  end
+  hold(name .. (fault.fault == "host_error" and " fails" or " hangs"))
+  node.broken[name] = nil
+end
+
+hit_node.host_hang = hit_node.host_error
 
 return faults

@@ -3,15 +3,17 @@
 -- An injection is armed until its action occurs, then active until the fault is healed, and then finished.
 -- Disarming finishes an armed injection without a fault.
 local actions = require "moonkeeper.test.actions"
+local apps = require "moonkeeper.test.apps"
 local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 local faults = require "moonkeeper.test.faults"
 local fault_log = require "moonkeeper.test.fault_log"
+local KINDS = require "moonkeeper.test.fault_kinds"
 local names = require "moonkeeper.names"
 local script_errors = require "moonkeeper.test.script_errors"
 
-local DEFAULT_FOR_MS, WAIT_TIMEOUT_MS = 1000, 60000
+local WAIT_TIMEOUT_MS = 60000
 
 local inject = {}
 
@@ -21,8 +23,12 @@ local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth 
   point = { "before", "effect", "after" },
   kind = { "http", "socket", "program", "file", "read", "write", "message", "acquire", "release" } }
 
-local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", for_ms = "number",
-  by_ms = "number", heal_at = "table", interval = "number" } -- `interval` matters only in a schedule.
+local OPTIONAL_FIELDS = { for_ms = "number", heal_at = "table", by_ms = "number", status = "number",
+  mock = "string", settings = "table" }
+
+-- `interval` matters only in a schedule.
+local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", interval = "number" }
+for name, kind in pairs(OPTIONAL_FIELDS) do FAULT_FIELDS[name] = kind end
 for name, kind in pairs(FILTER_FIELDS) do FAULT_FIELDS[name] = kind end
 
 local function is_aimed(filter) return (filter.at or filter.call or filter.subject or filter.kind) ~= nil end
@@ -46,21 +52,28 @@ end
 local function find_fault_error(c, fault)
   local err = find_filter_error(fault, FAULT_FIELDS)
   if err then return err end
-  local kind = faults.KINDS[fault.fault]
+  local kind = KINDS[fault.fault]
   if not kind then return "fault is missing; " .. names.suggest(nil, faults.NAMES) end
   if not is_target(c, fault.target) then
     return 'target must be "actor", "leader", "other" or a node number'
   end
-  if kind.loses and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
+  if kind.call and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
     return fault.fault .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
   end
-  if (fault.for_ms or fault.heal_at) and not kind.has_length then
-    return fault.fault .. " accepts neither for_ms nor heal_at"
+  for _, name in ipairs(names.sorted_keys(OPTIONAL_FIELDS)) do
+    if fault[name] and not (kind.options or {})[name] then return fault.fault .. " accepts no " .. name end
+  end
+  if fault.mock and not c.mocks[fault.mock] or kind.layer == "mock"
+    and not (fault.mock or is_aimed(fault)) then
+    return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
+  end
+  if fault.status
+    and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600) then
+    return "status must be an exit code or an HTTP status"
   end
   if fault.fault == "clock_step" and math.type(fault.by_ms) ~= "integer" then
     return "clock_step requires by_ms, an integer"
   end
-  if fault.fault ~= "clock_step" and fault.by_ms then return "by_ms applies only to clock_step" end
   return fault.heal_at and find_filter_error(fault.heal_at, FILTER_FIELDS)
 end
 
@@ -73,7 +86,7 @@ end
 local Injection = { __name = "injection" }
 Injection.__index = Injection
 
-local busy = {} -- the layers that have an active fault, by "CLUSTER/NODE/LAYER"
+local busy = {} -- the layers that have an active fault, by "CLUSTER/NODE/LAYER/MOCK"
 
 -- Returns the node that a fault hits, or nil if there is none at the moment.
 local function find_target(c, fault, action)
@@ -92,48 +105,62 @@ local function activate(self, node, action)
   self.state = "active"
   script_errors.allow_transient(self.cluster, core.now_ms())
   self.entry = fault_log.add(self.fault, node, action)
+  self.entry.is_explored = self.schedule ~= nil
 end
 
--- Returns false if the action cannot be lost.
-local function try_lose(self, kind, action)
-  if not kind.can_hit(action) then return false end
-  core.notify("cluster_fault_call", self.cluster.number, action.number, kind.loses, 0, 0)
+-- The limits of a mock apply only to c:explore, so that a test can still aim any fault at it.
+local function can_hit_dependency(self, kind, action)
+  local mock = self.cluster.mocks[self.fault.mock or action.mock]
+  return kind.can_hit(action, mock) and (not self.schedule or faults.is_allowed(self.fault.fault, mock))
+end
+
+-- Returns false if the fault does not apply to the call, or if the call already has one.
+local function try_hit_call(self, kind, action)
+  if action.has_fault or not can_hit_dependency(self, kind, action) then return false end
+  local duration_ms = faults.hit_call(self.cluster, self.fault, action)
   activate(self, self.cluster.members[action.node], action)
-  core.sleep(action.timeout_ms + 1) -- The script has then received the error.
+  core.sleep(duration_ms + 1)
   return true
 end
 
+local function hold(self, healer, label)
+  local c, node, for_ms = self.cluster, self.entry.node, self.fault.for_ms or faults.DEFAULT_FOR_MS
+  if label then core.notify("cluster_mark", c.number, node.id, label, true, core.now_ms()) end
+  if healer then
+    fault_log.set_end(self.entry, healer:wait(for_ms))
+  else
+    core.sleep(for_ms)
+    fault_log.set_end(self.entry)
+  end
+  if label then core.notify("cluster_mark", c.number, node.id, label, false, core.now_ms()) end
+end
+
 -- Returns false if the target does not exist, is down, or already has a fault of this layer.
-local function try_hit(self, kind, action, healer)
+local function try_hit_node(self, kind, action, healer)
   local c, fault = self.cluster, self.fault
+  if kind.can_hit and not can_hit_dependency(self, kind, action) then return false end
   local node = find_target(c, fault, action)
-  local key = node and ("%d/%d/%s"):format(c.number, node.id, kind.layer)
-  if not node or not node:alive() or busy[key] then return false end
+  if not (node and node:alive() and faults.can_hit_node(node, fault)) then return false end
+  local mock = kind.can_hit and (fault.mock or action.mock)
+  local key = ("%d/%d/%s/%s"):format(c.number, node.id, kind.layer, mock)
+  if busy[key] then return false end
   busy[key] = true
   activate(self, node, action)
-  kind.inject(c, node, fault, function()
-    local for_ms = fault.for_ms or DEFAULT_FOR_MS
-    if healer then
-      fault_log.set_end(self.entry, healer:wait(for_ms))
-    else
-      core.sleep(for_ms)
-      fault_log.set_end(self.entry)
-    end
-  end)
+  faults.hit_node[fault.fault](c, node, fault, function(label) hold(self, healer, label) end, action)
   busy[key] = nil
   return true
 end
 
 local function cause_fault(self, trigger, healer)
-  local fault, kind = self.fault, faults.KINDS[self.fault.fault]
+  local fault, kind = self.fault, KINDS[self.fault.fault]
   local has_hit
   repeat -- If the fault is impossible at its action, it is tried at the next one.
     local action = trigger and trigger:wait()
     if fault.delay_ms then core.sleep(fault.delay_ms) end
-    if kind.loses then
-      has_hit = try_lose(self, kind, action)
+    if kind.call then
+      has_hit = try_hit_call(self, kind, action)
     else
-      has_hit = try_hit(self, kind, action, healer)
+      has_hit = try_hit_node(self, kind, action, healer)
     end
   until has_hit or not trigger
 end
@@ -143,19 +170,20 @@ local function run(self, trigger, healer)
   local _ <close> = healer
   local ok, err = pcall(cause_fault, self, trigger, healer)
   self.state = "finished"
+  if self.entry then self.entry.ended_ms = core.now_ms() end
   if not ok and not self.cluster.closed then error(err, 0) end
 end
 
---- Arms a fault. `usage` names the caller in errors.
-function inject.arm(c, fault, usage)
-  local err = find_fault_error(c, fault)
+--- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any.
+function inject.arm(c, fault, schedule)
+  local usage, err = schedule and "--schedule" or "inject", find_fault_error(c, fault)
   if err then expect.usage_error(usage .. ": " .. err) end
   check.ms(usage, "for_ms", fault.for_ms or 0)
   check.ms(usage, "delay_ms", fault.delay_ms or 0)
   local filter = fault
-  if faults.KINDS[fault.fault].loses then filter = setmetatable({ point = "before" }, { __index = fault }) end
+  if KINDS[fault.fault].call then filter = setmetatable({ point = "before" }, { __index = fault }) end
   fault_log.follow(c)
-  local self = setmetatable({ cluster = c, fault = fault, state = "armed" }, Injection)
+  local self = setmetatable({ cluster = c, fault = fault, schedule = schedule, state = "armed" }, Injection)
   -- The triggers begin to count now, and not when the task first runs.
   self.task = core.spawn_in_scope(run, self, is_aimed(fault) and actions.trigger(c, filter) or nil,
     fault.heal_at and actions.trigger(c, fault.heal_at))
@@ -183,7 +211,8 @@ end
 
 function inject.inject(c, fault)
   require_simulation(c, "inject")
-  return inject.arm(c, fault, "inject")
+  if type(fault) == "table" then apps.check_settings(c, "inject", fault.settings) end
+  return inject.arm(c, fault)
 end
 
 function inject.wait_action(c, filter, timeout_ms)

@@ -19,7 +19,7 @@ function runs.list(c, method, opts)
   if type(names) ~= "table" then names = { names } end
   if #names == 0 then expect.usage_error(method .. ": the list of programs is empty") end
   for _, name in ipairs(names) do
-    if not c.mocked_programs[name] then
+    if (c.mocks[name] or {}).kind ~= "program" then
       expect.usage_error(("%s: unknown program %s; define it with c:program"):format(method, diff.show(name)))
     end
     wanted[name] = true
@@ -50,8 +50,8 @@ end
 local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
 
 local function has_server(c, url)
-  for prefix in pairs(c.mocked_urls) do
-    if has_prefix(url, prefix) or has_prefix(prefix, url) then return true end
+  for prefix, mock in pairs(c.mocks) do
+    if mock.kind == "http" and (has_prefix(url, prefix) or has_prefix(prefix, url)) then return true end
   end
   return false
 end

@@ -1,4 +1,5 @@
--- The cluster methods that label and drain nodes. They write the same records as the subcommands.
+-- The cluster methods and faults that label and drain nodes and move singletons. They write the same records
+-- as the subcommands.
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local drain = require "moonkeeper.job.drain"
@@ -10,18 +11,19 @@ local maintenance = {}
 
 local function name_of(c, id) return "n" .. c:node(id).id end
 
-local function set(c, name, record)
+local function set(c, kind, name, record, opts)
   record.user = "the test"
-  return c:propose("kv", "set", { key = controls.key("node", name), value = record, reserve = true })
+  return c:propose("kv", "set", { key = controls.key(kind, name), value = record, reserve = true }, opts)
 end
 
 function maintenance.set_labels(c, id, labels)
   if type(labels) ~= "table" then expect.usage_error "set_labels(id, labels): labels must be a list" end
-  return set(c, name_of(c, id) .. "/labels", { labels = labels })
+  return set(c, "node", name_of(c, id) .. "/labels", { labels = labels })
 end
 
 function maintenance.undrain(c, id)
-  return set(c, name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
+  c:node(id).is_drained = false
+  return set(c, "node", name_of(c, id) .. "/drain", drain.record(name_of(c, id), false))
 end
 
 local function find_obstacles(c, name, check)
@@ -45,7 +47,8 @@ end
 
 function maintenance.drain(c, id, timeout_ms)
   local name, until_ms = name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_TIMEOUT_MS)
-  local written, err = set(c, name .. "/drain", drain.record(name, true))
+  c:node(id).is_drained = true
+  local written, err = set(c, "node", name .. "/drain", drain.record(name, true))
   if not written then return nil, err end
   local check = drain.new_check(written.version)
   while true do
@@ -53,6 +56,34 @@ function maintenance.drain(c, id, timeout_ms)
     if #reasons == 0 then return true end
     if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
     core.sleep(POLL_MS)
+  end
+end
+
+-- ---- faults --------------------------------------------------------------------------------------
+
+--- Starts or ends a drain, and waits only until the record is committed.
+function maintenance.force_drain(c, node, is_draining)
+  local name = tostring(node)
+  -- The ID keeps an attempt that has timed out from taking effect after the opposite command.
+  local opts = { id = ("drain %s %s"):format(name, core.now_ms()) }
+  while not set(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do core.sleep(POLL_MS) end
+end
+
+--- Returns the status entries of the singletons that a node holds.
+function maintenance.list_singletons(node)
+  local held, status = {}, node:is_running() and node:status()
+  for _, app in ipairs(status and status.apps or {}) do
+    for _, singleton in ipairs(app.singletons) do
+      if singleton.holder == status.id then table.insert(held, singleton) end
+    end
+  end
+  return held
+end
+
+--- Requests a move of each singleton that a node holds. Other faults can make this fail.
+function maintenance.move_singletons(c, node)
+  for _, singleton in ipairs(maintenance.list_singletons(node)) do
+    set(c, "singleton", singleton.name, { token = singleton.token })
   end
 end
 

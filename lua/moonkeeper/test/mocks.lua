@@ -1,9 +1,25 @@
--- Runs the functions that a test passes to c:program and c:http_server.
+-- Keeps track of the mock programs and servers of a test, and runs their functions.
+local check = require "moonkeeper.test.check"
 local core = require "moonkeeper.core"
+local KINDS = require "moonkeeper.test.fault_kinds"
+local names = require "moonkeeper.names"
 
 local mocks = {}
 
 local handlers = {}
+
+-- Returns the entry of a mock in c.mocks, which is { kind, faults?, is_endless?, server? }. `faults` limits
+-- what c:explore does to the mock, and outlasts a redefinition without that option.
+function mocks.declare(c, name, kind, faults)
+  local known = {}
+  for _, fault in ipairs(faults and names.sorted_keys(KINDS) or {}) do
+    if KINDS[fault].can_hit then table.insert(known, fault) end
+  end
+  for _, fault in pairs(faults or {}) do check.one_of(name, "fault of a mock", tostring(fault), known) end
+  local mock = c.mocks[name] or { kind = kind }
+  c.mocks[name], mock.faults = mock, faults or mock.faults
+  return mock
+end
 
 -- Registers fn(node, input, number) and returns the ID by which the test driver refers to the function.
 function mocks.register(c, fn)

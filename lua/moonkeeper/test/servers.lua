@@ -180,13 +180,20 @@ Server.__index = Server
 
 function Server:refuses(node) return self.is_stopped or names.is_one_of(node.id, self.blocked_nodes) end
 
-function Server:stop()
-  self.is_stopped = true
+-- Resets the connections of one node, or of all if node is nil.
+function Server:reset_connections(node)
   if self.protocol == "udp" then return end
   for _, key in ipairs(names.sorted_keys(self.network.connections)) do
     local connection = self.network.connections[key]
-    if connection and connection.server == self then connection:reset() end
+    if connection and connection.server == self and connection.node == (node or connection.node) then
+      connection:reset()
+    end
   end
+end
+
+function Server:stop()
+  self.is_stopped = true
+  self:reset_connections()
 end
 
 function Server:start() self.is_stopped = false end
@@ -225,6 +232,7 @@ local function define(c, protocol, address, handle, opts)
     latency_ms = check_latency(method, opts.latency_ms or LATENCY_MS),
     blocked_nodes = opts.blocked_nodes or {} }, Server)
   server.network[protocol][address] = server
+  mocks.declare(c, address, "socket", opts.faults).server = server
   return server
 end
 

@@ -24,7 +24,7 @@ void action_crash(struct test_request *a);
 void action_pause(struct test_request *a);
 void action_wipe(struct test_request *a);
 void action_reload(struct test_request *a);
-void action_alive(struct test_request *a);
+void action_process(struct test_request *a);
 void action_message_types(struct test_request *a);
 void action_cut(struct test_request *a);
 void action_heal(struct test_request *a);

@@ -132,11 +132,16 @@ void action_reload(struct test_request *a)
     target_options_free(before);
 }
 
-/* node_alive [cluster, node] -> bool */
-void action_alive(struct test_request *a)
+/* node_process [cluster, node] -> "down", "paused" or "running" */
+void action_process(struct test_request *a)
 {
     struct buffer out = {0};
-    write_bool(&out, a->cluster->target->vtable->alive(a->cluster->target, a->node));
+    const struct target *t = a->cluster->target;
+    if (!t->vtable->alive(t, a->node)) {
+        write_text(&out, "down");
+    } else {
+        write_text(&out, t->vtable->paused(t, a->node) ? "paused" : "running");
+    }
     test_request_reply_buffer(a, &out);
 }
 

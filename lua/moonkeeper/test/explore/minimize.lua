@@ -1,11 +1,8 @@
 -- Reduces a failing schedule until no simpler one that it tries causes the same failure.
+local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
 local BATCH_RUNS, RUNS_MAX = 8, 160
-
--- The faults that can be tried as a crash, which is the easiest one to understand.
-local RESEMBLES_CRASH = { power_loss = true, restart = true, pause = true, host_pause = true,
-  partition = true }
 
 -- Adds a list of faults. Without an earlier fault, the same action can have a lower number, so this also
 -- adds variants with lower numbers for the faults from position `first` on.
@@ -26,7 +23,7 @@ local function list_simplifications(fault)
     { heal_at = false },
     { delay_ms = fault.call == nil and fault.delay_ms }, -- A fault without an action needs its delay.
     { target = false },
-    { fault = RESEMBLES_CRASH[fault.fault] and "crash" or nil },
+    { fault = KINDS[fault.fault].is_outage and "crash" or nil },
     { nth = false },
     { point = fault.point == "effect" and "after" or nil },
     { for_ms = false },

@@ -9,25 +9,11 @@
 --
 -- A run is { seed, faults, intervals }, where `intervals` is the report of c:explore. This module runs
 -- outside the simulator, where the order of pairs() varies, so it must iterate only over lists.
+local KINDS = require "moonkeeper.test.fault_kinds"
 local schedule = require "moonkeeper.test.explore.schedule"
 
--- The weight of each fault at each point. "heal" ends an earlier fault at the action instead of adding one.
-local FAULT_WEIGHTS = {
-  crash = { before = 3, effect = 3, after = 6 },
-  power_loss = { before = 1, effect = 1, after = 2 },
-  restart = { before = 1, effect = 1, after = 1 },
-  pause = { before = 8, effect = 3, after = 3 },
-  host_pause = { before = 6, effect = 3, after = 3 },
-  partition = { before = 3, effect = 2, after = 2 },
-  clock_step = { before = 1, effect = 1, after = 3 },
-  transfer = { before = 1, effect = 2, after = 2 },
-  redeploy = { before = 1, effect = 2, after = 2 },
-  lose_request = { before = 4 },
-  lose_reply = { before = 6 },
-  reset = { before = 4 },
-  partial_reply = { before = 3 },
-  heal = { effect = 1, after = 2 },
-}
+-- The move "heal" ends an earlier fault at the action instead of adding one.
+local HEAL = { weights = { effect = 1, after = 2 } }
 local KIND_WEIGHTS = { http = 1.5, socket = 1.5, program = 1.5, write = 1, message = 1, read = 0.7,
   file = 0.7, acquire = 0.7, release = 0.5, time = 1 }
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
@@ -37,8 +23,7 @@ local RECOVERY_WEIGHT, ERROR_HANDLING_WEIGHT = 0.4, 1.5
 
 -- Successive tries of a move take these targets in turn.
 local TARGETS = { "actor", "actor", "actor", "leader", "actor", "actor", "other" }
-local HAS_NO_LENGTH = { transfer = true, redeploy = true }
-local IS_LOSS = { lose_request = true, lose_reply = true, reset = true, partial_reply = true }
+local HTTP_STATUSES = { 503, 429, 500, 502, 504 }
 local DELAY_CHANCE, DELAY_MAX_MS = 0.2, 5000
 local SOURCES_MAX = 16 -- runs that are remembered for each site
 
@@ -63,6 +48,13 @@ local function log_uniform(min, max) return math.floor(min * (math.max(min, max)
 
 local function set_rank(move) move.rank = (move.tries + math.random()) / move.weight end
 
+local function is_possible(name, survey, interval)
+  local kind = KINDS[name] or HEAL
+  if name == "move" then return interval.has_singletons end
+  if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then return false end
+  return not kind.can_hit or survey.possible[name]
+end
+
 local function add_moves(self, site, interval)
   local survey = site.survey
   local weight = KIND_WEIGHTS[survey.kind] * ROLE_WEIGHTS[survey.role]
@@ -71,12 +63,12 @@ local function add_moves(self, site, interval)
     local is_usual = ordinary and #ordinary.sources[1].run.faults == 0
     weight = weight * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
   end
-  local can_be_lost = survey.timeout_ms <= interval.fault_limit_ms
+  local point = survey.filter.mock and "idle" or survey.filter.point or "after"
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
   if survey.is_recovery then table.insert(names, "heal") end
   for _, name in ipairs(names) do
-    local fault_weight = FAULT_WEIGHTS[name][survey.filter.point or "after"]
-    if fault_weight and (not IS_LOSS[name] or can_be_lost and survey.losses[name]) then
+    local fault_weight = (KINDS[name] or HEAL).weights[point]
+    if fault_weight and is_possible(name, survey, interval) then
       local move = { site = site, fault = name, weight = weight * fault_weight, tries = 0 }
       set_rank(move)
       table.insert(site.moves, move)
@@ -109,8 +101,18 @@ local function survey_time(interval)
     local delay_ms = math.random(0, math.max(0, interval.for_ms - 1))
     occurrences[i] = { delay_ms = delay_ms, time_ms = interval.start_ms + delay_ms }
   end
-  return { key = "time", filter = {}, kind = "time", role = "script", timeout_ms = 0, losses = {},
+  return { key = "time", filter = {}, kind = "time", role = "script", timeout_ms = 0, possible = {},
     occurrences = occurrences }
+end
+
+-- A mock can also break on a standby, or while it runs without further calls. The first occurrence is the
+-- start of the interval, so that the other faults of a schedule find the host already broken.
+local function survey_mock(interval, mock)
+  local survey = survey_time(interval)
+  survey.key, survey.filter = "mock " .. mock.name, { mock = mock.name }
+  survey.kind, survey.possible = mock.kind, mock.possible
+  survey.occurrences[1] = { time_ms = interval.start_ms }
+  return survey
 end
 
 --- Makes the actions of a run that passed available as targets.
@@ -123,7 +125,12 @@ function Planner:learn(run)
       self.has_limit[limit_ms] = true
     end
     for _, survey in ipairs(interval.sites or {}) do add_source(self, run, number, survey) end
-    if #run.faults == 0 then add_source(self, run, number, survey_time(interval)) end
+    if #run.faults == 0 then
+      add_source(self, run, number, survey_time(interval))
+      for _, mock in ipairs(interval.mocks or {}) do
+        add_source(self, run, number, survey_mock(interval, mock))
+      end
+    end
   end
   table.sort(self.limits_ms)
   table.sort(run.hits, function(a, b)
@@ -156,10 +163,18 @@ local function list_lengths(self, move, interval)
 end
 
 local function choose_length(self, move, interval)
+  local limit_ms, timeout_ms = interval.fault_limit_ms, move.site.survey.timeout_ms
+  local takes_longest = move.tries % 2 == 0
+  if KINDS[move.fault].layer == "mock" then -- It must outlast the retries and backoff of the script.
+    return takes_longest and limit_ms or log_uniform(3 * interval.election_ms, limit_ms)
+  elseif move.fault == "slow_reply" and timeout_ms > 0 then
+    limit_ms = math.min(limit_ms, timeout_ms * 19 // 20)
+    return takes_longest and limit_ms or log_uniform(limit_ms // 30 + 1, limit_ms)
+  end
   local lengths = list_lengths(self, move, interval)
   -- Only a pause depends on the order of the list. Other moves get fewer tries, so they start anywhere.
   move.first_length = move.first_length or (move.fault == "pause" and 0 or math.random(#lengths))
-  return math.min(lengths[(move.first_length + move.tries) % #lengths + 1], interval.fault_limit_ms)
+  return math.min(lengths[(move.first_length + move.tries) % #lengths + 1], limit_ms)
 end
 
 local function make_filter(site, occurrence)
@@ -170,7 +185,17 @@ end
 local function make_fault(self, move, occurrence, interval)
   local fault = make_filter(move.site, occurrence)
   fault.fault, fault.interval = move.fault, move.site.interval > 1 and move.site.interval or nil
-  if IS_LOSS[move.fault] then
+  local kind = KINDS[move.fault]
+  local options = kind.options or {}
+  if options.for_ms then fault.for_ms = choose_length(self, move, interval) end
+  -- Without a status, a broken server refuses connections.
+  if options.status and move.site.survey.kind == "http" and (kind.call or math.random() < 0.6) then
+    fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
+  end
+  if fault.mock then
+    fault.target = move.tries % interval.nodes + 1
+    return fault
+  elseif kind.call then
     fault.point = nil
     return fault
   end
@@ -180,7 +205,6 @@ local function make_fault(self, move, occurrence, interval)
   if fault.point and fault.point ~= "before" and move.tries > 0 and math.random() < DELAY_CHANCE then
     fault.delay_ms = log_uniform(1, DELAY_MAX_MS)
   end
-  if not HAS_NO_LENGTH[move.fault] then fault.for_ms = choose_length(self, move, interval) end
   if move.fault == "clock_step" then
     fault.by_ms = fault.for_ms * pick { -1, 1 }
     fault.for_ms = log_uniform(interval.election_ms, interval.fault_limit_ms)
@@ -208,7 +232,7 @@ end
 local function heal_at(faults, hits, site, occurrence)
   for i, hit in ipairs(hits) do
     if hit.healed_ms and hit.healed_ms > occurrence.time_ms and hit.node ~= occurrence.node
-      and (faults[i].interval or 1) == site.interval then
+      and (faults[i].interval or 1) == site.interval and KINDS[faults[i].fault].options.heal_at then
       faults[i] = schedule.change(faults[i], { heal_at = make_filter(site, occurrence) })
       return true
     end

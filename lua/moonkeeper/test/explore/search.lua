@@ -59,7 +59,9 @@ function Search:add_failure(run)
     { seed = run.seed, faults = list_hit_faults(run), failure = run.failure, number = self.failed_runs })
 end
 
-local function describe_cause(fault) return fault.fault .. " " .. (fault.at or fault.call or "") end
+local function describe_cause(fault)
+  return fault.fault .. " " .. (fault.at or fault.call or fault.mock or "")
+end
 
 -- Returns true if the run has a fault of the same kind at the same line for each fault of `other`.
 local function has_causes_of(run, other)

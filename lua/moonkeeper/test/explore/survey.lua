@@ -1,23 +1,28 @@
 -- Summarizes the actions in one interval of a run, so that the planner can aim faults at them.
 --
 -- A site is a point of the calls that one stack of source lines makes:
---   { key, filter, kind, timeout_ms, losses, role, is_recovery, ordinary_key, occurrences }
+--   { key, filter, kind, timeout_ms, possible, role, is_recovery, ordinary_key, occurrences }
 -- `filter` selects it for c:inject, and `role` is "script", "library" or "background". The first occurrence
 -- after each fault belongs to a separate site with is_recovery, because it can find the state that the fault
 -- left behind. ordinary_key is then the key of the other site. An occurrence is { nth, time_ms, node }.
--- `losses` is the set of the faults that can hit the call itself instead of a node.
+-- `possible` is the set of the faults of dependencies that can hit the call.
 local actions = require "moonkeeper.test.actions"
+local core = require "moonkeeper.core"
 local fault_log = require "moonkeeper.test.fault_log"
 local faults = require "moonkeeper.test.faults"
+local KINDS = require "moonkeeper.test.fault_kinds"
+local maintenance = require "moonkeeper.test.maintenance"
+local names = require "moonkeeper.names"
 
 local OCCURRENCES_MAX = 8 -- per site
 
 local Survey = {}
 Survey.__index = Survey
 
-local function new()
+local function new(c)
   return setmetatable({
-    sites = {}, by_key = {},
+    cluster = c, sites = core.array {}, by_key = {},
+    examples = {},    -- the first action of each site
     counts = {},      -- number of points that each filter has matched
     faults_seen = {}, -- number of faults at the last occurrence of each site
     limits_ms = {},   -- set of the TTLs and timeouts in use
@@ -30,21 +35,13 @@ local function get_role(action)
   return "script"
 end
 
-local function list_losses(action)
-  local losses = {}
-  for name, kind in pairs(faults.KINDS) do
-    if kind.loses and kind.can_hit(action) then losses[name] = true end
-  end
-  return losses
-end
-
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, call = action.call, point = action.point }
   if action.at == "" then filter.at, filter.subject = nil, action.subject end -- leadership
   local site = { key = key, filter = filter, kind = action.kind, timeout_ms = action.timeout_ms,
-    losses = list_losses(action), role = get_role(action), is_recovery = key ~= ordinary_key,
+    role = get_role(action), is_recovery = key ~= ordinary_key,
     ordinary_key = ordinary_key, occurrences = {}, count = 0, stride = 1 }
-  self.by_key[key] = site
+  self.by_key[key], self.examples[site] = site, action
   table.insert(self.sites, site)
   return site
 end
@@ -65,7 +62,8 @@ function Survey:add(action)
   local nth = (self.counts[filter_key] or 0) + 1
   self.counts[filter_key] = nth
 
-  local key = ("%s %s %s"):format(filter_key, action.callers, action.error or "")
+  local key = ("%s %s %s %s"):format(filter_key, action.callers, action.mock,
+    actions.describe_failure(action) or "")
   local is_recovery = #fault_log.entries > (self.faults_seen[key] or 0)
   self.faults_seen[key] = #fault_log.entries
   local site_key = is_recovery and key .. " recovery" or key
@@ -76,6 +74,39 @@ function Survey:add(action)
   -- The library derives the timeouts of its own calls from the time that happens to remain.
   if action.timeout_ms > 0 and get_role(action) == "script" and not action.call:find "^lease_" then
     self.limits_ms[action.timeout_ms] = true
+  end
+end
+
+-- Without an action, considers only the faults that break a host.
+local function find_possible(action, mock)
+  local possible = {}
+  for _, name in ipairs(faults.NAMES) do
+    local kind = KINDS[name]
+    if kind.can_hit and (action or kind.layer) and kind.can_hit(action, mock) then
+      possible[name] = faults.is_allowed(name, mock) or nil
+    end
+  end
+  return possible
+end
+
+--- Adds `sites`, `limits_ms`, `has_singletons` and `mocks`, a list of { name, kind, possible }, to an
+--- interval that has ended. Only then is it known which programs run until they are stopped.
+function Survey:complete(interval)
+  local c = self.cluster
+  interval.sites, interval.mocks, interval.limits_ms = self.sites, core.array {}, core.array {}
+  for _, site in ipairs(self.sites) do
+    local action = self.examples[site]
+    site.possible = action.point == "before" and find_possible(action, c.mocks[action.mock]) or {}
+  end
+  for _, name in ipairs(names.sorted_keys(c.mocks)) do
+    local mock = c.mocks[name]
+    if mock.kind ~= "file" then -- Every cluster has files, but few scripts use them.
+      table.insert(interval.mocks, { name = name, kind = mock.kind, possible = find_possible(nil, mock) })
+    end
+  end
+  for limit_ms in pairs(self.limits_ms) do table.insert(interval.limits_ms, limit_ms) end
+  for _, node in ipairs(c:nodes()) do
+    interval.has_singletons = interval.has_singletons or #maintenance.list_singletons(node) > 0
   end
 end
 
