@@ -12,8 +12,8 @@ Timer.__name = "timer"
 function Timer:cancel() self.task:cancel("timer canceled") end
 
 -- Each call runs in its own task, so that a failure does not stop the timer.
-local function call(fn)
-  core.wait_task(core.spawn_named("timer", fn))
+local function call(label, fn)
+  core.wait_task(core.spawn_named(label, fn))
 end
 
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
@@ -30,7 +30,7 @@ function timer.every(ms, fn)
         at = at + ms
         if at <= now then at = at + ((now - at) // ms + 1) * ms end
         core.sleep_until(at)
-        call(fn)
+        call("timer", fn)
       end
     end),
   }, Timer)
@@ -45,7 +45,7 @@ function timer.after(ms, fn)
   return setmetatable({
     task = core.spawn_timer(function()
       core.sleep(ms)
-      call(fn)
+      call("one-shot timer", fn)
     end),
   }, Timer)
 end

@@ -278,7 +278,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
             }
             add_failure(c, &c->failures[i], style, out);
         }
-        add_indented(out, INDENT, buffer_bytes(&c->search_summary));
+        add_indented(out, INDENT, buffer_bytes(&c->notes));
         return;
     }
     bool skipped = c->skipped > 0;
@@ -294,7 +294,7 @@ void report_case(const struct suite *s, const struct suite_case *c,
         buffer_add_format(out, ", trace hash %016" PRIx64, c->trace_hash);
     }
     buffer_add_format(out, "%s\n", color_code(style, PLAIN));
-    add_indented(out, INDENT, buffer_bytes(&c->search_summary));
+    add_indented(out, INDENT, buffer_bytes(&c->notes));
 }
 
 struct counts {

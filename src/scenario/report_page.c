@@ -71,7 +71,7 @@ static void add_run(struct runs *runs, const struct suite_case *c,
     move_buffer_field(out, "replay", &text);
     write_buffer_field(out, "faults", &result->faults);
     write_buffer_field(out, "output", &result->log);
-    write_buffer_field(out, "search", &c->search_summary);
+    write_buffer_field(out, "search", &c->notes);
     write_clusters(out, buffer_bytes(&result->recordings));
     buffer_close(&text);
 }

@@ -62,7 +62,7 @@ void scenario_file_close(struct scenario_file *file)
 #define SENT_BUFFERS(r)                                                                     \
     {                                                                                       \
         &(r)->message, &(r)->where, &(r)->trace, &(r)->timeline, &(r)->log, &(r)->coverage, \
-            &(r)->recordings, &(r)->faults, &(r)->actions, &(r)->exploration                \
+            &(r)->recordings, &(r)->faults, &(r)->actions, &(r)->notes, &(r)->exploration   \
     }
 
 void scenario_result_close(struct scenario_result *r)

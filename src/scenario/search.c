@@ -83,12 +83,12 @@ static const struct search_options *get_options(lua_State *L)
     return lua_touserdata(L, lua_upvalueindex(1));
 }
 
-/* Sets the field `intervals` of the table on top, unless the test never explored. [-0, +0, m] */
-static void set_intervals(lua_State *L, struct bytes intervals)
+/* Sets the field `report` of the table on top, unless the test never explored. [-0, +0, m] */
+static void set_report(lua_State *L, struct bytes report)
 {
     struct errmsg ignored;
-    if (intervals.size > 0 && value_decode(L, intervals, NULL, &ignored) == ERR_OK) {
-        lua_setfield(L, -2, "intervals");
+    if (report.size > 0 && value_decode(L, report, NULL, &ignored) == ERR_OK) {
+        lua_setfield(L, -2, "report");
     }
 }
 
@@ -102,7 +102,7 @@ static void push_result(lua_State *L, struct scenario_result *result)
     lua_setfield(L, -2, "where");
     lua_pushstring(L, buffer_text(&result->message));
     lua_setfield(L, -2, "message");
-    set_intervals(L, buffer_bytes(&result->exploration));
+    set_report(L, buffer_bytes(&result->exploration));
 }
 
 /* execute(requests) -> results */
@@ -143,7 +143,7 @@ static void push_runner(lua_State *L, int options)
     lua_setfield(L, -2, "seeds");
     lua_pushinteger(L, (lua_Integer)o->scale);
     lua_setfield(L, -2, "scale");
-    set_intervals(L, o->intervals);
+    set_report(L, o->report);
 }
 
 /* ---- the search ------------------------------------------------------------------------------ */

@@ -9,7 +9,7 @@ struct search_options {
     struct scenario_run run; /* the test and its first seed */
     uint64_t seeds;          /* number of consecutive seeds, all of which pass without faults */
     uint64_t scale;          /* multiplier for the number of runs; at least 1 */
-    struct bytes intervals;  /* scenario_result.exploration of one of those seeds */
+    struct bytes report;     /* scenario_result.exploration of one of those seeds */
     uint32_t jobs;           /* maximum concurrent processes */
     uint64_t limit_ms;       /* real-time limit per run */
     /* Called for every run, in no particular order. The result is borrowed. */

@@ -34,7 +34,7 @@ void suite_close(struct suite *s)
         scenario_result_close(&c->first_result);
         buffer_close(&c->skip_reason);
         buffer_close(&c->exploration);
-        buffer_close(&c->search_summary);
+        buffer_close(&c->notes);
     }
     free(s->files);
     free(s->cases);
@@ -275,6 +275,9 @@ static bool on_job_finished(void *ctx, const struct jobs_result *end)
         replace(&c->exploration, &result.exploration);
         c->exploration_seed = run.seed;
     }
+    if (number == 0) {
+        replace(&c->notes, &result.notes);
+    }
     switch (result.outcome) {
     case SCENARIO_PASSED:
         c->passed++;
@@ -336,7 +339,7 @@ static enum err search(struct runner *r, struct suite_case *c, struct errmsg *er
         .run = make_run(r, c, 0),
         .seeds = c->runs,
         .scale = r->options->seeds > 0 ? r->options->seeds : 1,
-        .intervals = buffer_bytes(&c->exploration),
+        .report = buffer_bytes(&c->exploration),
         .jobs = count_jobs(r->options),
         .limit_ms = time_limit_ms(r->options),
         .on_run = on_search_run,
@@ -344,7 +347,8 @@ static enum err search(struct runner *r, struct suite_case *c, struct errmsg *er
         .on_progress = on_search_progress,
         .ctx = r,
     };
-    return search_run(&options, &c->search_summary, errmsg);
+    buffer_clear(&c->notes);
+    return search_run(&options, &c->notes, errmsg);
 }
 
 enum err suite_run(struct suite *s, const struct suite_options *options,

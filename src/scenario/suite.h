@@ -47,7 +47,8 @@ struct suite_case {
     struct buffer exploration; /* see struct scenario_result; from the lowest seed that explored */
     uint64_t exploration_seed;
     uint64_t search_runs;
-    struct buffer search_summary; /* lines of text; empty unless there was a search */
+    struct buffer
+        notes; /* lines of text: the summary of the search, or the notes of the first seed */
 };
 
 const struct scenario_case *suite_case_definition(const struct suite_case *c);

@@ -9,6 +9,7 @@ local explore = require "moonkeeper.test.explore"
 local inject = require "moonkeeper.test.inject"
 local maintenance = require "moonkeeper.test.maintenance"
 local mocks = require "moonkeeper.test.mocks"
+local monitor = require "moonkeeper.test.monitor"
 local names = require "moonkeeper.names"
 local script_errors = require "moonkeeper.test.script_errors"
 local servers = require "moonkeeper.test.servers"
@@ -68,10 +69,12 @@ function Cluster.new(options, mode)
     isolated = {},
     cuts = {},
     mocks = { ["mk.fs"] = { kind = "file" } }, -- by name; see mocks.declare
+    monitors = {},
     deployed = {}, -- the last deployment of each app, by name
   }, Cluster)
   for id = 1, c.hosts do
-    c.members[id] = setmetatable({ id = id, cluster = c, broken = {}, apps = options }, Node)
+    c.members[id] = setmetatable({ id = id, cluster = c, broken = {}, apps = options,
+      is_member = id <= c.n, is_voter = id <= c.n }, Node)
   end
   script_errors.track(c)
   explore.prepare(c)
@@ -129,6 +132,7 @@ Cluster.deploy, Cluster.wait_rollout = deployment.deploy, deployment.wait_rollou
 Cluster.rollback, Cluster.remove_app = deployment.rollback, deployment.remove
 Cluster.drain, Cluster.undrain = maintenance.drain, maintenance.undrain
 Cluster.set_labels = maintenance.set_labels
+Cluster.monitor = monitor.start
 Cluster.explore, Cluster.inject, Cluster.wait_action = explore.explore, inject.inject, inject.wait_action
 
 -- Skips the invariant checks if the test has already failed.
@@ -187,6 +191,8 @@ function Cluster:isolate(id) set_isolated(self, id, true) end
 function Cluster:connect(id) set_isolated(self, id, nil) end
 
 function Cluster:is_isolated(id) return self.isolated[self:node(id).id] or false end
+
+function Cluster:is_connected(a, b) return a == b or not (is_cut(self, a, b) or is_cut(self, b, a)) end
 
 -- A partition requires at least two groups.
 local function check_groups(c, ...)
@@ -522,7 +528,14 @@ local function change_members(c, method, opts, ...)
   c.is_starting = false
   local params = core.array { ... }
   params[#params + 1] = timeout_ms
-  return try("node_call", c.number, leader.id, method, params)
+  local members, err = try("node_call", c.number, leader.id, method, params)
+  if not members then return nil, err end
+  for _, node in ipairs(c.members) do node.is_member, node.is_voter = false, false end
+  for _, member in ipairs(members) do
+    local node = c.members[tonumber(member.id:sub(2))]
+    node.is_member, node.is_voter = true, member.voter
+  end
+  return members
 end
 
 -- Starts a spare node if necessary, adds it as a learner, and promotes it unless opts.voter is false.

@@ -11,13 +11,16 @@ local core = require "moonkeeper.core"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local faults = require "moonkeeper.test.faults"
+local findings = require "moonkeeper.test.explore.findings"
 local inject = require "moonkeeper.test.inject"
+local monitor = require "moonkeeper.test.monitor"
 local names = require "moonkeeper.names"
 local new_survey = require "moonkeeper.test.explore.survey"
 local schedules = require "moonkeeper.test.explore.schedule"
+local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 480, 4
-local FAULT_LIMIT_MS = 60000 -- A fault lasts at most this long, or for_ms if that is longer.
+local FAULT_LIMIT_MS = 60000 -- the least limit on the length of a fault
 local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
 
 local explore = {}
@@ -25,6 +28,7 @@ local explore = {}
 local schedule_text = core.config().schedule -- nil in the first run
 local injected = {} -- all injections of the schedule, by position
 local intervals = core.array {} -- the report for the search; see explore/planner.lua
+local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
 local function check_options(opts)
   if type(opts) ~= "table" or opts.for_ms == nil then
@@ -56,15 +60,20 @@ local function select_faults(opts)
 end
 
 local function new_interval(c, opts)
+  -- A fault can violate the limit of a monitor only by outlasting it.
+  local fault_limit_ms = math.max(FAULT_LIMIT_MS, opts.for_ms)
+  for _, watcher in ipairs(c.monitors) do fault_limit_ms = math.max(fault_limit_ms, 3 * watcher.limit_ms) end
   return {
     start_ms = core.now_ms(), for_ms = math.floor(opts.for_ms), nodes = c.n, election_ms = c.election_ms,
-    fault_limit_ms = math.max(FAULT_LIMIT_MS, math.floor(opts.for_ms)),
+    fault_limit_ms = math.floor(fault_limit_ms),
     faults = select_faults(opts),
     runs = opts.runs or DEFAULT_RUNS, max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
   }
 end
 
-local function send_report() core.notify("scenario_exploration", intervals) end
+local function send_report()
+  core.notify("scenario_exploration", { intervals = intervals, findings = found })
+end
 
 -- Arms the schedule's faults for the current interval. Returns the injections by position in the schedule.
 local function arm_faults(c)
@@ -107,6 +116,7 @@ local function run_with_faults(c, interval)
   interval.hits = describe_hits(injections)
   survey:complete(interval)
   send_report()
+  script_errors.wait_for_recovery(c)
 end
 
 -- Waits for a leader, and lets the other nodes catch up so that local reads reflect the interval.
@@ -139,11 +149,15 @@ function explore.explore(c, opts)
   local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
   core.notify("scenario_extend", interval.for_ms + 2 * interval.fault_limit_ms + 3 * settle_ms)
   if schedule_text then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
+  for _, watcher in ipairs(c.monitors) do watcher:settle() end
   settle(c, settle_ms)
 end
 
---- Fails a replay that passed without one of its faults, because that would look like a corrected bug.
+--- Adds the findings to the report of a test. Fails a replay that passed without one of its faults, because
+--- that would look like a corrected bug.
 function explore.amend(report)
+  report.notes = findings.describe(found)
+  if #intervals > 0 and report.notes ~= "" then send_report() end
   if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then return report end
   for position, fault in ipairs(schedules.parse(schedule_text) or {}) do
     if not (injected[position] and injected[position].entry) then

@@ -7,10 +7,11 @@ local KINDS = require "moonkeeper.test.fault_kinds"
 
 -- The numbers of actions that are shown before and after a fault begins or is healed.
 local ACTIONS_BEFORE, ACTIONS_AFTER = 3, 6
+local NOTES_MAX = 8
 
 local fault_log = {}
 
---- The faults so far, in order: { fault, node, action?, time_ms, was_leader, is_explored, healed_ms?,
+--- The faults so far, in order: { fault, kind, node, action?, time_ms, was_leader, is_explored, healed_ms?,
 --- heal_action?, ended_ms? }. A fault has ended when its healing is complete.
 fault_log.entries = {}
 
@@ -19,6 +20,7 @@ local shown = {}       -- the lines of the report: actions and strings
 local recent = {}      -- the last actions, which are not in `shown`
 local has_gap = false  -- whether an action lies between `shown` and `recent`
 local remaining = 0    -- number of further actions to show
+local notes = 0        -- number of notes in `shown`
 
 local function format_ms(ms)
   if math.abs(ms) < 1000 then return ("%d ms"):format(math.floor(ms)) end
@@ -34,7 +36,7 @@ local function describe_moment(action, node, delay_ms)
 end
 
 local function describe_fault(entry)
-  local fault, kind, action = entry.fault, KINDS[entry.fault.fault], entry.action
+  local fault, kind, action = entry.fault, entry.kind, entry.action
   if kind.call then
     return ("%s %s %s%s%s"):format(entry.node, kind.verb, actions.describe(action),
       actions.describe_location(action), fault.for_ms and ", delay " .. format_ms(fault.for_ms) or "")
@@ -128,8 +130,8 @@ end
 
 --- Records the beginning of a fault and returns its entry.
 function fault_log.add(fault, node, action)
-  local entry = { fault = fault, node = node, action = action, time_ms = core.now_ms(),
-    was_leader = node == node.cluster:leader() }
+  local entry = { fault = fault, kind = KINDS[fault.fault], node = node, action = action,
+    time_ms = core.now_ms(), was_leader = node == node.cluster:leader() }
   table.insert(fault_log.entries, entry)
   show_event(("%s ! %s"):format(node, fault.fault))
   return entry
@@ -141,7 +143,8 @@ function fault_log.set_end(entry, action)
   show_event(("%s ! end of %s"):format(entry.node, entry.fault.fault))
 end
 
---- Returns true if a fault in the cluster has been active at some time since since_ms.
+--- Returns true if a fault in the cluster has been active at some time since since_ms or, for math.huge,
+--- is active now.
 ---@param accepts (fun(entry: table): any)? Selects the faults to consider.
 function fault_log.was_active(c, since_ms, accepts)
   for _, entry in ipairs(fault_log.entries) do
@@ -149,6 +152,25 @@ function fault_log.was_active(c, since_ms, accepts)
     if is_recent and (not accepts or accepts(entry)) then return true end
   end
   return false
+end
+
+--- Returns the times at which a fault in the cluster last began and last ended, or 0.
+function fault_log.get_latest_times(c)
+  local began_ms, ended_ms = 0, 0
+  for _, entry in ipairs(fault_log.entries) do
+    if entry.node.cluster == c then
+      began_ms, ended_ms = entry.time_ms, math.max(ended_ms, entry.ended_ms or 0)
+    end
+  end
+  return began_ms, ended_ms
+end
+
+--- Adds a line about the whole cluster, once there has been a fault.
+function fault_log.add_note(text)
+  if fault_log.entries[1] and notes < NOTES_MAX then
+    notes = notes + 1
+    show_event("   ! " .. text .. (notes == NOTES_MAX and "; further outages are not listed" or ""))
+  end
 end
 
 return fault_log

@@ -103,7 +103,7 @@ end
 
 local function activate(self, node, action)
   self.state = "active"
-  script_errors.allow_transient(self.cluster, core.now_ms())
+  script_errors.on_fault(self.cluster)
   self.entry = fault_log.add(self.fault, node, action)
   self.entry.is_explored = self.schedule ~= nil
 end

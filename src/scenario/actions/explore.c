@@ -78,7 +78,7 @@ void action_faults(struct test_request *a)
     test_request_reply_nil(a);
 }
 
-/* scenario_exploration [intervals]: see struct scenario_result */
+/* scenario_exploration [report]: see struct scenario_result */
 void action_exploration(struct test_request *a)
 {
     replace(&a->driver->result->exploration, read_raw(&a->params));

@@ -72,7 +72,7 @@ void action_loaded(struct test_request *a)
 
 /* Test result reported by Lua. */
 struct reported {
-    struct bytes outcome, message, where, trace;
+    struct bytes outcome, message, where, trace, notes;
 };
 
 static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
@@ -81,6 +81,7 @@ static bool parse_result_field(struct reader *r, struct bytes key, void *ctx)
     struct bytes *field = bytes_is(key, "outcome")   ? &reported->outcome
                           : bytes_is(key, "message") ? &reported->message
                           : bytes_is(key, "where")   ? &reported->where
+                          : bytes_is(key, "notes")   ? &reported->notes
                                                      : &reported->trace;
     *field = read_str_or_bin(r, UINT32_MAX);
     return true;
@@ -92,13 +93,13 @@ static void set_text(struct buffer *out, struct bytes text)
     buffer_add_bytes(out, text);
 }
 
-/* scenario_ended or scenario_unloadable [{outcome, message, where, trace}] */
+/* scenario_ended or scenario_unloadable [{outcome, message, where, trace, notes}] */
 void action_ended(struct test_request *a)
 {
     struct reported reported = {0};
     struct driver *d = a->driver;
     if (!test_request_next_fields(a, parse_result_field, &reported,
-                                  "outcome, message, where, trace")) {
+                                  "outcome, message, where, trace, notes")) {
         driver_fail(d, NULL, "test reported a malformed result");
         return;
     }
@@ -107,6 +108,7 @@ void action_ended(struct test_request *a)
     set_text(&r->message, reported.message);
     set_text(&r->where, reported.where);
     set_text(&r->trace, reported.trace);
+    set_text(&r->notes, reported.notes);
     r->outcome = bytes_is(reported.outcome, "passed")    ? SCENARIO_PASSED
                  : bytes_is(reported.outcome, "skipped") ? SCENARIO_SKIPPED
                                                          : SCENARIO_FAILED;

@@ -6,7 +6,7 @@ const TRACK_HEIGHT = 21;
 const BAR_HEIGHT = 17;
 const LANE_PADDING = 5;
 // The number of tracks of a row. Further simultaneous items are drawn on top of each other.
-const TRACKS_MAX = { Faults: 3, Leases: 4, Programs: 4, HTTP: 3, Writes: 2, Reads: 2 };
+const TRACKS_MAX = { Outages: 4, Faults: 3, Leases: 4, Programs: 4, HTTP: 3, Writes: 2, Reads: 2 };
 const TICK_SPACING = 150;
 const IDLE_US_MIN = 50000; // Shorter gaps are not labeled.
 const FONT = "12px system-ui, sans-serif";
@@ -120,12 +120,13 @@ class Chart {
   // Each lane has the rows that its node uses anywhere in the run, so that panning does not move them.
   layOut() {
     let top = AXIS_HEIGHT;
-    const lanes = Array.from({ length: this.model.nodes }, (_, i) => {
-      const lane = { node: i + 1, top, rows: [] };
+    const first = this.rows.has("0 Outages") ? 0 : 1;
+    const lanes = Array.from({ length: this.model.nodes + 1 - first }, (_, i) => {
+      const lane = { node: first + i, top, rows: [] };
       top += LANE_PADDING;
       for (const name of ROWS) {
         const tracks = packTracks(this.rows.get(`${lane.node} ${name}`) ?? [], TRACKS_MAX[name]);
-        if (tracks.length === 0 && name !== "Raft") continue;
+        if (tracks.length === 0 && (name !== "Raft" || lane.node === 0)) continue;
         lane.rows.push({ name, top, tracks });
         top += Math.max(tracks.length, 1) * TRACK_HEIGHT;
       }
@@ -142,7 +143,7 @@ class Chart {
     for (const lane of lanes) {
       painter.fill("border", 1, 0, lane.top, this.width, 1);
       const middle = (row) => row.top + TRACK_HEIGHT / 2;
-      painter.text("text", `n${lane.node}`, 0, middle(lane.rows[0]), { font: "bold 14px system-ui, sans-serif" });
+      painter.text("text", nameLane(lane.node), 0, middle(lane.rows[0]), { font: "bold 14px system-ui, sans-serif" });
       for (const row of lane.rows) painter.text("muted", row.name, GUTTER - 10, middle(row), { align: "right" });
     }
     painter.fill("border", 1, 0, height - 1, this.width, 1);
@@ -268,7 +269,8 @@ class Chart {
       const key = `${item.kind} ${top} ${left}`;
       if (!isState && drawn.has(key)) continue;
       drawn.add(key);
-      if (isState) painter.fill(item.kind, 0.45, left, top, Math.max(x(item.end) - left, 2), laneHeight - 1);
+      if (item.node === 0) painter.fill(item.kind, 1, left, 0, Math.max(x(item.end) - left, 2), 2);
+      else if (isState) painter.fill(item.kind, 0.45, left, top, Math.max(x(item.end) - left, 2), laneHeight - 1);
       else painter.fill(item.kind, 0.9, left, top + laneHeight / 4, 1, laneHeight / 2 - 1);
     }
     const [left, right] = this.period().map(x);

@@ -110,7 +110,7 @@ function rebuildChart() {
   const filter = $("filter").value.toLowerCase();
   const matches = (item) => [item.label, item.source, item.outcome, ...item.details.map(([, text]) => text)]
     .some((text) => text?.toLowerCase().includes(filter));
-  const items = model.items.filter((item) => item.row === "Raft" || item.row === "Faults" ||
+  const items = model.items.filter((item) => ["Raft", "Faults", "Outages"].includes(item.row) ||
     ((!item.isBackground || $("background").checked) && matches(item)));
   const previous = chart;
   chart = new Chart(model, items, faults, $("compress").checked);
@@ -145,7 +145,7 @@ function describe(item) {
   const time = (us) => us !== undefined && `${formatTime(us)} s`;
   const hasEnded = item.end > item.start && item.end < model.end;
   const fields = [
-    ["Node", `n${item.node}`], ["Source", item.source], ["Outcome", item.outcome],
+    ["Node", nameLane(item.node)], ["Source", item.source], ["Outcome", item.outcome],
     [item.end > item.start ? "Start" : "Time", time(item.start)],
     ["Effect", item.effect !== item.start && time(item.effect)],
     ["End", hasEnded && `${time(item.end)}, after ${formatDuration(item.end - item.start)}`],
@@ -169,7 +169,7 @@ function showTable() {
   $("events").replaceChildren(...items.slice(0, TABLE_ROWS_MAX).map((item) => {
     const className = `${item.isBlamed ? "blamed" : ""} ${item === chart.selected ? "selected" : ""}`;
     return element("tr", { className, onclick: () => select(item) },
-      element("td", {}, formatTime(item.start)), element("td", {}, `n${item.node}`),
+      element("td", {}, formatTime(item.start)), element("td", {}, nameLane(item.node)),
       element("td", {}, swatch(item), item.label),
       element("td", { className: item.isError ? "error" : "" }, item.outcome), element("td", {}, item.source));
   }));

@@ -1,7 +1,7 @@
 // Converts the recording of a cluster (recording.c) into the items that the page displays.
 //
 // An item has these fields. Times are in microseconds.
-//   node, row    Its place on the timeline.
+//   node, row    Its place on the timeline. Node 0 is the lane of the monitored work.
 //   kind         The name of its color in style.css.
 //   start, end   Equal for an instant.
 //   effect       The time at which a call took effect, if it did.
@@ -12,7 +12,9 @@
 //   isBackground Hidden by default.
 //   isBlamed     The failure message mentions its time.
 
-const ROWS = ["Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Files", "Messages", "Writes", "Reads", "Log"];
+const ROWS = [
+  "Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Files", "Messages", "Writes", "Reads", "Log", "Outages",
+];
 
 // By the names in sim/script_actions.c.
 const CALL_FAULTS = {
@@ -29,6 +31,8 @@ function formatDuration(us) {
 }
 
 const formatStep = (ms) => (ms < 0 ? "−" : "+") + formatDuration(Math.abs(ms) * 1000);
+
+const nameLane = (node) => (node === 0 ? "Work" : `n${node}`);
 
 const byTime = ([a], [b]) => a - b;
 
@@ -55,7 +59,7 @@ class Model {
     for (const run of lists.programs) this.addProgram(run, takeCall);
     for (const request of lists.requests) this.addRequest(request, takeCall);
     for (const mark of lists.logs) this.addLog(mark);
-    this.items = this.items.filter((item) => item.node >= 1 && item.node <= this.nodes);
+    this.items = this.items.filter((item) => item.row === "Outages" || (item.node >= 1 && item.node <= this.nodes));
     // An aimed fault has the same time as the call that triggers it and as the exit that it causes.
     const rank = (item) => ["Faults", "Raft"].indexOf(item.row);
     this.items.sort((a, b) => a.start - b.start || rank(a) - rank(b));
@@ -139,7 +143,8 @@ class Model {
       } else if (method === "cluster_mark") {
         const [label, isStart, ms] = args;
         const [key, time] = [`${node} ${label}`, Math.round(ms * 1000)];
-        if (isStart) periods.set(key, this.begin({ ...place, start: time, label }));
+        const outage = node === 0 && { row: "Outages", effect: time };
+        if (isStart) periods.set(key, this.begin({ ...place, ...outage, start: time, label }));
         else if (periods.has(key)) periods.get(key).end = time;
       } else if (method === "cluster_cut") {
         links.set(node, args[0], args[1]);

@@ -3,6 +3,7 @@
 --
 -- Runs are planned in batches of a fixed size, and each batch depends only on the results of the earlier
 -- ones. The outcome therefore does not depend on the number of parallel jobs.
+local findings = require "moonkeeper.test.explore.findings"
 local minimize = require "moonkeeper.test.explore.minimize"
 local new_planner = require "moonkeeper.test.explore.planner"
 local schedule = require "moonkeeper.test.explore.schedule"
@@ -15,12 +16,13 @@ local LINES_SHOWN = 8
 local Search = {}
 Search.__index = Search
 
--- Adds `intervals`, and `failure` if the test failed, to each run.
+-- Adds `intervals`, `findings`, and `failure` if the test failed, to each run.
 function Search:execute(runs)
   local requests = {}
   for i, run in ipairs(runs) do requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) } end
   for i, result in ipairs(self.runner.execute(requests)) do
-    runs[i].intervals = result.intervals or {}
+    local report = result.report or { intervals = {} }
+    runs[i].intervals, runs[i].findings = report.intervals, report.findings
     runs[i].failure = result.has_failed and { where = result.where, message = result.message } or nil
   end
 end
@@ -168,12 +170,16 @@ function Search:describe_lines()
     #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or "")
 end
 
+local function describe_run(seed, faults)
+  return ("seed %d and %s"):format(seed, #faults > 0 and schedule.format(faults) or "no faults")
+end
+
 function Search:summarize(failures)
   local lines = {}
   for number, failure in ipairs(failures) do
     for _, run in ipairs(failure.others) do
-      table.insert(lines, ("failure %d also occurs with seed %d and %s"):format(number, run.seed,
-        schedule.format(run.faults)))
+      table.insert(lines,
+        ("failure %d also occurs with %s"):format(number, describe_run(run.seed, run.faults)))
     end
   end
   local outcome = "none failed (this is a sample, not a proof)"
@@ -189,7 +195,8 @@ function Search:summarize(failures)
     table.insert(lines, ("%s not shown; fix these first")
       :format(count_of(#self.group_list - FAILURES_MAX, "further failure")))
   end
-  return table.concat(lines, "\n") .. "\n"
+  if #self.findings.outages == 0 then table.insert(lines, "outages were not measured; see c:monitor") end
+  return table.concat(lines, "\n") .. "\n" .. findings.describe(self.findings)
 end
 
 -- ---- the search ----------------------------------------------------------------------------------
@@ -198,22 +205,28 @@ function Search:run_batch(runs)
   self:execute(runs)
   for _, run in ipairs(runs) do
     self:count_coverage(run)
+    if run.findings then
+      findings.merge(self.findings, run.findings, describe_run(run.seed, list_hit_faults(run)))
+    end
     if run.failure then self:add_failure(run) else self.planner:learn(run) end
   end
 end
 
 --- Explores a test whose runs without faults have passed.
----@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `intervals`
---- from one run; `execute(requests)`, which returns { has_failed, where, message, intervals } for each
+---@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `report`
+--- from one run; `execute(requests)`, which returns { has_failed, where, message, report } for each
 --- { seed, schedule }; and `progress(text)`.
 ---@return string summary
 ---@return table[] failures { seed, schedule }
 return function(runner)
   local self = setmetatable({ runner = runner, planner = new_planner(), runs_count = 0, faults_count = 0,
-    failed_runs = 0, groups = {}, group_list = {}, lines = {}, is_line_seen = {}, is_line_hit = {} }, Search)
+    failed_runs = 0, groups = {}, group_list = {}, lines = {}, is_line_seen = {}, is_line_hit = {},
+    findings = { tolerated = {}, outages = {} } }, Search)
   math.randomseed(runner.first_seed)
   local budget = 0
-  for _, interval in ipairs(runner.intervals) do budget = math.max(budget, interval.runs * runner.scale) end
+  for _, interval in ipairs(runner.report.intervals) do
+    budget = math.max(budget, interval.runs * runner.scale)
+  end
 
   -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
   local roots = {}

@@ -1,0 +1,265 @@
+-- c:monitor: checks throughout a test that work makes progress, and that `moonkeeper status` tells the truth
+-- about it. See t.MonitorOptions in meta/test.lua.
+--
+-- A task samples the work. An outage begins with the first sample that finds it down, and ends once it has
+-- worked for stable_ms. Each limit starts again with every new fault, because a long enough series of faults
+-- would exceed any limit.
+local check = require "moonkeeper.test.check"
+local core = require "moonkeeper.core"
+local diff = require "moonkeeper.test.diff"
+local expect = require "moonkeeper.test.expect"
+local fault_log = require "moonkeeper.test.fault_log"
+local names = require "moonkeeper.names"
+
+local DEFAULTS = { poll_ms = 100, stable_ms = 1000, clear_ms = 60000 }
+local STATUS_POLL_MS = 1000
+
+local monitor = {}
+
+--- For each monitor, { name, length_ms }: the longest time for which a healthy node could have done the work
+--- but none did.
+monitor.outages = core.array {}
+
+-- Fields:
+--   down_ms       Start of the current outage, or nil.
+--   up_ms         Since when all samples have found the work up, or nil.
+--   count         The last number that `working` has returned, if any.
+--   recovered_ms  End of the last outage.
+--   excused_ms    The last time at which no healthy eligible node had a quorum.
+--   degraded_ms   The last time at which a member was down or cut off, which `status` reports by itself.
+--   checked_ms    The last time at which the status was read.
+local Monitor = { __name = "monitor" }
+Monitor.__index = Monitor
+
+local function seconds(ms) return ("%.1f s"):format(ms / 1000) end
+
+function Monitor:fail(format, ...)
+  local failure = expect.failure(format:format(...))
+  failure.where = self.where
+  error(failure, 0)
+end
+
+-- ---- the cluster ---------------------------------------------------------------------------------
+
+-- Returns the running members that are connected to a majority of the voters, and whether those are all.
+local function list_quorate_nodes(c)
+  local running, voters, members, quorate = {}, 0, 0, {}
+  for _, node in ipairs(c.members) do
+    if node.is_voter then voters = voters + 1 end
+    if node.is_member then members = members + 1 end
+    if node.is_member and node:is_running() then table.insert(running, node) end
+  end
+  for _, node in ipairs(running) do
+    local votes = 0
+    for _, other in ipairs(running) do
+      if other.is_voter and c:is_connected(node.id, other.id) then votes = votes + 1 end
+    end
+    if 2 * votes > voters then table.insert(quorate, node) end
+  end
+  return quorate, #quorate == members
+end
+
+-- The failure of a single call does not make a node unhealthy.
+function Monitor:find_healthy_node(nodes)
+  for _, node in ipairs(nodes) do
+    local has_fault = fault_log.was_active(self.cluster, math.huge, function(entry)
+      return entry.node == node and entry.kind.layer
+    end)
+    if not has_fault and not node.is_drained and self.is_eligible(node) then return node end
+  end
+end
+
+-- Returns why `moonkeeper status` would fail if it reached all members, or nil.
+local function find_status_error(c, nodes)
+  for _, node in ipairs(nodes) do
+    local status = node:status()
+    if not status then return ("%s is unreachable"):format(node) end
+    for _, problem in ipairs(status.problems) do
+      if problem.severity ~= "warning" then return ("%s: %s"):format(node, problem.cause) end
+    end
+  end
+  if not c:leader() then return "there is no leader" end
+end
+
+-- ---- sampling ------------------------------------------------------------------------------------
+
+-- Returns a function that tells whether the program is running on a node where it is not broken.
+local function watch_program(c, name)
+  local count, running = 0, {}
+  local function fetch(number) return assert(core.request("cluster_programs", c.number, number))[1] end
+  return function()
+    for run in function() return fetch(count) end do
+      if run.name == name then table.insert(running, count) end
+      count = count + 1
+    end
+    for i = #running, 1, -1 do
+      local run = fetch(running[i])
+      if run.ended_ms then
+        table.remove(running, i)
+      elseif not c:node(run.node):is_broken(name) then
+        return true
+      end
+    end
+    return false
+  end
+end
+
+-- Reports show an outage once it has lasted for a tenth of its limit, which spares them most of the pauses of
+-- periodic work.
+function Monitor:show_outage(is_start, time_ms)
+  if self.is_shown == is_start then return end
+  self.is_shown = is_start
+  core.notify("cluster_mark", self.cluster.number, 0, self.name .. " is down", is_start, time_ms)
+  fault_log.add_note(is_start and ("%s has been down since %.3f s"):format(self.name, time_ms / 1000)
+    or ("%s works again after %s"):format(self.name, seconds(time_ms - self.down_ms)))
+end
+
+function Monitor:sample()
+  local value = self.working()
+  local now_ms, is_count = core.now_ms(), type(value) == "number"
+  local is_up = value and value ~= core.null and not (is_count and value == (self.count or value))
+  if is_count then self.count = value end
+  if not is_up then
+    self.down_ms, self.up_ms = self.down_ms or now_ms, nil
+    if now_ms - self.down_ms >= self.limit_ms / 10 then self:show_outage(true, self.down_ms) end
+    return
+  end
+  self.up_ms = self.up_ms or now_ms
+  if self.down_ms and (is_count or now_ms - self.up_ms >= self.stable_ms) then
+    self:show_outage(false, self.up_ms)
+    -- Periodic work is idle most of the time, which must not postpone the check for stale problems.
+    if not is_count or now_ms - self.down_ms > self.limit_ms then self.recovered_ms = now_ms end
+    self.down_ms = nil
+  end
+end
+
+-- ---- invariants ----------------------------------------------------------------------------------
+
+function Monitor:check_progress(nodes)
+  local now_ms, node = core.now_ms(), self:find_healthy_node(nodes)
+  if not node then self.excused_ms = now_ms end
+  local since_ms = math.max(self.down_ms, self.excused_ms)
+  self.longest.length_ms = math.max(self.longest.length_ms, now_ms - since_ms)
+  since_ms = math.max(since_ms, (fault_log.get_latest_times(self.cluster)))
+  if self.max_outage_ms and now_ms - since_ms > self.max_outage_ms then
+    self:fail("%s was down for more than %s, although %s was healthy and had a quorum\nThe outage began at %.6f s.",
+      self.name, seconds(self.max_outage_ms), node, self.down_ms / 1000)
+  end
+end
+
+function Monitor:check_status(nodes)
+  local c, now_ms = self.cluster, core.now_ms()
+  local steady_ms = math.max(self.degraded_ms, fault_log.get_latest_times(c))
+  local must_fail = not self.up_ms and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
+  local must_pass = not self.down_ms and not fault_log.was_active(c, math.huge)
+    and now_ms - math.max(steady_ms, self.recovered_ms) > self.clear_ms
+  if not (must_fail or must_pass) or now_ms - self.checked_ms < STATUS_POLL_MS then return end
+  self.checked_ms = now_ms
+  local problem = find_status_error(c, nodes)
+  -- A fault or a step of the test may have intervened while the status was read.
+  if fault_log.get_latest_times(c) >= now_ms or not select(2, list_quorate_nodes(c)) then return end
+  if must_fail and not problem and not self:has_resumed() then
+    self:fail("%s was down for more than %s, but status reported no error\nThe outage began at %.6f s.",
+      self.name, seconds(self.max_unreported_ms), self.down_ms / 1000)
+  elseif must_pass and problem and c:leader() then
+    self:fail("status reported an error %s after the faults had ended and %s worked\n%s",
+      seconds(self.clear_ms), self.name, problem)
+  end
+end
+
+-- A script can clear its problem a moment before the work shows an effect.
+function Monitor:has_resumed()
+  local until_ms = core.now_ms() + self.stable_ms
+  repeat
+    core.sleep(self.poll_ms)
+    self:sample()
+  until self.up_ms or core.now_ms() >= until_ms
+  return self.up_ms ~= nil
+end
+
+function Monitor:step()
+  self:sample()
+  if self.up_ms and not self.max_unreported_ms then return end
+  local nodes, is_complete = list_quorate_nodes(self.cluster)
+  if not is_complete then self.degraded_ms = core.now_ms() end
+  if not self.up_ms then self:check_progress(nodes) end
+  if self.max_unreported_ms then self:check_status(nodes) end
+end
+
+function Monitor:run()
+  while not self.is_stopped and not self.cluster.closed do
+    local ok, err = pcall(self.step, self)
+    if not ok and not self.cluster.closed then error(err, 0) end
+    core.sleep(self.poll_ms)
+  end
+end
+
+-- ---- the test's interface ------------------------------------------------------------------------
+
+--- Waits until the work is up and the status is clear, or until the limits for both have passed. The task of
+--- the monitor fails the test in the meantime unless the cluster has an excuse.
+function Monitor:settle()
+  local c = self.cluster
+  local wait_ms = 2 * (self.limit_ms + self.stable_ms + self.poll_ms + STATUS_POLL_MS)
+  if self.max_unreported_ms then wait_ms = wait_ms + self.clear_ms end
+  core.notify("scenario_extend", wait_ms + self.poll_ms)
+  local until_ms, has_worked = core.now_ms() + wait_ms, false
+  while not self.is_stopped and core.now_ms() < until_ms do
+    core.sleep(self.poll_ms)
+    has_worked = self.count and has_worked or not self.down_ms
+    if has_worked and not (self.max_unreported_ms and find_status_error(c, list_quorate_nodes(c))) then
+      return
+    end
+  end
+end
+
+function Monitor:stop()
+  self:settle()
+  self.is_stopped = true
+  return self.longest.length_ms
+end
+
+local function check_options(c, opts)
+  opts = check.options("monitor", opts) or {}
+  if (opts.working == nil) == (opts.program == nil) then
+    expect.usage_error "monitor: specify either working or program"
+  elseif opts.program and (c.mocks[opts.program] or {}).kind ~= "program" then
+    expect.usage_error(("monitor: unknown program %s; define it with c:program"):format(diff.show(opts.program)))
+  elseif opts.clear_ms and not opts.max_unreported_ms then
+    expect.usage_error "monitor: clear_ms requires max_unreported_ms"
+  end
+  for name, value in pairs(opts) do
+    if name:find "_ms$" and not (value >= 1 and value <= 1e8) then
+      expect.usage_error(("monitor: %s must be between 1 and 100000000"):format(name))
+    end
+  end
+  return opts
+end
+
+local function to_predicate(c, nodes)
+  if type(nodes) == "function" then return nodes end
+  if nodes ~= nil and (type(nodes) ~= "table" or #nodes == 0) then
+    expect.usage_error "monitor: nodes must be a list of node numbers or a function"
+  end
+  for _, id in ipairs(nodes or {}) do c:node(id) end
+  return function(node) return not nodes or names.is_one_of(node.id, nodes) end
+end
+
+function monitor.start(c, opts)
+  opts = check_options(c, opts)
+  local now_ms = core.now_ms()
+  local self = setmetatable({ cluster = c, name = opts.name or opts.program or "the work",
+    where = expect.location(), working = opts.working or watch_program(c, opts.program),
+    is_eligible = to_predicate(c, opts.nodes), max_outage_ms = opts.max_outage_ms,
+    max_unreported_ms = opts.max_unreported_ms,
+    limit_ms = math.max(opts.max_outage_ms or 0, opts.max_unreported_ms or 0), is_shown = false,
+    excused_ms = now_ms, degraded_ms = now_ms, recovered_ms = now_ms, checked_ms = now_ms }, Monitor)
+  for name, default in pairs(DEFAULTS) do self[name] = opts[name] or default end
+  self.longest = { name = self.name, length_ms = 0 }
+  table.insert(monitor.outages, self.longest)
+  table.insert(c.monitors, self)
+  core.spawn_in_scope(self.run, self)
+  return self
+end
+
+return monitor
