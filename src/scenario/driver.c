@@ -251,12 +251,22 @@ static void write_lua_path(struct buffer *out, const char *path)
                       dir);
 }
 
+static void write_schedules(const struct scenario_run *run, struct buffer *out)
+{
+    const uint32_t count = run->branches != NULL ? run->branches->count : 1;
+    write_array(out, count);
+    for (uint32_t i = 0; i < count; i++) {
+        write_text(out, run->branches != NULL ? run->branches->at[i].schedule : run->schedule);
+    }
+}
+
 static void write_setup(struct driver *d, const struct scenario_file *file, struct buffer *out)
 {
     write_map(out, d->run->schedule != NULL ? 7 : 5);
     if (d->run->schedule != NULL) {
         write_bool_field(out, "is_search", d->run->is_search);
-        write_text_field(out, "schedule", d->run->schedule);
+        write_text(out, "schedules");
+        write_schedules(d->run, out);
     }
     write_text(out, "path");
     write_text(out, file->path);

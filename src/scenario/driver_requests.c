@@ -16,6 +16,7 @@ static const struct {
     {"scenario_ended", action_ended, FREE},
     {"scenario_faults", action_faults, FREE},
     {"scenario_exploration", action_exploration, FREE},
+    {"scenario_branch", action_branch, FREE},
     {"scenario_extend", action_extend, FREE},
     {"message_types", action_message_types, FREE},
     {"mock_calls", action_mock_calls, FREE},

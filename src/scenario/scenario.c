@@ -129,14 +129,17 @@ static void describe_abnormal_exit(const struct jobs_result *end, uint64_t limit
     buffer_add_bytes(&out->log, end->errors);
 }
 
-void scenario_result_of_job(const struct scenario_run *run, const struct jobs_result *end,
+bool scenario_result_of_job(const struct scenario_run *run, const struct jobs_result *end,
                             uint64_t limit_ms, struct scenario_result *out)
 {
-    if (end->signal != 0 || end->timed_out || decode_result(end->result, out) != ERR_OK) {
+    bool is_normal =
+        end->signal == 0 && !end->timed_out && decode_result(end->result, out) == ERR_OK;
+    if (!is_normal) {
         describe_abnormal_exit(end, limit_ms, out);
     }
     out->seed = run->seed;
     if (run->schedule != NULL) {
         buffer_add_bytes(&out->schedule, bytes_of_string(run->schedule));
     }
+    return is_normal;
 }

@@ -11,6 +11,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "scenario/branches.h"
 #include "scenario/jobs.h"
 #include "scenario/line_coverage.h"
 
@@ -43,10 +44,11 @@ struct scenario_run {
     /* The faults that c:explore injects (explore/schedule.lua). May be empty; if NULL, c:explore
      * does not even record the actions. */
     const char *schedule;
-    bool is_search;         /* a search chose the schedule, so its faults need not occur */
-    const char *program;    /* real mode: node executable; NULL for the current binary */
-    const char *tmp_dir;    /* real mode: parent of cluster directories; NULL for /tmp */
-    uint32_t timeout_scale; /* real mode: timeout multiplier; 0 for none */
+    struct branches *branches; /* replaces `schedule` in a trunk; otherwise NULL */
+    bool is_search;            /* a search chose the schedule, so its faults need not occur */
+    const char *program;       /* real mode: node executable; NULL for the current binary */
+    const char *tmp_dir;       /* real mode: parent of cluster directories; NULL for /tmp */
+    uint32_t timeout_scale;    /* real mode: timeout multiplier; 0 for none */
     enum line_coverage_scope coverage; /* simulation only */
     bool records;                      /* fill in scenario_result.recordings */
     /* Optional callback for each timeline line. */
@@ -83,8 +85,9 @@ void scenario_result_close(struct scenario_result *r);
 
 /* Runs one test in the child process of a job (jobs.h), and returns the exit code. */
 int scenario_run_as_job(const struct scenario_run *run, int pipe_end);
-/* Reads the result of such a job. An abnormal exit is a failure. The caller must close *out. */
-void scenario_result_of_job(const struct scenario_run *run, const struct jobs_result *end,
+/* Reads the result of such a job. An abnormal exit is a failure, for which this returns false. The
+ * caller must close *out. */
+bool scenario_result_of_job(const struct scenario_run *run, const struct jobs_result *end,
                             uint64_t limit_ms, struct scenario_result *out);
 
 #endif

@@ -9,6 +9,13 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "scenario/jobs.h"
+#include "script/bundled.h"
+
+/* The runs of one seed; see branches.h. */
+struct trunk {
+    struct scenario_run run;
+    struct branches branches; /* in the order of the batch */
+};
 
 /* Runs that execute in parallel. Their schedules are borrowed from a Lua table. */
 struct batch {
@@ -16,41 +23,122 @@ struct batch {
     uint64_t count;
     struct scenario_run *runs;
     struct scenario_result *results;
+    struct trunk *trunks;
+    uint64_t trunks_count;
+    uint64_t *singles; /* the indexes of the runs that have a process from the start */
+    uint64_t singles_count;
 };
 
 /* ---- batches --------------------------------------------------------------------------------- */
 
-static int run_job(void *ctx, uint64_t number, int pipe_end)
+static int run_single(void *ctx, uint64_t number, int pipe_end)
 {
     const struct batch *b = ctx;
-    return scenario_run_as_job(&b->runs[number], pipe_end);
+    return scenario_run_as_job(&b->runs[b->singles[number]], pipe_end);
 }
 
-static bool on_job_finished(void *ctx, const struct jobs_result *end)
+static bool on_single_finished(void *ctx, const struct jobs_result *end)
 {
     struct batch *b = ctx;
-    struct scenario_result *result = &b->results[end->number];
-    scenario_result_of_job(&b->runs[end->number], end, b->options->limit_ms, result);
-    b->options->on_run(b->options->ctx, result, end->duration_us);
+    const uint64_t i = b->singles[end->number];
+    scenario_result_of_job(&b->runs[i], end, b->options->limit_ms, &b->results[i]);
+    b->options->on_run(b->options->ctx, &b->results[i], end->duration_us);
     return true;
+}
+
+static void add_to_trunk(struct batch *b, const struct scenario_run *run)
+{
+    struct trunk *t = b->trunks;
+    while (t->branches.count > 0 && t->run.seed != run->seed) {
+        t++;
+    }
+    b->trunks_count += t->branches.count == 0;
+    t->run = *run;
+    t->run.branches = &t->branches;
+    branches_add(&t->branches, run->schedule);
+    t->branches.children_max =
+        (uint32_t)(((uint64_t)t->branches.count * b->options->jobs + b->count - 1) / b->count);
+}
+
+static int run_trunk(void *ctx, uint64_t number, int pipe_end)
+{
+    struct trunk *t = &((struct batch *)ctx)->trunks[number];
+    t->branches.result_pipe = pipe_end;
+    int exit_code = scenario_run_as_job(&t->run, pipe_end);
+    branches_wait(&t->branches);
+    return exit_code;
+}
+
+/* A run has no result if its faults were never due, or if a process crashed or timed out. Repeating
+ * it alone yields the result or the diagnosis. */
+static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
+{
+    struct batch *b = ctx;
+    const struct trunk *t = &b->trunks[end->number];
+    const uint64_t duration_us = end->duration_us * t->branches.children_max / t->branches.count;
+    struct buffer encoded = {0};
+    for (uint32_t i = 0, branch = 0; i < b->count; i++) {
+        if (b->runs[i].seed != t->run.seed) {
+            continue;
+        }
+        buffer_clear(&encoded);
+        branches_read_result(&t->branches, branch++, &encoded);
+        const struct jobs_result child = {.result = buffer_bytes(&encoded)};
+        if (scenario_result_of_job(&b->runs[i], &child, 0, &b->results[i])) {
+            b->options->on_run(b->options->ctx, &b->results[i], duration_us);
+        } else {
+            scenario_result_close(&b->results[i]);
+            b->singles[b->singles_count++] = i;
+        }
+    }
+    buffer_close(&encoded);
+    return true;
+}
+
+static enum err run_batch(struct batch *b, bool shares_prefix, struct errmsg *errmsg)
+{
+    for (uint64_t i = 0; i < b->count; i++) {
+        if (shares_prefix) {
+            add_to_trunk(b, &b->runs[i]);
+        } else {
+            b->singles[b->singles_count++] = i;
+        }
+    }
+    struct jobs_options jobs = {.jobs = b->options->jobs,
+                                .count = b->trunks_count,
+                                .limit_ms = b->options->limit_ms,
+                                .work = run_trunk,
+                                .on_finish = on_trunk_finished,
+                                .ctx = b};
+    enum err err = jobs_run(&jobs, errmsg);
+    jobs.count = b->singles_count;
+    jobs.work = run_single;
+    jobs.on_finish = on_single_finished;
+    return err == ERR_OK ? jobs_run(&jobs, errmsg) : err;
 }
 
 static void batch_close(struct batch *b)
 {
     for (uint64_t i = 0; i < b->count; i++) {
         scenario_result_close(&b->results[i]);
+        branches_close(&b->trunks[i].branches);
     }
+    free(b->singles);
+    free(b->trunks);
     free(b->results);
     free(b->runs);
 }
 
 /* Executes the list of {seed, schedule} at an absolute index. The caller must close *out. On
  * failure, pushes a message and returns false instead. [-0, +0 or +1, m] */
-static bool execute_batch(lua_State *L, int list, const struct search_options *o, struct batch *out)
+static bool execute_batch(lua_State *L, int list, bool shares_prefix,
+                          const struct search_options *o, struct batch *out)
 {
     *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
     out->runs = alloc_zeroed(out->count + 1, sizeof *out->runs);
     out->results = alloc_zeroed(out->count + 1, sizeof *out->results);
+    out->trunks = alloc_zeroed(out->count + 1, sizeof *out->trunks);
+    out->singles = alloc_zeroed(out->count + 1, sizeof *out->singles);
     for (uint64_t i = 0; i < out->count; i++) {
         out->runs[i] = o->run;
         out->runs[i].is_search = true;
@@ -61,14 +149,8 @@ static bool execute_batch(lua_State *L, int list, const struct search_options *o
         out->runs[i].schedule = lua_tostring(L, -1);
         lua_pop(L, 3);
     }
-    const struct jobs_options jobs = {.jobs = o->jobs,
-                                      .count = out->count,
-                                      .limit_ms = o->limit_ms,
-                                      .work = run_job,
-                                      .on_finish = on_job_finished,
-                                      .ctx = out};
     struct errmsg errmsg = {""};
-    if (jobs_run(&jobs, &errmsg) != ERR_OK) {
+    if (run_batch(out, shares_prefix, &errmsg) != ERR_OK) {
         batch_close(out);
         lua_pushstring(L, errmsg.text);
         return false;
@@ -105,11 +187,11 @@ static void push_result(lua_State *L, struct scenario_result *result)
     set_report(L, buffer_bytes(&result->exploration));
 }
 
-/* execute(requests) -> results */
+/* execute(requests, shares_prefix) -> results */
 static int runner_execute(lua_State *L)
 {
     struct batch batch;
-    if (!execute_batch(L, 1, get_options(L), &batch)) {
+    if (!execute_batch(L, 1, lua_toboolean(L, 2), get_options(L), &batch)) {
         return lua_error(L);
     }
     lua_newtable(L);
@@ -175,9 +257,10 @@ static int search(lua_State *L)
     push_runner(L, 1);
     lua_call(L, 1, 2);
 
-    /* The search keeps only the schedules of its failures, so run those again for the report. */
+    /* The search keeps only the schedules of its failures, so run those again for the report.
+     * They run alone, as they do for a user who replays them. */
     struct batch batch;
-    if (!execute_batch(L, lua_gettop(L), o, &batch)) {
+    if (!execute_batch(L, lua_gettop(L), false, o, &batch)) {
         return lua_error(L);
     }
     for (uint64_t i = 0; i < batch.count; i++) {
@@ -200,6 +283,7 @@ enum err search_run(const struct search_options *options, struct buffer *summary
                     struct errmsg *errmsg)
 {
     struct search_options o = *options;
+    bundled_precompile(); /* What a child adds to the bytecode cache is lost when it exits. */
     lua_State *L = luaL_newstate();
     ASSERT(L != NULL);
     lua_pushcfunction(L, search);

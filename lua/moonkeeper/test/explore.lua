@@ -25,8 +25,9 @@ local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
 
 local explore = {}
 
-local schedule_text = core.config().schedule -- nil in the first run
-local injected = {} -- all injections of the schedule, by position
+-- The schedules that this process may inject, as { index, text, injections, take }, or nil in the first run.
+-- There are several in a trunk (src/scenario/branches.h). `injections` is indexed by position.
+local candidates
 local intervals = core.array {} -- the report for the search; see explore/planner.lua
 local found = { tolerated = script_errors.tolerated, outages = monitor.outages }
 
@@ -75,25 +76,41 @@ local function send_report()
   core.notify("scenario_exploration", { intervals = intervals, findings = found })
 end
 
--- Arms the schedule's faults for the current interval. Returns the injections by position in the schedule.
-local function arm_faults(c)
-  local schedule, err = schedules.parse(schedule_text)
+local function disarm_faults(candidate)
+  for _, injection in pairs(candidate.injections) do injection:disarm() end
+end
+
+-- Called when a fault of the candidate is due. Returns true in the process that injects it.
+local function take(candidate)
+  if not core.request("scenario_branch", candidate.index) then return false end
+  for _, other in ipairs(candidates) do
+    if other ~= candidate then disarm_faults(other) end
+  end
+  candidates = { candidate }
+  return true
+end
+
+for i, text in ipairs(core.config().schedules or {}) do
+  candidates = candidates or {}
+  candidates[i] = { index = i - 1, text = text, injections = {}, take = take }
+end
+
+-- Arms the faults of a schedule that belong to the current interval.
+local function arm_faults(c, candidate)
+  local schedule, err = schedules.parse(candidate.text)
   if not schedule then expect.usage_error(err) end
-  local injections = {}
   for position, fault in ipairs(schedule) do
     if (fault.interval or 1) == #intervals then
-      injections[position] = inject.arm(c, fault, schedule)
-      injected[position] = injections[position]
+      candidate.injections[position] = inject.arm(c, fault, candidate)
     end
   end
-  return injections
 end
 
 local function describe_hits(injections)
   local hits = core.array {}
   for position, injection in pairs(injections) do
     local entry = injection.entry
-    if entry then
+    if entry and (injection.fault.interval or 1) == #intervals then
       table.insert(hits, { position = position, node = entry.node.id, time_ms = entry.time_ms,
         healed_ms = entry.healed_ms })
     end
@@ -105,15 +122,15 @@ end
 local function run_with_faults(c, interval)
   local survey = new_survey(c)
   fault_log.follow(c)
-  local injections = arm_faults(c)
+  for _, candidate in ipairs(candidates) do arm_faults(c, candidate) end
   do
     local _ <close> = actions.listen(c, function(action) survey:add(action) end)
     core.sleep(interval.for_ms)
   end
   -- Disarm all faults before waiting for any, so that none begins after the interval.
-  for _, injection in pairs(injections) do injection:disarm() end
-  for _, injection in pairs(injections) do core.wait_task(injection.task) end
-  interval.hits = describe_hits(injections)
+  for _, candidate in ipairs(candidates) do disarm_faults(candidate) end
+  for _, injection in pairs(candidates[1].injections) do core.wait_task(injection.task) end
+  interval.hits = describe_hits(candidates[1].injections)
   survey:complete(interval)
   send_report()
   script_errors.wait_for_recovery(c)
@@ -134,7 +151,7 @@ end
 
 --- Prepares a new cluster, so that faults can also hit the calls that are pending when an interval begins.
 function explore.prepare(c)
-  if schedule_text then actions.observe(c) end
+  if candidates then actions.observe(c) end
 end
 
 function explore.explore(c, opts)
@@ -148,7 +165,7 @@ function explore.explore(c, opts)
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
   local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
   core.notify("scenario_extend", interval.for_ms + 2 * interval.fault_limit_ms + 3 * settle_ms)
-  if schedule_text then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
+  if candidates then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
   for _, watcher in ipairs(c.monitors) do watcher:settle() end
   settle(c, settle_ms)
 end
@@ -159,7 +176,8 @@ function explore.amend(report)
   report.notes = findings.describe(found)
   if #intervals > 0 and report.notes ~= "" then send_report() end
   if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then return report end
-  for position, fault in ipairs(schedules.parse(schedule_text) or {}) do
+  local injected = candidates[1].injections
+  for position, fault in ipairs(schedules.parse(candidates[1].text) or {}) do
     if not (injected[position] and injected[position].entry) then
       local message = ("the test passed, but the fault %s did not occur; if the script has changed, search "
         .. "again without --schedule"):format(schedules.format { fault })

@@ -157,6 +157,7 @@ local function cause_fault(self, trigger, healer)
   repeat -- If the fault is impossible at its action, it is tried at the next one.
     local action = trigger and trigger:wait()
     if fault.delay_ms then core.sleep(fault.delay_ms) end
+    if self.schedule and not self.schedule:take() then return end
     if kind.call then
       has_hit = try_hit_call(self, kind, action)
     else
@@ -174,7 +175,8 @@ local function run(self, trigger, healer)
   if not ok and not self.cluster.closed then error(err, 0) end
 end
 
---- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any.
+--- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any. The fault then occurs
+--- only if schedule:take() returns true when it is due.
 function inject.arm(c, fault, schedule)
   local usage, err = schedule and "--schedule" or "inject", find_fault_error(c, fault)
   if err then expect.usage_error(usage .. ": " .. err) end

@@ -44,6 +44,7 @@ void action_fail_runs(struct test_request *a);
 void action_mark(struct test_request *a);
 void action_faults(struct test_request *a);
 void action_exploration(struct test_request *a);
+void action_branch(struct test_request *a);
 void action_extend(struct test_request *a);
 
 /* ---- mocks.c ------------------------------------------------------------------------- */

@@ -1,6 +1,7 @@
 /* Actions that support aimed faults and explorations. Simulation only. */
 #include "scenario/actions/actions.h"
 #include "wire/reader.h"
+#include "wire/writer.h"
 
 /* Returns the cluster's record of script actions, or fails the request and returns NULL. */
 static struct script_actions *require_actions(struct test_request *a)
@@ -83,6 +84,15 @@ void action_exploration(struct test_request *a)
 {
     replace(&a->driver->result->exploration, read_raw(&a->params));
     test_request_reply_nil(a);
+}
+
+/* scenario_branch [0-based schedule] -> whether this process injects it; see branches.h */
+void action_branch(struct test_request *a)
+{
+    struct branches *b = a->driver->run->branches;
+    struct buffer out = {0};
+    write_bool(&out, b == NULL || branches_take(b, read_u32_max(&a->params, b->count - 1)));
+    test_request_reply_buffer(a, &out);
 }
 
 /* scenario_extend [ms]: postpones the test's timeout */

@@ -20,7 +20,8 @@ Search.__index = Search
 function Search:execute(runs)
   local requests = {}
   for i, run in ipairs(runs) do requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) } end
-  for i, result in ipairs(self.runner.execute(requests)) do
+  local shares_prefix = #runs > 1 and #runs[1].faults > 0
+  for i, result in ipairs(self.runner.execute(requests, shares_prefix)) do
     local report = result.report or { intervals = {} }
     runs[i].intervals, runs[i].findings = report.intervals, report.findings
     runs[i].failure = result.has_failed and { where = result.where, message = result.message } or nil
@@ -214,8 +215,8 @@ end
 
 --- Explores a test whose runs without faults have passed.
 ---@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `report`
---- from one run; `execute(requests)`, which returns { has_failed, where, message, report } for each
---- { seed, schedule }; and `progress(text)`.
+--- from one run; `execute(requests, shares_prefix)`, which returns { has_failed, where, message, report }
+--- for each { seed, schedule }; and `progress(text)`.
 ---@return string summary
 ---@return table[] failures { seed, schedule }
 return function(runner)
