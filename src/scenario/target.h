@@ -261,6 +261,8 @@ struct target_vtable {
     void (*program)(struct target *t, const struct target_program *program);
     /* Supplies a handler's result. Returns false if the run is not waiting for one. */
     bool (*program_result)(struct target *t, uint64_t run, const struct target_program *result);
+    /* Makes the timeline omit Raft steps, as it does for a cluster that starts with scripts. */
+    void (*show_scripts)(struct target *t);
     /* See sim_exec_fail_runs(). */
     void (*fail_runs)(struct target *t, uint32_t node, const char *name);
     /* Allows or forbids an account for programs on a node, or on all nodes if node is 0. */

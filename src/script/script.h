@@ -309,7 +309,7 @@ uint64_t script_host_current_run(const struct script_host *host);
 struct script_call_site {
     char app[SCRIPT_NAME_MAX];
     char line[80];     /* innermost line of the script */
-    char callers[160]; /* the next few lines on the stack, separated by spaces */
+    char callers[400]; /* further lines on the stack, a few for each file, separated by tabs */
     /* The library makes the call on its own. If the stack has no line of the script, for that reason
      * or after a tail call, `line` started the task or, failing that, is in the library. */
     bool is_library;

@@ -444,6 +444,11 @@ void cluster_set_live(struct cluster *c, void (*live)(void *ctx, const char *lin
     timeline_set_live(c->timeline, live, ctx);
 }
 
+void cluster_show_scripts(struct cluster *c)
+{
+    timeline_for_scripts(c->timeline);
+}
+
 void cluster_timeline(struct cluster *c, uint32_t lines_max, struct buffer *out)
 {
     timeline_print(c->timeline, lines_max, out);

@@ -134,6 +134,8 @@ void cluster_transfer(struct cluster *c, uint32_t host, uint32_t target);
 void cluster_request_snapshot(struct cluster *c, uint32_t host, uint64_t timeout_us);
 /* Sets the callback for new timeline lines. NULL disables it. */
 void cluster_set_live(struct cluster *c, void (*live)(void *ctx, const char *line), void *ctx);
+/* Has the effect of cluster_options.for_scripts from now on. */
+void cluster_show_scripts(struct cluster *c);
 /* Appends the last lines_max lines of the timeline to out. */
 void cluster_timeline(struct cluster *c, uint32_t lines_max, struct buffer *out);
 

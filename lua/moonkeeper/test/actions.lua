@@ -10,6 +10,24 @@ local actions = {}
 
 local listeners = {} -- a list of functions for each observed cluster
 
+local function get_file(location) return (location:gsub(":%d+$", "")) end
+
+local stacks = {} -- cached results of list_lines
+
+-- Returns the innermost line in each file on the stack of a call, from the inside out. If a library makes the
+-- call, the last line is in the app.
+function actions.list_lines(action)
+  local stack = action.at .. "\t" .. action.callers
+  if stacks[stack] then return stacks[stack] end
+  local lines, is_seen = {}, {}
+  for line in stack:gmatch "[^\t]+" do
+    if not is_seen[get_file(line)] then table.insert(lines, line) end
+    is_seen[get_file(line)] = true
+  end
+  stacks[stack] = lines
+  return lines
+end
+
 -- Begins to record a cluster's actions. An action that began earlier has no points.
 function actions.observe(c)
   if listeners[c] then return end
@@ -19,6 +37,8 @@ function actions.observe(c)
     if action.kind then
       action.node, action.number = node.id, number
       if action.mock == "" then action.mock = nil end
+      local lines = actions.list_lines(action)
+      action.from = lines[2] and lines[#lines]
       pending[number] = { __index = action }
     elseif pending[number] then
       if action.error == "" then action.error = nil end
@@ -51,8 +71,15 @@ end
 
 -- A file name also matches a path that ends with it, and a file without a line matches all of its lines.
 local function is_at(location, wanted)
-  if not wanted:find ":%d+$" then location = location:gsub(":%d+$", "") end
+  if not wanted:find ":%d+$" then location = get_file(location) end
   return location == wanted or location:sub(-#wanted - 1) == "/" .. wanted
+end
+
+local function is_from(action, wanted)
+  for i, line in ipairs(actions.list_lines(action)) do
+    if i > 1 and is_at(line, wanted) then return true end
+  end
+  return false
 end
 
 local function matches(filter, action)
@@ -60,6 +87,7 @@ local function matches(filter, action)
     and (not filter.call or action.call == filter.call)
     and (not filter.kind or action.kind == filter.kind)
     and (not filter.at or is_at(action.at, filter.at))
+    and (not filter.from or is_from(action, filter.from))
     and (not filter.subject or action.subject:find(filter.subject) ~= nil)
 end
 
@@ -137,9 +165,9 @@ function actions.describe_point(action)
   return failure and ("%s `%s`"):format(text, failure) or text
 end
 
---- Returns " (pay.lua:8)", or an empty string for an action without a location.
+--- Returns " (db.lua:40 from pay.lua:8)", or an empty string for an action without a location.
 function actions.describe_location(action)
-  return action.at ~= "" and " (" .. action.at .. ")" or ""
+  return action.at ~= "" and " (" .. table.concat(actions.list_lines(action), " from ") .. ")" or ""
 end
 
 return actions

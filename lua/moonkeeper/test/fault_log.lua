@@ -94,7 +94,7 @@ end
 local function merge_repetition(action)
   local last = recent[#recent] or shown[#shown]
   if type(last) ~= "table" or last.error then return false end
-  for _, field in ipairs { "node", "at", "call", "subject" } do
+  for _, field in ipairs { "node", "at", "from", "call", "subject" } do
     if last[field] ~= action[field] then return false end
   end
   if not last.is_repeated then

@@ -19,7 +19,7 @@ local inject = {}
 
 -- ---- validation ----------------------------------------------------------------------------------
 
-local FILTER_FIELDS = { at = "string", call = "string", subject = "string", nth = "number",
+local FILTER_FIELDS = { at = "string", from = "string", call = "string", subject = "string", nth = "number",
   point = { "before", "effect", "after" },
   kind = { "http", "socket", "program", "file", "read", "write", "message", "acquire", "release" } }
 
@@ -31,7 +31,9 @@ local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number",
 for name, kind in pairs(OPTIONAL_FIELDS) do FAULT_FIELDS[name] = kind end
 for name, kind in pairs(FILTER_FIELDS) do FAULT_FIELDS[name] = kind end
 
-local function is_aimed(filter) return (filter.at or filter.call or filter.subject or filter.kind) ~= nil end
+local function is_aimed(filter)
+  return (filter.at or filter.from or filter.call or filter.subject or filter.kind) ~= nil
+end
 
 local function find_filter_error(filter, fields)
   if type(filter) ~= "table" then return "expected a table, got " .. type(filter) end

@@ -60,11 +60,14 @@ void action_read_source(struct test_request *a)
 }
 
 /* cluster_prepare_deploy [cluster] -> source of the mk.apps state machine. Also tells the history
- * check that scripts may write from now on. */
+ * check and the timeline that scripts run from now on. */
 void action_prepare_deploy(struct test_request *a)
 {
     struct buffer out = {0};
     a->cluster->has_other_writers = true;
+    if (a->cluster->target->vtable->show_scripts != NULL) {
+        a->cluster->target->vtable->show_scripts(a->cluster->target);
+    }
     write_str(&out, embed_find("moonkeeper/machines/apps.sm.lua"));
     test_request_reply_buffer(a, &out);
 }

@@ -318,8 +318,11 @@ function parseAction([node, kind, call, subject, app, line, callers, called, eff
 }
 
 function describeSite(action) {
-  const callers = action.callers.replaceAll(" ", "\n");
-  return { source: action.line, details: [["Called from", callers], ["App", action.app]] };
+  const lines = [action.line, ...action.callers.split("\t").filter(Boolean)];
+  const fileOf = (line) => line.replace(/:\d+$/, "");
+  const own = lines.find((line) => fileOf(line) === fileOf(lines.at(-1)));
+  const source = own === action.line ? own : `${action.line} from ${own}`;
+  return { source, details: [["Called from", lines.slice(1).join("\n")], ["App", action.app]] };
 }
 
 // See actions/faults.c for the arguments.

@@ -157,6 +157,11 @@ static const char *sim_failure(struct target *target)
     return buffer_text(&t->failure);
 }
 
+static void sim_show_scripts(struct target *target)
+{
+    cluster_show_scripts(target_sim_of(target)->cluster);
+}
+
 static void sim_timeline(struct target *target, uint32_t lines_max, struct buffer *out)
 {
     cluster_timeline(target_sim_of(target)->cluster, lines_max, out);
@@ -235,6 +240,7 @@ static const struct target_vtable sim_vtable = {
     .rpcs = target_sim_rpcs,
     .check = sim_check,
     .failure = sim_failure,
+    .show_scripts = sim_show_scripts,
     .timeline = sim_timeline,
     .set_live = sim_set_live,
     .trace_hash = sim_trace_hash,

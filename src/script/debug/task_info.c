@@ -7,7 +7,7 @@
 #include "wire/map.h"
 #include "wire/writer.h"
 
-enum { FRAMES_MAX = 40, US_PER_MS = 1000 };
+enum { FRAMES_MAX = 40, CALLERS_PER_FILE = 2, US_PER_MS = 1000 };
 
 static const char library_prefix[] = "@moonkeeper/";
 
@@ -58,16 +58,32 @@ static lua_State *get_thread(const struct task *task, uint32_t depth)
     return depth < task->nest_count ? task->nest[task->nest_count - 1 - depth] : task->L;
 }
 
+static uint32_t count_occurrences(const char *text, const char *part)
+{
+    uint32_t count = 0;
+    for (; *text != 0 && (text = strstr(text, part)) != NULL; text++) {
+        count++;
+    }
+    return count;
+}
+
+/* The calls within a library must leave room for the line of the app that uses it. */
+static void add_caller(const char *file, const char *line, struct script_call_site *out)
+{
+    const size_t size = strlen(out->callers);
+    if (count_occurrences(out->callers, file) < CALLERS_PER_FILE &&
+        size + 1 + strlen(line) < sizeof out->callers) {
+        snprintf(out->callers + size, sizeof out->callers - size, "%s%s", size > 0 ? "\t" : "",
+                 line);
+    }
+}
+
 static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
 {
     char line[sizeof out->line];
     snprintf(line, sizeof line, "%s:%d", frame->short_src, frame->currentline);
-    size_t size = strlen(out->callers);
     if (is_script_frame(frame) && !out->is_library) {
-        if (size + 1 + strlen(line) < sizeof out->callers) {
-            snprintf(out->callers + size, sizeof out->callers - size, "%s%s", size > 0 ? " " : "",
-                     line);
-        }
+        add_caller(frame->short_src, line, out);
     } else if (is_script_frame(frame) || (out->line[0] == 0 && is_library_frame(frame))) {
         memcpy(out->line, line, sizeof line);
         out->is_library = is_library_frame(frame);

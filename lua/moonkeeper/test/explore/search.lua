@@ -62,8 +62,12 @@ function Search:add_failure(run)
     { seed = run.seed, faults = list_hit_faults(run), failure = run.failure, number = self.failed_runs })
 end
 
+local function describe_line(filter)
+  return filter.from and filter.at .. " from " .. filter.from or filter.at
+end
+
 local function describe_cause(fault)
-  return fault.fault .. " " .. (fault.at or fault.call or fault.mock or "")
+  return fault.fault .. " " .. (describe_line(fault) or fault.call or fault.mock or "")
 end
 
 -- Returns true if the run has a fault of the same kind at the same line for each fault of `other`.
@@ -142,7 +146,7 @@ end
 function Search:count_coverage(run)
   for _, interval in ipairs(run.intervals) do
     for _, site in ipairs(interval.sites or {}) do
-      local line = site.role == "script" and site.filter.at
+      local line = site.role == "script" and describe_line(site.filter)
       if line and not self.is_line_seen[line] then
         self.is_line_seen[line] = true
         table.insert(self.lines, line)
@@ -151,7 +155,7 @@ function Search:count_coverage(run)
   end
   for _, fault in ipairs(list_hit_faults(run)) do
     self.faults_count = self.faults_count + 1
-    if fault.at then self.is_line_hit[fault.at] = true end
+    if fault.at then self.is_line_hit[describe_line(fault)] = true end
   end
 end
 

@@ -36,7 +36,7 @@ local function get_role(action)
 end
 
 local function add_site(self, key, ordinary_key, action)
-  local filter = { at = action.at, call = action.call, point = action.point }
+  local filter = { at = action.at, from = action.from, call = action.call, point = action.point }
   if action.at == "" then filter.at, filter.subject = nil, action.subject end -- leadership
   local site = { key = key, filter = filter, kind = action.kind, timeout_ms = action.timeout_ms,
     role = get_role(action), is_recovery = key ~= ordinary_key,
@@ -57,10 +57,17 @@ local function add_occurrence(site, occurrence)
   end
 end
 
+local function count(self, filter_key)
+  self.counts[filter_key] = (self.counts[filter_key] or 0) + 1
+  return self.counts[filter_key]
+end
+
 function Survey:add(action)
   local filter_key = ("%s %s %s"):format(action.at, action.call, action.point)
-  local nth = (self.counts[filter_key] or 0) + 1
-  self.counts[filter_key] = nth
+  local nth = count(self, filter_key)
+  -- The action also matches a filter with any of these lines as `from`. Its own filter has the last one.
+  local lines = actions.list_lines(action)
+  for i = 2, #lines do nth = count(self, filter_key .. lines[i]) end
 
   local key = ("%s %s %s %s"):format(filter_key, action.callers, action.mock,
     actions.describe_failure(action) or "")
