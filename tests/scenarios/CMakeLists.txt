@@ -22,7 +22,7 @@ add_test(NAME scenarios/report_page
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/report_page.py $<TARGET_FILE:moonkeeper>)
 set_tests_properties(scenarios/line_coverage scenarios/report_page PROPERTIES TIMEOUT ${scenarios_timeout})
 add_test(NAME scenarios/explore
-         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper> Search)
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper> Search EachFault)
 set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout})
 
 # Full explorations of the scripts with known bugs, and of our own Lua code.

@@ -128,14 +128,43 @@ class Search(unittest.TestCase):
         self.assertIn("no selected test calls c:explore", self.run_test("", "--schedule", "", code=2))
 
 
+class EachFault(unittest.TestCase):
+    """Each fault of a dependency or an operator exposes a script in bugs/, but not its corrected version."""
+    SCHEDULES = {
+        "ignored_status": '{fault="http_error", kind="http", status=429}',
+        "dropped_refusal": '{fault="refuse", kind="http"}',
+        "missing_program": '{fault="start_error", kind="program"}',
+        "ignored_exit": '{fault="exit_error", kind="program"}',
+        "truncated_output": '{fault="partial_output", kind="program"}',
+        "unsaved_file": '{fault="file_error", kind="file"}',
+        "overlapping_polls": '{fault="slow_reply", kind="http"}',
+        "late_write": '{fault="late_request", kind="http", for_ms=5000}',
+        "stubborn_holder": '{fault="host_error", kind="program", point="effect", for_ms=30000}',
+        "no_timeout": '{fault="host_hang", kind="program", for_ms=30000}',
+        "hidden_outage": '{fault="host_error", kind="http", for_ms=30000}',
+        "stale_problem": '{fault="refuse", kind="http"}, {fault="transfer", kind="http"}',
+        "endless_drain": '{fault="drain", delay_ms=2000, for_ms=3000}',
+        "stale_flag": '{fault="move", kind="program"}',
+        "doubled_timer": '{fault="reconfigure", kind="program"}',
+    }
+
+    def test_only_the_buggy_version_fails(self):
+        for name, schedule in self.SCHEDULES.items():
+            with self.subTest(name):
+                output = run(KnownBugs.FILE, "--filter", name, "--schedule", schedule).stdout
+                self.assertEqual(re.findall(r"(?m)^  (ok|FAIL) +(\w+)", output),
+                                 [("FAIL", "buggy"), ("ok", "corrected")], output)
+                self.assertNotIn("did not occur", output)
+
+
 class KnownBugs(unittest.TestCase):
     """Explores the scripts in bugs/ with the default options."""
-    FILE = "tests/scenarios/bugs/all.lua"
-    FAULTS_NEEDED = {"faulty_recovery": 2, "stale_cache": 2, "watch_gap": 2}
+    FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "bugs", "all.lua")
+    FAULTS_NEEDED = {"faulty_recovery": 2, "stale_cache": 2, "stale_problem": 2, "watch_gap": 2}
 
     def list_bugs(self):
         names = re.findall(r": buggy (\w+)", run(self.FILE, "--list").stdout)
-        self.assertGreaterEqual(len(names), 10)
+        self.assertGreaterEqual(len(names), 29)
         return names
 
     def test_every_bug_is_found_with_a_short_schedule(self):

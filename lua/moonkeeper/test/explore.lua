@@ -21,6 +21,7 @@ local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 480, 4
 local FAULT_LIMIT_MS = 60000 -- the least limit on the length of a fault
+local REACTION_MS = 1000
 local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
 
 local explore = {}
@@ -133,6 +134,8 @@ local function run_with_faults(c, interval)
   interval.hits = describe_hits(candidates[1].injections)
   survey:complete(interval)
   send_report()
+  -- The scripts must get to act on the last fault, such as a slow reply, before the test examines them.
+  core.sleep_until(select(2, fault_log.get_latest_times(c)) + REACTION_MS)
   script_errors.wait_for_recovery(c)
 end
 
@@ -164,7 +167,7 @@ function explore.explore(c, opts)
   send_report()
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
   local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
-  core.notify("scenario_extend", interval.for_ms + 2 * interval.fault_limit_ms + 3 * settle_ms)
+  core.notify("scenario_extend", interval.for_ms + 3 * interval.fault_limit_ms + 3 * settle_ms)
   if candidates then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
   for _, watcher in ipairs(c.monitors) do watcher:settle() end
   settle(c, settle_ms)

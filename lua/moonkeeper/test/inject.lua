@@ -65,8 +65,8 @@ local function find_fault_error(c, fault)
   for _, name in ipairs(names.sorted_keys(OPTIONAL_FIELDS)) do
     if fault[name] and not (kind.options or {})[name] then return fault.fault .. " accepts no " .. name end
   end
-  if fault.mock and not c.mocks[fault.mock] or kind.layer == "mock"
-    and not (fault.mock or is_aimed(fault)) then
+  local needs_mock = kind.layer == "mock" and not is_aimed(fault)
+  if (fault.mock or needs_mock) and not c.mocks[fault.mock] then
     return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
   end
   if fault.status
@@ -172,6 +172,7 @@ local function run(self, trigger, healer)
   local _ <close> = trigger
   local _ <close> = healer
   local ok, err = pcall(cause_fault, self, trigger, healer)
+  if self.state == "finished" then return end -- It was disarmed, and a traceback would be costly.
   self.state = "finished"
   if self.entry then self.entry.ended_ms = core.now_ms() end
   if not ok and not self.cluster.closed then error(err, 0) end

@@ -142,8 +142,8 @@ function Monitor:check_progress(nodes)
   self.longest.length_ms = math.max(self.longest.length_ms, now_ms - since_ms)
   since_ms = math.max(since_ms, (fault_log.get_latest_times(self.cluster)))
   if self.max_outage_ms and now_ms - since_ms > self.max_outage_ms then
-    self:fail("%s was down for more than %s, although %s was healthy and had a quorum\nThe outage began at %.6f s.",
-      self.name, seconds(self.max_outage_ms), node, self.down_ms / 1000)
+    self:fail("%s was down for more than %s, although %s was healthy and had a quorum\n"
+      .. "The outage began at %.6f s.", self.name, seconds(self.max_outage_ms), node, self.down_ms / 1000)
   end
 end
 
@@ -224,7 +224,8 @@ local function check_options(c, opts)
   if (opts.working == nil) == (opts.program == nil) then
     expect.usage_error "monitor: specify either working or program"
   elseif opts.program and (c.mocks[opts.program] or {}).kind ~= "program" then
-    expect.usage_error(("monitor: unknown program %s; define it with c:program"):format(diff.show(opts.program)))
+    expect.usage_error(("monitor: unknown program %s; define it with c:program")
+      :format(diff.show(opts.program)))
   elseif opts.clear_ms and not opts.max_unreported_ms then
     expect.usage_error "monitor: clear_ms requires max_unreported_ms"
   end

@@ -3,7 +3,6 @@
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
-local SCRIPTS = "tests/scenarios/bugs/scripts/"
 local ORDERS = { "order/1", "order/2", "order/3", "order/4" }
 
 local function set(c, key, value)
@@ -127,10 +126,108 @@ function tests.torn_update(c)
   end, 100, "the total is unchanged")
 end
 
+-- ---- failing dependencies ------------------------------------------------------------------------
+
+local function body(request) return request.body end
+
+local function process_one_order(c)
+  c:start()
+  set(c, ORDERS[1], true)
+  c:explore { for_ms = 3000 }
+  c:run_until(function()
+    c:run_for(500)
+    return #list(c, "order/") == 0
+  end, 90000, "the order is processed")
+end
+
+function tests.ignored_status(c)
+  c:http_server("http://shop.example/", {})
+  process_one_order(c)
+  c:check_at_least_once { url = "http://shop.example/", key = body, keys = { ORDERS[1] } }
+end
+
+function tests.ignored_exit(c)
+  c:program("ship", { run_ms = 200 })
+  process_one_order(c)
+  c:check_at_least_once { program = "ship", key = arguments, keys = { ORDERS[1] },
+    where = function(run) return run.code == 0 end }
+end
+
+tests.dropped_refusal, tests.missing_program = tests.ignored_status, tests.ignored_exit
+tests.late_write = tests.stale_holder
+
+function tests.truncated_output(c)
+  c:program("render", { run_ms = 200, stdout = "total: 1000" })
+  c:http_server("http://shop.example/", function(_, request) t.eq(request.body, "total: 1000") end)
+  process_one_order(c)
+end
+
+function tests.unsaved_file(c)
+  process_one_order(c)
+  for _, node in ipairs(c:nodes()) do
+    if node:eval("return mk.fs.read(...)", ORDERS[1]) then return end
+  end
+  t.fail "no node has the file"
+end
+
+function tests.overlapping_polls(c)
+  c:http_server("http://config.example/", function() return { body = tostring(c:now_ms()) } end)
+  c:program("apply", { run_ms = 10 })
+  c:start()
+  c:explore { for_ms = 6000 }
+  c:check_token_order { program = "apply", token = arguments }
+end
+
+-- ---- progress and status -------------------------------------------------------------------------
+
+function tests.stubborn_holder(c)
+  c:program "daemon"
+  c:start()
+  c:monitor { program = "daemon", max_outage_ms = 20000 }
+  c:explore { for_ms = 5000 }
+end
+
+function tests.no_timeout(c)
+  local count = 0
+  c:program("sync", function() count = count + 1 end)
+  c:start()
+  c:monitor { working = function() return count end, max_outage_ms = 20000 }
+  c:explore { for_ms = 5000 }
+end
+
+function tests.hidden_outage(c)
+  local count = 0
+  c:http_server("http://shop.example/", function() count = count + 1 end)
+  c:start()
+  c:monitor { working = function() return count end, max_unreported_ms = 10000, clear_ms = 10000 }
+  c:explore { for_ms = 5000 }
+end
+
+tests.stale_problem = tests.hidden_outage
+
+-- ---- operators -----------------------------------------------------------------------------------
+
+-- Returns a test in which a program must run this often in the 4 s that follow the recovery from the faults.
+local function check_rate(expected)
+  return function(c)
+    local count = 0
+    c:program("sync", function() count = count + 1 end)
+    c:start()
+    c:explore { for_ms = 5000 }
+    c:run_until(function()
+      count = 0
+      c:run_for(4000)
+      return count == expected
+    end, 20000, "the usual rate")
+  end
+end
+
+tests.endless_drain, tests.stale_flag, tests.doubled_timer = check_rate(6), check_rate(2), check_rate(6)
+
 for name, test in pairs(tests) do
   for _, version in ipairs { "buggy", "corrected" } do
     t.it(version .. " " .. name, function(mode)
-      local c <close> = t.cluster { mode = mode, scripts = { SCRIPTS .. name .. ".lua" },
+      local c <close> = t.cluster { mode = mode, scripts = { "scripts/" .. name .. ".lua" },
         config = { is_corrected = version == "corrected" } }
       test(c)
     end, { modes = { "sim" }, timeout_ms = 120000 })
