@@ -62,6 +62,12 @@ t.it("retries only the step that failed", function()
   t.eq(count_runs(c), { 1, 4, 1 })
 end)
 
+t.it("continues on another host if a program is broken", function()
+  local c <close> = start()
+  c:inject { fault = "host_error", call = "pg_dump", point = "before", for_ms = 600000 }
+  t.eq(wait_for_key(c, "dump/last").id, "monday")
+end)
+
 t.it("reports a job that has used up its attempts", function()
   local c <close>, model = start()
   c:wait_action { call = "curl" }
@@ -80,6 +86,7 @@ t.it("stops a job whose key is deleted", function()
 end)
 
 t.it("stores a verified dump after any faults", function()
+  CONFIG.retry_ms = nil -- The default attempts outlast a fault that breaks every host.
   local c <close>, model = start()
   c:explore { for_ms = 12000 }
   t.eq(wait_for_key(c, "dump/last").results.dump.sha256, model.stored)

@@ -15,6 +15,8 @@ local mk = require "moonkeeper"
 local RETRY_MS, RETRY_MAX_MS, ATTEMPTS = 10000, 3600000, 5
 local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 16384, 400
 
+local attempts_running = 0
+
 local function find_step(steps, name)
   for i, step in ipairs(steps) do
     if step.name == name then return step, steps[i + 1] end
@@ -44,6 +46,8 @@ end
 
 -- A result that cannot be saved is an error of its step, and must not affect other jobs.
 local function attempt(step, context)
+  attempts_running = attempts_running + 1
+  local _ <close> = setmetatable({}, { __close = function() attempts_running = attempts_running - 1 end })
   local result = step.run(context)
   if #assert(mk.msgpack.encode { result }) > RESULT_BYTES_MAX then error("the result exceeds 16 KiB", 0) end
   return result
@@ -72,7 +76,10 @@ local function advance(job, progress, version)
     local message = tostring(result)
     if #message > ERROR_BYTES_MAX then message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)" end
     progress.error, progress.due_ms = message, mk.time.cluster_time_ms() + math.floor(delay_ms)
-    return save(job, version, progress)
+    save(job, version, progress)
+    -- The host may be at fault, so let another one try unless that would interrupt a step of another job.
+    if progress.attempt > 1 and attempts_running == 0 then job.held:resign() end
+    return
   end
   progress.results[step.name] = result
   if next_step then return save(job, version, begin_step(next_step, progress.results)) end
