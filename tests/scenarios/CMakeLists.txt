@@ -22,17 +22,20 @@ add_test(NAME scenarios/report_page
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/report_page.py $<TARGET_FILE:moonkeeper>)
 set_tests_properties(scenarios/line_coverage scenarios/report_page PROPERTIES TIMEOUT ${scenarios_timeout})
 add_test(NAME scenarios/explore
-         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper> Search EachFault)
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
+                 Search ScriptErrors Monitors EachFault)
 set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout})
 
 # Full explorations of the scripts with known bugs, and of our own Lua code.
+math(EXPR explorations_timeout "3 * ${scenarios_timeout}")
 add_test(NAME explorations/known_bugs
-         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper> KnownBugs
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
+                 KnownBugs BundledScripts Recipes
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 add_test(NAME explorations/own_code COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(explorations/known_bugs explorations/own_code
-                     PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2 LABELS explorations)
+                     PROPERTIES TIMEOUT ${explorations_timeout} PROCESSORS 2 LABELS explorations)
 # Runs the same tests once, with one fault, so that they cannot silently fall out of date.
 add_test(NAME scenarios/explore_once
          COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore --seed 1 --jobs 1

@@ -12,6 +12,7 @@ import xml.etree.ElementTree
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main  # noqa: E402
 
+HERE = os.path.dirname(os.path.abspath(__file__))
 FAULT_LINES = re.compile(r"faults \(seconds, fault\)\n((?:.+\n)+)")
 TIMING = re.compile(r"simulated in [\d.]+ s")
 
@@ -32,7 +33,7 @@ t.it("pays", function()
   c:program("ship", { run_ms = 10 })
   c:start()
   %s
-end, { seeds = 2, timeout_ms = 5000 })
+end, { %s })
 """
 PAID_ONCE = '\nc:check_at_most_once { url = "http://bank.example/" }'
 SHIPPED = '\nc:run_for(3000)\nt.ge(#c:programs(), 1, "shipments")'
@@ -41,7 +42,7 @@ SHIPPED = '\nc:run_for(3000)\nt.ge(#c:programs(), 1, "shipments")'
 def run(*arguments, cwd=None):
     """Returns the result with all output in `stdout`, except for the progress lines."""
     result = subprocess.run([BINARY, "test", *arguments], cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                            text=True, timeout=900, env=environment())
+                            text=True, timeout=3000, env=environment())
     result.stdout = re.sub(r"(?m)^  exploring .*\n", "", result.stdout)
     return result
 
@@ -51,18 +52,27 @@ def list_schedules(output):
     return [[line.split(None, 1)[1] for line in block.splitlines()] for block in FAULT_LINES.findall(output)]
 
 
-class Search(unittest.TestCase):
+class ScriptTest(unittest.TestCase):
+    OPTIONS = "timeout_ms = 300000"
+
     def setUp(self):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.addCleanup(shutil.rmtree, self.directory)
 
-    def run_test(self, body, *flags, code):
-        for name, text in ("pay.lua", SCRIPT), ("test.lua", TEST % body):
-            with open(os.path.join(self.directory, name), "w") as f:
-                f.write(text)
+    def run_test(self, body, *flags, code, script=SCRIPT):
+        self.write("pay.lua", script)
+        self.write("test.lua", TEST % (body, self.OPTIONS))
         result = run("test.lua", *flags, cwd=self.directory)
         self.assertEqual(result.returncode, code, result.stdout)
         return result.stdout
+
+    def write(self, name, text):
+        with open(os.path.join(self.directory, name), "w") as f:
+            f.write(text)
+
+
+class Search(ScriptTest):
+    OPTIONS = "seeds = 2, timeout_ms = 5000"
 
     def test_distinct_failures_are_minimal_reproducible_and_independent_of_jobs(self):
         body = 'c:explore { for_ms = 1000, runs = 40, faults = { "crash" } }' + PAID_ONCE + SHIPPED
@@ -120,12 +130,115 @@ class Search(unittest.TestCase):
           c:run_for(100)"""
         self.assertIn("timeout: no fault", self.run_test(body, code=1))
 
+    def test_mocks_limit_their_faults(self):
+        body = """c:http_server("http://bank.example/", { faults = { %s } })
+          c:program("ship", { run_ms = 10, faults = {} })
+          c:explore { for_ms = 1000, runs = 4, faults = { "refuse", "host_error", "crash" }, exclude = { "crash" } }
+          t.eq(#c:http_requests(), 1)"""
+        self.assertIn("none of the faults was possible", self.run_test(body % '"http_error"', code=0))
+        self.assertIn("was refused a connection", self.run_test(body % '"refuse"', code=1))
+
+    def test_call_of_a_library_names_the_line_of_a_deployed_app(self):
+        self.write("client.lua", """local function post(depth)
+            if depth == 0 then require("moonkeeper").http.post "http://bank.example/" else post(depth - 1) end
+          end
+          return post""")
+        self.write("app.lua", """local mk, post = require "moonkeeper", require "client"
+          mk.while_leader("x", function() mk.task.sleep(500) post(30)
+            post(30) end)""")
+        body = """t.ok(c:deploy("app", "app.lua", { trial_ms = 0 }))
+          c:explore { for_ms = 1000, runs = 8, faults = { "http_error" } }
+          t.eq(c:http_requests()[2].status, 200)"""
+        self.assertIn("(app/client.lua:2 from app/app.lua:3)", list_schedules(self.run_test(body, code=1, script=""))[0][0])
+
+    def test_deployment_succeeds_during_faults(self):
+        self.write("app.lua", """local mk = require "moonkeeper"
+          mk.while_leader("x", function() assert(mk.http.post("http://bank.example/", { body = mk.config.get "v" })) end)""")
+        body = """local function deploy(v) t.ok(c:deploy("app", "app.lua", { config = { v = v }, trial_ms = 1000 })) end
+          deploy "1"
+          local operator = require("moonkeeper").task.spawn(function() c:run_for(100) deploy "2" end)
+          c:explore { for_ms = 4000 }
+          operator:join()
+          t.eq(table.remove(c:http_requests()).body, "2")"""
+        for schedule in ('{fault="redeploy"}', '{fault="redeploy", delay_ms=500}', '{fault="refuse", kind="http"}',
+                         '{fault="pause", for_ms=9000}, {fault="power_loss", target="other", for_ms=20000}'):
+            self.run_test(body, "--schedule", schedule, code=0, script="")
+
     def test_invalid_schedules_are_rejected(self):
         body = "c:explore { for_ms = 1 }"
         self.assertIn("--schedule:1: ", self.run_test(body, "--schedule", "{", code=1))
         self.assertIn("expected faults such as", self.run_test(body, "--schedule", 'fault="crash"', code=1))
         self.assertIn("did you mean 'crash'", self.run_test(body, "--schedule", '{fault="crush"}', code=1))
         self.assertIn("no selected test calls c:explore", self.run_test("", "--schedule", "", code=2))
+
+
+class ScriptErrors(ScriptTest):
+    WORK = """local mk = require "moonkeeper"
+      local function poll()
+        local response = mk.http.get "http://bank.example/"
+        if response.status ~= 200 or is_stuck then %s end
+      end
+      local function loop() while true do mk.task.sleep(500) poll() end end
+      %s"""
+
+    def run_work(self, reaction, start='mk.while_leader("w", loop)', fault="http_error", code=1):
+        return self.run_test("c:explore { for_ms = 1000 }", "--schedule", f'{{fault="{fault}", kind="http"}}',
+                             script=self.WORK % (reaction, start), code=code)
+
+    def test_any_wording_is_tolerated_and_listed(self):
+        self.assertIn("tolerated: pay.lua:4: no luck (while_leader w)\n", self.run_work('error "no luck"', code=0))
+        self.run_work("error {}", 'mk.singleton("s", loop)', code=0)
+        self.run_work("assert(false)", "mk.timer.every(500, poll)", code=0)
+
+    def test_programming_errors_fail(self):
+        for mistake in ("print(response.json.id)", 'error("failed: " .. response.reason)', "string.rep()",
+                        "mk.kv.get('a', { timout_ms = 1 })", "error('wrapped: ' .. select(2, pcall(nil)))"):
+            self.assertIn("This is a programming error", self.run_work(mistake))
+
+    def test_work_must_recover(self):
+        self.assertIn("still failing", self.run_work('is_stuck = true error "no"'))
+        for start in "mk.task.spawn(loop)", "mk.timer.after(500, poll)":
+            self.assertIn("Nothing runs this code again", self.run_work('error "no"', start))
+
+    def test_assertion_after_successful_calls_fails(self):
+        start = 'mk.while_leader("w", function(lead) assert(lead.term == 1, "invariant") loop() end)'
+        self.assertIn("No call of the app had failed", self.run_work("", start, "crash"))
+
+
+class Monitors(ScriptTest):
+    def monitor(self, options, steps, code):
+        return self.run_test(f"""local is_up = false
+          local function on_n1(code) t.ok(c:node(1):eval(code .. " return true")) end
+          c:wait_leader()
+          local monitor = c:monitor {{ working = function() return is_up end, {options} }}
+          {steps}""", code=code, script="")
+
+    def test_outage_is_measured_and_limited(self):
+        output = self.monitor("max_outage_ms = 3000", "c:run_for(2050) is_up = true monitor:stop()", 0)
+        self.assertIn("longest outage of the work: 2.0 s", output)
+        self.assertIn("test.lua:10: the work was down for more than 3.0 s",
+                      self.monitor("max_outage_ms = 3000", "monitor:stop()", 1))
+
+    def test_brief_recoveries_do_not_end_an_outage(self):
+        steps = "for _ = 1, 10 do is_up = not is_up c:run_for(500) end"
+        self.monitor("max_outage_ms = 3000", steps, 1)
+        self.monitor("max_outage_ms = 3000, stable_ms = 200", steps, 0)
+
+    def test_outage_needs_a_quorum_and_a_healthy_eligible_node(self):
+        for code, steps in ((0, "c:crash(2) c:pause(3)"), (0, "c:isolate(1)"), (0, "c:drain(1, 0)"),
+                            (0, "c:run_for(1000) t.ok(c:remove(1))"),
+                            (0, 'c:inject { fault = "host_hang", mock = "ship", target = 1, for_ms = 9000 }'),
+                            (0, 'c:inject { fault = "crash", target = 2, delay_ms = 2500 }'), (1, "c:crash(2)")):
+            with self.subTest(steps):
+                self.monitor("max_outage_ms = 3000, nodes = { 1 }", steps + " c:run_for(5000)", code)
+
+    def test_status_must_report_an_outage_throughout_and_then_clear(self):
+        options = "max_unreported_ms = 2000, clear_ms = 2000"
+        report, clear = """on_n1 "mk.health.report('x', { cause = 'down' })" c:run_for(5000) """, """on_n1 "mk.health.clear 'x'" """
+        self.monitor(options, report + clear + "is_up = true monitor:stop()", 0)
+        self.monitor(options, "c:crash(2) c:run_for(5000)", 0)
+        self.assertIn("status reported no error", self.monitor(options, report + clear + "c:run_for(3000)", 1))
+        self.assertIn("status reported an error", self.monitor(options, report + "is_up = true monitor:stop()", 1))
 
 
 class EachFault(unittest.TestCase):
@@ -159,7 +272,7 @@ class EachFault(unittest.TestCase):
 
 class KnownBugs(unittest.TestCase):
     """Explores the scripts in bugs/ with the default options."""
-    FILE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "bugs", "all.lua")
+    FILE = os.path.join(HERE, "bugs", "all.lua")
     FAULTS_NEEDED = {"faulty_recovery": 2, "stale_cache": 2, "stale_problem": 2, "watch_gap": 2}
 
     def list_bugs(self):
@@ -178,6 +291,23 @@ class KnownBugs(unittest.TestCase):
         result = run(self.FILE, "--filter", "corrected")
         self.assertEqual(result.returncode, 0, result.stdout)
         self.assertEqual(result.stdout.count("none failed"), len(self.list_bugs()))
+
+
+class BundledScripts(unittest.TestCase):
+    def test_known_defects_are_found(self):
+        output = run(os.path.join(HERE, "bugs", "bundled.lua")).stdout
+        for failure in "was healthy and had a quorum", "status reported no error", "failed tasks: got":
+            self.assertIn(failure, output)
+        self.assertEqual(output.count("explored "), 3, output)
+
+
+class Recipes(ScriptTest):
+    def test_recipes_survive_faults(self):
+        with open(os.path.join(HERE, "..", "..", "lua", "RECIPES.md")) as page:
+            for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
+                self.write(name, text)
+        result = run(os.path.join(HERE, "recipes", "explore.lua"), cwd=self.directory)
+        self.assertEqual(result.returncode, 0, result.stdout)
 
 
 if __name__ == "__main__":

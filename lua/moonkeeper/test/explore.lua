@@ -135,7 +135,8 @@ local function run_with_faults(c, interval)
   survey:complete(interval)
   send_report()
   -- The scripts must get to act on the last fault, such as a slow reply, before the test examines them.
-  core.sleep_until(select(2, fault_log.get_latest_times(c)) + REACTION_MS)
+  local _, ended_ms = fault_log.get_latest_times(c)
+  if interval.hits[1] then core.sleep_until(ended_ms + REACTION_MS) end
   script_errors.wait_for_recovery(c)
 end
 

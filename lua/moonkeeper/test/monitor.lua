@@ -16,8 +16,8 @@ local STATUS_POLL_MS = 1000
 
 local monitor = {}
 
---- For each monitor, { name, length_ms }: the longest time for which a healthy node could have done the work
---- but none did.
+--- For each monitor, { name, length_ms, is_cut_short }: the longest time for which a healthy node could have
+--- done the work but none did.
 monitor.outages = core.array {}
 
 -- Fields:
@@ -35,7 +35,7 @@ local function seconds(ms) return ("%.1f s"):format(ms / 1000) end
 
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
-  failure.where = self.where
+  failure.where, self.longest.is_cut_short = self.where, self.up_ms == nil
   error(failure, 0)
 end
 

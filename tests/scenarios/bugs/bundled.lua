@@ -12,7 +12,9 @@ local function explore_service(limits)
   local hosts <close> = Hosts.new { scripts = { "bundled:service" }, config = { services = {
     { name = "web", units = { "nginx.service" }, check = { http = URL }, prefer = { "n1" } } } } }
   local c = hosts.c
-  c:http_server(URL, function(node) return { status = hosts.net:find("nginx.service", node.id) and 200 or 502 } end)
+  c:http_server(URL, function(node)
+    return { status = hosts.net:find("nginx.service", node.id) and 200 or 502 }
+  end)
   c:start()
   hosts:wait_running(1, { "nginx.service" }, 30000)
   function limits.working()

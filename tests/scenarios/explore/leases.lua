@@ -30,7 +30,7 @@ for _, way in ipairs { "local", "deployed" } do
     c:program("work", { stop_ms = 20 })
     c:start()
     if way == "deployed" then t.ok(c:deploy("service", script, { config = config, trial_ms = 0 })) end
-    c:explore { for_ms = 10000 }
+    c:explore { for_ms = 10000, exclude = { "move" } } -- A move overrides the preference.
     c:run_until(function() return singleton.wait_for(c, "work").node == 1 end, 60000, "n1 is the holder")
     check_holders(c)
   end, { timeout_ms = 120000 })
@@ -79,7 +79,6 @@ end)
 
 t.it("a subscription delivers every change in order", function()
   local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/subscriber.lua" } }
-  c:allow_errors "timeout" -- The handler asserts that its request succeeds.
   local delivered = 0
   c:http_server("http://sink.example/", function(_, request)
     for _, change in ipairs(mk.json.decode(request.body)) do

@@ -12,7 +12,7 @@ t.it("bundled:service runs a group on one host", function()
   hosts.stop_ms["nginx.service"] = 1500
   hosts.c:start()
   -- The model cannot tell that a host without power has lost its parts, but their lifetimes end anyway.
-  hosts.c:explore { for_ms = 10000 }
+  hosts.c:explore { for_ms = 10000, exclude = { "move" } } -- A move overrides the preference.
   hosts:wait_running(1, PARTS, 30000)
   hosts.c:run_for(10000)
   hosts:wait_running(1, PARTS, 10000)

@@ -10,7 +10,7 @@ t.it("bundled:vip assigns an address to one host", function()
   local net <close> = Network.new { settings }
   net.c:start()
   -- The model cannot tell that a host without power has lost its addresses, but their lifetime ends anyway.
-  net.c:explore { for_ms = 10000 }
+  net.c:explore { for_ms = 10000, exclude = { "move" } } -- A move overrides the preference.
   net:wait_holder(ADDRESS, 1, 30000)
   net.c:run_for(10000)
   t.ok(net:find(ADDRESS, 1), "the preferred node keeps the address")

@@ -1,7 +1,7 @@
 -- Describes what runs have observed apart from failures. Both a single run and a search use this module.
 --
--- Findings are { tolerated, outages }: lists of { key, text } (script_errors.lua) and of { name, length_ms }
--- (monitor.lua). A search adds `run`, a description of the schedule, to each outage.
+-- Findings are { tolerated, outages }: lists of { key, text } (script_errors.lua) and of { name, length_ms,
+-- is_cut_short } (monitor.lua). A search adds `run`, a description of the schedule, to each outage.
 local findings = {}
 
 local function find_position(list, field, value)
@@ -20,7 +20,7 @@ function findings.merge(sum, found, run)
   for _, outage in ipairs(found.outages) do
     local position = find_position(sum.outages, "name", outage.name)
     if not sum.outages[position] or sum.outages[position].length_ms < outage.length_ms then
-      sum.outages[position] = { name = outage.name, length_ms = outage.length_ms, run = run }
+      sum.outages[position], outage.run = outage, run
     end
   end
 end
@@ -29,8 +29,8 @@ end
 function findings.describe(found)
   local lines = {}
   for _, outage in ipairs(found.outages) do
-    table.insert(lines, ("longest outage of %s: %.1f s%s\n"):format(outage.name, outage.length_ms / 1000,
-      outage.run and ", with " .. outage.run or ""))
+    table.insert(lines, ("longest outage of %s: %.1f s%s%s\n"):format(outage.name, outage.length_ms / 1000,
+      outage.is_cut_short and " or more" or "", outage.run and ", with " .. outage.run or ""))
   end
   for _, err in ipairs(found.tolerated) do table.insert(lines, ("tolerated: %s\n"):format(err.text)) end
   return table.concat(lines)

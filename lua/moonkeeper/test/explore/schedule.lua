@@ -2,8 +2,8 @@
 -- the second or a later call of c:explore has the number of that call in the field `interval`.
 local schedule = {}
 
-local FIELDS = { "fault", "mock", "status", "at", "from", "call", "subject", "point", "nth", "delay_ms",
-  "target", "for_ms", "by_ms", "heal_at", "interval" }
+local FIELDS = { "fault", "mock", "status", "at", "from", "kind", "call", "subject", "point", "nth",
+  "delay_ms", "target", "for_ms", "by_ms", "heal_at", "interval" }
 
 local function format_fault(fault)
   local fields = {}

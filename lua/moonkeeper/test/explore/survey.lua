@@ -63,6 +63,7 @@ local function count(self, filter_key)
 end
 
 function Survey:add(action)
+  if action.kind == "file" and actions.is_background(action) then return end
   local filter_key = ("%s %s %s"):format(action.at, action.call, action.point)
   local nth = count(self, filter_key)
   -- The action also matches a filter with any of these lines as `from`. Its own filter has the last one.
