@@ -191,7 +191,8 @@ function Cluster:reload(id, opts) end
 ---@param pattern string? Lua pattern for the error message. Default: all errors.
 function Cluster:allow_errors(pattern) end
 ---Deploys an app, like `moonkeeper apps deploy`, and returns its version. Unless `wait` is false, waits
----for the rollout; if the version is rolled back, the error contains the reason and the traceback.
+---for the rollout; if the version is rolled back, the error contains the reason and the traceback. Waits for
+---a quorum, and tries again if the version is rolled back during a fault of c:explore.
 ---@async
 ---@param name string
 ---@param source string A script, a directory or "bundled:NAME".
@@ -255,6 +256,11 @@ function Cluster:connect(id) end
 ---@param id integer
 ---@return boolean
 function Cluster:is_isolated(id) end
+---Returns false if the link between two nodes is cut in either direction.
+---@param a integer
+---@param b integer
+---@return boolean
+function Cluster:is_connected(a, b) end
 ---Blocks traffic between groups. A node listed in two groups can communicate with both.
 ---@async
 ---@param ... integer[] groups
@@ -303,6 +309,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field stop_ms number? Delay between the stop signal and a clean exit. By default, the signal is fatal.
 ---@field ignores_stop boolean? Ignore all signals except SIGKILL.
 ---@field node integer? Override the program on this node only.
+---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---@class t.Run
 ---@field node integer
@@ -337,7 +344,7 @@ function Cluster:disk(id, kind, opts) end
 ---@async
 ---@param name string
 ---@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?
----@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean? }? Requires a `behavior` function.
+---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean?, faults: t.FaultName[]? }? Requires a `behavior` function.
 function Cluster:program(name, behavior, opts) end
 ---Allows an account for the `user` option of simulated programs, on all nodes or on one. No account is
 ---allowed initially. `allowed = false` withdraws the permission for programs that have not started.
@@ -353,17 +360,17 @@ function Cluster:programs(name) end
 ---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
 ---plain HTTP requests from scripts are routed to the test. Partitions do not affect mock servers.
 ---@param url string
----@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
+---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?, faults: t.FaultName[]?}?
 ---A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
 ---of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
 ---If `behavior` is a function, it is called in a new task for each request that the server processes.
----@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes.
+---@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes, faults.
 function Cluster:http_server(url, behavior, opts) end
 
 ---@alias t.ReceivedRequest {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, served: boolean, delivered: boolean}
 
 ---Returns the requests received by mock servers in arrival order. `status` is the response status,
----`served` is false if `failure_rate` kept the server from processing the request,
+---`served` is false if `failure_rate` or a fault kept the server from processing the request,
 ---and `delivered` is true if the response reached a client that was still waiting.
 ---@param url string?
 ---@return t.ReceivedRequest[]
@@ -403,7 +410,7 @@ function Server:stop() end
 ---Restarts a stopped server.
 function Server:start() end
 
----@alias t.ServerOptions {latency_ms: number|[integer, integer]|nil, blocked_nodes: integer[]?}
+---@alias t.ServerOptions {latency_ms: number|[integer, integer]|nil, blocked_nodes: integer[]?, faults: t.FaultName[]?}
 
 ---Defines a mock server for `mk.net.tcp` and `mk.net.connect`. Simulation only. Partitions do not
 ---affect mock servers.
@@ -467,13 +474,26 @@ function Cluster:check_token_order(opts) end
 ---| "clock_step" # The node's wall clock is wrong by by_ms, for for_ms.
 ---| "transfer" # The node becomes the leader or, if it is the leader, passes the leadership on.
 ---| "redeploy" # The node restarts its local apps, and each deployed app is deployed again.
+---| "reconfigure" # The same apps receive `settings`, and a change to a setting that they cannot see.
+---| "drain" # The node is drained for for_ms.
+---| "move" # The singletons that the node holds are moved.
+---| "host_error" # For for_ms, the node's calls to `mock` fail. Without `status`, a server refuses connections.
+---| "host_hang" # For for_ms, the node's calls to `mock` get no answer.
+---| "late_request" # The request reaches the server for_ms after its timeout.
+---| "slow_reply" # The reply takes for_ms (default: 95% of the timeout), or the program runs that much longer.
+---| "refuse" # An HTTP or TCP connection is refused.
+---| "http_error" # The server responds with `status` without processing the request.
+---| "start_error" # The program cannot start.
+---| "exit_error" # The program exits with `status`, without output or a call of the mock's function.
+---| "partial_output" # The program writes half of its output, and exits with `status` within for_ms.
+---| "file_error" # An operation of mk.fs fails without effect.
 ---| "lose_request" # The call has no effect, and fails after its timeout.
 ---| "lose_reply" # The call takes effect, but fails after its timeout.
 ---| "reset" # A connect or send of a TCP socket takes effect, but the connection is reset before the reply.
 ---| "partial_reply" # Half of the reply to a send of a TCP socket arrives, and then the connection is reset.
 ---| "host_pause" # Like pause, but the clocks stop too. This violates the assumptions of leases.
 
----@alias t.ActionKind "http"|"socket"|"program"|"read"|"write"|"message"|"acquire"|"release"
+---@alias t.ActionKind "http"|"socket"|"program"|"file"|"read"|"write"|"message"|"acquire"|"release"
 ---@alias t.ActionPoint
 ---| "before" # The script has made the call, but the request has not left the node.
 ---| "effect" # The call has taken effect, or the program has started, but the script does not know it.
@@ -484,16 +504,20 @@ function Cluster:check_token_order(opts) end
 ---@field node integer
 ---@field app string
 ---@field at string Source line, such as "pay.lua:8". Empty for leadership.
+---@field from string? If the stack spans several files, the line in the outermost one.
+---@field mock string? Name, URL prefix or address of the mock that is called, or "mk.fs".
 ---@field kind t.ActionKind
----@field call string HTTP method, program, kv command or query, "MACHINE.NAME", "acquire" or "release".
+---@field call string HTTP method, program, "fs.NAME", kv command or query, "MACHINE.NAME", "acquire" or "release".
 ---@field subject string URL, arguments, key, topic, "leadership", "the lock NAME" or "the singleton NAME".
 ---@field point t.ActionPoint
 ---@field error string? At the point "after", the code of the call's error.
+---@field status integer? At that point, the HTTP status, nonzero exit code or negated signal number.
 ---@field time_ms number
 
 ---Selects a point of the actions that match all given fields.
 ---@class t.ActionFilter
 ---@field at string? "FILE:LINE" or "FILE". Leading directories may be omitted.
+---@field from string? Likewise, for the callers in other files.
 ---@field kind t.ActionKind?
 ---@field call string?
 ---@field subject string? A Lua pattern.
@@ -508,6 +532,9 @@ function Cluster:check_token_order(opts) end
 ---@field for_ms number? Length of the fault. Default: 1000.
 ---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
 ---@field by_ms integer? Size of a clock_step; may be negative.
+---@field mock string? The mock that host_error or host_hang breaks. Default: that of the action.
+---@field status integer? HTTP status or exit code. Default: 503 or 1.
+---@field settings table<string, table>? For reconfigure, new top-level settings by app.
 
 ---@class t.Injection
 local Injection = {}
@@ -519,8 +546,8 @@ function Injection:wait(timeout_ms) end
 ---Prevents the fault if it has not begun.
 function Injection:disarm() end
 
----Arms a fault and returns at once. If the target is down or already has such a fault, or if the call cannot
----be lost, the fault moves to the next matching action. Simulation only.
+---Arms a fault and returns at once. If the target is down or already has such a fault, or if the fault does
+---not apply to the call, it moves to the next matching action. Simulation only.
 ---@param fault t.Fault
 ---@return t.Injection
 function Cluster:inject(fault) end
@@ -535,8 +562,10 @@ function Cluster:wait_action(filter, timeout_ms) end
 ---@class t.ExploreOptions
 ---@field for_ms number Length of the interval in which faults begin.
 ---@field faults t.FaultName[]? Default: all except "host_pause".
+---@field exclude t.FaultName[]? Faults to leave out.
+---@field settings table<string, table>? For the fault reconfigure, new top-level settings by app.
 ---@field max_faults integer? Maximum number of faults in one run. Default: 4.
----@field runs integer? Number of schedules to try, shared by the test's seeds. Default: 320.
+---@field runs integer? Number of schedules to try, shared by the test's seeds. Default: 480.
 
 ---Like run_for, but the runner repeats the test with different faults during the interval, and reports the
 ---shortest schedules that make it fail. Returns when all faults are healed and there is a leader, which can
@@ -544,6 +573,30 @@ function Cluster:wait_action(filter, timeout_ms) end
 ---@async
 ---@param opts t.ExploreOptions
 function Cluster:explore(opts) end
+
+---@class t.MonitorOptions
+---@field working (async fun(): any)? Returns true while the work is up, or a number that changes as it progresses.
+---@field program string? Instead of `working`, a mock program that must run on a node where it is not broken.
+---@field max_outage_ms number? Longest outage while a healthy eligible node has a quorum.
+---@field max_unreported_ms number? Length of an outage from which `moonkeeper status` must report an error.
+---@field clear_ms number? With max_unreported_ms, the time for errors to clear after the faults. Default: 60000.
+---@field nodes (integer[]|fun(node: t.Node): boolean)? The eligible nodes. Default: all.
+---@field stable_ms number? Time for which `working` must return true to end an outage. Default: 1000.
+---@field poll_ms number? Sampling interval. Default: 100.
+---@field name string? Name of the work in reports.
+
+---@class t.Monitor
+local Monitor = {}
+---Waits until the work is up and the status is clear, and ends the monitoring.
+---@async
+---@return number longest_outage_ms
+function Monitor:stop() end
+
+---Starts to sample some work, and fails the test as soon as it exceeds a limit. Each new fault of c:inject or
+---c:explore starts the limits again.
+---@param opts t.MonitorOptions
+---@return t.Monitor
+function Cluster:monitor(opts) end
 
 ---@return integer
 function Cluster:now_ms() end
@@ -664,6 +717,14 @@ function Node:leader() end
 ---@async
 ---@return boolean
 function Node:alive() end
+---Unlike alive(), returns false while the node is paused.
+---@async
+---@return boolean
+function Node:is_running() end
+---Returns true while the fault host_error or host_hang affects the node.
+---@param mock string? Considers only this program, URL prefix or address.
+---@return boolean
+function Node:is_broken(mock) end
 ---Returns the same data as `moonkeeper status -o json`.
 ---@async
 ---@return table?, mk.Error?
