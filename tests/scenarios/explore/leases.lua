@@ -27,7 +27,7 @@ for _, way in ipairs { "local", "deployed" } do
     local script = "tests/scenarios/scripts/service.lua"
     local config = { checks = true, options = { prefer = { "n1", "n2" }, ttl_ms = 5000 } }
     local c <close> = start(way == "local" and { scripts = { script }, config = config } or {})
-    c:program("work", { stop_ms = 20 })
+    c:program("work", { stop_ms = 20, faults = {} }) -- The script does not restart it.
     c:start()
     if way == "deployed" then t.ok(c:deploy("service", script, { config = config, trial_ms = 0 })) end
     c:explore { for_ms = 10000, exclude = { "move" } } -- A move overrides the preference.
@@ -38,7 +38,7 @@ end
 
 t.it("singletons stay exclusive and available while an operator drains nodes and moves them", function()
   local c <close> = start {}
-  c:program("work", { stop_ms = 20 })
+  c:program("work", { stop_ms = 20, faults = {} }) -- The script does not restart it.
   c:start()
   t.ok(c:deploy("placed", "tests/scenarios/scripts/placed.lua", { config = { count = 2 }, trial_ms = 0 }))
   local operator = mk.task.spawn(function()
