@@ -342,8 +342,11 @@ void metric_add(struct metric *m, double value)
 
 void metric_set(struct metric *m, double value)
 {
-    m->value = value;
-    m->host->metrics_changed = true;
+    /* Monitors set the same values periodically, and any change reformats the whole page. */
+    if (m->value != value) {
+        m->value = value;
+        m->host->metrics_changed = true;
+    }
 }
 
 void metric_observe(struct metric *m, double value)

@@ -162,10 +162,32 @@ static void series_count_is_bounded_per_app(void **state)
     fixture_close(&f);
 }
 
+static void page_is_formatted_only_after_a_change(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "local depth = metrics.gauge 'depth'\n"
+                "for _, value in ipairs {7, 7, 8} do depth:set(value) mk.task.sleep(1000) end");
+    run_for(&f, 500);
+    struct slice first = script_host_metrics(f.host);
+    run_for(&f, 1000);
+    struct slice second = script_host_metrics(f.host);
+    assert_ptr_equal(first.data, second.data);
+    run_for(&f, 1000);
+    char *page = scrape(&f);
+    assert_non_null(strstr(page, "} 8\n"));
+    free(page);
+    slice_close(&first);
+    slice_close(&second);
+    fixture_close(&f);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(metrics_are_exported_in_sorted_order),
+        cmocka_unit_test(page_is_formatted_only_after_a_change),
         cmocka_unit_test(name_and_labels_identify_series),
         cmocka_unit_test(metrics_survive_reload_until_app_is_removed),
         cmocka_unit_test(invalid_metrics_are_rejected),
