@@ -141,6 +141,7 @@ void script_host_free(struct script_host *host)
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
     request_table_close(&host->requests);
+    buffer_close(&host->hook_rows);
     slice_close(&host->published_hooks);
     slice_close(&host->published_apps);
     slice_close(&host->published_metrics);
@@ -425,36 +426,50 @@ static bool shutdown_hooks_done(const struct script_host *host)
     return host->leadership.tasks == 0 && host->ending_apps == 0;
 }
 
+/* The variable part of an entry in the hook list. It has no padding, because it is compared as
+ * bytes. */
+struct hook_row {
+    uint64_t order; /* identifies the hook, and thus its names */
+    uint64_t state; /* enum hook_state */
+    uint64_t calls, errors, killed, lag, p99_us, dropped;
+    struct histogram durations;
+};
+
+static struct hook_row make_hook_row(const struct hook *hook)
+{
+    return (struct hook_row){
+        .order = hook->order,
+        .state = hook->state,
+        .calls = hook->calls,
+        .errors = hook->errors,
+        .killed = hook->killed,
+        .lag = hook_lag(hook),
+        .p99_us = hook_p99_us(hook),
+        .dropped = hook->dropped,
+        .durations = hook->durations,
+    };
+}
+
 static void write_hook(struct buffer *out, const struct hook *hook)
 {
+    const struct hook_row row = make_hook_row(hook);
     struct open_map map = map_begin(out);
-    write_text(out, "app");
-    write_text(out, hook->app->name);
-    write_text(out, "event");
-    write_text(out, hook->event);
-    write_text(out, "name");
-    write_text(out, hook->name);
-    write_text(out, "state");
-    write_text(out, hook_state_name(hook->state));
-    write_text(out, "calls");
-    write_u64(out, hook->calls);
-    write_text(out, "errors");
-    write_u64(out, hook->errors);
-    write_text(out, "killed");
-    write_u64(out, hook->killed);
-    write_text(out, "lag");
-    write_u64(out, hook_lag(hook));
-    write_text(out, "p99_us");
-    write_u64(out, hook_p99_us(hook));
-    write_text(out, "sum_us");
-    write_u64(out, hook->durations.sum_us);
+    write_text_field(out, "app", hook->app->name);
+    write_text_field(out, "event", hook->event);
+    write_text_field(out, "name", hook->name);
+    write_text_field(out, "state", hook_state_name((enum hook_state)row.state));
+    write_u64_field(out, "calls", row.calls);
+    write_u64_field(out, "errors", row.errors);
+    write_u64_field(out, "killed", row.killed);
+    write_u64_field(out, "lag", row.lag);
+    write_u64_field(out, "p99_us", row.p99_us);
+    write_u64_field(out, "sum_us", row.durations.sum_us);
     write_text(out, "buckets");
     write_array(out, HISTOGRAM_BOUNDS + 1);
     for (unsigned i = 0; i <= HISTOGRAM_BOUNDS; i++) {
-        write_u64(out, hook->durations.counts[i]);
+        write_u64(out, row.durations.counts[i]);
     }
-    write_text(out, "dropped");
-    write_u64(out, hook->dropped);
+    write_u64_field(out, "dropped", row.dropped);
     map_end(map);
 }
 
@@ -464,23 +479,51 @@ static bool is_listed(const struct hook *hook)
     return !hook->removed && hook->app->kind != SCRIPT_APP_MANAGER;
 }
 
-static struct slice describe_hooks(const struct script_host *host)
+/* Replaces one of the host's published slices with the contents of a buffer. */
+static void publish_buffer_take(struct script_host *host, struct buffer *contents,
+                                struct slice *published)
 {
-    uint32_t count = 0;
+    struct slice copy = slice_copy(buffer_bytes(contents));
+    buffer_close(contents);
+    pthread_mutex_lock(&host->publish_lock);
+    slice_close(published);
+    *published = copy;
+    pthread_mutex_unlock(&host->publish_lock);
+}
+
+/* Returns true if any row has changed since the previous call. */
+static bool update_hook_rows(struct script_host *host)
+{
+    struct buffer rows = {0};
+    buffer_reserve(&rows, host->hook_rows.size);
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        count += is_listed(hook);
+        if (is_listed(hook)) {
+            const struct hook_row row = make_hook_row(hook);
+            buffer_add(&rows, &row, sizeof row);
+        }
+    }
+    bool has_changed = !bytes_equal(buffer_bytes(&rows), buffer_bytes(&host->hook_rows));
+    buffer_close(&host->hook_rows);
+    host->hook_rows = rows;
+    return has_changed;
+}
+
+static void publish_hooks(struct script_host *host)
+{
+    /* Most runs call no hook, and comparing the list is much cheaper than encoding it. */
+    if (!update_hook_rows(host) && host->published_hooks.size > 0) {
+        return;
     }
     struct buffer out = {0};
-    write_array(&out, count);
+    write_array(&out, (uint32_t)(host->hook_rows.size / sizeof(struct hook_row)));
+    const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (is_listed(hook)) {
             write_hook(&out, hook);
         }
     }
-    struct slice described = slice_copy(buffer_bytes(&out));
-    buffer_close(&out);
-    return described;
+    publish_buffer_take(host, &out, &host->published_hooks);
 }
 
 static void write_text_or_nil(struct buffer *out, const char *text)
@@ -541,10 +584,11 @@ static void write_app(struct buffer *out, const struct app *app)
     map_end(map);
 }
 
-static struct slice describe_apps(const struct script_host *host)
+static void publish_apps(struct script_host *host)
 {
     const struct app *app;
     struct buffer out = {0};
+    buffer_reserve(&out, host->published_apps.size);
     uint32_t count = 0;
     TAILQ_FOREACH (app, &host->apps, link) {
         count++;
@@ -553,23 +597,15 @@ static struct slice describe_apps(const struct script_host *host)
     TAILQ_FOREACH (app, &host->apps, link) {
         write_app(&out, app);
     }
-    struct slice described = slice_copy(buffer_bytes(&out));
-    buffer_close(&out);
-    return described;
+    publish_buffer_take(host, &out, &host->published_apps);
 }
 
 static void publish_metrics(struct script_host *host)
 {
     struct metrics page = {.prefix = "moonkeeper_script_"};
-    if (!metrics_write(host, &page)) {
-        return;
+    if (metrics_write(host, &page)) {
+        publish_buffer_take(host, &page.out, &host->published_metrics);
     }
-    struct slice lines = slice_copy(buffer_bytes(&page.out));
-    buffer_close(&page.out);
-    pthread_mutex_lock(&host->publish_lock);
-    slice_close(&host->published_metrics);
-    host->published_metrics = lines;
-    pthread_mutex_unlock(&host->publish_lock);
 }
 
 static void publish_problems(struct script_host *host)
@@ -590,15 +626,10 @@ static void publish_problems(struct script_host *host)
 
 void host_publish_lists(struct script_host *host)
 {
-    struct slice hooks = describe_hooks(host), described = describe_apps(host);
     host->published_us = host_now_us(host);
     host->unpublished = false;
-    pthread_mutex_lock(&host->publish_lock);
-    slice_close(&host->published_hooks);
-    slice_close(&host->published_apps);
-    host->published_hooks = hooks;
-    host->published_apps = described;
-    pthread_mutex_unlock(&host->publish_lock);
+    publish_hooks(host);
+    publish_apps(host);
     publish_metrics(host);
     publish_problems(host);
 }

@@ -237,6 +237,7 @@ struct script_host {
     uint64_t cursors; /* last commit cursor ID assigned */
     uint64_t inbox_dropped;
     struct script_stats stats; /* script thread's working copy */
+    struct buffer hook_rows;   /* the struct hook_row of each entry in published_hooks */
     uint64_t published_us;
     bool unpublished;              /* the lists below are out of date */
     bool loaded;                   /* all apps have finished starting */

@@ -592,6 +592,37 @@ static void hook_list_is_refreshed_before_host_idles(void **state)
     fixture_close(&f);
 }
 
+static void hook_list_is_encoded_only_after_a_change(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *step;
+        bool changes;
+    } cases[] = {
+        {"", false},
+        {"hook:disable()", true},
+        {"hook:remove() mk.on('leader_ready', print, {name = 'other'})", true},
+    };
+    for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
+        char source[512];
+        snprintf(source, sizeof source,
+                 MK "local hook = mk.on('leader_ready', print) mk.task.sleep(500) %s",
+                 cases[i].step);
+        struct fixture f;
+        fixture_open(&f);
+        load(&f, source);
+        run_for(&f, 300);
+        struct slice before = script_host_hooks(f.host);
+        run_for(&f, 600);
+        struct slice after = script_host_hooks(f.host);
+        assert_int_equal(count_listed_hooks(&f), 1);
+        assert_int_equal(before.data != after.data, cases[i].changes);
+        slice_close(&before);
+        slice_close(&after);
+        fixture_close(&f);
+    }
+}
+
 /* Asserts the state of the only application, and its error text unless error_part is NULL. */
 static void assert_app(struct fixture *f, const char *expected, const char *error_part)
 {
@@ -665,6 +696,7 @@ int main(void)
         cmocka_unit_test(shutdown_without_hooks_finishes_immediately),
         cmocka_unit_test(hook_list_includes_latency_statistics),
         cmocka_unit_test(hook_list_is_refreshed_before_host_idles),
+        cmocka_unit_test(hook_list_is_encoded_only_after_a_change),
         cmocka_unit_test(app_state_reflects_main_chunk_result),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
