@@ -10,46 +10,46 @@ static int compare(const void *a, const void *b)
     return value_key_compare(a, b);
 }
 
+/* Replaces the list of keys on top of the stack with a sorted one. Stack: [-1, +1]. */
+static void sort_keys(lua_State *L, lua_Integer count)
+{
+    int unsorted = lua_gettop(L); /* keeps the borrowed strings alive */
+    struct value_key *keys = lua_newuserdatauv(L, (size_t)count * sizeof *keys, 0);
+    lua_createtable(L, (int)count, 0);
+    /* Keys without a defined order fill the result from its end. */
+    lua_Integer ordered = 0, last = count;
+    for (lua_Integer i = count; i >= 1; i--) {
+        lua_rawgeti(L, unsorted, i);
+        if (value_key_get(L, -1, &keys[ordered])) {
+            ordered++;
+            lua_pop(L, 1);
+        } else {
+            lua_rawseti(L, -2, last--);
+        }
+    }
+    qsort(keys, (size_t)ordered, sizeof *keys, compare);
+    for (lua_Integer i = 0; i < ordered; i++) {
+        value_key_push(L, &keys[i]);
+        lua_rawseti(L, -2, i + 1);
+    }
+    lua_replace(L, unsorted);
+    lua_settop(L, unsorted);
+}
+
 /* Pushes the sorted keys of the table at index 1 and returns their count. Stack: [-0, +1]. */
 static lua_Integer push_keys(lua_State *L)
 {
     lua_Integer count = 0;
-    lua_Integer others = 0;
-    int ordered = lua_gettop(L) + 1;
-    int unordered = ordered + 1;
-    lua_newtable(L);
     lua_newtable(L);
     lua_pushnil(L);
     while (lua_next(L, 1) != 0) {
-        struct value_key key;
-        lua_pop(L, 1);
-        lua_pushvalue(L, -1);
-        if (value_key_get(L, -1, &key)) {
-            lua_rawseti(L, ordered, ++count);
-        } else {
-            lua_rawseti(L, unordered, ++others);
-        }
+        lua_copy(L, -2, -1); /* replaces the value with the key */
+        lua_rawseti(L, -3, ++count);
     }
-    /* The key table keeps the borrowed strings alive. */
-    struct value_key *keys = lua_newuserdatauv(L, (size_t)count * sizeof *keys + 1, 0);
-    for (lua_Integer i = 0; i < count; i++) {
-        lua_rawgeti(L, ordered, i + 1);
-        value_key_get(L, -1, &keys[i]);
-        lua_pop(L, 1);
+    if (count > 1) {
+        sort_keys(L, count);
     }
-    qsort(keys, (size_t)count, sizeof *keys, compare);
-    lua_createtable(L, (int)(count + others), 0);
-    for (lua_Integer i = 0; i < count; i++) {
-        value_key_push(L, &keys[i]);
-        lua_rawseti(L, -2, i + 1);
-    }
-    for (lua_Integer i = 1; i <= others; i++) {
-        lua_rawgeti(L, unordered, i);
-        lua_rawseti(L, -2, count + i);
-    }
-    lua_replace(L, ordered);
-    lua_settop(L, ordered);
-    return count + others;
+    return count;
 }
 
 /* Upvalues: table, keys, position. Skips keys removed during iteration. */

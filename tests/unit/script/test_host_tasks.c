@@ -629,6 +629,9 @@ static void iteration_is_ordered_in_simulation(void **state)
         "  task.sleep(1) if not k then return 'own' end end end})\n"
         "for k in pairs(p) do log(k .. ' pairs') end",
         10, "-1 1 3 2.5 a b c", "next -1 1 3 2.5 a b c", "empty nil", "own pairs");
+    EXPECT("local r = {} for _, v in pairs {[true] = 3, b = 2, [print] = 3, a = 1} do\n"
+           "  r[#r + 1] = v end log(table.concat(r))",
+           10, "1233");
 }
 
 /* Exercises possible sources of nondeterminism: string keys, random numbers, timers and competing
