@@ -3,6 +3,7 @@
 
     ./do bench baseline OTHER_BINARY [ROUNDS]       write performance, in alternating runs
     ./do bench baseline --instructions [COMMIT...]  instruction counts, which other load hardly affects
+    ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
 
 The second form requires valgrind. It builds each commit with the flags of this build, and leaves
 profiles for callgrind_annotate in build-bench/baseline/profiles/."""
@@ -14,6 +15,7 @@ import shutil
 import statistics
 import subprocess
 import sys
+import tempfile
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import ProductionCluster  # noqa: E402
@@ -41,6 +43,43 @@ def compare_times(current, baseline, rounds=15):
         ratios = [a[i] / b[i] for a, b in pairs]
         print(f"{name:14}{new:.2f}, baseline {old:.2f}; median ratio {statistics.median(ratios):.3f} "
               f"(range {min(ratios):.2f} to {max(ratios):.2f})")
+
+
+# ---- simulated day ---------------------------------------------------------------------------------
+
+DAY_SCENARIO = """
+local t = require "moonkeeper.test"
+local MINUTES = %d
+t.it("a cron job and a sticky worker", function()
+  local c <close> = t.cluster { scripts = {
+    { script = "bundled:cron",
+      config = { jobs = { { name = "job", schedule = "* * * * *", argv = { "job" } } } } },
+    { script = "bundled:worker",
+      config = { workers = { { name = "web", argv = { "web" }, sticky = true } } } },
+  } }
+  c:program("job", { run_ms = 1000 })
+  c:program "web"
+  c:start()
+  c:run_for(MINUTES * 60000)
+  t.ge(#c:programs "job", MINUTES - 1)
+  t.eq(#c:programs "web", 1)
+end, { timeout_ms = (MINUTES + 1) * 60000 })
+"""
+
+
+def measure_cpu_s(*command):
+    before = os.times()
+    subprocess.run(command, check=True, stdout=sys.stderr)
+    after = os.times()
+    return after.children_user + after.children_system - before.children_user - before.children_system
+
+
+def compare_days(current, baseline, hours=24):
+    with tempfile.NamedTemporaryFile("w", suffix=".lua") as file:
+        file.write(DAY_SCENARIO % (60 * int(hours)))
+        file.flush()
+        new, old = (measure_cpu_s(binary, "test", file.name) for binary in (current, baseline))
+    print(f"CPU seconds for {hours} h: {new:.1f}, baseline {old:.1f}; ratio {new / old:.2f}")
 
 
 # ---- instruction counts ----------------------------------------------------------------------------
@@ -191,6 +230,8 @@ def compare_instructions(current, *commits):
 def main(current, *arguments):
     if arguments[0] == "--instructions":
         return compare_instructions(current, *arguments[1:])
+    if arguments[0] == "--day":
+        return compare_days(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     return compare_times(current, *arguments)
 
 
