@@ -254,7 +254,7 @@ t.describe("inject", function()
       ["accepts no point"] = { fault = "lose_reply", at = "a.lua", point = "after" },
       ["accepts no for_ms"] = { fault = "transfer", for_ms = 1 },
       ["requires by_ms"] = { fault = "clock_step" },
-      ["only to clock_step"] = { fault = "crash", by_ms = 1 },
+      ["accepts no by_ms"] = { fault = "crash", by_ms = 1 },
       ["non%-negative"] = { fault = "crash", delay_ms = -1 },
       ["unknown option 'line'"] = { fault = "crash", heal_at = { line = 1 } },
     } do

@@ -332,7 +332,7 @@ t.describe("an assertion", function()
 end)
 
 t.it("a test cannot define invalid or nested tests", function()
-  t.match(select(2, pcall(t.it, "name")), "expected a name and a function")
+  t.match(select(2, pcall(t.it, "name", 7)), "expected a name and a function")
   t.match(select(2, pcall(t.it, 7, print)), "expected a name and a function")
   t.match(select(2, pcall(t.it, "name", print)), "cannot be nested")
   t.match(select(2, pcall(t.describe, "name")), "expected a name and a function")
