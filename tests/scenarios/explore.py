@@ -196,7 +196,7 @@ class ScriptErrors(ScriptTest):
             self.assertIn("This is a programming error", self.run_work(mistake))
 
     def test_work_must_recover(self):
-        self.assertIn("still failing", self.run_work('is_stuck = true error "no"'))
+        self.assertIn("still failing", self.run_work('is_stuck = true error "no"', "mk.timer.every(500, poll)"))
         for start in "mk.task.spawn(loop)", "mk.timer.after(500, poll)":
             self.assertIn("Nothing runs this code again", self.run_work('error "no"', start))
 

@@ -2,8 +2,9 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
+mk.on("step_down", function() mk.health.clear "report" end)
+
 mk.while_leader("report", function()
-  mk.task.defer(function() mk.health.clear "report" end)
   while true do
     local response = mk.http.post("http://shop.example/", { timeout_ms = 2000 })
     if response and response.status == 200 then

@@ -2,14 +2,10 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
-local is_holder = false
+local holder
 
-mk.singleton("sync", function()
-  is_holder = true
-  if is_corrected then mk.task.defer(function() is_holder = false end) end
-  while true do mk.task.sleep(60000) end
-end)
+mk.singleton("sync", function(held) holder = held end)
 
 mk.timer.every(2000, function()
-  if is_holder then mk.exec.run { "sync" } end
+  if holder and (not is_corrected or holder:valid()) then mk.exec.run { "sync" } end
 end)
