@@ -275,7 +275,7 @@ void app_check_health(const struct app *app, struct problems *out)
     const char *name = app->name;
     /* A faulty deployed app runs on every node, so its failure must not take nodes out of
      * service. */
-    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL;
+    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL && !app->pressure.is_exhausted;
     if (app->failure != NULL) {
         struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,
                                                "application \"%s\" failed: %s", name, app->failure);
@@ -294,6 +294,7 @@ void app_check_health(const struct app *app, struct problems *out)
                      " is still running: %s",
                      name, app->generation, app->reload_error);
     }
+    memory_pressure_check_health(app, out);
     dead_tasks_check_health(app, out);
     problems_add_all(out, &app->reports);
 }

@@ -634,19 +634,11 @@ void host_publish_lists(struct script_host *host)
     publish_problems(host);
 }
 
-/* Shortens the GC pause as the heap nears its limit. By default Lua waits for the heap to double,
- * which would trigger an emergency full collection and stall all scripts. */
-static void tune_gc_pause(struct app *app)
-{
-    bool is_large = app->memory.used_bytes > app->memory.limit_bytes / 3;
-    lua_gc(app->main, LUA_GCINC, is_large ? 125 : 200, 0, 0);
-}
-
 static void publish(struct script_host *host)
 {
     struct script_stats stats = host->stats;
     struct app *app;
-    bool starting = false;
+    bool starting = false, has_pressure = false;
     uint64_t grace_us = 0;
     TAILQ_FOREACH (app, &host->apps, link) {
         grace_us = max_u64(grace_us, app->grace_us);
@@ -654,7 +646,8 @@ static void publish(struct script_host *host)
         stats.tasks += app->tasks_count;
         stats.memory_bytes += app->memory.used_bytes;
         starting |= app->state == APP_STARTING;
-        tune_gc_pause(app);
+        memory_pressure_update(app);
+        has_pressure |= app->pressure.is_high;
     }
     atomic_store(&host->grace_us, grace_us);
     stats.requests_pending = host->requests.pending;
@@ -666,6 +659,7 @@ static void publish(struct script_host *host)
     if (loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
         host_publish_lists(host);
     }
+    host->unpublished |= has_pressure; /* This schedules the next update. */
     if (loaded) {
         host->loaded = true;
         if (host->options.loaded != NULL) {

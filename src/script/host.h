@@ -21,6 +21,7 @@
 #include "script/hooks/handler.h"
 #include "script/hooks/watched_prefixes.h"
 #include "script/inbox.h"
+#include "script/memory_pressure.h"
 #include "script/metric.h"
 #include "script/request_lanes.h"
 #include "script/sandbox/memory.h"
@@ -99,6 +100,7 @@ struct app {
     } uncaught; /* the latest error, for the app manager; both fields may be NULL */
     lua_State *main;
     struct memory memory;
+    struct memory_pressure pressure;
     struct log_limit failures;   /* rate limit for app_protect() errors */
     struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
     struct app_schedule schedule;

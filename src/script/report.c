@@ -258,6 +258,7 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         public.traceback = "";
     }
     uint64_t now_us = host_now_us(app->host);
+    memory_pressure_on_error(app, task, message);
     app->errors++;
     app->host->unpublished = true;
     /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */

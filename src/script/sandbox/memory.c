@@ -37,17 +37,20 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     /* For a new block, Lua passes a type tag as the old size. */
     size_t held = old == NULL ? 0 : old_size;
     /* Shrinking must never fail (lua_Alloc). */
-    if (new_size > held) {
-        if (should_inject_failure(m) || new_size - held > m->limit_bytes ||
-            m->used_bytes > m->limit_bytes - (new_size - held)) {
-            return NULL;
-        }
-    }
-    void *block = heap_resize(&m->heap, old, held, new_size);
-    if (block == NULL && new_size > 0) {
+    const size_t growth = new_size > held ? new_size - held : 0;
+    if (growth > 0 && should_inject_failure(m)) {
         return NULL;
     }
-    m->allocated_bytes += new_size > held ? new_size - held : 0;
+    bool fits =
+        growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
+    void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
+    if (block == NULL && new_size > 0) {
+        m->has_run_out |= m->was_refused;
+        m->was_refused = true;
+        return NULL;
+    }
+    m->was_refused &= growth == 0;
+    m->allocated_bytes += growth;
     m->used_bytes = m->used_bytes - held + new_size;
     return block;
 }

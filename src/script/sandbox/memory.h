@@ -3,6 +3,7 @@
 #ifndef MK_SCRIPT_SANDBOX_MEMORY_H
 #define MK_SCRIPT_SANDBOX_MEMORY_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -13,6 +14,8 @@ struct memory {
     size_t used_bytes; /* total size of Lua's live allocations, excluding overhead */
     size_t limit_bytes;
     uint64_t allocated_bytes; /* total of all allocations and growth; never decreases */
+    bool was_refused;         /* the last request for more memory exceeded the limit */
+    bool has_run_out;         /* so did its retry after the collection; the owner clears this */
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */
     uint64_t fail_after;

@@ -1,0 +1,108 @@
+#include "script/memory_pressure.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "script/app.h"
+#include "script/report.h"
+#include "script/tasks/task.h"
+
+/* Percentages of the limit. A table that doubles needs three times its size, so a leak can hit the
+ * limit with a heap that is only a third full. */
+enum { LARGE = 25, HIGH_ENDS = 70, HIGH_BEGINS = 80, FULL = 90 };
+enum { STEP_US = 250000, STEP_KIB = 256 };
+
+static const char failure[] = "it exhausted its memory (limits.script_memory_bytes)";
+
+static bool exceeds(const struct app *app, unsigned percent)
+{
+    return app->memory.used_bytes > app->memory.limit_bytes / 100 * percent;
+}
+
+/* The tasks that a route starts inherit its label. */
+static bool serves_request(const struct task *task)
+{
+    return strncmp(task->where, "route ", strlen("route ")) == 0;
+}
+
+static bool has_requests(const struct app *app)
+{
+    const struct task *task;
+    TAILQ_FOREACH (task, &app->tasks, app_link) {
+        if (serves_request(task)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void memory_pressure_on_error(struct app *app, const struct task *task, const char *message)
+{
+    app->pressure.has_lost_task |=
+        task != NULL && !serves_request(task) && strstr(message, "not enough memory") != NULL;
+}
+
+/* The second case covers an app that catches its errors, or that has no memory to report them. */
+static bool looks_exhausted(const struct app *app)
+{
+    return (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
+           (app->memory.has_run_out && exceeds(app, FULL) && !has_requests(app));
+}
+
+static void check_exhaustion(struct app *app)
+{
+    if (app->state == APP_RUNNING && app->kind != SCRIPT_APP_EVAL && looks_exhausted(app)) {
+        lua_gc(app->main, LUA_GCCOLLECT); /* The data may have belonged to the task that failed. */
+        if (looks_exhausted(app)) {
+            app->pressure.is_exhausted = true;
+            app_mark_failed(app, failure, NULL);
+            const struct log_field name = log_text("app", app->name);
+            report_log(
+                app, LOG_LEVEL_ERROR,
+                bytes_of_string("restarting the application because it exhausted its memory"),
+                &name, 1);
+        }
+    }
+    app->pressure.has_lost_task = app->memory.has_run_out = false;
+}
+
+void memory_pressure_update(struct app *app)
+{
+    struct memory_pressure *p = &app->pressure;
+    /* By default Lua waits for the heap to double, which would trigger an emergency full collection
+     * and stall all scripts. */
+    lua_gc(app->main, LUA_GCINC, app->memory.used_bytes > app->memory.limit_bytes / 3 ? 125 : 200,
+           0, 0);
+    if (app->host->manager == NULL) {
+        return;
+    }
+    check_exhaustion(app);
+    /* An idle app would otherwise keep its garbage, and with it the warning. */
+    if (p->is_high && host_now_us(app->host) >= p->step_us) {
+        p->step_us = host_now_us(app->host) + STEP_US;
+        lua_gc(app->main, LUA_GCSTEP, STEP_KIB);
+    }
+    p->is_high = exceeds(app, p->is_high ? HIGH_ENDS : HIGH_BEGINS);
+}
+
+void memory_pressure_check_health(const struct app *app, struct problems *out)
+{
+    if (app->pressure.is_high && !app->pressure.is_exhausted) {
+        problems_add(out, PROBLEM_APP_MEMORY_LOW, app->name,
+                     "application \"%s\" uses most of its %zu MiB of memory", app->name,
+                     app->memory.limit_bytes >> 20);
+    }
+}
+
+void memory_pressure_on_stop(struct app *app, struct app *successor)
+{
+    if (!app->pressure.is_exhausted) {
+        return;
+    }
+    memory_set_limit(&app->memory, app->memory.limit_bytes + app->memory.limit_bytes / 8);
+    if (successor != NULL) {
+        snprintf(successor->last_error, sizeof successor->last_error, "restarted because %s",
+                 failure);
+        successor->last_error_us = host_now_us(app->host);
+    }
+}

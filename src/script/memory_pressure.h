@@ -1,0 +1,30 @@
+/* Detects an app that cannot continue in its Lua state, because its live data fills the heap.
+ *
+ * A failed allocation alone proves nothing: it may be too large, or requests of clients may be using
+ * the heap for a moment. An exhausted app is marked as failed, so the app manager restarts it. */
+#ifndef MK_SCRIPT_MEMORY_PRESSURE_H
+#define MK_SCRIPT_MEMORY_PRESSURE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+struct app;
+struct problems;
+struct task;
+
+struct memory_pressure {
+    bool has_lost_task; /* since the last update, a memory error has ended background work */
+    bool is_high, is_exhausted;
+    uint64_t step_us; /* time of the next forced step of the collector */
+};
+
+/* Notes an uncaught error. task may be NULL. */
+void memory_pressure_on_error(struct app *app, const struct task *task, const char *message);
+/* Call this after each run of the host. It may collect garbage. */
+void memory_pressure_update(struct app *app);
+void memory_pressure_check_health(const struct app *app, struct problems *out);
+/* Gives an exhausted app the memory to stop its work. Its successor, which may be NULL, reports the
+ * restart for a while. */
+void memory_pressure_on_stop(struct app *app, struct app *successor);
+
+#endif

@@ -1,0 +1,68 @@
+-- An app whose live data fills its heap is restarted. Other memory errors leave it running.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local SCRIPT = "scripts/leaker.lua"
+
+local function start(leak, way)
+  local config = { leak = leak }
+  local c = t.cluster { n = 1, limits = { script_memory_bytes = 4 << 20 }, config = config,
+    scripts = way == "local" and { SCRIPT } or nil }
+  c:allow_errors "not enough memory"
+  c:program("beat", { run_ms = 100 })
+  c:start()
+  if way ~= "local" then t.ok(c:deploy("leaker", SCRIPT, { config = config, trial_ms = 0 })) end
+  return c
+end
+
+local function generation(c) return t.ok(c:node(1):status()).apps[1].generation end
+
+local function find_problem(c, code)
+  c:run_for(50)
+  for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+    if problem.code == code or problem.severity == code then return problem end
+  end
+end
+
+for _, way in ipairs { "local", "deployed" } do
+  for _, leak in ipairs { "chunks", "caught", "array" } do
+    t.it(("a %s app with the leak '%s' is restarted"):format(way, leak), function()
+      local c <close> = start(leak, way)
+      c:run_for(1000)
+      c:run_until(function()
+        t.eq(find_problem(c, "critical"), nil)
+        return generation(c) == 2
+      end, 20000)
+      local beats = #c:programs()
+      c:run_for(1000)
+      t.gt(#c:programs(), beats)
+      t.match(find_problem(c, "script_error").cause, "restarted because it exhausted its memory")
+    end)
+  end
+end
+
+t.it("an app is not restarted if the failed task held the memory", function()
+  local c <close> = start "temporary"
+  c:run_for(5000)
+  t.gt(#c:events { name = "error" }, 1)
+  t.eq(generation(c), 1)
+end)
+
+t.it("a request cannot restart an app that has room for its own data", function()
+  local c <close> = start "none"
+  t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
+  t.eq(c:node(1):http("POST", "/waste").status, 500)
+  c:run_for(3000)
+  t.eq(generation(c), 1)
+end)
+
+t.it("a nearly full heap is a warning until the data is released", function()
+  local c <close> = start "none"
+  c:program "beat" -- The app is idle from now on.
+  t.eq(c:node(1):http("POST", "/keep", "32").status, 200)
+  c:run_for(10000)
+  t.eq(t.ok(find_problem(c, "app_memory_low")).severity, "warning")
+  c:node(1):http("POST", "/keep", "0")
+  c:run_until(function() return not find_problem(c, "app_memory_low") end, 20000)
+end)

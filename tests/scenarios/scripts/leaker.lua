@@ -1,0 +1,38 @@
+-- Leader-only work that runs `beat`, and uses memory in the way that the setting `leak` names.
+local mk = require "moonkeeper"
+local kept = {}
+
+local function add_chunks()
+  for i = 1, 50 do kept = { kept, ("x"):rep(900) .. i } end
+end
+
+local leaks = { chunks = add_chunks }
+
+function leaks.caught() pcall(add_chunks) end
+
+function leaks.array()
+  for i = 1, 5000 do kept[#kept + 1] = i end
+end
+
+function leaks.temporary()
+  local list = {}
+  while true do list = { list, ("x"):rep(90000) } end
+end
+
+function leaks.none() end
+
+mk.http.route("POST", "/keep", function(request)
+  kept = {}
+  for i = 1, tonumber(request.body) do kept[i] = ("x"):rep(100000) end
+  return { status = 200 }
+end)
+mk.http.route("POST", "/waste", leaks.temporary)
+
+mk.on_reload(function() error "the leak must not be handed over" end)
+
+mk.while_leader("work", function()
+  while true do
+    mk.exec.run { "beat" }
+    leaks[mk.config.get "leak"]()
+  end
+end)
