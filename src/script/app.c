@@ -270,8 +270,7 @@ const char *app_state_name(enum app_state state)
 
 void app_check_health(const struct app *app, struct problems *out)
 {
-    /* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
-    enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
+    enum { ERROR_SHOWN_US = 120000000 };
     const char *name = app->name;
     /* A faulty deployed app runs on every node, so its failure must not take nodes out of
      * service. */

@@ -39,7 +39,7 @@ set_tests_properties(explorations/known_bugs explorations/own_code
 # Runs the same tests once, with one fault, so that they cannot silently fall out of date.
 add_test(NAME scenarios/explore_once
          COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore --seed 1 --jobs 1
-                 --schedule "{fault='power_loss', kind='write', point='effect'}"
+                 --schedule "{fault='power_loss', delay_ms=1000}"
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout})
 

@@ -29,6 +29,7 @@ local function fake_host(node)
   function host.set_problem(code, _, cause) node.problems[code] = cause end
   function host.wait(_, ms) mk.task.sleep(math.min(ms or 10, 10)) end
   function host.notify() end
+  function host.leader_work() return {} end
   function host.mark_caught_up() node.is_caught_up = true end
   function host.load(name, spec)
     table.insert(node.calls, spec and "load " .. (spec.version or spec.kind) or "unload")
@@ -87,10 +88,10 @@ local function version(number, state)
 end
 
 t.describe("a backoff", function()
-  t.it("doubles up to 30 s and starts again after a quiet period", function()
+  t.it("doubles up to 10 s and starts again after a quiet period", function()
     local _, loop = load_module "loop"
     local backoff = loop.backoff()
-    for _, expected_ms in ipairs { 1000, 2000, 4000, 8000, 16000, 30000, 30000 } do
+    for _, expected_ms in ipairs { 1000, 2000, 4000, 8000, 10000, 10000 } do
       t.eq({ backoff:remaining_ms(), backoff:postpone(), backoff:remaining_ms() },
         { 0, expected_ms, expected_ms })
       mk.task.sleep(expected_ms)

@@ -1,7 +1,9 @@
 -- Control loop that transfers leadership away from a node that is draining, or on which an app is missing or
 -- has failed. The successor is never draining, and in the second case it must run a strict superset of this
--- node's apps, so transfers cannot form a cycle.
+-- node's apps, so transfers cannot form a cycle. It also moves leader-only work that keeps failing, at the
+-- pace that failing_work.lua sets.
 local core = require "moonkeeper.core"
+local failing_work = require "moonkeeper.apps.failing_work"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local nodes = require "moonkeeper.job.nodes"
@@ -9,7 +11,9 @@ local nodes = require "moonkeeper.job.nodes"
 -- A difference between the nodes' apps must persist for this long before leadership is transferred, because
 -- nodes do not start or reload simultaneously.
 local CONFIRM_MS = 2000
+local CHECK_MAX_MS = 30000
 local DRAIN_RETRY_MS = 1000
+local FAILING_POLL_MS = 500
 
 local situation, backoff
 
@@ -52,8 +56,8 @@ local function fetch_settled_deployments()
   return apps
 end
 
--- Returns the ID of the healthy voter with the highest positive score(apps), where `apps` is the set of apps
--- that the voter runs, or nil if there is no such voter.
+-- Returns the ID of the healthy voter with the highest positive score(apps, id), where `apps` is the set of
+-- apps that the voter runs, or nil if there is no such voter.
 local function find_best_voter(deployed, score)
   local best, best_score = nil, 0
   for _, member in ipairs(core.members()) do
@@ -61,7 +65,7 @@ local function find_best_voter(deployed, score)
       and not nodes.is_draining(member.id)
     local status = is_candidate and core.request("status", member.id)
     if status and status.leader == core.info().id and is_healthy(status) then
-      local value = score(running_apps(status, deployed))
+      local value = score(running_apps(status, deployed), member.id)
       if value > best_score then best, best_score = member.id, value end
     end
   end
@@ -119,6 +123,25 @@ local function transfer_if_needed()
   transfer(successor, has_failed_app(deployed))
 end
 
+local function transfer_failing_work()
+  local deployed, own = fetch_settled_deployments(), core.request "status"
+  if not deployed or not own then return end
+  local ours = running_apps(own, deployed)
+  local successor = find_best_voter(deployed, function(theirs, id)
+    for name in pairs(ours) do
+      if not theirs[name] then return 0 end
+    end
+    return failing_work.is_untried(id) and 1 or 0
+  end)
+  if not successor then return failing_work.end_round() end
+  -- A retry may have begun while the voters were asked.
+  if not (failing_work.wants_transfer() and failing_work.offer(successor) and core.is_leader()) then
+    return
+  end
+  core.log("warn", "transferring leadership because leader-only work keeps failing", { to = successor })
+  transfer(successor, false)
+end
+
 -- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to
 -- be needed after this summary changes.
 local function describe_situation(term)
@@ -133,20 +156,26 @@ end
 
 nodes.watch(host.notify)
 
-return function()
-  local status = core.status()
-  if not status.leader_ready then return nil end
+local function step_as_leader(status)
   if nodes.is_draining() then
     transfer_for_drain()
     return DRAIN_RETRY_MS
   end
+  if failing_work.wants_transfer() then transfer_failing_work() end
   local current = describe_situation(status.term)
   if current ~= situation then
-    situation, backoff = current, loop.backoff()
+    situation, backoff = current, loop.backoff(CHECK_MAX_MS)
   elseif backoff:remaining_ms() > 0 then
     return backoff:remaining_ms()
   else
     transfer_if_needed()
   end
   return backoff:postpone()
+end
+
+return function()
+  local status = core.status()
+  local has_failing_work = failing_work.update(status.leader_ready)
+  local delay_ms = status.leader_ready and step_as_leader(status) or nil
+  return has_failing_work and FAILING_POLL_MS or delay_ms
 end

@@ -2,7 +2,7 @@
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
-local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 30000
+local BACKOFF_MIN_MS, BACKOFF_MAX_MS, BACKOFF_RESET_MS = 1000, 10000, 30000
 
 local loop = {
   RETRY_MS = 250, -- Delay after a failed request.
@@ -32,16 +32,18 @@ Backoff.__index = Backoff
 function Backoff:remaining_ms() return math.max(0, self.due_ms - core.now_ms()) end
 
 --- Schedules the next attempt and returns its delay in ms. The delay doubles with each attempt, and is reset
---- if the previous attempt was due more than BACKOFF_MAX_MS ago.
+--- if the previous attempt was due more than BACKOFF_RESET_MS ago.
 function Backoff:postpone()
   local now_ms = core.now_ms()
-  if now_ms - self.due_ms > BACKOFF_MAX_MS then self.delay_ms = 0 end
-  self.delay_ms = math.min(math.max(2 * self.delay_ms, BACKOFF_MIN_MS), BACKOFF_MAX_MS)
+  if now_ms - self.due_ms > BACKOFF_RESET_MS then self.delay_ms = 0 end
+  self.delay_ms = math.min(math.max(2 * self.delay_ms, BACKOFF_MIN_MS), self.max_ms)
   self.due_ms = now_ms + self.delay_ms
   return self.delay_ms
 end
 
 --- Returns an exponential backoff whose first attempt is due immediately.
-function loop.backoff() return setmetatable({ due_ms = 0, delay_ms = 0 }, Backoff) end
+function loop.backoff(max_ms)
+  return setmetatable({ due_ms = 0, delay_ms = 0, max_ms = max_ms or BACKOFF_MAX_MS }, Backoff)
+end
 
 return loop

@@ -11,7 +11,7 @@ local NODE = core.info().id
 -- Codes of the health problems whose subject is APP or starts with "APP/".
 local APP_PROBLEMS = {
   app_starting = true, app_failed = true, reload_failed = true, app_fallback = true, app_not_deployed = true,
-  script_error = true, task_died = true, app_report = true, app_memory_low = true,
+  script_error = true, task_died = true, app_report = true, app_memory_low = true, leader_work_failed = true,
 }
 local MEMBER_CHANGES = {
   member_added = "%s was added to the cluster", member_promoted = "%s was promoted to voter",

@@ -8,6 +8,7 @@
 
 #include "base/text.h"
 #include "script/api/api.h"
+#include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -105,6 +106,36 @@ static int host_app(lua_State *L)
     if (app->uncaught.message != NULL) {
         push_error(L, app->uncaught.message, app->uncaught.traceback);
         lua_setfield(L, -2, "last_error");
+    }
+    return 1;
+}
+
+/* leader_work() -> {app, path, name, is_done, running_ms?, failed_ms?, failed_after_ms?} for each
+ * enabled while_leader hook. A failure is listed only during the leadership in which it occurred. */
+static int host_leader_work(lua_State *L)
+{
+    const struct script_host *host = get_host(L);
+    const struct hook *hook;
+    lua_newtable(L);
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind != HOOK_LEAD || hook->state != HOOK_ON ||
+            hook->app->kind == SCRIPT_APP_EVAL) {
+            continue;
+        }
+        lua_createtable(L, 0, 7);
+        set_text(L, "app", hook->app->name);
+        set_text(L, "path", hook->app->path);
+        set_text(L, "name", hook->name);
+        set_bool(L, "is_done",
+                 hook->lead.done_token != 0 && hook->lead.done_token == host->view.token);
+        if (hook->call != NULL) {
+            set_u64(L, "running_ms", (host_now_us(host) - hook->call_start_us) / 1000);
+        }
+        if (hook->lead.failed_us != 0 && hook->lead.token == host->view.token) {
+            set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
+            set_u64(L, "failed_after_ms", hook->lead.failed_after_us / 1000);
+        }
+        lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
     }
     return 1;
 }
@@ -306,6 +337,7 @@ int api_apps_open(lua_State *L)
         {"app", host_app},
         {"configured", host_configured},
         {"copy", host_copy},
+        {"leader_work", host_leader_work},
         {"load", host_load},
         {"mark_caught_up", host_mark_caught_up},
         {"notify", host_notify},

@@ -5,8 +5,10 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "script/api/api.h"
 #include "script/hooks/hook.h"
+#include "script/manager.h"
 #include "script/tasks/request.h"
 #include "wire/writer.h"
 
@@ -273,6 +275,21 @@ static bool has_running_predecessor(const struct hook *hook)
     return false;
 }
 
+/* The app manager decides whether another node should try (apps/failing_work.lua). */
+static void retry_later(struct hook *hook)
+{
+    struct script_host *host = hook->app->host;
+    struct lead *lead = &hook->lead;
+    lead->failed_us = host_now_us(host);
+    lead->failed_after_us = lead->failed_us - hook->call_start_us;
+    if (lead->failed_after_us > LEAD_RETRY_MAX_US) {
+        lead->retry_us = LEAD_RETRY_US;
+    }
+    deadline_set(&host->deadlines, &lead->start, lead->failed_us + lead->retry_us);
+    lead->retry_us = min_u64(2 * lead->retry_us, LEAD_RETRY_MAX_US);
+    manager_notify(host);
+}
+
 void lead_dispatch(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
@@ -284,6 +301,7 @@ void lead_dispatch(struct hook *hook)
     }
     if (lead->token != host->leadership.token) {
         lead->retry_us = LEAD_RETRY_US;
+        lead->failed_us = 0;
     }
     lead->token = host->leadership.token;
     lead->term = host->leadership.term;
@@ -293,7 +311,7 @@ void lead_dispatch(struct hook *hook)
     hook->call_start_us = host_now_us(host);
     if (!app_protect(hook->app, start_run, hook)) {
         hook->errors++;
-        deadline_set(&host->deadlines, &lead->start, host_now_us(host) + lead->retry_us);
+        retry_later(hook);
     }
 }
 
@@ -314,9 +332,7 @@ void lead_on_finished(struct hook *hook, const struct task *task)
                (task->canceled == ERR_OK || task->failed_by_descendant)) {
         switch (lead->on_error) {
         case LEAD_RETRY:
-            deadline_set(&host->deadlines, &lead->start, host_now_us(host) + lead->retry_us);
-            lead->retry_us =
-                lead->retry_us * 2 < LEAD_RETRY_MAX_US ? lead->retry_us * 2 : LEAD_RETRY_MAX_US;
+            retry_later(hook);
             break;
         case LEAD_STEP_DOWN:
             lead->done_token = lead->token;

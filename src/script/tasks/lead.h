@@ -49,11 +49,14 @@ struct lead {
     uint64_t run;        /* number of that run */
     uint64_t term;
     uint64_t retry_us;
-    struct deadline start; /* settle or retry timer */
-    uint32_t tasks;        /* live tasks, which may outlive the callback */
+    uint64_t failed_us;       /* end of the last run that failed and is retried, or 0 */
+    uint64_t failed_after_us; /* length of that run */
+    struct deadline start;    /* settle or retry timer */
+    uint32_t tasks;           /* live tasks, which may outlive the callback */
 };
 
-enum { LEAD_RETRY_US = 1000000, LEAD_RETRY_MAX_US = 60000000 };
+/* The delay before a retry doubles. It is reset by a run that lasts longer than its maximum. */
+enum { LEAD_RETRY_US = 1000000, LEAD_RETRY_MAX_US = 10000000 };
 
 void lead_init(struct script_host *host);
 /* Starts or stops leader-only tasks according to the current view. */

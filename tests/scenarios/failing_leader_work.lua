@@ -1,0 +1,78 @@
+-- Leader-only work that keeps failing is an error, and is tried on other nodes.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local URL, LONG = "http://feed.example/", { timeout_ms = 1200000 }
+
+local c, is_broken, posts
+
+local function start(config)
+  c, is_broken, posts = t.cluster {}, {}, 0
+  c:allow_errors "rejected"
+  c:http_server(URL, function(node)
+    if is_broken[node.id] then return { status = 502 } end
+    posts = posts + 1
+  end)
+  c:start()
+  c:run_for(1000)
+  t.ok(c:deploy("poster", "scripts/poster.lua", { config = config, trial_ms = 0 }))
+  return c:wait_leader()
+end
+
+local function count_posts() return posts end
+
+local function find_error()
+  for _, node in ipairs(c:nodes()) do
+    for _, problem in ipairs(t.ok(node:status()).problems) do
+      if problem.code == "leader_work_failed" then return problem.cause end
+    end
+  end
+end
+
+t.it("moves to the only node on which it works, and stays there", function()
+  local first = start()
+  local healthy = (first.id + math.random(0, 1)) % 3 + 1
+  for id = 1, 3 do is_broken[id] = id ~= healthy end
+  c:monitor { working = count_posts, max_outage_ms = 9000 }
+  for _ = 1, 40 do
+    c:run_for(1000)
+    t.eq(find_error(), nil)
+  end
+  t.eq(c:leader().id, healthy)
+end, { seeds = 4 })
+
+t.it("causes few elections if it fails everywhere, is an error throughout, and recovers quickly", function()
+  local term = start():term()
+  is_broken = { true, true, true }
+  local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }
+  c:run_for(600000)
+  t.match(find_error(), "poster/post keeps failing: .*rejected")
+  t.eq(c:leader():term() - term, 10, "elections")
+  local before = posts
+  is_broken = {}
+  c:run_until(function() return posts > before end, 10100)
+  monitor:stop()
+end, LONG)
+
+t.it("stays in place if a transfer would restart healthy work", function()
+  local leader = start { has_neighbor = true }
+  is_broken[leader.id] = true
+  c:run_for(40000)
+  t.ok(c:leader() == leader)
+  t.match(find_error(), "not to restart poster/neighbor; make it a singleton")
+  t.ok(c:remove_app "poster")
+  c:run_for(2000)
+  t.eq(find_error(), nil)
+end)
+
+t.it("restarts in place and without a growing delay after occasional failures", function()
+  local leader = start()
+  local term = leader:term()
+  c:monitor { working = count_posts, max_outage_ms = 2500 }
+  for _ = 1, 5 do
+    c:inject { fault = "http_error", kind = "http" }
+    c:run_for(35000)
+    t.eq({ leader:term(), find_error() }, { term })
+  end
+end, LONG)
