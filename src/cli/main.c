@@ -60,6 +60,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {NODES, "labels", "labels list|add|remove ...", "manage the labels of the nodes", cmd_lua},
     {NODES, "drain", "drain NODE", "move all work away from a node", cmd_lua},
     {NODES, "undrain", "undrain NODE", "let a drained node take work again", cmd_lua},
+    {NODES, "witness", "witness add|remove NODE", "manage the voters that run no work", cmd_lua},
     {NODES, "transfer", "transfer [ID]", "transfer leadership to another node", cmd_lua},
     {ACCESS, "users", "users add|list|refresh|remove|rotate", "manage users and permissions",
      cmd_lua},

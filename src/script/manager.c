@@ -29,7 +29,8 @@ void script_host_start_manager(struct script_host *host, const struct script_man
 
 bool script_host_runs_deployed_apps(const struct script_host *host)
 {
-    return host->manager != NULL && host->manager->deployed_apps;
+    return host->manager != NULL && host->manager->deployed_apps &&
+           !atomic_load(&host->manager->is_witness);
 }
 
 void manager_notify(struct script_host *host)

@@ -5,12 +5,15 @@
 #ifndef MK_SCRIPT_MANAGER_H
 #define MK_SCRIPT_MANAGER_H
 
+#include <stdatomic.h>
+
 #include "script/app.h"
 
 struct manager {
     struct app *app;
     struct app_specs configured; /* the apps in the node's configuration */
     bool deployed_apps;          /* this node runs deployed apps */
+    atomic_bool is_witness;      /* overrides deployed_apps; other threads read it */
     bool event_history;          /* this node keeps an event history */
     bool suspended;              /* see struct script_reload */
     bool caught_up;              /* the initial startup of the deployed apps is complete */

@@ -240,7 +240,8 @@ struct script_manager {
 /* Starts the app manager (lua/moonkeeper/apps/README.md), which requires the files port. Call it at
  * most once, before the first script_host_run(). */
 void script_host_start_manager(struct script_host *host, const struct script_manager *options);
-/* Returns script_manager.deployed_apps, or false without a manager. [any thread] */
+/* Returns script_manager.deployed_apps, or false on a witness or without a manager.
+ * [any thread] */
 bool script_host_runs_deployed_apps(const struct script_host *host);
 /* Reports that the mk.apps state machine is installed and may have changed. [any thread] */
 void script_host_deployments_changed(struct script_host *host);

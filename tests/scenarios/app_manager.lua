@@ -16,7 +16,7 @@ local function new_node()
     status = { leader_ready = true, term = 1, leader_id = "n1", peers = {} },
     apps = {}, configured = {}, members = {}, problems = {}, files = {}, calls = {}, specs = {},
     load_results = {}, is_leader = true,
-    replies = { bundle = mk.msgpack.encode { path = "app/init.lua", files = {}, config = {} } },
+    replies = { get = {}, bundle = mk.msgpack.encode { path = "app/init.lua", files = {}, config = {} } },
   }
 end
 
@@ -30,6 +30,7 @@ local function fake_host(node)
   function host.wait(_, ms) mk.task.sleep(math.min(ms or 10, 10)) end
   function host.notify() end
   function host.leader_work() return {} end
+  function host.set_witness() end
   function host.mark_caught_up() node.is_caught_up = true end
   function host.load(name, spec)
     table.insert(node.calls, spec and "load " .. (spec.version or spec.kind) or "unload")

@@ -1,7 +1,9 @@
 -- Control loop that monitors the mk.apps state machine and runs a separate loop for each deployed app.
+local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local nodes = require "moonkeeper.job.nodes"
 
 local CRASHES_FILE = ".mk-app-crashes"
 local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
@@ -11,6 +13,7 @@ local deployments_seen = 0
 local instances = {} -- Apps with a running control loop, indexed by name.
 local participants = {} -- Indexed like instances.
 local has_started = false
+local was_witness = false -- according to the view, when the apps were last read
 
 -- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
 -- The delay keeps the cluster available long enough for a rollback to be committed.
@@ -45,19 +48,28 @@ local function spawn_app_loop(name)
   return instance
 end
 
+-- The view of the nodes can lag behind the list of apps, and a witness must not load an app even briefly.
+local function update_role()
+  local key = controls.key("node", core.info().id .. "/witness")
+  local item = core.request("query", "kv", "get", { key = key }, { read = "local" })
+  if item then host.set_witness(type(item.value) == "table" and item.value.state) end
+  return item ~= nil
+end
+
 return function()
-  local deployments = host.state().deployments
-  if deployments ~= deployments_seen then
+  local deployments, is_witness = host.state().deployments, nodes.is_witness()
+  if deployments ~= deployments_seen or deployments > 0 and is_witness ~= was_witness then
     -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
     local apps = core.request("query", "mk.apps", "list")
     if not apps then return loop.RETRY_MS end
+    if not update_role() then return loop.RETRY_MS end
     if host.state().event_history then require "moonkeeper.history.deployments"(apps) end
     if not has_started and next(apps) and host.state().deployed_apps then
       has_started = true
       delay_after_crashes()
       return 0
     end
-    desired, deployments_seen = apps, deployments
+    desired, deployments_seen, was_witness = apps, deployments, is_witness
     host.notify()
   end
   local is_starting, has_rollout = false, false

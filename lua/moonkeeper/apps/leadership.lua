@@ -1,7 +1,7 @@
 -- Control loop that transfers leadership away from a node that is draining, or on which an app is missing or
 -- has failed. The successor is never draining, and in the second case it must run a strict superset of this
 -- node's apps, so transfers cannot form a cycle. It also moves leader-only work that keeps failing, at the
--- pace that failing_work.lua sets.
+-- pace that failing_work.lua sets. A witness hands over to any other kind of voter, and is never a successor.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -13,9 +13,11 @@ local nodes = require "moonkeeper.job.nodes"
 local CONFIRM_MS = 2000
 local CHECK_MAX_MS = 30000
 local DRAIN_RETRY_MS = 1000
-local FAILING_POLL_MS = 500
+local POLL_MS = 250
+local WITNESS_ERROR_MS = 10000
 
 local situation, backoff
+local witness_leads_ms -- since when this node has been both a witness and the leader
 
 local function is_healthy(status)
   for _, problem in ipairs(status.problems) do
@@ -58,11 +60,11 @@ end
 
 -- Returns the ID of the healthy voter with the highest positive score(apps, id), where `apps` is the set of
 -- apps that the voter runs, or nil if there is no such voter.
-local function find_best_voter(deployed, score)
+local function find_best_voter(deployed, score, accepts_draining)
   local best, best_score = nil, 0
   for _, member in ipairs(core.members()) do
     local is_candidate = member.voter and member.online and not member.is_self
-      and not nodes.is_draining(member.id)
+      and not nodes.is_witness(member.id) and (accepts_draining or not nodes.is_draining(member.id))
     local status = is_candidate and core.request("status", member.id)
     if status and status.leader == core.info().id and is_healthy(status) then
       local value = score(running_apps(status, deployed), member.id)
@@ -102,6 +104,29 @@ local function transfer_for_drain()
   if not successor or not nodes.is_draining() then return end
   core.log("info", "transferring leadership because the node is draining", { to = successor })
   transfer(successor, false)
+end
+
+-- No leader-only work runs in the meantime, so even a rollout or a drain of the successor is no reason to
+-- wait.
+local function transfer_from_witness()
+  -- The choice is random, because a voter that looks healthy may still fail to take over.
+  local function score() return 1 + math.random() end
+  local successor = find_best_voter({}, score) or find_best_voter({}, score, true)
+  if not successor or not core.is_leader() then return end
+  core.log("info", "transferring leadership because the node is a witness", { to = successor })
+  transfer(successor, false)
+end
+
+-- A transfer that times out causes an election, which the witness may win again.
+local function report_witness(leader_id)
+  if not nodes.is_witness() or leader_id and leader_id ~= core.info().id then
+    witness_leads_ms = nil
+  elseif leader_id then
+    witness_leads_ms = witness_leads_ms or core.now_ms()
+  end
+  local is_overdue = witness_leads_ms and core.now_ms() - witness_leads_ms >= WITNESS_ERROR_MS
+  host.set_problem("witness_leads", "",
+    is_overdue and "no other voter takes the leadership from this witness" or nil)
 end
 
 -- Returns true if an app has failed on this node. A local app that is merely absent is probably being added
@@ -157,7 +182,10 @@ end
 nodes.watch(host.notify)
 
 local function step_as_leader(status)
-  if nodes.is_draining() then
+  if nodes.is_witness() then
+    transfer_from_witness()
+    return POLL_MS
+  elseif nodes.is_draining() then
     transfer_for_drain()
     return DRAIN_RETRY_MS
   end
@@ -175,7 +203,9 @@ end
 
 return function()
   local status = core.status()
+  report_witness(status.leader_id)
   local has_failing_work = failing_work.update(status.leader_ready)
   local delay_ms = status.leader_ready and step_as_leader(status) or nil
-  return has_failing_work and FAILING_POLL_MS or delay_ms
+  if has_failing_work or witness_leads_ms then return POLL_MS end
+  return delay_ms
 end

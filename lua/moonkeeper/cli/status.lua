@@ -85,6 +85,7 @@ local function get_undo(record)
   local command = tostring(record.undo):gsub(" %-%-prefix [%w_./:@-]+$", "")
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
   if verb == "undrain" or verb == "cron resume" or verb == "workers start" then return record.undo end
+  if verb == "witness remove" then return record.undo end
 end
 
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without

@@ -2,6 +2,7 @@
 --
 --   mk.control/node/ID/labels         { labels = { ... } }
 --   mk.control/node/ID/drain          { state = "draining" }
+--   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which job.accounts writes
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
@@ -19,6 +20,7 @@ nodes.FIELDS = { nodes = NAMES, labels = NAMES }
 local me = core.info().id
 local labels = {} -- list of labels by node ID
 local drains = {} -- version of the drain record by node ID, for the nodes that are draining
+local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
 local listeners, is_watching, is_synced = {}, false, false
 
@@ -34,6 +36,8 @@ local function apply(name, record, version)
     labels[node] = record and type(record.labels) == "table" and record.labels or nil
   elseif field == "drain" then
     drains[node] = record and record.state and version or nil
+  elseif field == "witness" then
+    witnesses[node] = record and record.state and true or nil
   end
 end
 
@@ -71,16 +75,19 @@ function nodes.is_draining(node)
   return drains[node or me] ~= nil
 end
 
+function nodes.is_witness(node) return witnesses[node or me] == true end
+
 function nodes.account_record(node, user) return ("%s/account=%s"):format(node, user) end
 
 function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end
 
 -- ---- placement -----------------------------------------------------------------------------------
 
--- Returns true if the `nodes`, `labels` and `user` of a job permit the node.
+-- Returns true if the `nodes`, `labels` and `user` of a job permit the node, and it is not a witness.
 function nodes.allows(spec, node)
   require_view()
   node = node or me
+  if witnesses[node] then return false end
   if spec.nodes and not names.is_one_of(node, spec.nodes) then return false end
   if spec.user and not nodes.has_account(node, spec.user) then return false end
   for _, label in ipairs(spec.labels or {}) do

@@ -69,7 +69,7 @@ static int host_state(lua_State *L)
     set_u64(L, "reloads", m->reloads);
     set_u64(L, "restarts", m->restarts);
     set_u64(L, "failed_apps", failed_apps);
-    set_bool(L, "deployed_apps", m->deployed_apps);
+    set_bool(L, "deployed_apps", script_host_runs_deployed_apps(host));
     set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_busy", is_busy(host));
     uint64_t ended_token = host->leadership.ended_token;
@@ -313,6 +313,13 @@ static int host_mark_caught_up(lua_State *L)
     return 0;
 }
 
+/* set_witness(is_witness): makes state().deployed_apps false, or restores the node's setting */
+static int host_set_witness(lua_State *L)
+{
+    atomic_store(&get_host(L)->manager->is_witness, lua_toboolean(L, 1) != 0);
+    return 0;
+}
+
 /* set_problem(code, subject, cause | nil): reports or clears a health problem of the node */
 static int host_set_problem(lua_State *L)
 {
@@ -342,6 +349,7 @@ int api_apps_open(lua_State *L)
         {"mark_caught_up", host_mark_caught_up},
         {"notify", host_notify},
         {"set_problem", host_set_problem},
+        {"set_witness", host_set_witness},
         {"state", host_state},
         {"wait", host_wait},
         {NULL, NULL},

@@ -1,0 +1,80 @@
+-- A witness votes, but runs no work and does not remain the leader.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local WITNESS = 3
+local CONFIG = { workers = { { name = "bound", argv = { "bound" } }, { name = "sticky", argv = { "sticky" },
+  sticky = true } } }
+
+local c
+
+local function set_witness(state)
+  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = state } }))
+end
+
+local function wait_for_work_on(id)
+  c:run_until(function()
+    c:run_for(100)
+    local count = 0
+    for _, run in ipairs(c:programs()) do
+      t.ne(run.node, WITNESS)
+      if run.node == id and not run.ended_ms then count = count + 1 end
+    end
+    return count == 2
+  end, 20000)
+end
+
+local function count_loads() return #c:events { name = "reload", node = WITNESS } end
+
+t.before_each(function()
+  c = t.cluster {}
+  c:program "bound"
+  c:program "sticky"
+  c:start()
+  c:run_for(1000)
+  set_witness "witness"
+  t.ok(c:deploy("worker", "bundled:worker", { config = CONFIG, trial_ms = 0 }))
+end)
+
+t.it("lets the work move between two servers", function()
+  t.ok(c:drain(1))
+  wait_for_work_on(2)
+  t.ok(c:undrain(1))
+  c:crash(2, { host = true })
+  wait_for_work_on(1)
+end, { seeds = 5 })
+
+t.it("hands the leadership to a draining server if there is no other", function()
+  t.ok(c:drain(1))
+  t.ok(c:transfer(WITNESS))
+  c:crash(2)
+  c:run_for(5000)
+  t.eq(c:leader().id, 1)
+end)
+
+t.it("loads no app after a restart of the cluster, until it stops being a witness", function()
+  for id = 1, 3 do c:crash(id, { host = true }) end
+  c:start()
+  c:run_for(10000)
+  t.ne(c:leader().id, WITNESS)
+  t.eq({ count_loads(), t.ok(c:node(WITNESS):status()).deployed_apps }, { 0, false })
+  set_witness(nil)
+  c:run_until(function() return count_loads() == 1 end, 2000)
+  set_witness "witness"
+  c:run_until(function() return #t.ok(c:node(WITNESS):status()).apps == 0 end, 5000)
+end, { seeds = 5 })
+
+t.it("reports an error if it has to remain the leader", function()
+  t.ok(c:transfer(WITNESS))
+  c:drop(WITNESS, nil, 1, { type = "timeout_now" })
+  local function has_error()
+    c:run_for(500)
+    for _, problem in ipairs(t.ok(c:node(WITNESS):status()).problems) do
+      if problem.code == "witness_leads" then return true end
+    end
+  end
+  c:run_until(has_error, 20000)
+  c:heal()
+  c:run_until(function() return not has_error() end, 20000)
+end)
