@@ -189,16 +189,25 @@ class ScriptErrors(ScriptTest):
         self.assertIn("tolerated: pay.lua:4: no luck (while_leader w)\n", self.run_work('error "no luck"', code=0))
         self.run_work("error {}", 'mk.singleton("s", loop)', code=0)
         self.run_work("assert(false)", "mk.timer.every(500, poll)", code=0)
+        self.run_work("assert(false)", "function tick() mk.timer.after(500, tick) poll() end mk.timer.after(1, tick)", code=0)
+        self.run_work('error "no"', 'mk.while_leader("w", function() mk.lock.with("l", loop) end)', code=0)
 
     def test_programming_errors_fail(self):
-        for mistake in ("print(response.json.id)", 'error("failed: " .. response.reason)', "string.rep()",
+        for mistake in ("print(response.json.id)", 'error("failed: " .. response.reason)', "string.rep()", "mk.http.get()",
                         "mk.kv.get('a', { timout_ms = 1 })", "error('wrapped: ' .. select(2, pcall(nil)))"):
             self.assertIn("This is a programming error", self.run_work(mistake))
 
     def test_work_must_recover(self):
-        self.assertIn("still failing", self.run_work('is_stuck = true error "no"', "mk.timer.every(500, poll)"))
+        self.assertIn("still failing", self.run_work('is_stuck = (is_stuck or "timeout: ") .. "x" error(is_stuck)',
+                                                     "mk.timer.every(500, poll)"))
+        self.assertIn("still failing", self.run_work('mk.fs.write("f", "") error "timeout: no"',
+                                                     'is_stuck = mk.fs.read "f" mk.task.sleep(500) poll()'))
         for start in "mk.task.spawn(loop)", "mk.timer.after(500, poll)":
             self.assertIn("Nothing runs this code again", self.run_work('error "no"', start))
+
+    def test_rejected_settings_fail(self):
+        body = 'c:inject { fault = "reconfigure", target = 1, delay_ms = 100, settings = { pay = { unknown = 1 } } }:wait()'
+        self.assertIn("rejected the option", self.run_test(body, script='require("moonkeeper").config.declare {}', code=1))
 
     def test_assertion_after_successful_calls_fails(self):
         start = 'mk.while_leader("w", function(lead) assert(lead.term == 1, "invariant") loop() end)'
@@ -218,6 +227,11 @@ class Monitors(ScriptTest):
         self.assertIn("longest outage of the work: 2.0 s", output)
         self.assertIn("test.lua:10: the work was down for more than 3.0 s",
                       self.monitor("max_outage_ms = 3000", "monitor:stop()", 1))
+
+    def test_monitor_does_not_pass_vacuously(self):
+        self.monitor("", "c:monitor { max_outage_ms = 2000, working = function() c:run_for(30000) end } c:run_for(5000)", 1)
+        self.assertIn("no node is eligible", self.monitor("max_outage_ms = 1, nodes = function() end", "monitor:stop()", 1))
+        self.assertIn("a boolean or a number", self.monitor("", 'is_up = "17" monitor:stop()', 1))
 
     def test_brief_recoveries_do_not_end_an_outage(self):
         steps = "for _ = 1, 10 do is_up = not is_up c:run_for(500) end"

@@ -69,6 +69,7 @@ function Cluster.new(options, mode)
     isolated = {},
     cuts = {},
     mocks = { ["mk.fs"] = { kind = "file" } }, -- by name; see mocks.declare
+    mock_names = {}, -- the normalized form of each URL of a mock
     monitors = {},
     deployed = {}, -- the last deployment of each app, by name
   }, Cluster)
@@ -319,7 +320,7 @@ function Cluster:program(name, behavior, opts)
   if given.run_ms == math.huge then given.run_ms = nil end
   try("cluster_program", self.number, name, given, handler)
   local mock = mocks.declare(self, name, "program", faults)
-  if not handler and not given.run_ms then mock.is_endless = true end
+  mock.is_endless = given.node and mock.is_endless or not (handler or given.run_ms)
 end
 
 -- Lets simulated programs run under an account, as enabling its runner does on a real host.
@@ -362,7 +363,8 @@ function Cluster:http_server(url, behavior, opts)
   local given, handler, faults = prepare_mock(self, "http_server", behavior, opts, handle)
   if type(given.status) == "table" then given.status = core.array(given.status) end
   given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
-  mocks.declare(self, try("cluster_http_server", self.number, url, given, handler), "http", faults)
+  self.mock_names[url] = try("cluster_http_server", self.number, url, given, handler)
+  mocks.declare(self, self.mock_names[url], "http", faults)
 end
 
 -- Returns the requests received by mock servers, optionally filtered by URL.
@@ -633,6 +635,7 @@ function Node:is_running() return try("node_process", self.cluster.number, self.
 -- Returns true during the faults host_error and host_hang, optionally only for one mock.
 function Node:is_broken(mock)
   if mock == nil then return next(self.broken) ~= nil end
+  mock = self.cluster.mock_names[mock] or mock
   if not self.cluster.mocks[mock] then
     check.one_of("is_broken", "mock", tostring(mock), names.sorted_keys(self.cluster.mocks))
   end

@@ -28,6 +28,9 @@ end
 -- ---- calls ---------------------------------------------------------------------------------------
 
 local function alter_call(c, action, effect, delay_ms, status)
+  if status and (action.kind == "http" and status < 400 or action.kind == "program" and status > 255) then
+    expect.raise(("inject: %d is not an error status of %s"):format(status, actions.describe(action)))
+  end
   action.has_fault = true
   core.notify("cluster_fault_call", c.number, action.number, effect, delay_ms,
     status or DEFAULT_STATUS[action.kind] or 0)

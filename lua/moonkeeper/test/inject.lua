@@ -69,6 +69,7 @@ local function find_fault_error(c, fault)
   if (fault.mock or needs_mock) and not c.mocks[fault.mock] then
     return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
   end
+  if fault.fault == "host_hang" and fault.mock == "mk.fs" then return "host_hang does not apply to mk.fs" end
   if fault.status
     and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600) then
     return "status must be an exit code or an HTTP status"
@@ -216,7 +217,10 @@ end
 
 function inject.inject(c, fault)
   require_simulation(c, "inject")
-  if type(fault) == "table" then apps.check_settings(c, "inject", fault.settings) end
+  if type(fault) == "table" then
+    apps.check_settings(c, "inject", fault.settings)
+    fault.mock = c.mock_names[fault.mock] or fault.mock
+  end
   return inject.arm(c, fault)
 end
 

@@ -10,9 +10,10 @@ local diff = require "moonkeeper.test.diff"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
+local task = require "moonkeeper.task"
 
 local DEFAULTS = { poll_ms = 100, stable_ms = 1000, clear_ms = 60000 }
-local STATUS_POLL_MS = 1000
+local STATUS_POLL_MS, SAMPLE_MIN_MS = 1000, 1000
 
 local monitor = {}
 
@@ -114,13 +115,18 @@ function Monitor:show_outage(is_start, time_ms)
     or ("%s works again after %s"):format(self.name, seconds(time_ms - self.down_ms)))
 end
 
+-- A function that blocks must not suspend the limits, so the work counts as down after a timeout.
 function Monitor:sample()
-  local value = self.working()
+  local start_ms = core.now_ms()
+  local value = task.with_timeout(math.max(SAMPLE_MIN_MS, self.limit_ms // 2), self.working)
+  if type(value) == "string" then
+    self:fail("monitor: working must return a boolean or a number, got %q", value)
+  end
   local now_ms, is_count = core.now_ms(), type(value) == "number"
   local is_up = value and value ~= core.null and not (is_count and value == (self.count or value))
   if is_count then self.count = value end
   if not is_up then
-    self.down_ms, self.up_ms = self.down_ms or now_ms, nil
+    self.down_ms, self.up_ms = self.down_ms or start_ms, nil
     if now_ms - self.down_ms >= self.limit_ms / 10 then self:show_outage(true, self.down_ms) end
     return
   end
@@ -210,6 +216,14 @@ function Monitor:settle()
     if has_worked and not (self.max_unreported_ms and find_status_error(c, list_quorate_nodes(c))) then
       return
     end
+  end
+  local nodes, is_complete = list_quorate_nodes(c)
+  if self.is_stopped or not is_complete or fault_log.was_active(c, math.huge) then return end
+  if has_worked then
+    self:fail("status still reports an error although %s has worked\n%s", self.name,
+      find_status_error(c, nodes))
+  elseif self.max_outage_ms and not self:find_healthy_node(nodes) then
+    self:fail("%s is still down, and no node is eligible for it", self.name)
   end
 end
 

@@ -232,7 +232,7 @@ local function define(c, protocol, address, handle, opts)
     latency_ms = check_latency(method, opts.latency_ms or LATENCY_MS),
     blocked_nodes = opts.blocked_nodes or {} }, Server)
   server.network[protocol][address] = server
-  mocks.declare(c, address, "socket", opts.faults).server = server
+  mocks.declare(c, address, "socket", opts.faults).server = server.network.tcp[address]
   return server
 end
 

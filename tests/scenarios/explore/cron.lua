@@ -9,9 +9,11 @@ local cron = require "lib.cron"
 local function check_runs(c, name, runs, retries, policy)
   local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
   for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
+  local has_failed = {}
   c:check_at_most_once { program = name }
   for _, run in ipairs(c:check_no_overlap { program = name }) do
     local slot = run.arguments:match "%S+"
+    has_failed[slot] = has_failed[slot] or (run.code or 0) ~= 0
     starts[slot] = (starts[slot] or 0) + 1
     t.le(starts[slot], retries + 1 + (refunded[slot] or 0), name .. ": starts of " .. slot)
   end
@@ -21,7 +23,8 @@ local function check_runs(c, name, runs, retries, policy)
     local started, claimed = starts[run.slot] or 0, run.attempt
     t.le(started, claimed, run.slot)
     if run.state ~= "interrupted" and not run.retry_after then t.eq(started, claimed, run.slot) end
-    t.ok(policy[run.state] or run.state == "failed", ("%s: %s is %s"):format(name, run.slot, run.state))
+    t.ok(policy[run.state] or run.state == "failed" and has_failed[run.slot],
+      ("%s: %s is %s"):format(name, run.slot, run.state))
   end
 end
 
