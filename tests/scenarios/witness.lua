@@ -78,3 +78,21 @@ t.it("reports an error if it has to remain the leader", function()
   c:heal()
   c:run_until(function() return not has_error() end, 20000)
 end)
+
+t.it("is not chosen as the successor of a draining leader", function()
+  t.ok(c:remove_app "worker")
+  t.ok(c:drain(2))
+  local term = c:wait_leader():term()
+  t.err("timeout", c:drain(1, 5000))
+  t.eq(c:leader():term(), term)
+end)
+
+t.it("holds no singleton of a local app", function()
+  c:program "own"
+  t.ok(c:reload(WITNESS, { scripts = { { script = "bundled:worker", name = "own" } },
+    config = { prefix = "own", workers = { { name = "own", argv = { "own" }, sticky = true } } } }))
+  c:run_for(10000)
+  t.eq(c:programs "own", {})
+  set_witness(nil)
+  c:run_until(function() return c:programs "own"[1] end, 10000)
+end)
