@@ -35,7 +35,7 @@ mk.config.declare {
         items = { type = "table", fields = groups.ADDRESS_FIELDS } },
       units = { type = "table", min = 1, max = 32, items = { type = "string", check = systemd.find_error },
         check = function() return check_account(systemd.USER) end },
-      start_ms = { type = "integer", min = 100, default = 90000 },
+      start_ms = { type = "integer", min = 100 },
       stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
     } } },
 }

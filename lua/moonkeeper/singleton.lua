@@ -8,26 +8,32 @@
 --   singleton.health        health check
 --   singleton.rivals        choice among the eligible nodes, by rank or by load
 --   singleton.reservation   handover to a given node
---   singleton.report        health problems and events
+--   singleton.failures      nodes on which the work has failed
+--   singleton.outage        whether the work is up anywhere; health problems
+--   singleton.report        events
 local account = require "moonkeeper.account"
 local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
 local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
+local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local task = require "moonkeeper.task"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
+local START_MS = 90000
 local NAME_BYTES_MAX = 200
 local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
 -- ---- the app's singletons ------------------------------------------------------------------------
 
 local by_name = {}
+local resets = {} -- version of the last reset by name, also for singletons that do not exist yet
 local unpublished = task.event()
 local has_started = false
 
@@ -43,8 +49,11 @@ local function publish()
   local list = core.array {}
   for i, self in ipairs(list_singletons()) do
     local node, token = keys.get(self.name, "holder")
+    local failure = failures.get(self, core.info().id)
     list[i] = { name = self.name, state = candidate.state(self), holder = node, token = token,
-      moved_by = self.moved_by, is_idle = self.is_idle }
+      moved_by = self.moved_by, is_idle = self.is_idle, is_fallback = self.is_fallback,
+      failure = failure and { reason = failure.reason, token = failure.token },
+      drain_failure = self.current and self.current.drain_failure }
   end
   core.publish_status("singletons", list)
 end
@@ -63,7 +72,13 @@ local function update(name)
   for _, self in ipairs(name and { by_name[name] } or list_singletons()) do candidate.update(self) end
 end
 
-local function on_move_request(name, record)
+-- The control record NAME requests a move, and NAME/reset a reset.
+local function on_control(name, record, version)
+  if record and record.reset then
+    resets[record.reset] = version
+    if by_name[record.reset] then candidate.reset(by_name[record.reset], version) end
+    return
+  end
   if not by_name[name] then return end
   by_name[name].move_request = record
   update(name)
@@ -78,11 +93,14 @@ end
 
 local function start_views()
   has_started = true
-  rivals.listen(function(name) return by_name[name], by_name[name] and candidate.state(by_name[name]) end)
+  rivals.listen(function(name)
+    local self = by_name[name]
+    if self then return self, candidate.state(self), outages.get_progress(self) end
+  end)
   nodes.watch(update)
   nodes.on_drain(on_drain)
   keys.watch(update)
-  controls.watch("singleton", on_move_request)
+  controls.watch("singleton", on_control)
   core.spawn_shared(publish_loop)
 end
 
@@ -132,9 +150,10 @@ end
 
 local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
   prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
-  ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number" }
+  ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
+  start_ms = "number" }
 local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, expiry_grace_ms = 0,
-  renew_ms = 1 }
+  renew_ms = 1, start_ms = 0 }
 
 local function is_list_of_strings(list)
   for key, value in pairs(list or {}) do
@@ -173,13 +192,14 @@ return function(name, fn, opts)
     name = name, fn = fn, nodes = opts.nodes, labels = opts.labels, user = opts.user, rank = opts.rank,
     prefer = prefer, position = position, -- An unlisted node comes after the last listed one.
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
-    expiry_grace_ms = opts.expiry_grace_ms,
+    expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
     check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,
     healthy = not opts.check, check_failure = "the health check has not passed yet",
     failures = 0, -- consecutive errors of fn on this node
+    reset_version = resets[name] or 0,
     active_ms = 0, -- when this node last held the singleton or left it to another node
-    changed = task.event(), vacated = task.event(), on_state = on_state,
+    changed = task.event(), unsettled = task.event(), on_state = on_state,
   }, Singleton)
   local err = budget.find_error(self, 0)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end

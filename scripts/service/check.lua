@@ -23,7 +23,9 @@ end }
 local function check_http(url)
   local response, err = mk.http.get(url)
   if not response then return nil, "the HTTP check failed: " .. err.code end
-  if response.status // 100 ~= 2 then return nil, "the HTTP check returned status " .. response.status end
+  if response.status < 200 or response.status >= 400 then
+    return nil, "the HTTP check returned status " .. response.status
+  end
   return true
 end
 

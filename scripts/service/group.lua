@@ -11,6 +11,7 @@ local parts = require "service.parts"
 local systemd = require "service.systemd"
 
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
+local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
 local RETRY_MS, OBSERVE_MS = 1000, 10000
@@ -31,8 +32,8 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
 ---@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
----@field last_failure table? Why and when the group last failed on this node: { reason, at_ms }.
----@field failure string? Why the latest check on the holder failed.
+---@field warmup_ms integer Time for the check to pass once the units are active.
+---@field last_held table? The latest lease and when it was last seen to be held: { lease, at_ms }.
 
 local groups = {}
 
@@ -148,6 +149,7 @@ function groups.start(kind, title, group)
   group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
   group.user = #group.units > 0 and systemd.USER or nil
   group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
+  group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
   group.created_ms = mk.time.now_ms()
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
@@ -164,6 +166,7 @@ function groups.start(kind, title, group)
     prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
     ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
     grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
+    start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
   group.watcher = core.spawn_shared(watch_host, group)
   by_name[group.name] = group

@@ -39,7 +39,6 @@ local function must(group, result, reason)
   if result then return result end
   local held = group.singleton:held()
   if held and group.phase ~= "stopping" then
-    group.last_failure = { reason = reason, at_ms = mk.time.now_ms() }
     core.spawn_shared(fail_trial, ("%s failed: %s"):format(group.title, reason)) -- The failover cannot wait.
     held:fail(reason)
   end
@@ -170,7 +169,7 @@ local function watch_units(group, held, ready_ms)
     local next_ms = mk.time.now_ms() + group.interval_ms
     local failed_unit = find_failed_unit(group)
     local failure = failed_unit or find_failed_check(group)
-    group.failure = failure
+    if failure and group.phase == "starting" then held:set_starting(true, failure) end
     if not failure then
       if group.phase ~= "running" then held:set_starting(false) end
       failures, group.phase = 0, "running"
@@ -194,7 +193,7 @@ local function run_units(group, held)
   must(group, mk.task.with_timeout(group.start_ms, start_units, group),
     ("the units did not start within %d ms"):format(group.start_ms))
   mk.log.info("service: units started", { service = group.name })
-  watch_units(group, held, ready_ms)
+  watch_units(group, held, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
 end
 
 -- ---- the singleton's function --------------------------------------------------------------------
@@ -204,7 +203,7 @@ end
 function holder.run(group, held)
   core.set_urgent(core.current(), true)
   held:set_starting(true)
-  group.phase, group.failure = "starting", nil
+  group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"

@@ -1,12 +1,13 @@
--- Reports health problems and metrics for the groups on this node. A group without a holder, errors on the
+-- Reports health problems and metrics for the groups on this node. Outages, slow starts, errors on the
 -- holder and failed cleanup commands are reported by mk.singleton.
 local mk = require "moonkeeper"
+local cleanup = require "moonkeeper.lease.cleanup"
 
 local INTERVAL_MS = 1000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
 local UNOBSERVED_MS = 30000 -- systemd does not answer while it reloads its configuration.
-local FAILURE_MS = 60000 -- how long a failure remains visible after the group has moved
-local WAITING_MS, STARTING_MS = 3000, 10000
+local SETTLED_MS = 20000 -- time after a release within which the units have been observed again
+local WAITING_MS = 3000
 
 local monitor = {}
 
@@ -23,11 +24,6 @@ local function find_holder_problem(group)
     return { after_ms = WAITING_MS,
       cause = ("%s cannot start, because one of its parts is in use elsewhere"):format(group.title),
       remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip" }
-  elseif group.phase == "starting" or group.phase == "stopping" then
-    local detail = group.failure and "; " .. group.failure or ""
-    return { severity = "warning", after_ms = STARTING_MS,
-      cause = ("%s is still %s%s"):format(group.title, group.phase, detail),
-      remedy = "Wait, or inspect its units with systemctl status on the hosts" }
   end
   for _, vip in ipairs(group.addresses) do
     if vip.announce_error then
@@ -47,10 +43,6 @@ local function find_problem(group, members)
       cause = ("this node cannot hold %s: %s"):format(group.title, reason),
       remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
         or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf" }
-  elseif group.last_failure and mk.time.now_ms() - group.last_failure.at_ms < FAILURE_MS then
-    return { severity = "warning",
-      cause = ("%s has failed on this node: %s"):format(group.title, group.last_failure.reason),
-      remedy = "See the journal of that host. This warning clears a minute after the last failure" }
   elseif unknown then
     return { severity = "warning", remedy = "Use the IDs from moonkeeper members in the prefer setting",
       cause = ("%s prefers %s, which is not a member"):format(group.title, unknown) }
@@ -89,6 +81,16 @@ local function is_up(group)
   return true
 end
 
+-- A failed cleanup command no longer matters once the addresses have expired and no unit is running.
+local function review_cleanup(group)
+  local last = group.last_held
+  if not last then return end
+  if not last.lease.released.is_set then last.at_ms = mk.time.now_ms() end
+  if mk.time.now_ms() - last.at_ms < SETTLED_MS or group.stray_unit or group.observe_error then return end
+  cleanup.clear_problems(last.lease)
+  group.last_held = nil
+end
+
 local function check()
   local list, members, problems = mk.cluster.members(), {}, {}
   if not list then return nil end
@@ -98,6 +100,7 @@ local function check()
     metrics.healthy:set(group.singleton:is_healthy() and 1 or 0)
     problems[group.name] = find_problem(group, members)
     add_unit_problems(group, problems)
+    review_cleanup(group)
   end
   return problems
 end

@@ -65,7 +65,9 @@ def find_holder(hosts):
 def wait_ready(hosts):
     """Waits until one node runs the service and the others could take over. Returns the first."""
     def states():
-        return [singleton["state"] for x in hosts.nodes for app in (x.status() or {}).get("apps", [])
+        # A node on which the service has failed can still take over.
+        return [singleton["state"].replace("failing", "standby")
+                for x in hosts.nodes for app in (x.status() or {}).get("apps", [])
                 for singleton in app.get("singletons", [])]
     poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")
     return poll(lambda: find_holder(hosts), "nginx to serve requests")

@@ -292,6 +292,22 @@ for last_state, ending in pairs { running = "web is running on n2", backoff = "f
   end)
 end
 
+t.it("singletons move reports a failure soon after the start, and reset clears it", function()
+  local cli = new_cli()
+  local started_ms = cli.now_ms
+  cli.replies.status = with_singleton("n1", "running", "n1", 5)
+  cli.replies["status n2"] = function()
+    if cli.now_ms == started_ms then return with_singleton("n2", "failing", "n1", 5) end
+    local reply = with_singleton("n2", "running", "n2", 8)
+    if cli.now_ms > started_ms + 1500 then
+      reply.apps[1].singletons[1].failure = { token = 8, reason = "502" }
+    end
+    return reply
+  end
+  cli:run("singletons move web", "singletons reset --all")
+  t.match(table.concat(cli.out.parts), "it has failed on n2: 502.*singleton/web/reset .* reset=web ")
+end)
+
 t.it("status summarizes a long series of similar problems", function()
   local cli, problems = new_cli(), {}
   for i, name in ipairs { "backup", "report", "db.dump", "mail", "other", "last" } do

@@ -161,6 +161,8 @@ history: singleton_released info n1 released the singleton a: work failed
 history: singleton_acquired info n1 acquired the singleton a
 problem app warning: application "app": singleton a: work failed (total errors: 1). Run moonkeeper apps logs
     to see the traceback
+problem app/singleton_error/a warning: application "app": singleton a has failed on this node: work failed.
+    Repair the host, and then run moonkeeper singletons reset a
 problem app/singleton/a is gone
 > state(3.8)
 {state=backoff}
@@ -174,15 +176,14 @@ history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released info n1 released the singleton a: work failed
 problem app warning: application "app": singleton a: work failed (total errors: 3). Run moonkeeper apps logs
     to see the traceback
-problem app/singleton_error/a warning: application "app": singleton a raised an error: work failed. See the
-    node's log
+problem app/singleton/a error: application "app": singleton a is not working on any node; it has failed on n1:
+    work failed. Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts
 > set("work", "resign") state(4)
 {holder=n1 state=running}
 info: singleton acquired {singleton=a}
 info: singleton released {reason=the holder resigned singleton=a}
 history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released info n1 released the singleton a: the holder resigned
-problem app/singleton_error/a is gone
 > delete "work" state(3)
 {holder=n1 state=running}
 info: singleton acquired {singleton=a}

@@ -214,8 +214,8 @@ nil 2001:db8::1 is the peer address of n1
 true nil
 > run(nil, { http = "u" })
 nil the HTTP check failed: timeout
-> response = { status = 302 } return run(nil, { http = "u" })
-nil the HTTP check returned status 302
+> response = { status = 400 } return run(nil, { http = "u" })
+nil the HTTP check returned status 400
 > response = { status = 204 } return run(nil, { http = "u" })
 true nil
 > link = "<UP>" return run()

@@ -250,10 +250,10 @@ t.it("a preferred node on which the check never passes stops taking the service 
   hosts.sick = 1
   c:start()
   c:run_for(20000)
-  t.eq(net:problems(1), "the service web is still starting; the HTTP check returned status 503")
+  t.eq(net:problems(1), "singleton service/web is still starting; the HTTP check returned status 503")
   c:run_for(200000)
   t.ok(not net:find(UNIT, 1))
-  t.le(net:count_periods(UNIT), 7)
+  t.le(net:count_periods(UNIT), 3)
 end, LONG)
 
 t.it("a deployment whose check never passes is rolled back", function()

@@ -184,7 +184,7 @@ t.describe("singleton", function()
     for number = 2, #c:programs "work" do
       failures = failures + (expect_takeover(c, number, 1) == 1 and 1 or 0)
     end
-    t.eq(failures, 3, "attempts after 0, 1 and 3 seconds")
+    t.eq(failures, 1)
     t.eq(c:node(1):status().apps[1].singletons[1].state, "failing")
     set(c, "broken/n1", false)
     local number = #c:programs "work"

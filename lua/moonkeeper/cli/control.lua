@@ -71,6 +71,9 @@ function control.wait(timeout_ms, poll_ms, check)
   end
 end
 
+--- Time for which work must stay up before the command that has started it succeeds.
+control.STABLE_MS = 2000
+
 --- Exits unless `id` is nil or a member.
 ---@param operation string Completes the sentence "cannot ... ID".
 function control.require_member(operation, id)

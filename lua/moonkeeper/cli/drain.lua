@@ -58,7 +58,11 @@ local function wait(id, version, deadline_ms)
   local check, started_ms = drain.new_check(version), cli.now_ms()
   local shown, shown_ms = nil, started_ms
   while true do
-    local reasons = find_obstacles(id, check)
+    local reasons, has_failed = find_obstacles(id, check)
+    if has_failed then
+      cli.fail("rejected", ("cannot drain %s: %s"):format(id, reasons[1]),
+        ("repair that host and repeat the command, or run moonkeeper undrain %s"):format(id))
+    end
     local now_ms = cli.now_ms()
     if #reasons == 0 then return nil end
     local text = format_reasons(reasons)

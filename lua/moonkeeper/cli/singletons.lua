@@ -13,14 +13,15 @@ local CAN_TAKE = { standby = true, failing = true }
 local IS_CHANGING = { starting = true, stopping = true }
 
 local singletons = {
-  synopsis = "singletons list|move ...",
+  synopsis = "singletons list|move|reset ...",
   about = "Inspect and move the singletons of all apps, including sticky workers and virtual IP addresses.",
 }
 
 -- ---- listing -------------------------------------------------------------------------------------
 
 --- Returns the singletons in the status replies, sorted by name. An entry is { name, holder, token, moved_by,
---- states }, with the latest known holder and the state of each candidate.
+--- states, failure }, with the latest known holder, the state of each candidate, and the latest failure as
+--- { node, token, reason }.
 function singletons.collect(statuses)
   local by_name, entries = {}, mk.array {}
   for _, status in ipairs(statuses) do
@@ -30,6 +31,10 @@ function singletons.collect(statuses)
         by_name[singleton.name], entry.moved_by = entry, entry.moved_by or singleton.moved_by
         if (singleton.token or 0) > (entry.token or 0) then
           entry.holder, entry.token = singleton.holder, singleton.token
+        end
+        local failure = singleton.failure
+        if failure and failure.token > (entry.failure and entry.failure.token or 0) then
+          entry.failure = { node = status.id, token = failure.token, reason = failure.reason }
         end
         if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
       end
@@ -95,23 +100,28 @@ local function check_movable(entry, target)
     refuse(entry.name, "its state on %s is %s", target, entry.states[target] or "unknown")
   end
   for _, state in pairs(entry.states) do
-    if state == "standby" then return end
+    if CAN_TAKE[state] then return end
   end
   refuse(entry.name, "no other node is ready to take it")
 end
 
--- Returns the entry of the next holder.
+-- Returns the entry of the next holder once its work has stayed up.
 local function wait_for_move(old)
-  local has_stopped, starting = false, nil
+  local has_stopped, successor, running_ms = false, nil, nil
   return control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
     local entry = cluster and find(cluster, old.name) or { states = {} }
-    if (entry.token or 0) > old.token and entry.states[entry.holder] == "running" then return entry end
-    if starting and entry.token ~= starting.token and cluster then
-      refuse(old.name, "it has failed to start on %s; see moonkeeper events", starting.holder)
-    elseif (entry.token or 0) > old.token and entry.states[entry.holder] == "starting" then
-      if not starting then cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder)) end
-      starting = entry
+    local state, failure = entry.states[entry.holder], entry.failure
+    if failure and failure.token > old.token then
+      refuse(old.name, "it has failed on %s: %s", failure.node, failure.reason)
+    elseif successor and cluster and entry.token ~= successor.token then
+      refuse(old.name, "it has failed to start on %s; see moonkeeper events", successor.holder)
+    elseif (entry.token or 0) > old.token and (state == "running" or IS_CHANGING[state]) then
+      if state == "starting" and not successor then
+        cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
+      end
+      successor, running_ms = entry, state == "running" and (running_ms or cli.now_ms())
+      if running_ms and cli.now_ms() - running_ms >= control.STABLE_MS then return entry end
       return nil, true
     end
     if entry.states[old.holder] ~= "stopping" then return nil end
@@ -136,15 +146,18 @@ local function wait_for_undrain(entry, target)
   end) or entry
 end
 
+local function require_entry(verb, name)
+  local entry, nearest = find(survey.collect(), name)
+  if entry then return entry end
+  cli.fail("not_found", ("cannot %s %s: there is no such singleton%s")
+    :format(verb, name, nearest and ("; did you mean %s?"):format(nearest) or ""),
+    "moonkeeper singletons list")
+end
+
 local function move(args)
   local name, target = args[1], args[2]
   control.require_member("move the singleton to", target)
-  local entry, nearest = find(survey.collect(), name)
-  if not entry then
-    cli.fail("not_found", ("cannot move %s: there is no such singleton%s")
-      :format(name, nearest and ("; did you mean %s?"):format(nearest) or ""), "moonkeeper singletons list")
-  end
-  entry = wait_for_undrain(entry, target)
+  local entry = wait_for_undrain(require_entry("move", name), target)
   if not target or target ~= entry.holder then
     check_movable(entry, target)
     control.set("singleton", name, { token = entry.token, node = target,
@@ -156,11 +169,32 @@ local function move(args)
   cli.printf("%s is %s on %s", name, entry.states[entry.holder] or "unconfirmed", entry.holder)
 end
 
+-- ---- resetting -----------------------------------------------------------------------------------
+
+local function reset(args, flags)
+  if (args[1] == nil) == (flags.all == nil) then
+    cli.usage_error "singletons reset needs either the name of a singleton or --all"
+  end
+  local entries = args[1] and { require_entry("reset", args[1]) }
+  local done = mk.array {}
+  for i, entry in ipairs(entries or singletons.collect(survey.collect().statuses)) do
+    control.set("singleton", entry.name .. "/reset",
+      { reset = entry.name, action = "reset the failures of the singleton " .. entry.name })
+    done[i] = entry.name
+    if cli.output ~= "json" then cli.printf("the failures of %s are reset", entry.name) end
+  end
+  if cli.output == "json" then cli.print { reset = done } end
+end
+
 singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,
   about = "List each singleton with its holder, its fencing token and the states of the other candidates." }
 singletons[2] = { name = "move", arguments = "NAME [NODE]", summary = "move a singleton to another node",
   min = 1, max = 2, run = move,
   about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
     .. "it. The singleton stays there, even if it prefers another node, until it has to move again." }
+singletons[3] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
+  max = 1, run = reset, flags = { { "all", false, "apply the command to every singleton", "a" } },
+  about = "Declare all hosts repaired. This ends the singleton's backoff, clears its warnings and cleanup "
+    .. "errors, and lets a preferred node take it back." }
 
 return singletons

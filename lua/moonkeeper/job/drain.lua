@@ -102,9 +102,16 @@ local function check_singleton(reasons, singleton, successor, now_ms)
     add(reasons, "singleton %s may be about to start", name)
   elseif state == "draining" and not successor then
     add(reasons, "singleton %s is not running on another node yet", name)
-  elseif state == "draining" and now_ms - successor.since_ms < STABLE_MS then
+  elseif state == "draining" and (singleton.is_fallback or now_ms - successor.since_ms < STABLE_MS) then
     add(reasons, "singleton %s must keep running on its node for %d s", name, STABLE_MS // 1000)
   end
+end
+
+-- Returns why a singleton has returned to the node during this drain, or nil.
+local function find_failure(singleton, version)
+  local failure = singleton.drain_failure
+  if not failure or failure.version < version or singleton.state ~= "running" then return nil end
+  return ("singleton %s remains on this node, because %s"):format(singleton.name, failure.reason)
 end
 
 local function check_app(reasons, app, version)
@@ -138,7 +145,7 @@ function Check:reset() self.clear_ms = nil end
 ---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
 --- draining nodes, and `apps` is the result of the query "list" of mk.apps.
 ---@param node table The element of cluster.nodes that is being drained.
----@return string[]
+---@return string[] reasons, boolean? has_failed True if waiting is futile.
 function Check:find_obstacles(cluster, node, now_ms)
   local reasons, status, leader = {}, node.status, find_leader(cluster)
   check_quorum(reasons, cluster, node, self.index)
@@ -155,6 +162,8 @@ function Check:find_obstacles(cluster, node, now_ms)
   end
   for _, app in ipairs(status.apps) do
     for _, singleton in ipairs(app.singletons) do
+      local failure = find_failure(singleton, self.version)
+      if failure then return { failure }, true end
       check_singleton(reasons, singleton, self.singletons[singleton.name], now_ms)
     end
     if cluster.apps[app.app] and cluster.apps[app.app].rollout then

@@ -77,6 +77,9 @@ end
 
 function nodes.is_witness(node) return witnesses[node or me] == true end
 
+-- Returns the log index of the latest command to drain the node, or nil if it is not draining.
+function nodes.drain_version(node) return drains[node or me] end
+
 function nodes.account_record(node, user) return ("%s/account=%s"):format(node, user) end
 
 function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end

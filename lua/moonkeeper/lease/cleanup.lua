@@ -150,4 +150,9 @@ function cleanup.run_all(lease)
   return succeeded
 end
 
+-- Clears the problems of a lease's failed commands, once their work is known to have been done otherwise.
+function cleanup.clear_problems(lease)
+  for _, command in ipairs(lease.cleanups) do core.health.clear(problem_key(command)) end
+end
+
 return cleanup

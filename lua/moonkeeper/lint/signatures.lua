@@ -119,6 +119,7 @@ return {
   ["mk.Held:resign"] = {},
   ["mk.Held:fail"] = {},
   ["mk.Held:set_starting"] = {},
+  ["mk.Held:has_fallback"] = {},
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
   ["mk.Singleton:set_idle"] = {},
@@ -126,7 +127,8 @@ return {
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
     nodes = true, labels = true, user = true, ttl_ms = true, grace_ms = true,
-    expiry_grace_ms = true, renew_ms = true } }, result = { class = "mk.Singleton" } },
+    expiry_grace_ms = true, renew_ms = true, start_ms = true } }, result = { class = "mk.Singleton"
+    } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},
   ["mk.Process:tail"] = {},

@@ -774,6 +774,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
+---@field start_ms integer? Time after which a planned start is reported as an error; see `held:set_starting`. Default: 90000.
 
 ---@class mk.Held
 ---@field token integer Fencing token, greater than that of every previous holder.
@@ -797,9 +798,15 @@ function Held:resign(pause_ms, node) end
 ---@param reason string shown by `moonkeeper status` and `events`; must not contain secrets
 function Held:fail(reason) end
 -- Declares whether the work is still starting. `singletons move` and `drain` wait until it has started, and
--- the time until then does not reset the count of consecutive failures.
+-- the time until then counts as an outage.
 ---@param is_starting boolean
-function Held:set_starting(is_starting) end
+---@param detail string? what the work is waiting for, shown by `moonkeeper status`
+function Held:set_starting(is_starting, detail) end
+-- Returns true if the singleton has just been moved here from a node that can take it back. Work that
+-- normally retries in place should then call `held:fail` instead.
+---@async
+---@return boolean
+function Held:has_fallback() end
 
 ---@class mk.Singleton
 local Singleton = {}

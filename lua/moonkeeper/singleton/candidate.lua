@@ -8,26 +8,31 @@
 --   unhealthy   the health check fails, or has not passed `rise` times yet
 --   backoff     waits after an error or after resigning
 --   draining    takes no new work, because the node is draining or shutting down
---   failing     fills a vacancy, but has failed too often to take the singleton from a holder
+--   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
 --   standby     ready
+--
+-- A draining node that has released the singleton remains its fallback until a successor is stable. It takes
+-- the singleton back if no other node is left to try.
 --
 -- Only the conditional write in campaign() and the lease make the holder exclusive. All other rules decide
 -- placement, and are based on views that may be out of date.
+local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
 local holder = require "moonkeeper.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local leases = require "moonkeeper.lease"
 local nodes = require "moonkeeper.job.nodes"
+local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
-local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 60000
-local FAILURES_MAX = 3 -- consecutive failures after which a preferred node no longer preempts
+local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 10000
 local RETRY_MS, RESIGN_MS = 100, 1000
 local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
 local STAGGER_MAX_MS = 500 -- delay of the least preferred node at startup
@@ -55,17 +60,23 @@ local function find_obstacle(self)
   end
 end
 
+local function is_preferred(self) return self.prefer[self.position] ~= nil end
+
 function candidate.state(self)
   local held = self.current
   if held and held.lease.stop_error then return "stopping" end
   if held then return held.working_since_ms and "running" or "starting" end
   local obstacle = find_obstacle(self)
   if obstacle then return obstacle end
-  return self.failures >= FAILURES_MAX and "failing" or "standby"
+  if failures.penalty(self, me) > 0 or is_preferred(self) and failures.get(self, me) then return "failing" end
+  return "standby"
 end
 
 local function is_eligible(self)
-  return keys.is_synced and nodes.is_synced() and not is_stopped(self) and not find_obstacle(self)
+  if not keys.is_synced or not nodes.is_synced() or is_stopped(self) then return false end
+  local obstacle = find_obstacle(self)
+  if obstacle == "draining" then return self.is_fallback and not core.is_node_stopping() end
+  return not obstacle
 end
 
 -- Returns the ID of a ready node that comes before this one in `prefer`, or nil.
@@ -124,9 +135,22 @@ local function count_for_spreading(self)
   rivals.count(self, self.is_claiming and "claiming" or "vacant")
 end
 
+-- Returns the time within which the health check reacts to a fault.
+local function detection_ms(self) return (self.fall + 1) * self.interval_ms end
+
+-- Returns true if the health check has confirmed the last failure while this node was a standby.
+local function has_check_detected_failure(self)
+  if self.healthy or not self.failed_ms or not self.failed_check_ms then return false end
+  local delay_ms = self.failed_check_ms - self.failed_ms
+  return delay_ms >= 0 and delay_ms <= detection_ms(self)
+end
+
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function candidate.update(self)
   track_holder(self)
+  failures.update(self)
+  if has_check_detected_failure(self) then failures.clear(self) end
+  if self.is_idle or not nodes.is_draining() then self.is_fallback = nil end
   -- The node was healthy when its app restarted, so one check is enough to continue.
   if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
   local held, last = self.current, self.last_holder
@@ -137,9 +161,17 @@ function candidate.update(self)
     if reason then release(self, reason) end
   end
   count_for_spreading(self)
-  if not report.has_holder(self) then self.vacated:set() end
+  outages.update(self)
+  if outages.is_unsettled(self) then self.unsettled:set() end
   self.changed:set()
   self.on_state()
+end
+
+--- Carries out `moonkeeper singletons reset`. `version` is that of its control record.
+function candidate.reset(self, version)
+  self.reset_version, self.failures, self.backoff_reason = version, 0, nil
+  if self.last_lease then cleanup.clear_problems(self.last_lease) end
+  candidate.update(self)
 end
 
 -- Waits until condition(self) is true. `ms` is an optional timeout.
@@ -176,9 +208,26 @@ function Held:fail(reason)
   holder.stop(self.lease, core.error("canceled", reason))
 end
 
-function Held:set_starting(is_starting)
+function Held:set_starting(is_starting, detail)
+  if detail ~= nil and type(detail) ~= "string" then
+    error("set_starting(is_starting, detail): detail must be a string", 2)
+  end
+  if is_starting and self.working_since_ms then self.starting_since_ms = core.now_ms() end
   self.working_since_ms = not is_starting and (self.working_since_ms or core.now_ms()) or nil
-  self.on_state()
+  self.detail = detail
+  candidate.update(self.singleton)
+end
+
+-- Returns the node on which the work was up before this attempt, if the work can return there.
+local function find_predecessor(self, held)
+  local node = held.predecessor
+  if not node or self.stable_token == held.token or failures.get(self, node) then return nil end
+  return rivals.can_take(self, node) and node or nil
+end
+
+function Held:has_fallback()
+  local singleton = self.singleton
+  return find_predecessor(singleton, self) ~= nil or rivals.has_fallback(singleton)
 end
 
 -- Carries out `moonkeeper singletons move`. A request is tried only once, because the operator is waiting for
@@ -186,7 +235,7 @@ end
 local function move(self, held, request)
   local node = request.node
   if not node then
-    node = rivals.find_successor(self)
+    node = rivals.find_successor(self, math.maxinteger)
   elseif not rivals.can_take(self, node) then
     node = nil
   end
@@ -206,22 +255,47 @@ local function hand_over(self, held)
   while true do
     wait_until(self, function() return is_move_requested() or nodes.is_draining() end)
     if held.lease.stop_error then return end
+    local drain_version = nodes.drain_version()
     if is_move_requested() then
       handled = self.move_request
       move(self, held, handled)
-    elseif rivals.find_successor(self) and nodes.is_draining() then
+    elseif rivals.find_successor(self, drain_version or 0) and nodes.is_draining() then
       release(self, "the node is draining")
     else
+      local reason = drain_version and failures.describe_latest(self, drain_version)
+      held.drain_failure = reason and { version = drain_version, reason = reason }
+      self.on_state()
       wait_until(self, is_move_requested, pause_ms)
       pause_ms = math.min(2 * pause_ms, SEARCH_MAX_MS)
     end
   end
 end
 
+-- Returns why the attempt counts as a failure, or nil. A health check that fails as soon as the node is the
+-- holder may be one that always passes on a standby.
+local function find_failure(self, held)
+  if held.failure ~= nil then
+    return held.failure_reason or core.public_error("singleton " .. self.name, held.failure)
+  end
+  if not self.healthy and (held.worked_ms or 0) <= detection_ms(self) then return self.check_failure end
+end
+
+local function record_failure(self, held)
+  local reason = not held.has_failed and find_failure(self, held)
+  if not reason then return end
+  if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then self.failures = 0 end
+  held.has_failed, self.failed_ms = true, core.now_ms()
+  failures.add(self, held, reason)
+  local predecessor = find_predecessor(self, held)
+  if predecessor then reservation.make(self.name, predecessor) end
+end
+
 -- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
 -- then, and a node that is shutting down exits right after the revocation.
 local function before_release(self, held)
   local lease = held.lease
+  self.is_fallback = nodes.is_draining() or nil
+  record_failure(self, held)
   if held.failure ~= nil or not lease.stop_error then return end
   held.is_recorded = true
   -- The lease can also expire during a planned stop.
@@ -239,25 +313,25 @@ end
 local function pause(self, reason, ms)
   self.backoff_reason = reason
   candidate.update(self)
-  wait_until(self, is_stopped, ms)
+  wait_until(self, function() return is_stopped(self) or not self.backoff_reason end, ms)
   self.backoff_reason = nil
 end
 
 local function back_off(self, held, reason)
-  local key, err = "singleton_error/" .. self.name, held.failure
   local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
   local delay_ms = math.min(BACKOFF_MIN_MS << math.min(self.failures, 10), BACKOFF_MAX_MS)
   self.failures = self.failures + 1
-  core.log("error", "singleton failed", { singleton = self.name, err = err, retry_in_ms = delay_ms })
-  core.health.report(key, { severity = "warning", cause = ("singleton %s %s"):format(self.name, what) })
+  core.log("error", "singleton failed", { singleton = self.name, err = held.failure, retry_in_ms = delay_ms })
   pause(self, "it " .. what, delay_ms)
-  core.health.clear(key)
 end
 
 -- Runs the singleton's function until it fails or the lease is stopped. Sets held.failure in the first case.
 local function run_function(self, held, where)
   local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
-    local _ <close> = setmetatable({}, { __close = self.on_state }) -- The state has become "stopping".
+    local _ <close> = setmetatable({}, { __close = function() -- The state has become "stopping".
+      held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
+      candidate.update(self)
+    end })
     local _, failure = supervise(where, function()
       self.fn(held)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
@@ -270,10 +344,11 @@ local function run_function(self, held, where)
   held.failure = held.failure or run_error
 end
 
-local function hold(self, lease, token)
+local function hold(self, lease, token, predecessor)
   local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
   local where = "singleton " .. self.name
-  held.working_since_ms, held.on_state = core.now_ms(), self.on_state
+  held.singleton, held.predecessor = self, predecessor
+  held.working_since_ms, held.starting_since_ms = core.now_ms(), core.now_ms()
   lease:set_holder(held)
   lease.is_standby, lease.before_release = false, function() before_release(self, held) end
   report.acquisition(self, token)
@@ -282,13 +357,13 @@ local function hold(self, lease, token)
     self.last_holder = { node = me, token = token, is_pending = true }
   end
   self.last_holder.is_recorded = self.last_holder.token == token
-  self.current = held
+  self.current, self.last_lease = held, lease
   candidate.update(self)
   local mover = core.spawn(hand_over, self, held)
   local stop_error = run_function(self, held, where)
   mover:cancel "the singleton was released"
   self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
-  if core.now_ms() - (held.working_since_ms or math.huge) >= BACKOFF_MAX_MS then self.failures = 0 end
+  record_failure(self, held) -- The error of a child task is known only now.
   local reason = held.failure_reason
   if not reason then
     reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
@@ -304,7 +379,9 @@ end
 
 -- ---- acquisition ---------------------------------------------------------------------------------
 
-local function preempts(self) return self.prefer[self.position] ~= nil and self.failures < FAILURES_MAX end
+local function preempts(self)
+  return is_preferred(self) and not failures.get(self, me) and not self.is_fallback
+end
 
 -- Announces that this node is ready, and waits until the node can claim the singleton or becomes ineligible.
 -- Returns false if the announcement fails or the lease is lost.
@@ -346,6 +423,7 @@ local function campaign(self)
     { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms })
   if not lease then return end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
+  local predecessor = preempts(self) and keys.get(self.name, "holder") or nil
   if preempts(self) and not wait_as_preferred(self, lease) then return end
   if not is_open(self) then return end
   local reserved, key = reservation.get(self.name), keys.path(self.name, "holder")
@@ -355,8 +433,9 @@ local function campaign(self)
   if not claim then return end
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by
+  if self.moved_by then predecessor = reserved.from end
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
-  if not find_reason_to_release(self) then hold(self, lease, claim.index) end
+  if not find_reason_to_release(self) then hold(self, lease, claim.index, predecessor) end
 end
 
 -- Returns true if the singleton is reserved for this node, but this node is not going to take it.
@@ -372,7 +451,7 @@ end
 -- which would then have to move again.
 local function decline(self)
   if nodes.allows(self) then return reservation.remove(self.name) end
-  local permitted = rivals.find_successor(self)
+  local permitted = rivals.find_successor(self, math.maxinteger)
   for _, node in ipairs(rivals.list(self)) do
     if not permitted and nodes.allows(self, node) then permitted = node end
   end
@@ -387,7 +466,7 @@ local function is_reserved_or_stopped(self) return is_stopped(self) or reservati
 
 --- Runs until the singleton or the app is stopped.
 function candidate.run(self)
-  core.spawn(report.monitor_holder, self, find_obstacle)
+  core.spawn(outages.monitor, self, find_obstacle, candidate.update)
   if self.check then core.spawn(health.monitor, self, candidate.update) end
   candidate.update(self)
   wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)

@@ -4,6 +4,7 @@
 --   was_healthy     true once `healthy` has been true; the first checks often fail while an app starts
 --   has_passed      the result of the latest check; nil before the first result
 --   check_failure   why a check last failed
+--   failed_check_ms when that check began
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
@@ -38,7 +39,7 @@ function health.set(self, healthy)
     { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil })
 end
 
---- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed.
+--- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
   local streak = 0 -- number of consecutive checks with the same result
   while true do
@@ -47,9 +48,10 @@ function health.monitor(self, on_change)
     local has_passed = failure == nil
     streak = has_passed == self.has_passed and streak + 1 or 1
     self.has_passed, self.check_failure = has_passed, failure or self.check_failure
+    if failure then self.failed_check_ms = next_ms - self.interval_ms end
     local flips = has_passed ~= self.healthy and streak >= (has_passed and self.rise or self.fall)
     if flips then health.set(self, has_passed) end
-    if flips or streak == 1 then on_change(self) end
+    if flips or streak == 1 or failure then on_change(self) end
     core.sleep_until(next_ms)
   end
 end

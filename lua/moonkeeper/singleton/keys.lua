@@ -3,12 +3,13 @@
 --   holder       the holder's node ID; the key's version is the fencing token
 --   ready/N      the ID of the node at position N of `prefer`, while that node is ready to take over
 --   next         the reservation for the next holder; see singleton.reservation
+--   failed=ID    the last failure of the work on a node; see singleton.failures
 local core = require "moonkeeper.core"
 local follow = require "moonkeeper.kv.follow"
 
 local PREFIX = "lock/singleton/"
 
-local keys = { is_synced = false }
+local keys = { is_synced = false, synced_index = 0 } -- The index is the highest version in the first listing.
 
 local records = {} -- { value, version } by key without PREFIX
 local loads = {} -- number of singletons that each node holds
@@ -33,7 +34,9 @@ local function apply(key, value, version)
   local old, new = records[key], version and { value = value, version = version }
   records[key] = new
   local name = key:match "^(.*)/holder$"
-  if not name then return key:match "^(.*)/next$" or key:match "^(.*)/ready/%d+$" end
+  if not name then
+    return key:match "^(.*)/next$" or key:match "^(.*)/ready/%d+$" or key:match "^(.*)/failed=[^/]*$"
+  end
   count_holder(old, -1)
   count_holder(new, 1)
   return name
@@ -47,6 +50,7 @@ function keys.watch(on_change)
       keys.is_synced = true
       return on_change(nil)
     end
+    if not keys.is_synced then keys.synced_index = math.max(keys.synced_index, version or 0) end
     local name = apply(key, value, version)
     if name and keys.is_synced then on_change(name) end
   end)

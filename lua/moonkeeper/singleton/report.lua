@@ -1,77 +1,13 @@
--- Makes a singleton visible: health problems and the event history.
+-- Records the changes of a singleton's holder in the event history.
 local core = require "moonkeeper.core"
-local keys = require "moonkeeper.singleton.keys"
-local nodes = require "moonkeeper.job.nodes"
-local raft = require "moonkeeper.raft"
 local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
--- A problem is reported if the singleton has had no holder for this period plus the time required for health
--- checks.
-local NO_HOLDER_MS = 3000
-local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
-local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels, and undrain any "
-  .. "node that has finished its maintenance"
-local CONFIRM_MS = 1000
 local INFER_MS = 2000 -- time for a holder's own record of a release to reach the other nodes
 
 local report = {}
 
 local me = core.info().id
-
--- ---- missing holder ------------------------------------------------------------------------------
-
--- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
--- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
-local function find_missing_holder(self, find_obstacle)
-  local record = raft.query("kv", "get", { key = keys.path(self.name, "holder") },
-    { timeout_ms = CONFIRM_MS })
-  if self.current or record and record.value and record.value ~= me then return nil end
-  if not record then
-    if (core.request "health" or {}).has_leader ~= false then return nil end
-    return { cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
-      remedy = NO_HOLDER_REMEDY }
-  end
-  local state, reason = find_obstacle(self)
-  local remedy = NO_HOLDER_REMEDY
-  if self.user and not nodes.has_account(me, self.user) then
-    remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(self.user)
-  elseif state == "excluded" or state == "draining" then
-    remedy = PLACEMENT_REMEDY
-  elseif not state and record.value then
-    reason, remedy = "the lease of a previous process has not expired yet", "Wait until the lease expires"
-  end
-  return { remedy = remedy, cause = ("singleton %s is not running on any node; on this node, %s")
-    :format(self.name, reason or "its lease is unavailable") }
-end
-
---- Returns true if the singleton has a holder as far as this node knows.
-function report.has_holder(self)
-  local node = keys.get(self.name, "holder")
-  return self.current ~= nil or node ~= nil and node ~= me
-end
-
---- Runs forever, and reports a problem while no node runs the singleton. `self.vacated` must be set whenever
---- has_holder(self) may have become false.
-function report.monitor_holder(self, find_obstacle)
-  local key, held_ms = "singleton/" .. self.name, core.now_ms()
-  local _ <close> = setmetatable({}, { __close = function() core.health.clear(key) end })
-  local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
-  while true do
-    while report.has_holder(self) do
-      core.health.clear(key)
-      self.vacated:clear()
-      self.vacated:wait()
-      held_ms = core.now_ms()
-    end
-    held_ms = self.is_idle and core.now_ms() or math.max(held_ms, self.active_ms)
-    local problem = core.now_ms() - held_ms >= limit_ms and find_missing_holder(self, find_obstacle)
-    if problem then core.health.report(key, problem) else core.health.clear(key) end
-    task.sleep(NO_HOLDER_MS // 6)
-  end
-end
-
--- ---- events --------------------------------------------------------------------------------------
 
 local function record_event(self, kind, token, event)
   event.id, event.kind = ("%s/%d"):format(kind, token), kind

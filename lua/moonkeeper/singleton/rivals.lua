@@ -3,6 +3,7 @@
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
 local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
 local keys = require "moonkeeper.singleton.keys"
 local names = require "moonkeeper.names"
@@ -13,6 +14,7 @@ local ASK_MS = 250 -- time limit for an answer, in addition to the time for comp
 local STARTUP_MS = 2000 -- how long a new singleton waits for nodes that are still starting it
 local DEFER_MAX_MS = 5000 -- how long a vacancy is left to a node that reports that it is ready
 local LOWEST_RANK, RANK_PARTS_MAX = { -math.huge }, 8
+local IS_READY = { standby = true, failing = true, fallback = true }
 
 local rivals = { RECHECK_MS = 250 }
 
@@ -68,17 +70,19 @@ local function start_ranking(self)
   return self.ranking.task
 end
 
---- Answers the inquiries of other nodes. describe(name) returns a singleton and its state, or nil.
+--- Answers the inquiries of other nodes. describe(name) returns a singleton, its state and its progress
+--- (see singleton.outage), or nil.
 function rivals.listen(describe)
   core.handle(TOPIC, function(request)
-    local self, state = describe(request.name)
+    local self, state, progress = describe(request.name)
     if not self then return { state = "absent" } end
     if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
-    if state == "standby" and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
+    if state == "draining" and self.is_fallback and not core.is_node_stopping() then state = "fallback" end
+    if IS_READY[state] and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
     if (core.request "health" or {}).is_stale then state = "stale" end
-    local answer = { state = state, sees_vacancy = not keys.get(self.name, "holder") }
+    local answer = { state = state, progress = progress, sees_vacancy = not keys.get(self.name, "holder") }
     if request.wants_rank and self.rank and state == "standby" then
       answer.rank = start_ranking(self):join()
     end
@@ -86,13 +90,15 @@ function rivals.listen(describe)
   end)
 end
 
--- Returns { state, sees_vacancy, rank }. The state is "unreachable" if the node does not answer.
+-- Returns { state, progress, sees_vacancy, rank }. The state is "unreachable" if the node does not answer.
 local function ask(self, node)
   local wants_rank = self.rank ~= nil
   local answer, err = core.cluster_call(node, TOPIC, { name = self.name, wants_rank = wants_rank },
     ASK_MS + (wants_rank and self.interval_ms or 0))
   return answer or { state = err.code == "not_found" and "absent" or "unreachable" }
 end
+
+rivals.ask = ask
 
 local function ask_all(self, list)
   return task.map(list, math.huge, function(node) return ask(self, node) end)
@@ -116,13 +122,10 @@ end
 --- Returns true if a node could take the singleton if asked to, even if the singleton has failed there.
 function rivals.can_take(self, node)
   if not names.is_one_of(node, rivals.list(self)) then return false end
-  local state = ask(self, node).state
-  return state == "standby" or state == "failing"
+  return IS_READY[ask(self, node).state] == true
 end
 
---- Returns the best node that is ready to take the singleton from this one, or nil.
-function rivals.find_successor(self)
-  local list = rivals.list(self)
+local function find_standby(self, list)
   if self.rank then
     local best, best_rank
     for i, answer in ipairs(ask_all(self, list)) do
@@ -138,6 +141,31 @@ function rivals.find_successor(self)
       if names.is_one_of(node, list) and ask(self, node).state == "standby" then return node end
     end
   end
+end
+
+--- Returns the best node that is ready to take the singleton from this one, or nil. A node on which the work
+--- has failed comes last, and only if it has failed before `index`, the log index of the operator's command.
+--- Each command thus tries a node at most once.
+function rivals.find_successor(self, index)
+  local list = {}
+  for _, node in ipairs(rivals.list(self)) do
+    local failure, version = failures.get(self, node)
+    if not failure or version < index then list[#list + 1] = node end
+  end
+  local standby = find_standby(self, list)
+  if standby then return standby end
+  for _, node in ipairs(list) do
+    if failures.get(self, node) and IS_READY[ask(self, node).state] then return node end
+  end
+end
+
+--- Returns true if a draining node is ready to take the singleton back.
+function rivals.has_fallback(self)
+  for _, member in ipairs(core.members()) do
+    local is_untried = failures.penalty(self, member.id) < (nodes.drain_version(member.id) or 0)
+    if is_untried and not member.is_self and ask(self, member.id).state == "fallback" then return true end
+  end
+  return false
 end
 
 -- ---- spreading -----------------------------------------------------------------------------------
@@ -189,8 +217,25 @@ local function is_worth_waiting(self, answer, deferral)
     if answer.state ~= "unreachable" and is_rolling_out() then deferral.since_ms = now_ms end
     return now_ms - deferral.since_ms < STARTUP_MS
   end
-  if answer.state ~= "standby" and answer.state ~= "running" then return false end
+  if not IS_READY[answer.state] and answer.state ~= "running" then return false end
   return now_ms - deferral.since_ms < (answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS)
+end
+
+-- Nodes are tried in the order of this number: first those without a failure, and then the one whose failure
+-- is oldest. A draining node comes after all nodes that have not failed since its drain began.
+local function get_turn(self, node)
+  return math.max(failures.penalty(self, node), nodes.drain_version(node) or 0)
+end
+
+local function defers_by_turn(self, deferral)
+  for _, member in ipairs(core.members()) do
+    local node = member.id
+    if member.online and nodes.allows(self, node) and get_turn(self, node) < get_turn(self, me)
+      and is_worth_waiting(self, ask(self, node), deferral) then
+      return true
+    end
+  end
+  return false
 end
 
 local function defers_by_rank(self, deferral)
@@ -199,7 +244,7 @@ local function defers_by_rank(self, deferral)
   local rank = ranking:join()
   if not deferral.has_ranks then deferral.has_ranks, deferral.since_ms = true, core.now_ms() end
   for _, answer in ipairs(answers) do
-    local is_better = answer.rank == nil or is_higher(answer.rank, rank)
+    local is_better = answer.state ~= "failing" and (answer.rank == nil or is_higher(answer.rank, rank))
     if is_better and is_worth_waiting(self, answer, deferral) then return true end
   end
   return false
@@ -209,7 +254,7 @@ end
 local function defers_by_load(self, deferral)
   local list, previous = {}, self.last_holder and self.last_holder.node
   for _, node in ipairs(rivals.list(self)) do
-    if node ~= previous then list[#list + 1] = node end
+    if node ~= previous and get_turn(self, node) == 0 then list[#list + 1] = node end
   end
   local share = fair_share(list)
   if keys.load(me) + counts.claiming < share then return false end
@@ -219,10 +264,12 @@ local function defers_by_load(self, deferral)
   return false
 end
 
---- Returns true if this node should leave the vacant singleton to another node for now: to one with a higher
---- rank or, if this node already has its share of all singletons, to one with fewer.
+--- Returns true if this node should leave the vacant singleton to another node for now: to one whose turn
+--- comes first, to one with a higher rank or, if this node already has its share of all singletons, to one
+--- with fewer.
 ---@param deferral { since_ms: integer } Start of the wait; this function can postpone it.
 function rivals.should_defer(self, deferral)
+  if get_turn(self, me) > 0 then return defers_by_turn(self, deferral) end
   if self.rank then return defers_by_rank(self, deferral) end
   return #self.prefer == 0 and defers_by_load(self, deferral)
 end

@@ -52,8 +52,9 @@ function maintenance.drain(c, id, timeout_ms)
   if not written then return nil, err end
   local check = drain.new_check(written.version)
   while true do
-    local reasons = find_obstacles(c, name, check)
+    local reasons, has_failed = find_obstacles(c, name, check)
     if #reasons == 0 then return true end
+    if has_failed then return nil, core.error("rejected", reasons[1]) end
     if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
     core.sleep(POLL_MS)
   end

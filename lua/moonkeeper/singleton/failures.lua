@@ -1,0 +1,103 @@
+-- Remembers on which nodes the work of a singleton has failed. Each node maintains its own key `failed=NODE`,
+-- which has no lease and therefore survives restarts and deployments:
+--
+--   reason      description of the failure
+--   token       fencing token of the attempt
+--   at_ms       wall-clock time of the failure
+--   worked_ms   time for which the attempt had appeared to work
+--
+-- A node with a failure never takes the singleton from a holder. Only evidence of repair ends that: the work
+-- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
+-- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
+--
+-- Fields of the singleton:
+--
+--   unsaved_failure   this node's record until the view contains it; false for a pending deletion
+--   reset_version     version of the operator's last reset, which voids all older records
+local core = require "moonkeeper.core"
+local keys = require "moonkeeper.singleton.keys"
+local kv = require "moonkeeper.kv"
+local stored = require "moonkeeper.job.stored"
+
+local WRITE_MS = 1000
+local AVOID_MS = 600000 -- how long a node comes last for a vacancy
+local STABLE_MIN_MS, STABLE_MAX_MS = 2000, 10000
+
+local failures = { RECENT_MS = 60000 } -- duration of the warning and of an increased backoff
+
+local me = core.info().id
+
+--- Returns the failure of a node and its version, or nil.
+function failures.get(self, node)
+  if node == me and self.unsaved_failure == false then return nil end
+  if node == me and self.unsaved_failure then return self.unsaved_failure, math.maxinteger end
+  local record, version = keys.get(self.name, "failed=" .. node)
+  if type(record) == "table" and version > self.reset_version then return record, version end
+end
+
+-- A clock that is set back must not keep a failure recent.
+local function age_ms(record) return math.abs(core.wall_ms() - stored.count(record.at_ms)) end
+
+--- Returns this node's failure if it is recent, or nil.
+function failures.get_recent(self)
+  local record = failures.get(self, me)
+  if record and age_ms(record) < failures.RECENT_MS then return record end
+end
+
+--- Returns the version of a node's failure while other nodes should be tried first, and 0 otherwise. A rank
+--- may stand for the freshness of data, so a failure overrides it only briefly.
+function failures.penalty(self, node)
+  local record, version = failures.get(self, node)
+  if record and age_ms(record) < (self.rank and failures.RECENT_MS or AVOID_MS) then return version end
+  return 0
+end
+
+--- Describes the latest failure of any member after a log index. Returns nil if there is none.
+function failures.describe_latest(self, index)
+  local text
+  for _, member in ipairs(core.members()) do
+    local record, version = failures.get(self, member.id)
+    if record and version > index then
+      text, index = ("it has failed on %s: %s"):format(member.id, record.reason), version
+    end
+  end
+  return text
+end
+
+--- Returns how long the work must stay up on this node to count as working. Work that has failed soon after
+--- its start must clearly outlast that attempt.
+function failures.stable_ms(self)
+  local worked_ms = stored.count((failures.get(self, me) or {}).worked_ms)
+  if worked_ms >= STABLE_MAX_MS then return STABLE_MIN_MS end
+  return math.max(STABLE_MIN_MS, 2 * worked_ms)
+end
+
+--- Makes one attempt to commit a pending change of this node's record.
+function failures.save(self)
+  local record, key = self.unsaved_failure, keys.path(self.name, "failed=" .. me)
+  if record then
+    kv.set(key, record, { reserve = true, timeout_ms = WRITE_MS })
+  elseif record == false then
+    kv.delete(key, { timeout_ms = WRITE_MS })
+  end
+end
+
+--- Records a failure of this node's attempt.
+function failures.add(self, held, reason)
+  self.unsaved_failure = { reason = reason, token = held.token, at_ms = core.wall_ms(),
+    worked_ms = math.floor(held.worked_ms or 0) }
+  failures.save(self)
+end
+
+--- Forgets this node's failure. The change is committed by a later call of save().
+function failures.clear(self)
+  if failures.get(self, me) then self.unsaved_failure = false end
+end
+
+--- Drops the pending change once the view contains it.
+function failures.update(self)
+  local saved = stored.table((keys.get(self.name, "failed=" .. me)))
+  if saved.token == (self.unsaved_failure or {}).token then self.unsaved_failure = nil end
+end
+
+return failures

@@ -1,0 +1,203 @@
+-- Determines whether the work of a singleton is up on any node, and reports the health problems.
+--
+-- An outage begins when the holder changes or declares that it is not working. It ends when a holder is
+-- stable, which means that its work has stayed up for failures.stable_ms(). The other nodes question the
+-- holder only during an outage. `self.outage` is nil or has these fields:
+--
+--   since_ms    start of the outage
+--   index       log index after which failures belong to this outage
+--   held_ms     when the singleton last had a holder
+--   cause       why the outage is not a planned one, or nil
+--   is_error    true while an error is reported
+local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
+local keys = require "moonkeeper.singleton.keys"
+local nodes = require "moonkeeper.job.nodes"
+local raft = require "moonkeeper.raft"
+local rivals = require "moonkeeper.singleton.rivals"
+local task = require "moonkeeper.task"
+
+local DOWN_MS = 10000 -- duration after which any outage is reported
+local POLL_MS = 250
+-- A problem is reported if the singleton has had no holder for this period plus the time required for health
+-- checks.
+local NO_HOLDER_MS = 3000
+local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
+local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels, and undrain any "
+  .. "node that has finished its maintenance"
+local CONFIRM_MS = 1000
+
+local outages = {}
+
+local me = core.info().id
+
+-- ---- observation ---------------------------------------------------------------------------------
+
+--- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is up.
+function outages.get_progress(self)
+  local held = self.current
+  if not held then return nil end
+  if not held.working_since_ms or held.lease.stop_error or held.failure then return {} end
+  local working_ms = core.now_ms() - held.working_since_ms
+  return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
+end
+
+-- Returns the holder and its token as far as this node knows, or nil.
+local function find_holder(self)
+  if self.current then return me, self.current.token end
+  local node, token = keys.get(self.name, "holder")
+  if node ~= nil and node ~= me then return tostring(node), token end
+end
+
+-- Returns the holder's progress, or nil if it does not answer. A holder that runs release 0.3 or an app with
+-- another name cannot tell, and is assumed to work.
+local function fetch_progress(self, node)
+  if node == me then return outages.get_progress(self) end
+  local answer = rivals.ask(self, node)
+  if answer.progress or answer.state == "unreachable" then return answer.progress end
+  return { is_stable = answer.state == "running" or answer.state == "absent" }
+end
+
+-- Returns why the work on this node has ended unexpectedly, or nil.
+local function find_fault(self, held)
+  if held.failure_reason then return ("it has failed on %s: %s"):format(me, held.failure_reason) end
+  if not self.healthy then return ("%s has become unhealthy: %s"):format(me, self.check_failure) end
+  if (held.lease.stop_error or {}).code == "fenced" then return me .. " has lost its lease" end
+end
+
+--- Begins an outage unless the holder that was last found stable is still working.
+function outages.update(self)
+  local held, node, token = self.current, find_holder(self)
+  if node and token == self.stable_token and (not held or outages.get_progress(self).working_ms) then
+    return
+  end
+  self.outage = self.outage or { since_ms = core.now_ms(), held_ms = core.now_ms() }
+  if held then self.outage.cause = find_fault(self, held) or self.outage.cause end
+end
+
+-- ---- problems ------------------------------------------------------------------------------------
+
+-- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
+-- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
+local function find_missing_holder(self, find_obstacle)
+  local record = raft.query("kv", "get", { key = keys.path(self.name, "holder") },
+    { timeout_ms = CONFIRM_MS })
+  if self.current or record and record.value and record.value ~= me then return nil end
+  if not record then
+    if (core.request "health" or {}).has_leader ~= false then return nil end
+    return { cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
+      remedy = NO_HOLDER_REMEDY }
+  end
+  local state, reason = find_obstacle(self)
+  local remedy = NO_HOLDER_REMEDY
+  if self.user and not nodes.has_account(me, self.user) then
+    remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(self.user)
+  elseif state == "excluded" or state == "draining" then
+    remedy = PLACEMENT_REMEDY
+  elseif not state and record.value then
+    reason, remedy = "the lease of a previous process has not expired yet", "Wait until the lease expires"
+  end
+  return { remedy = remedy, cause = ("singleton %s is not running on any node; on this node, %s")
+    :format(self.name, reason or "its lease is unavailable") }
+end
+
+local function describe_outage(self, cause)
+  return { cause = ("singleton %s is not working on any node; %s"):format(self.name, cause),
+    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts" }
+end
+
+-- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
+local function describe_transition(self, held)
+  local text = "still starting" .. (held.detail and "; " .. held.detail or "")
+  if held.lease.stop_error then
+    text = "still stopping"
+  elseif core.now_ms() - held.starting_since_ms >= self.start_ms then
+    return describe_outage(self, "it is " .. text)
+  end
+  return { severity = "warning", cause = ("singleton %s is %s"):format(self.name, text),
+    remedy = "Wait, or see the log of this host" }
+end
+
+-- `progress` is nil if the singleton is vacant.
+local function find_problem(self, outage, progress, find_obstacle)
+  local now_ms, working_ms = core.now_ms(), progress and progress.working_ms
+  -- An attempt that appears to work neither raises the error nor clears it.
+  local is_long = now_ms - (working_ms or 0) - outage.since_ms >= DOWN_MS
+  if not progress then
+    local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
+    local is_due = now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
+    local problem = is_due and find_missing_holder(self, find_obstacle)
+    if problem or is_due and not find_holder(self) then return problem end
+  end
+  if outage.cause and (is_long or outage.is_error) then return describe_outage(self, outage.cause) end
+  if not progress or working_ms then return nil end
+  if outage.is_error then return describe_outage(self, "it is still starting") end
+  if is_long and self.current and not outages.get_progress(self).working_ms then
+    return describe_transition(self, self.current)
+  end
+end
+
+-- A node whose view is out of date leaves the report to the others.
+local function is_lagging()
+  local status = core.request "health" or {}
+  return status.has_leader and status.is_stale
+end
+
+-- Ends the outage or returns its problem, if any.
+local function review(self, outage, find_obstacle)
+  local node, token = find_holder(self)
+  local progress = node and fetch_progress(self, node)
+  if node then outage.held_ms = core.now_ms() end
+  if node and not progress then return nil end -- The node itself reports an unreachable member.
+  if progress and progress.is_stable then
+    self.outage, self.stable_token, self.is_fallback = nil, token, nil
+    if node == me then failures.clear(self) end
+  elseif self.is_idle then
+    self.outage = nil
+  else
+    local failure = failures.describe_latest(self, self.stable_token or keys.synced_index)
+    outage.cause = failure or outage.cause
+    -- Work that appears to be up is doubted only if an earlier attempt has failed.
+    local is_up = progress and progress.working_ms and not failure
+    local problem = not is_up and find_problem(self, outage, progress, find_obstacle)
+    if problem and node and node ~= me and is_lagging() then return nil end
+    outage.is_error = problem and problem.severity ~= "warning"
+    return problem
+  end
+end
+
+local function describe_failure(self)
+  local failure = failures.get_recent(self)
+  return failure and { severity = "warning",
+    cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
+    remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name }
+end
+
+local function set_problem(key, problem)
+  if problem then core.health.report(key, problem) else core.health.clear(key) end
+end
+
+--- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
+function outages.is_unsettled(self)
+  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0
+end
+
+--- Runs forever. Calls on_change(self) when an outage or the penalty for a failure has ended.
+function outages.monitor(self, find_obstacle, on_change)
+  local outage_key, failure_key = "singleton/" .. self.name, "singleton_error/" .. self.name
+  local _ <close> = setmetatable({}, { __close = function()
+    core.health.clear(outage_key)
+    core.health.clear(failure_key)
+  end })
+  while self.unsettled:wait() do
+    local outage, unsaved = self.outage, self.unsaved_failure
+    set_problem(outage_key, outage and review(self, outage, find_obstacle))
+    set_problem(failure_key, describe_failure(self))
+    if not outages.is_unsettled(self) then self.unsettled:clear() end
+    if self.outage ~= outage or not self.unsettled.is_set then on_change(self) end
+    task.sleep(POLL_MS)
+    if self.unsaved_failure == unsaved then failures.save(self) end
+  end
+end
+
+return outages
