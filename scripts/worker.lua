@@ -41,6 +41,7 @@ local roster = require "worker.roster"
 local trials = require "worker.trial"
 
 local POLL_MS = 1000 -- interval for checking whether a suspension or a drain has ended
+local RESTART_MAX_MS = 10000
 local OUTPUT_BYTES = 1024
 local TRIAL_EXITS = 2 -- consecutive exits that fail the trial of a deployment
 
@@ -54,7 +55,7 @@ local settings = mk.config.declare {
       lease_ms = mk.job.setting "lease_ms",
       stop_ms = mk.job.setting "stop_ms",
       restart_ms = { type = "integer", min = 1, default = 500 },
-      restart_max_ms = { type = "integer", min = 1, default = 60000 },
+      restart_max_ms = { type = "integer", min = 1 },
       well_after_ms = { type = "integer", min = 1, default = 10000 },
       give_up_after = { type = "integer", min = 0, default = 5 },
       fails_trial = { type = "boolean", default = true },
@@ -112,7 +113,8 @@ end
 -- Supervision -------------------------------------------------------------------------------------
 
 local function backoff_ms(worker, count)
-  return mk.job.backoff_ms(worker.restart_ms, worker.restart_max_ms, count)
+  local max_ms = worker.restart_max_ms or math.max(RESTART_MAX_MS, worker.restart_ms)
+  return mk.job.backoff_ms(worker.restart_ms, max_ms, count)
 end
 
 -- Suspends a worker after repeated node failures. The suspension lasts for avoid_ms, until an
@@ -169,11 +171,7 @@ local function keep_running(worker, state)
   while true do
     local exit = assert(mk.task.spawn(run_attempt, worker, state):join())
     local wait_ms = handle_exit(worker, state, exit)
-    if worker.give_up_after > 0 and state.failures >= worker.give_up_after then
-      failover.try(settings, worker, state)
-      state.failures = 0
-    end
-    mk.task.sleep(wait_ms)
+    failover.retry(settings, worker, state, wait_ms)
   end
 end
 

@@ -152,14 +152,32 @@ local function wait_for_owners(verb, flags, versions, ownerless)
     :format(verb, table.concat(pending, ", ")), "moonkeeper status")
 end
 
-local function print_outcomes(verb, workers, name)
+-- Watches the workers that an order has started. Returns all workers, and by name the reason why a process
+-- has not stayed up.
+local function confirm_starts(flags, started, versions)
+  local pids, failures = {}, {}
+  for _, worker in ipairs(started) do pids[worker.name] = versions[worker.name] and worker.pid end
+  if not next(pids) then return started, failures end
+  cli.sleep(control.STABLE_MS)
+  local workers = collect(flags)
+  for _, worker in ipairs(workers) do
+    if pids[worker.name] and worker.pid ~= pids[worker.name] then
+      failures[worker.name] = worker.reason or "its process did not stay up"
+    end
+  end
+  return workers, failures
+end
+
+local function print_outcomes(verb, workers, failures, name)
   local outcomes, exit_code = mk.array {}, nil
   for _, worker in ipairs(workers) do
     if worker.name == (name or worker.name) then outcomes[#outcomes + 1] = worker end
   end
   for _, worker in ipairs(outcomes) do
-    if worker.state == "restarting" then
-      exit_code = cli.print_error("rejected", ("cannot %s %s: %s"):format(verb, worker.name, worker.reason))
+    local failure = failures[worker.name]
+    if failure or worker.state == "restarting" then
+      exit_code = cli.print_error("rejected",
+        ("cannot %s %s: %s"):format(verb, worker.name, failure or worker.reason))
     elseif verb == "stop" and worker.state == "running" and not worker.removed then
       exit_code = cli.print_error("conflict", ("cannot stop %s: it was started again"):format(worker.name))
     elseif cli.output ~= "json" then
@@ -190,7 +208,9 @@ local function order(verb, args, flags)
       if not worker.removed then versions[worker.name] = version end
     end
   end
-  print_outcomes(verb, wait_for_owners(verb, flags, versions, ownerless), args[1])
+  local outcomes, failures = wait_for_owners(verb, flags, versions, ownerless), {}
+  if verb ~= "stop" then outcomes, failures = confirm_starts(flags, outcomes, versions) end
+  print_outcomes(verb, outcomes, failures, args[1])
 end
 
 local function order_command(verb, summary, about)
@@ -214,5 +234,5 @@ return {
   order_command("start", "start a stopped, suspended or failing worker",
     "Start a worker that is not running, without waiting for its backoff or suspension to end."),
   order_command("restart", "restart a worker on the same node",
-    "Stop a worker gracefully, start it again and wait until its new process is running."),
+    "Stop a worker gracefully, start it again and wait until its new process has run for 2 s."),
 }

@@ -62,30 +62,52 @@ local function is_avoided(settings, state, node)
   return not entries or is_recent(settings, entries[state.name])
 end
 
-local function find_node(settings, worker, state)
+-- Returns another eligible node that is not avoided, and whether any other node is eligible.
+local function find_nodes(settings, worker, state)
+  local untried, has_others = nil, false
   for _, member in ipairs(mk.cluster.members()) do
-    local can_own = member.online and (member.voter or state.owner.ticket ~= nil)
-    if member.id ~= me and can_own and mk.job.is_eligible(worker, member.id)
-      and not is_avoided(settings, state, member.id) then
-      return member.id
+    local id, can_own = member.id, member.online and (member.voter or state.owner.ticket ~= nil)
+    if id ~= me and can_own and mk.job.is_eligible(worker, id) then
+      if not untried and not is_avoided(settings, state, id) then untried = id end
+      has_others = true
     end
   end
+  return untried, has_others
 end
 
 -- Records that the worker cannot run on this node, and tries to move it. A move cancels the caller.
-function failover.try(settings, worker, state)
+local function give_up(settings, worker, state)
   local fields = { worker = worker.name, reason = state.reason }
   store_entry(settings, state, { reason = state.reason, at_ms = mk.time.wall_ms() })
   state.failed_on[me] = true
   state:write "waiting"
-  local node = find_node(settings, worker, state)
+  local node = find_nodes(settings, worker, state)
   if not node then return mk.log.error("worker: failing, but no other node is eligible", fields) end
   if not state.owner.can_move() then
     return mk.log.error("worker: failing, but a leadership transfer would restart other work", fields)
   end
   mk.log.warn("worker: failing, moving to another node", fields)
-  local _, err = state.owner.move(node)
+  local _, err = state.owner.move(node, state.reason)
   mk.log.warn("worker: cannot move to another node", { worker = worker.name, err = tostring(err) })
+end
+
+-- Waits for wait_ms after an exit, unless the next attempt belongs on another node, which cancels the caller.
+function failover.retry(settings, worker, state, wait_ms)
+  local owner, limit = state.owner, worker.give_up_after
+  -- Moving a sticky worker disturbs nothing else. Once it has had to move, it gets one attempt on each node,
+  -- including the avoided ones, which may have been repaired.
+  local is_roaming = owner.ticket ~= nil and next(state.failed_on) ~= nil
+  -- Each successor of a planned move gets one attempt, unless the worker was failing before the move.
+  local was_working = not is_roaming or next(state.drained) ~= nil
+  if was_working and owner.has_fallback() then owner.move(nil, state.reason) end
+  if limit > 0 and (state.failures >= limit or is_roaming and not state.failed_on[me]) then
+    give_up(settings, worker, state)
+    state.failures = 0
+  end
+  mk.task.sleep(wait_ms)
+  if limit > 0 and is_roaming and select(2, find_nodes(settings, worker, state)) then
+    owner.move(nil, state.reason)
+  end
 end
 
 -- Removes this node's entry for a worker that has become healthy on it.

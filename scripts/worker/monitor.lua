@@ -60,7 +60,8 @@ local function find_problem(worker, key, record, state)
     return { cause = ("worker %s is suspended after repeated node failures"):format(name),
       remedy = "To resume it, run " .. orders.format_command("start", name) }
   elseif record.reason then
-    return { severity = stored.count(record.exits) > 1 and "error" or "warning",
+    local is_down = state ~= "running" and mk.time.wall_ms() - stored.count(record.at_ms) >= ABSENT_MS
+    return { severity = (is_down or stored.count(record.exits) > 1) and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),
       remedy = ("See its output with moonkeeper kv get %s. If a deployment caused the failure, run "
         .. "moonkeeper apps rollback %s"):format(key, mk.info().app) }

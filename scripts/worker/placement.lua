@@ -9,7 +9,9 @@
 --   write(op)     commits one key-value operation unless the ownership has ended; see mk.kv.txn
 --   is_lost()     returns true if the ownership was lost rather than given up
 --   can_move()    returns true if a move would interrupt no other work
---   move(node)    gives up the ownership, which cancels the caller; returns only on failure
+--   has_fallback()       returns true if the worker has just left a node that can take it back
+--   move(node, reason)   gives up the ownership after a failure, which cancels the caller; returns only if
+--                        that is impossible. A singleton ignores the node and chooses its successor itself.
 --   process       most recent process of the worker, which the supervising function sets
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
@@ -75,6 +77,7 @@ local function start_on_leader(worker, supervise)
       write = function(op) return mk.kv.txn({ op }, opts) end,
       is_lost = function() return lead:is_lost() end,
       can_move = function() return is_only_leader_work(name) end,
+      has_fallback = function() return false end,
       move = function(node) return mk.raft.transfer_leadership(node, MOVE_MS) end,
     }, worker)
   end, { grace_ms = worker.stop_ms + REFUND_MS })
@@ -96,8 +99,9 @@ local function hold(held, worker, supervise)
     write = function(op) return mk.kv.txn({ op }, opts) end,
     is_lost = function() return held.lease:is_lost() end,
     can_move = function() return true end,
-    move = function(node)
-      held:resign(RESIGN_MS, node)
+    has_fallback = function() return held:has_fallback() end,
+    move = function(_, reason)
+      held:fail(reason)
       mk.task.sleep(MOVE_MS)
       return nil, "the singleton was not released in time"
     end,

@@ -105,20 +105,20 @@ $ workers start idle
 idle is running on n1
 $ workers restart bad
 > whoami
-> propose kv set {key=mk.control/worker/worker/bad value={action=restarted the worker bad at_ms=1700000000000
+> propose kv set {key=mk.control/worker/worker/bad value={action=restarted the worker bad at_ms=1700000002000
     user=bob}} {id=ID timeout_ms=5000}
 error (rejected): cannot restart bad: cannot run bad
 exit 1
 $ workers start held
 > whoami
-> propose kv set {key=mk.control/worker/worker/held value={action=started the worker held at_ms=1700000000000
+> propose kv set {key=mk.control/worker/worker/held value={action=started the worker held at_ms=1700000002000
     user=bob}} {id=ID timeout_ms=5000}
 error (timeout): the order to start held is in effect, but no node has carried it out yet
   try: moonkeeper status
 exit 1
 $ workers stop new
 > whoami
-> propose kv set {key=mk.control/worker/worker/new value={action=stopped the worker new at_ms=1700000005000
+> propose kv set {key=mk.control/worker/worker/new value={action=stopped the worker new at_ms=1700000007000
     state=stopped subject=worker new undo=workers start new user=bob}} {id=ID timeout_ms=5000}
 new is stopped
 $ workers stop
@@ -128,4 +128,15 @@ $ workers stop web --all
 usage: workers stop needs either the name of a worker or --all
 exit 2
 ]]
+end)
+
+t.it("a restart fails unless the process stays up", function()
+  local cli = new_session { web = { state = "running", node = "n1", pid = 10, order = 5 } }
+  local first = cli.replies.status
+  cli.replies.status = function()
+    if cli.now_ms < fake_cli.NOW_MS + 1500 then return first end
+    return status("n1", { { name = "web", placement = "leader", pid = 11 } })
+  end
+  cli:run "workers restart web"
+  t.match(table.concat(cli.out.parts), "cannot restart web: its process did not stay up\nexit 1")
 end)

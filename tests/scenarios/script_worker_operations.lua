@@ -377,7 +377,7 @@ for _, sticky in ipairs { false, true } do
       c:program("a", { node = other, run_ms = 500, code = 1 })
     end
     local _, err = c:drain(node, 6000)
-    t.match(t.ok(err).message, "worker a has failed on n%d: exited with code 1")
+    t.match(t.ok(err).message, "worker.a .*has failed on n%d: exited with code 1")
     for other = 1, 3 do c:program("a", { node = other }) end
     t.ok(c:drain(node, 20000))
   end)
