@@ -1,0 +1,128 @@
+-- Working hosts are never traded for broken ones, and `status` tells whether the work is up.
+local Work = require "lib.exclusive_work"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local function it(kinds, name, fn)
+  for kind in kinds:gmatch "%l+" do
+    t.it(kind .. ": " .. name, function()
+      local work <close>, c, holder = Work.start(kind)
+      fn(work, c, holder)
+    end, { seeds = 1, timeout_ms = 1000000 })
+  end
+end
+
+local function others(id) return id % 3 + 1, (id + 1) % 3 + 1 end
+
+local function expect_errors(work, for_ms)
+  for _ = 1, for_ms // 500 do
+    t.match(work:problems "error", ".")
+    work.c:run_for(500)
+  end
+end
+
+it("singleton service", "a node that has failed preempts only after a reset", function(work, c)
+  work:set_broken(1)
+  work:wait_working(2500)
+  local starts = work:count_starts()
+  c:run_for(5000)
+  t.match(work:problems "warning", "has failed on this node")
+  c:crash(1)
+  c:restart(1)
+  c:run_for(60000)
+  t.eq(work:count_starts(), starts)
+  t.eq(work:problems "error", "")
+  t.ok(not work:problems("warning"):find "has failed")
+  work:set_broken()
+  work:reset()
+  work:wait_working(1000, 1)
+end)
+
+it("singleton", "neither age nor a deployment permits preemption", function(work, c)
+  work:set_broken(1)
+  local holder = work:wait_working(1000)
+  work:set_broken()
+  c:run_for(610000)
+  work:deploy { release = 2 }
+  c:run_for(5000)
+  t.eq(work:find_working(), holder)
+end)
+
+it("vip", "a check that has detected the fault is evidence of the repair", function(work, c)
+  work.hosts.net.failing[1] = "."
+  c:run_for(15000)
+  t.match(work:problems "error", "cleanup command")
+  c:run_for(15000)
+  t.eq(work:problems "error", "", "the address has expired, so its failed removal is harmless")
+  work.hosts.net.failing[1] = nil
+  work:wait_working(3000, 1)
+end)
+
+it("singleton service worker vip", "an outage is an error until any one host is repaired", function(work, c)
+  work:set_broken(1, 2, 3)
+  c:run_for(13000)
+  expect_errors(work, 60000)
+  work:set_broken(1, 2)
+  work:wait_working(32000)
+  c:run_for(12000)
+  t.eq(work:problems "error", "")
+end)
+
+it("singleton", "attempts that last a few seconds do not hide an outage", function(work, c)
+  work.fails_after_ms = 4000
+  work:set_broken(1, 2, 3)
+  c:run_for(30000)
+  expect_errors(work, 30000)
+end)
+
+it("singleton service worker", "a failed move returns the work", function(work, c, holder)
+  for _, target in ipairs { others(holder) } do
+    local starts = work:count_starts()
+    work:set_broken(target)
+    work:move(target)
+    c:run_for(work.kind.part and 12000 or 1000)
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 2 })
+    c:run_for(12000)
+  end
+end)
+
+it("singleton service worker", "a failed drain returns the work, and succeeds after a repair",
+  function(work, c, holder)
+    local starts = work:count_starts()
+    work:set_broken(others(holder))
+    local _, err = c:drain(holder, 30000)
+    t.match(tostring(err), "remains on this node, because it has failed on n%d: ")
+    c:run_for(1000)
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 3 })
+    _, err = c:drain(holder, 30000)
+    t.match(tostring(err), "remains on this node")
+    c:run_for(20000)
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 6 })
+    work:set_broken((others(holder)))
+    t.ok(c:drain(holder, 30000))
+    work:set_broken(others(holder))
+    c:run_for(30000)
+    t.eq(work:find_working(), nil, "a drained node takes nothing back")
+  end)
+
+it("service", "a slow planned stop or start is a warning", function(work, c)
+  work.hosts.stop_ms["nginx.service"], work.hosts.start_ms = 20000, 20000
+  work:move(2)
+  for _, phase in ipairs { "stopping", "starting" } do
+    for _ = 1, 36 do
+      c:run_for(500)
+      t.eq(work:problems "error", "")
+    end
+    t.match(work:problems "warning", "is still " .. phase)
+  end
+  c:run_for(6000)
+  t.eq(work:problems "warning", "")
+end)
+
+it("service vip", "a redirect passes the check", function(work, c)
+  local starts = work:count_starts()
+  work.status = 302
+  c:run_for(5000)
+  t.eq({ work:find_working(), work:count_starts() }, { 1, starts })
+end)

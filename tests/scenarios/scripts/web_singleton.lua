@@ -1,0 +1,8 @@
+-- Runs the program "web" as a singleton that prefers n1.
+local mk = require "moonkeeper"
+
+mk.singleton("web", function(held)
+  local process = mk.exec.spawn { "web" }
+  if process then process:wait() end
+  held:fail "web has exited"
+end, { prefer = { "n1" } })
