@@ -90,6 +90,9 @@ struct app {
     struct line_counts line_counts;
     enum script_app_kind kind;
     struct script_version version;
+    /* Version whose settings mk.config.on_change is applying, or 0. The work that the handler
+     * starts belongs to that version, and must be able to fail its trial. */
+    uint64_t pending_version;
     uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
     /* The longest times that this generation has requested for stopping. They extend the time limits
      * of reloads, transfers and shutdowns. */

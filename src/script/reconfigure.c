@@ -49,6 +49,7 @@ static int spawn_handler(lua_State *L)
     /* The handler may have to wait for work that it stops. */
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;
     task_set_kill_deadline(task, host_now_us(r->app->host) + limit_us, "timed out");
+    r->app->pending_version = r->version;
     r->outcome = RECONFIGURE_PENDING;
     return 0;
 }

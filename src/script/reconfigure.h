@@ -14,6 +14,7 @@ enum reconfigure_outcome {
 struct reconfiguration {
     struct app *app;
     struct bytes config;   /* MessagePack map, or empty */
+    uint64_t version;      /* of a deployed app, or 0 */
     struct errmsg *errmsg; /* receives the reason for a rejection */
     enum reconfigure_outcome outcome;
 };

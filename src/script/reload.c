@@ -519,6 +519,9 @@ static void finish_reconfiguration(struct handover *h)
 
 static void reconfigure_step(struct handover *h)
 {
+    if (h->reconfiguration.outcome != RECONFIGURE_PENDING) {
+        h->old->pending_version = 0;
+    }
     if (h->reconfiguration.outcome == RECONFIGURE_APPLIED) {
         finish_reconfiguration(h);
     } else if (h->reconfiguration.outcome == RECONFIGURE_REJECTED) {
@@ -654,8 +657,10 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
     } else {
         h->phase = PHASE_RECONFIGURE;
         app_add_secrets(h->old, spec->secrets);
-        h->reconfiguration =
-            (struct reconfiguration){.app = h->old, .config = spec->config, .errmsg = &h->errmsg};
+        h->reconfiguration = (struct reconfiguration){.app = h->old,
+                                                      .config = spec->config,
+                                                      .version = spec->version.number,
+                                                      .errmsg = &h->errmsg};
         reconfigure_start(&h->reconfiguration);
     }
 }
