@@ -2,10 +2,15 @@
 """Compares the failover of nginx, a mount and an address with Pacemaker's, as observed by a client. Requires root.
 
     ./do bench service [--rounds 3] [--only REGEX] [--no-pacemaker]
+    ./do bench service --broken-host SECONDS
 
 Each system in turn manages the group on three hosts with systemd. Every 10 ms, the client connects to the
-address, to measure outages, and to each host's own address, to count the hosts that run nginx."""
+address, to measure outages, and to each host's own address, to count the hosts that run nginx.
+
+With --broken-host, nginx on the preferred host returns 502, and the total outage is compared with keepalived's."""
 import argparse
+import contextlib
+import http.client
 import os
 import re
 import signal
@@ -39,6 +44,29 @@ nodelist {{
 """
 COROSYNC_NODE = "  node {{\n    name: {name}\n    nodeid: {number}\n    ring0_addr: {address}\n  }}\n"
 
+KEEPALIVED = """global_defs {{
+  script_user root
+}}
+vrrp_script web {{
+  script "/usr/bin/curl -sf http://127.0.0.1/"
+  interval 1
+  rise 2
+  fall 2
+}}
+vrrp_instance web {{
+  interface eth0
+  virtual_router_id 1
+  priority {priority}
+  virtual_ipaddress {{
+    {address}/24
+  }}
+  track_script {{
+    web
+  }}
+}}
+"""
+BROKEN_HOST_RATIO = 1.5  # Allowed outage, relative to keepalived's.
+
 
 def describe_resource(name, agent, **parameters):
     pairs = "".join(f'<nvpair id="{name}-{key}" name="{key}" value="{value}"/>' for key, value in parameters.items())
@@ -54,14 +82,19 @@ GROUP = '<group id="web">{}{}{}</group>'.format(
     describe_resource("nginx", 'class="systemd" type="nginx"'))
 
 
+def install_packages(host, packages):
+    host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", "755")
+    host.sh(["apt-get", "install", "-q", "-y", "--no-install-recommends", *packages], timeout=600)
+
+
 class Moonkeeper:
     name, units = "moonkeeper", ["moonkeeper.service", RUNNER]
 
-    def __init__(self, hosts):
+    def __init__(self, hosts, settings=""):
         self.hosts = hosts
         hosts.create_cluster()
         hosts.each("systemctl enable --now moonkeeper-runner@root.socket")
-        web_service.deploy(hosts)
+        web_service.deploy(hosts, settings)
 
     def wait_ready(self):
         """Returns the holder, which is made the Raft leader, because that is the worst case."""
@@ -86,8 +119,7 @@ class Pacemaker:
         nodes = "".join(COROSYNC_NODE.format(name=x.link, number=i + 1, address=x.host) for i, x in enumerate(hosts.nodes))
 
         def install(host):
-            host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", "755")
-            host.sh(["apt-get", "install", "-q", "-y", "--no-install-recommends", *PACEMAKER_PACKAGES], timeout=600)
+            install_packages(host, PACEMAKER_PACKAGES)
             host.write("/etc/corosync/corosync.conf", COROSYNC.format(nodes=nodes))
         hosts.each(install)
         hosts.each("systemctl enable --now corosync pacemaker")
@@ -187,6 +219,49 @@ def measure(kind, names, rounds):
         return own_seconds, results
 
 
+def start_preferring_first(hosts):
+    Moonkeeper(hosts, f'prefer = {{ "{hosts.nodes[0].name}" }}')
+    web_service.wait_ready(hosts)
+
+
+def start_keepalived(hosts):
+    hosts.each(lambda host: install_packages(host, ["keepalived"]))
+    for i, host in enumerate(hosts.nodes):
+        host.write("/etc/keepalived/keepalived.conf", KEEPALIVED.format(priority=200 - 50 * i, address=ADDRESS))
+        host.sh(f"systemctl start '{MOUNT_UNIT}' && systemctl start nginx keepalived")
+
+
+def is_serving():
+    with contextlib.suppress(OSError, http.client.HTTPException), \
+            contextlib.closing(http.client.HTTPConnection(ADDRESS, timeout=0.1)) as client:
+        client.request("GET", "/")
+        return client.getresponse().status == 200
+    return False
+
+
+def measure_broken_host(start, seconds):
+    """Returns the total time for which requests fail after the preferred host has begun to return errors."""
+    with Hosts() as hosts:
+        hosts.each(web_service.install)
+        start(hosts)
+        poll(lambda: find_holder(hosts) is hosts.nodes[0] and is_serving(), "the preferred host to serve requests")
+        hosts.nodes[0].sh("sed -i 's/return 200/return 502/' /etc/nginx/nginx.conf && systemctl reload nginx")
+        outage, end = 0, time.monotonic() + seconds
+        while (sent := time.monotonic()) < end:
+            has_failed = not is_serving()
+            time.sleep(INTERVAL)
+            if has_failed:
+                outage += time.monotonic() - sent
+        return outage
+
+
+def compare_broken_host(seconds):
+    enter_namespaces(["keepalived"])
+    ours, theirs = (measure_broken_host(start, seconds) for start in (start_preferring_first, start_keepalived))
+    print(f"Total outage in {seconds} s: moonkeeper {ours:.2f} s, keepalived {theirs:.2f} s")
+    sys.exit(f"the outage exceeds {BROKEN_HOST_RATIO} times keepalived's" if ours > BROKEN_HOST_RATIO * theirs else 0)
+
+
 def print_row(*cells):
     print("| " + " | ".join(cells) + " |")
 
@@ -196,7 +271,11 @@ def run():
     parser.add_argument("--rounds", type=int, default=3, help="trials per fault (default: 3)")
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the faults whose names match")
     parser.add_argument("--no-pacemaker", action="store_true", help="measure only moonkeeper")
+    parser.add_argument("--broken-host", type=int, metavar="SECONDS",
+                        help="instead, break the preferred host for this long, and compare with keepalived")
     options = parser.parse_args(sys.argv[2:])
+    if options.broken_host:
+        compare_broken_host(options.broken_host)
     names = [name for name in FAULTS if re.search(options.only, name)]
     if not names or options.rounds < 1:
         parser.error("no trials are selected; check --only and --rounds")
