@@ -43,4 +43,4 @@ mk.config.declare {
 local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
 
 groups.open()
-mk.config.reconcile("services", { start = start, stop = groups.stop })
+mk.config.reconcile("services", { start = start, stop = groups.stop, place = groups.place })

@@ -26,4 +26,4 @@ local function start(entry)
 end
 
 groups.open()
-mk.config.reconcile("addresses", { key = "address", start = start, stop = groups.stop })
+mk.config.reconcile("addresses", { key = "address", start = start, stop = groups.stop, place = groups.place })

@@ -209,12 +209,17 @@ trials.start(settings.prefix)
 
 mk.config.reconcile("workers", {
   start = function(worker)
-    local stop = placement.start(settings.prefix, worker, supervise)
+    local stop, place = placement.start(settings.prefix, worker, supervise)
     roster.add(worker.name, placement.describe(worker))
     monitor.add(worker)
     handover.add(worker)
     trials.add(worker)
-    return { name = worker.name, stop = stop }
+    return { name = worker.name, worker = worker, stop = stop, place = place }
+  end,
+  place = function(instance, new)
+    if not instance.place or not instance.place(new) then return false end
+    roster.add(instance.name, placement.describe(instance.worker))
+    return true
   end,
   -- Waiting for the process keeps the trial of a deployment from ending before the new command has run.
   stop = function(instance, is_removed)

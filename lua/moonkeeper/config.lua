@@ -278,7 +278,8 @@ local function encode_without_list_setting(values, excluded)
   return core.msgpack.encode(rest)
 end
 
-local action_types = { key = "string", start = "function", stop = "function", update = "function" }
+local action_types = { key = "string", start = "function", stop = "function", update = "function",
+  place = "function" }
 
 -- Starts an instance for each element of a list setting and updates the instances when the list changes.
 function config.reconcile(setting, actions)

@@ -162,6 +162,33 @@ local function is_list_of_strings(list)
   return true
 end
 
+local function check_placement(opts, rank, level)
+  if not is_list_of_strings(opts.prefer) then error("prefer must be a list of node IDs", level) end
+  if not is_list_of_strings(opts.nodes) or opts.nodes and #opts.nodes == 0 then
+    error("nodes must be a non-empty list of node IDs", level)
+  end
+  if not is_list_of_strings(opts.labels) then error("labels must be a list of strings", level) end
+  if opts.prefer and rank then error("prefer and rank cannot be combined; choose one of them", level) end
+end
+
+local function set_placement(self, opts)
+  local me, prefer, position = core.info().id, opts.prefer or {}, 1
+  -- An unlisted node comes after the last listed one.
+  while prefer[position] and prefer[position] ~= me do position = position + 1 end
+  self.nodes, self.labels, self.prefer, self.position = opts.nodes, opts.labels, prefer, position
+end
+
+-- Replaces the placement options if this node is the holder and they permit it. Returns whether it did so.
+function Singleton:place(opts)
+  names.check_options(opts, { nodes = "table", labels = "table", prefer = "table" }, 2)
+  opts = opts or {}
+  check_placement(opts, self.rank, 3)
+  if not self:held() or not nodes.allows(opts) then return false end
+  set_placement(self, opts)
+  candidate.update(self)
+  return true
+end
+
 local function check_args(name, fn, opts)
   if type(name) ~= "string" or name == "" or #name > NAME_BYTES_MAX then
     error(("singleton name must be a string of 1 to %d bytes"):format(NAME_BYTES_MAX), 3)
@@ -169,14 +196,9 @@ local function check_args(name, fn, opts)
   if type(fn) ~= "function" then error("singleton(name, fn, opts): fn must be a function", 3) end
   names.check_options(opts, option_types, 3)
   names.check_integers(opts, minimums, 3)
-  if not is_list_of_strings(opts.prefer) then error("prefer must be a list of node IDs", 3) end
-  if not is_list_of_strings(opts.nodes) or opts.nodes and #opts.nodes == 0 then
-    error("nodes must be a non-empty list of node IDs", 3)
-  end
-  if not is_list_of_strings(opts.labels) then error("labels must be a list of strings", 3) end
+  check_placement(opts, opts.rank, 4)
   local user_error = opts.user and account.check(opts.user)
   if user_error then error("user " .. user_error, 3) end
-  if opts.prefer and opts.rank then error("prefer and rank cannot be combined; choose one of them", 3) end
   if by_name[name] then error(("singleton %s already exists; stop it first"):format(name), 3) end
   if core.runs_as_user() then
     error("cannot create a singleton with a user's permissions; create it in the main chunk", 3)
@@ -186,11 +208,9 @@ end
 return function(name, fn, opts)
   opts = opts or {}
   check_args(name, fn, opts)
-  local me, prefer, position, ttl_ms = core.info().id, opts.prefer or {}, 1, opts.ttl_ms or TTL_MS
-  while prefer[position] and prefer[position] ~= me do position = position + 1 end
+  local ttl_ms = opts.ttl_ms or TTL_MS
   local self = setmetatable({
-    name = name, fn = fn, nodes = opts.nodes, labels = opts.labels, user = opts.user, rank = opts.rank,
-    prefer = prefer, position = position, -- An unlisted node comes after the last listed one.
+    name = name, fn = fn, user = opts.user, rank = opts.rank,
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
     expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
     check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
@@ -201,6 +221,7 @@ return function(name, fn, opts)
     active_ms = 0, -- when this node last held the singleton or left it to another node
     changed = task.event(), unsettled = task.event(), on_state = on_state,
   }, Singleton)
+  set_placement(self, opts)
   local err = budget.find_error(self, 0)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
   if not has_started then start_views() end

@@ -174,6 +174,13 @@ function groups.start(kind, title, group)
   return group
 end
 
+--- Applies new placement settings to a group that this node holds and may keep. Returns false otherwise.
+function groups.place(group, placement)
+  if not group.singleton:place(placement) then return false end
+  group.nodes, group.labels, group.prefer = placement.nodes, placement.labels, placement.prefer or {}
+  return true
+end
+
 --- Withdraws this node as a candidate, and waits until the group has stopped on it.
 function groups.stop(group, is_removed)
   group.watcher:cancel()

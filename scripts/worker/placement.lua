@@ -122,13 +122,21 @@ local function start_sticky(prefix, worker, supervise)
     ttl_ms = ttl_ms, grace_ms = grace_ms, renew_ms = renew_ms,
   })
   orders.observe(worker.name, function(is_stopped) singleton:set_idle(is_stopped) end)
-  return function(is_removed)
+  local function stop(is_removed)
     orders.observe(worker.name, nil)
     singleton:stop { will_restart = not is_removed }
   end
+  local function place(new)
+    local stays_sticky = worker.sticky or worker.user or is_restricted(new)
+    if not stays_sticky or not singleton:place(new) then return false end
+    worker.nodes, worker.labels = new.nodes, new.labels
+    return true
+  end
+  return stop, place
 end
 
--- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function stop(is_removed).
+-- Runs supervise(owner, worker) whenever this node owns the worker. Returns a function stop(is_removed) and,
+-- for a sticky worker, place({ nodes, labels }), which returns true if the worker can keep running.
 function placement.start(prefix, worker, supervise)
   if is_sticky(worker) then return start_sticky(prefix, worker, supervise) end
   return start_on_leader(worker, supervise)

@@ -126,3 +126,32 @@ it("service vip", "a redirect passes the check", function(work, c)
   c:run_for(5000)
   t.eq({ work:find_working(), work:count_starts() }, { 1, starts })
 end)
+
+it("service vip worker", "a change of placement restarts the work only to move it", function(work, _, holder)
+  local starts, other = work:count_starts(), others(holder)
+  work:deploy { nodes = { "n" .. holder, "n" .. other } }
+  t.eq({ work:find_working(), work:count_starts() }, { holder, starts })
+  work:deploy { nodes = { "n" .. other } }
+  work:wait_working(5000, other)
+end)
+
+it("vip", "a holder that moves down in prefer yields only to a ready node", function(work, c)
+  local starts = work:count_starts()
+  work:set_broken(2)
+  work:deploy { prefer = { "n2", "n1" } }
+  c:run_for(3000)
+  t.eq({ work:find_working(), work:count_starts() }, { 1, starts })
+  work:set_broken()
+  work:wait_working(3000, 2)
+end)
+
+it("worker", "a restart does not wait for other work to stop", function(work, c, holder)
+  c:program("queue", { stop_ms = 20000 })
+  for release = 1, 2 do
+    local env = { RELEASE = tostring(release) }
+    work:deploy({ env = env },
+      { name = "queue", argv = { "queue" }, env = env, nodes = { "n" .. holder }, stop_ms = 60000 })
+  end
+  local runs = c:programs "web"
+  t.le(runs[#runs].started_ms - runs[#runs - 1].ended_ms, 500)
+end)

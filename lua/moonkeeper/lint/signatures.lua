@@ -123,6 +123,7 @@ return {
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
   ["mk.Singleton:set_idle"] = {},
+  ["mk.Singleton:place"] = { options = { [1] = { nodes = true, labels = true, prefer = true } } },
   ["mk.Singleton:stop"] = { options = { [1] = { will_restart = true } } },
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
@@ -221,7 +222,7 @@ return {
   ["mk.config.declare"] = {},
   ["mk.config.on_change"] = {},
   ["mk.config.reconcile"] = { options = { [2] = { key = true, start = true, stop = true,
-    update = true } } },
+    update = true, place = true } } },
   ["mk.fs.read"] = {},
   ["mk.fs.write"] = { options = { [3] = { mode = true } } },
   ["mk.fs.stat"] = {},

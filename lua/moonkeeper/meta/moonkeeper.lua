@@ -821,6 +821,11 @@ function Singleton:is_healthy() end
 -- on every node.
 ---@param is_idle boolean
 function Singleton:set_idle(is_idle) end
+-- Replaces the three placement options without interrupting the work. Returns false and changes nothing
+-- unless this node is the holder and they permit it; stop the singleton and create it again in that case.
+---@param opts { nodes: string[]?, labels: string[]?, prefer: string[]?, [string]: mk.UnknownOption }
+---@return boolean
+function Singleton:place(opts) end
 -- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
 -- The singleton name can then be reused. With `will_restart`, the other nodes leave the singleton to this
 -- node for up to 5 s, so that it does not move if the script creates it again with new settings.
@@ -1416,9 +1421,11 @@ function mk.config.on_change(fn) end
 ---@field start fun(entry: table): any starts an entry and returns its instance
 ---@field stop fun(instance: any, is_removed: boolean) stops the instance of a removed or changed entry; it may yield
 ---@field update fun(instance: any, entry: table)? applies a change without restarting the instance
+---@field place (fun(instance: any, placement: table): boolean)? receives `nodes`, `labels` and `prefer` if nothing else has changed; returns true to avoid the restart
 
 -- Starts an instance for each entry of a list setting. When the list changes, stops and starts only the
--- affected instances. If an action fails, restores the previous list and rejects the change. A change to any
+-- affected instances. A changed entry starts once its own instance has stopped, and a new one once all
+-- removed ones have. If an action fails, restores the previous list and rejects the change. A change to any
 -- other setting restarts the application. Use either this function or `mk.config.on_change`.
 ---@param setting string name of a top-level setting
 ---@param actions mk.ReconcileActions
@@ -1641,7 +1648,7 @@ mk.saved = nil
 ---@field cluster string Cluster name.
 ---@field uptime_ms integer Time since the node started.
 ---@field app string Application name.
----@field app_version integer? Version number of a deployed application.
+---@field app_version integer? Version number of a deployed application. During `mk.config.on_change`, it is the new one.
 ---@field generation integer Script generation, which increases with each reload.
 ---@field simulated boolean Whether the node runs in the simulator.
 

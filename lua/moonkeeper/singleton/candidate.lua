@@ -83,7 +83,8 @@ end
 local function find_preferred(self)
   for position = 1, self.position - 1 do
     local node = keys.get(self.name, "ready/" .. position)
-    if node then return tostring(node) end
+    -- After a change of `prefer`, a holder remains announced at its old position.
+    if node == self.prefer[position] then return node end
   end
 end
 

@@ -10,7 +10,6 @@ local holder = require "moonkeeper.lease.holder"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local raft = require "moonkeeper.raft"
-local reconciler = require "moonkeeper.reconciler"
 
 local TTL_MS, RENEW_MS, WRITE_MS = 5000, 1000, 1000
 
@@ -33,7 +32,7 @@ end
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
 local function renew_during_restart(lease_id)
   core.sleep(RENEW_MS)
-  while holder.is_app_restarting() or reconciler.is_stopping() do
+  while holder.is_app_restarting() do
     core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
     core.sleep(RENEW_MS)
   end
