@@ -6,6 +6,7 @@
 --   service.check       whether this node can hold a group
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
+--   service.guards      drop-in files that let a unit start only on the holder
 --   service.interface   commands that change and announce addresses
 --   service.address     parsing of IPv4 and IPv6 addresses
 --   service.monitor     health problems and metrics
@@ -13,7 +14,7 @@ local mk = require "moonkeeper"
 local groups = require "service.group"
 local systemd = require "service.systemd"
 
-local KIND = { name = "service", label = "service" }
+local KIND = { name = "service", label = "service", has_units = true }
 local UNITS_TTL_MIN_MS = 6000
 
 local check_account = mk.job.fields({}, { "user" }).user.check
@@ -42,5 +43,5 @@ mk.config.declare {
 
 local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
 
-groups.open()
+groups.open(KIND)
 mk.config.reconcile("services", { start = start, stop = groups.stop, place = groups.place })

@@ -25,5 +25,5 @@ local function start(entry)
   return groups.start(KIND, entry.name, entry)
 end
 
-groups.open()
+groups.open(KIND)
 mk.config.reconcile("addresses", { key = "address", start = start, stop = groups.stop, place = groups.place })

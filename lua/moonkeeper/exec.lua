@@ -198,6 +198,7 @@ core.on_end(function(is_shutdown, has_successor)
   local stopping = core.spawn(stop_all, APP)
   holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
+  if not has_successor and holder.after_removal then holder.after_removal() end
 end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function

@@ -4,7 +4,9 @@ local mk = require "moonkeeper"
 local address = require "service.address"
 local check = require "service.check"
 local core = require "moonkeeper.core"
+local guards = require "service.guards"
 local holder = require "service.holder"
+local leases = require "moonkeeper.lease.holder"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
 local parts = require "service.parts"
@@ -19,6 +21,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@class service.Kind How a script names its groups.
 ---@field name string Prefix of singletons, metrics and log messages.
 ---@field label string What a group is called in metrics.
+---@field has_units boolean? Whether a group can have units.
 
 ---@class service.Group The settings of the group, and the following fields.
 ---@field kind service.Kind
@@ -26,6 +29,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field addresses table[] Parsed addresses; see service.interface.
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
+---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
@@ -37,7 +41,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 
 local groups = {}
 
-local by_name = {}
+local by_name = {} -- A group that is being restarted stays here, so that its units keep their guards.
 local has_labels = mk.task.event() -- set when the labels of the nodes are known
 
 groups.ADDRESS_FIELDS = {
@@ -84,6 +88,17 @@ local function may_touch(group)
   return not group.user or mk.job.allows { nodes = group.nodes, labels = group.labels }
 end
 
+local function list_managed_units()
+  local units = {}
+  for _, group in pairs(by_name) do
+    local is_known = not group.labels or has_labels.is_set
+    if not is_known or may_touch(group) then
+      for _, unit in ipairs(group.units) do units[unit] = is_known end
+    end
+  end
+  return units
+end
+
 local function find_stray_unit(group, states)
   for i, state in ipairs(states) do
     if systemd.is_running(state) then return group.units[i] end
@@ -118,6 +133,7 @@ local function watch_host(group)
   local is_prepared = false
   while not is_prepared or group.user do
     local reason
+    if group.kind.has_units then guards.update(list_managed_units) end
     if may_touch(group) then
       if not is_prepared then is_prepared, reason = check.prepare(group) end
       if group.user and reason and reason:find "Cannot find device" then reject_version(group, reason) end
@@ -186,11 +202,22 @@ function groups.stop(group, is_removed)
   group.watcher:cancel()
   group.singleton:stop { will_restart = not is_removed }
   monitor.remove(group)
+  group.is_stopped = true
+  if not is_removed then return end
   by_name[group.name] = nil
+  if group.user then guards.update(list_managed_units) end
 end
 
---- Starts the tasks that all groups share. Must be called by the main chunk.
-function groups.open()
+-- The guards outlast a shutdown and a restart of the app, but not its removal.
+local function release_units()
+  for _, name in ipairs(names.sorted_keys(by_name)) do by_name[name].watcher:cancel() end
+  by_name = {}
+  guards.update(list_managed_units)
+end
+
+--- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
+function groups.open(kind)
+  if kind.has_units then leases.after_removal = release_units end
   mk.job.watch_nodes(function() has_labels:set() end)
   mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)

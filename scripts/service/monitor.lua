@@ -2,6 +2,7 @@
 -- holder and failed cleanup commands are reported by mk.singleton.
 local mk = require "moonkeeper"
 local cleanup = require "moonkeeper.lease.cleanup"
+local guards = require "service.guards"
 
 local INTERVAL_MS = 1000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
@@ -62,14 +63,10 @@ local function add_unit_problems(group, problems)
       cause = ("this node cannot monitor the units of %s: %s"):format(group.title, group.observe_error),
       remedy = "Check that systemctl status works on that host" }
   end
-  local enabled = {}
-  for i, state in ipairs(mk.job.allows(group) and group.states or {}) do
-    if state.UnitFileState:find "^enabled" then table.insert(enabled, group.units[i]) end
-  end
-  if #enabled > 0 then
-    problems[group.name .. "/enabled"] = { severity = "warning",
-      cause = ("%s is enabled at boot, so %s could run on two hosts"):format(enabled[1], group.title),
-      remedy = ("Run as root on that host: systemctl disable '%s'"):format(table.concat(enabled, "' '")) }
+  if guards.error and group.states and not group.observe_error and mk.job.allows(group) then
+    problems.guards = { severity = "warning",
+      cause = "this host cannot prevent starts of units that it does not hold: " .. guards.error,
+      remedy = "Check that root can write to /etc/systemd/system and run systemctl daemon-reload" }
   end
 end
 

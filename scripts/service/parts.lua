@@ -95,7 +95,7 @@ end
 function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
-    if not group then return "unknown" end
+    if not group or group.is_stopped then return "unknown" end
     return group.inspected.is_set and "done" or "stopping"
   end)
 end

@@ -4,12 +4,16 @@
 -- While a node holds a group, a transient unit, the lease unit, represents the lease in systemd. Its main
 -- process only sleeps, and the holder resets its watchdog timer after each lease renewal. When the lease unit
 -- ends for any reason, systemd kills the units. No process of moonkeeper takes part in that.
+--
+-- The lease unit has one runtime directory for each unit, the unit's permit, without which the unit cannot
+-- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
 local mk = require "moonkeeper"
 local run = require "service.command"
 
 local USER = "root"
 local SHOW_TIMEOUT_MS, CLEANUP_TIMEOUT_MS = 5000, 1000
 local NAME_BYTES_MAX = 255
+local PERMITS = "moonkeeper-permit/" -- relative to /run
 local TYPES = { service = true, mount = true, socket = true }
 local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 
@@ -20,6 +24,7 @@ local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 -- process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
 # Stop the units
+rm -df PERMITS
 have_stopped() {
   states=$(systemctl show --property=ActiveState,ControlGroup,Job "$0" "$@") || exit
   left=$(echo "$states" | grep -Ev '^$|=(inactive|failed)?$')
@@ -48,6 +53,18 @@ end
 
 local function lease_unit(group) return ("moonkeeper-lease-%s.service"):format(group.name) end
 
+-- Backslashes and colons have a special meaning in RuntimeDirectory=.
+local function permit_name(unit) return PERMITS .. unit:gsub("[\\:]", { ["\\"] = "+", [":"] = "," }) end
+
+--- Returns the path of a unit's permit, which needs no quoting.
+function systemd.permit_path(unit) return "/run/" .. permit_name(unit) end
+
+local function join_units(group, format)
+  local words = {}
+  for i, unit in ipairs(group.units) do words[i] = format(unit) end
+  return table.concat(words, " ")
+end
+
 local function append(list, tail) return table.move(tail, 1, #tail, #list + 1, list) end
 
 local function reverse(list)
@@ -60,7 +77,6 @@ end
 ---@field Id string
 ---@field LoadState string
 ---@field ActiveState string
----@field UnitFileState string
 ---@field ControlGroup string Empty unless the unit is active or has processes.
 ---@field ConsistsOf string Names of the units that are `PartOf=` this one.
 ---@field After string
@@ -73,7 +89,7 @@ end
 --- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
 function systemd.observe(group)
   local argv = { "systemctl", "show", "--all",
-    "--property=Id,LoadState,ActiveState,UnitFileState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
+    "--property=Id,LoadState,ActiveState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
     .. "Result,MainPID" }
   table.insert(append(argv, group.units), lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
@@ -107,7 +123,8 @@ function systemd.is_active(state)
 end
 
 local function stop_command(group)
-  return append({ "sh", "-c", STOP_SCRIPT, lease_unit(group) }, reverse(group.units))
+  local script = STOP_SCRIPT:gsub("PERMITS", join_units(group, systemd.permit_path))
+  return append({ "sh", "-c", script, lease_unit(group) }, reverse(group.units))
 end
 
 --- Registers the graceful stop of the units as a cleanup command. It is retried until the units have stopped
@@ -153,7 +170,7 @@ local function write_kill_script(group, states)
     end
   end
   if #killed > 0 then table.insert(lines, 1, (KILL_LINES:gsub("UNITS", table.concat(killed, " ")))) end
-  return table.concat(lines)
+  return ("rm -df %s\n%s"):format(join_units(group, systemd.permit_path), table.concat(lines))
 end
 
 --- Kills the units, whether or not the lease unit is running. `states` is a result of observe().
@@ -191,6 +208,7 @@ function systemd.start_lease(group, lifetime_ms)
   local properties = {
     "Description=moonkeeper lease of " .. group.title,
     ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
+    "RuntimeDirectory=" .. join_units(group, permit_name),
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
     "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
     -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.

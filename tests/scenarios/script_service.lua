@@ -285,13 +285,11 @@ t.it("a service with labels stays on its node when the app restarts", function()
   hosts:wait_running(node, PARTS, 1000)
 end)
 
-t.it("a unit that is enabled or was started by hand is reported until that ends", function()
+t.it("a unit that runs on a standby is reported until that ends", function()
   local hosts <close>, c, net = start()
-  hosts.properties[1][UNIT] = { UnitFileState = "enabled" }
   hosts:start_unit(2, UNIT)
   hosts.properties[3][UNIT] = { ActiveState = "failed", ControlGroup = "/system.slice/nginx.service" }
   c:run_for(15000)
-  t.eq(net:problems(1), "nginx.service is enabled at boot, so the service web could run on two hosts")
   t.eq(net:problems(2), "nginx.service is running on this node, which does not hold the service web")
   t.eq(net:problems(3), net:problems(2))
   hosts.properties = { {}, {}, {} }
@@ -375,6 +373,35 @@ t.it("addresses without units move together, and use root only if the node lacks
   net.link_down[1] = "eth1"
   hosts:wait_running(2, pair, 2300)
   t.eq(c:programs "systemctl", {})
+end)
+
+t.it("units are guarded on the permitted hosts until their service or app is removed", function()
+  local hosts <close> = Hosts.new {}
+  local c, db = hosts.c, { name = "db", units = { "db.service" }, nodes = { "n1", "n2" } }
+  local only_db = { ["db.service"] = true }
+  c:start()
+  t.ok(c:deploy("service", "bundled:service", { config = { services = { web(), db } } }))
+  t.eq(hosts.guards[3], { [MOUNT] = true, [UNIT] = true })
+  c:stop(2)
+  t.ok(c:deploy("service", "bundled:service", { config = { services = { db } } }))
+  t.ok(hosts.guards[2][UNIT])
+  c:restart(2)
+  c:run_for(5000)
+  t.eq(hosts.guards, { only_db, only_db, {} })
+  t.ok(c:node(1):propose("mk.apps", "remove", { name = "service" }))
+  c:run_for(3000)
+  t.eq(hosts.guards, { {}, {}, {} })
+end, LONG)
+
+t.it("a host that cannot guard its units runs them, and warns until it can", function()
+  local hosts <close>, c, net = new(web())
+  hosts.read_only = 1
+  c:start()
+  hosts:wait_running(1, PARTS, 6000)
+  c:run_for(2000)
+  t.match(net:problems(1), "cannot prevent starts .* Read%-only file system")
+  hosts.read_only = nil
+  c:run_until(function() return net:problems(1) == "" end, 12000, "the warning clears")
 end)
 
 t.it("invalid settings are rejected, and the service keeps running", function()

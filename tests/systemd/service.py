@@ -146,11 +146,15 @@ class Service(HostsTest):
         self.holder.install()
         self.expect_move()
 
-    def test_unit_on_a_standby_is_reported_and_stopped_at_startup(self):
+    def test_standby_starts_a_unit_only_with_the_override(self):
         standby = self.hosts.others(self.holder)[0]
-        standby.sh(f"systemctl start '{MOUNT_UNIT}'; systemctl enable nginx.service")
+        standby.sh(f"systemctl start '{MOUNT_UNIT}'; systemctl enable --now nginx.service")
+        self.assertFalse(is_mounted(standby))
+        standby.reboot()
+        self.assertEqual(standby.processes("nginx.service"), [])
+        wait_ready(self.hosts)
+        standby.sh(f"mkdir -p /run/moonkeeper-permit/srv-web+x2ddata.mount; systemctl start '{MOUNT_UNIT}'")
         self.wait_problem(standby, "ddata.mount is running on this node, which does not hold the service web")
-        self.wait_problem(standby, "nginx.service is enabled at boot")
         standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
         self.assertIs(wait_ready(self.hosts), self.holder)

@@ -49,7 +49,7 @@ function Hosts:describe(node, unit)
   local lease = self:find_lease(node, unit)
   local is_running = lease or self.net:find(unit, node)
   local state = { Id = unit, LoadState = "loaded", ActiveState = is_running and "active" or "inactive",
-    UnitFileState = "disabled", ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
+    ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
     After = "", Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
   for name, value in pairs(self.properties[node][unit] or {}) do state[name] = value end
   local lines = {}
@@ -116,6 +116,14 @@ function Hosts:run_stop_script(node, argv)
   if lease then self:set_deadline(node, lease, self.c:now_ms()) end
 end
 
+-- Maintains self.guards, the set of guarded units by node. All apps share it.
+function Hosts:run_guard_script(node, argv)
+  if self.read_only == node then return { code = 1, stderr = "Read-only file system" } end
+  local guarded = {}
+  for i = 5, #argv, 2 do guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]] end
+  self.guards[node] = guarded
+end
+
 -- Waits until the node runs all of the units and addresses, and checks that none has ever run twice at once.
 function Hosts:wait_running(node, parts, timeout_ms)
   self.c:run_until(function()
@@ -133,6 +141,7 @@ end
 --   is_broken    by node, true if no unit can start
 --   cannot_stop  a node on which stopping fails
 --   ignores_watchdogs   a node with ServiceWatchdogs=no
+--   read_only    a node on which guards cannot be written
 --   slow_node    a node that needs over a second to inspect its units
 --   stop_ms      by unit, the time that it needs to stop
 --   start_ms     the time that `systemctl start` takes
@@ -141,6 +150,7 @@ end
 function Hosts.new(settings)
   local c = t.cluster(settings)
   local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
+    guards = { {}, {}, {} },
     properties = { {}, {}, {} }, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
   c:allow_user "root"
   c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
@@ -148,6 +158,7 @@ function Hosts.new(settings)
   c:program("systemd-notify", function(node, argv) return self:run_systemd_notify(node.id, argv) end)
   c:program("sh", function(node, argv)
     if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
+    if argv[3]:find "^# Update the guards" then return self:run_guard_script(node.id, argv) end
     if argv[4] then return self:run_stop_script(node.id, argv) end
     for unit in argv[3]:gmatch "'(.-)'" do -- the kill script
       if self.cannot_stop ~= node.id then self:stop_unit(node.id, unit, 0) end

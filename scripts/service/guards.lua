@@ -1,0 +1,68 @@
+-- Makes systemd refuse to start the units of this app's groups unless this host holds them.
+--
+-- A guard is a drop-in file with the condition that the unit's permit exists; see service.systemd. It is in
+-- /etc, so that it also applies at boot and while the node is down. systemd skips a unit whose condition is
+-- false without reporting an error, so package scripts succeed.
+local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
+local run = require "service.command"
+local systemd = require "service.systemd"
+
+local TIMEOUT_MS = 30000
+
+-- $0 is the name of the drop-in files. The arguments are pairs of a unit and its permit; an empty permit
+-- leaves the unit as it is. Other units lose their guard. The marker makes the next run reload systemd if
+-- this one is interrupted.
+local SCRIPT = [[
+# Update the guards
+set -e
+cd /etc/systemd/system
+marker=/run/$0.changed
+for file in *.d/"$0"; do
+  [ -e "$file" ] || continue
+  case " $* " in *" ${file%.d/*} "*) continue; esac
+  touch "$marker"
+  rm "$file"
+  rmdir --ignore-fail-on-non-empty "${file%/*}"
+done
+while [ $# -gt 0 ]; do
+  if [ -n "$2" ] && [ ! -s "$1.d/$0" ]; then
+    touch "$marker"
+    mkdir -p "$1.d"
+    printf '%s\n' "# moonkeeper starts this unit on the host that holds its service." \
+      "[Unit]" "ConditionPathExists=$2" >"$1.d/$0"
+    sync "$1.d/$0" "$1.d" .
+  fi
+  shift 2
+done
+[ ! -e "$marker" ] || { systemctl daemon-reload; rm "$marker"; }]]
+
+local guards = {} -- guards.error tells why the latest update has failed.
+
+local applied -- the arguments of the latest update, if it has succeeded
+local idle = mk.task.event()
+idle:set()
+
+local function apply(wanted)
+  local argv = { "sh", "-c", SCRIPT, ("moonkeeper-guard-%s.conf"):format(mk.info().app) }
+  for _, unit in ipairs(names.sorted_keys(wanted)) do
+    table.insert(argv, unit)
+    table.insert(argv, wanted[unit] and systemd.permit_path(unit) or "")
+  end
+  local arguments = table.concat(argv, " ", 5)
+  if arguments == applied then return end
+  applied = nil
+  local done, err = run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
+  applied, guards.error = done and arguments, err
+end
+
+--- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a
+--- table that maps a unit to true if it needs a guard, and to false if that is not known yet.
+function guards.update(list_wanted)
+  while not idle.is_set do idle:wait() end
+  idle:clear()
+  local _ <close> = setmetatable({}, { __close = function() idle:set() end })
+  apply(list_wanted())
+end
+
+return guards
