@@ -138,7 +138,8 @@ local function start_units(group)
 end
 
 -- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Gives up
--- at once if the lease unit has ended, because extend_units() may not notice that.
+-- at once if the lease unit has ended, because extend_units() may not notice that. The second result is true
+-- if all units that are not active are being restarted on request.
 local function find_failed_unit(group)
   if systemd.are_all_active(group) then return nil end
   local states = systemd.observe(group)
@@ -147,12 +148,16 @@ local function find_failed_unit(group)
     group.timer = nil
     must(group, nil, states.lease.Id .. " has expired or was stopped")
   end
+  local change
   for i, state in ipairs(states) do
     if not systemd.is_active(state) then
-      local result = state.ActiveState == "failed" and state.Result
-      return ("%s is %s%s"):format(group.units[i], state.ActiveState, result and " (" .. result .. ")" or "")
+      local text = ("%s is %s"):format(group.units[i], state.ActiveState)
+      if state.ActiveState == "failed" and state.Result then text = ("%s (%s)"):format(text, state.Result) end
+      if not systemd.is_changing(state) then return text end
+      change = change or text
     end
   end
+  return change, change ~= nil
 end
 
 local function find_failed_check(group)
@@ -162,17 +167,26 @@ local function find_failed_check(group)
 end
 
 -- Gives up after `fall` consecutive failures. Until the check has passed once, or the time is
--- ready_ms, only the states of the units count.
+-- ready_ms, only the states of the units count. A restart by an administrator or a package script has the
+-- time limits of a stop and a start.
 local function watch_units(group, held, ready_ms)
-  local failures = 0
+  local failures, restart_until_ms = 0, nil
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
-    local failed_unit = find_failed_unit(group)
+    local failed_unit, is_restart = find_failed_unit(group)
     local failure = failed_unit or find_failed_check(group)
+    if failure and not failed_unit then -- A restart may have begun during the check.
+      failed_unit, is_restart = find_failed_unit(group)
+    end
+    if is_restart then
+      restart_until_ms = restart_until_ms or mk.time.now_ms() + group.stop_ms + group.start_ms
+      ready_ms = math.min(restart_until_ms, next_ms + group.warmup_ms)
+      group.phase, failed_unit = "starting", nil
+    end
     if failure and group.phase == "starting" then held:set_starting(true, failure) end
     if not failure then
       if group.phase ~= "running" then held:set_starting(false) end
-      failures, group.phase = 0, "running"
+      failures, restart_until_ms, group.phase = 0, nil, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
       failures = failures + 1
       must(group, failures < group.fall, failure)

@@ -85,12 +85,14 @@ end
 ---@field Type string?
 ---@field Result string?
 ---@field MainPID string?
+---@field Job string Empty unless systemd has a job for the unit.
+---@field NRestarts string? Automatic restarts since the last requested start.
 
 --- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
 function systemd.observe(group)
   local argv = { "systemctl", "show", "--all",
     "--property=Id,LoadState,ActiveState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
-    .. "Result,MainPID" }
+    .. "Result,MainPID,Job,NRestarts" }
   table.insert(append(argv, group.units), lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
   if not output then return nil, err end
@@ -120,6 +122,12 @@ end
 --- Returns true if the unit has started and is not stopping.
 function systemd.is_active(state)
   return ACTIVE_STATES[state.ActiveState] == true
+end
+
+--- Returns true while systemd carries out a request for the unit, as opposed to a restart after a crash.
+function systemd.is_changing(state)
+  local has_crashed = state.ActiveState == "activating" and (state.NRestarts or "0") ~= "0"
+  return state.Job ~= "" and not has_crashed
 end
 
 local function stop_command(group)

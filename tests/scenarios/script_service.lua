@@ -404,6 +404,29 @@ t.it("a host that cannot guard its units runs them, and warns until it can", fun
   c:run_until(function() return net:problems(1) == "" end, 12000, "the warning clears")
 end)
 
+t.it("a requested restart has time to finish and warm up in place", function()
+  local hosts <close>, c, net = start { check = { http = "http://service/" }, fall = 1 }
+  hosts.sick, hosts.properties[1][UNIT] = 1, { ActiveState = "deactivating", Job = 7, NRestarts = 2 }
+  c:run_for(15000)
+  hosts.properties[1][UNIT] = nil
+  c:run_for(5000)
+  hosts.sick = nil
+  c:run_for(8000)
+  expect_undisturbed(net)
+  t.eq(net:problems(1), "")
+end, LONG)
+
+for name, case in pairs {
+  ["a restart exceeds its time limit"] = { restarts = 0, within_ms = 9500 },
+  ["a unit is slow to restart after a crash"] = { restarts = 1, within_ms = 2300 },
+} do
+  t.it("a service moves if " .. name, function()
+    local hosts <close> = start { stop_ms = 3000, start_ms = 3000 }
+    hosts.properties[1][UNIT] = { ActiveState = "activating", Job = 7, NRestarts = case.restarts }
+    hosts:wait_running(2, PARTS, case.within_ms)
+  end)
+end
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end

@@ -50,7 +50,7 @@ function Hosts:describe(node, unit)
   local is_running = lease or self.net:find(unit, node)
   local state = { Id = unit, LoadState = "loaded", ActiveState = is_running and "active" or "inactive",
     ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
-    After = "", Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
+    After = "", Job = "", Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
   for name, value in pairs(self.properties[node][unit] or {}) do state[name] = value end
   local lines = {}
   for name, value in pairs(state) do lines[#lines + 1] = ("%s=%s\n"):format(name, value) end
