@@ -147,7 +147,8 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 file(GLOB manual_pages CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}
      *.md lua/*.md lua/*.png lua/reference/*.md scripts/*.md conf/*.md conf/*.png conf/guide/*.md conf/patroni/*)
-foreach(page ${manual_pages} tests/README.md tests/bench/README.md conf/service.lua conf/vip.lua conf/systemd/vip.conf)
+foreach(page ${manual_pages} tests/README.md tests/bench/README.md conf/service.lua conf/vip.lua conf/systemd/vip.conf
+        conf/systemd/needrestart.conf)
     get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
