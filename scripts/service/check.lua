@@ -7,6 +7,8 @@ local parts = require "service.parts"
 local run = require "service.command"
 local systemd = require "service.systemd"
 
+local ACCOUNT_TIMEOUT_MS = 5000
+
 local check = {}
 
 -- Configuration rule for the `check` setting.
@@ -15,7 +17,9 @@ check.rule = { type = "table", fields = {
     return not url:find "^https?://[^/%s]%S*$" and "must be a URL such as http://127.0.0.1:8080/health"
   end },
   argv = { type = "table", min = 1, items = { type = "string" } },
+  user = mk.job.fields({}, { "user" }).user,
 }, check = function(service)
+  if service.user and not service.argv then return "can have user only with argv" end
   return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
 end }
 
@@ -33,7 +37,17 @@ end
 function check.service(group)
   if not group.check then return true end
   if group.check.http then return check_http(group.check.http) end
-  return run(("`%s`"):format(group.check.argv[1]), group.check.argv, { is_private = true })
+  return run(("`%s`"):format(group.check.argv[1]), group.check.argv,
+    { is_private = true, user = group.check.user })
+end
+
+-- Otherwise, a standby would learn that the account is not allowed only after it has started the units.
+local function check_account(group)
+  local user = group.check and group.check.user
+  if not user then return true end
+  local ok, reason = run("`true`", { "true" }, { user = user, timeout_ms = ACCOUNT_TIMEOUT_MS })
+  if ok then return true end
+  return nil, ("%s; run systemctl enable --now moonkeeper-runner@%s.socket"):format(reason, user)
 end
 
 -- ---- addresses -----------------------------------------------------------------------------------
@@ -105,7 +119,7 @@ function check.prepare(group)
       if not ok then return nil, reason end
     end
   end
-  return true
+  return check_account(group)
 end
 
 --- The health check of the group's singleton, which enforces the timeout. The service of a group with units

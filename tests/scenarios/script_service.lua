@@ -427,6 +427,19 @@ for name, case in pairs {
   end)
 end
 
+t.it("a check runs as its user, and a node without that account is not eligible", function()
+  local hosts <close>, c, net = new(web { check = { argv = { "pg_isready" }, user = "postgres" } })
+  c:allow_user("postgres", { node = 2 })
+  c:program("true", { run_ms = 1 })
+  c:program("pg_isready", { run_ms = 1 })
+  c:start()
+  hosts:wait_running(2, PARTS, 6000)
+  c:run_for(4000)
+  t.eq(c:programs("pg_isready")[1].user, "postgres")
+  t.eq(net:count_periods(UNIT), 1)
+  t.match(net:problems(1), "enable %-%-now moonkeeper%-runner@postgres.socket")
+end)
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end
