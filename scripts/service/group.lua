@@ -10,6 +10,7 @@ local leases = require "moonkeeper.lease.holder"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
 local parts = require "service.parts"
+local shutdown = require "service.shutdown"
 local systemd = require "service.systemd"
 
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
@@ -35,6 +36,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
+---@field running mk.Held? The latest term as the holder in which the group began to start.
 ---@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
 ---@field warmup_ms integer Time for the check to pass once the units are active.
 ---@field last_held table? The latest lease and when it was last seen to be held: { lease, at_ms }.
@@ -187,6 +189,7 @@ function groups.start(kind, title, group)
   group.watcher = core.spawn_shared(watch_host, group)
   by_name[group.name] = group
   monitor.add(group)
+  if group.user then shutdown.allow(group.stop_ms + systemd.KILL_MS) end
   return group
 end
 
@@ -208,6 +211,12 @@ function groups.stop(group, is_removed)
   if group.user then guards.update(list_managed_units) end
 end
 
+local function suspend_units()
+  for _, name in ipairs(names.sorted_keys(by_name)) do
+    if by_name[name].user then holder.interrupt(by_name[name]) end
+  end
+end
+
 -- The guards outlast a shutdown and a restart of the app, but not its removal.
 local function release_units()
   for _, name in ipairs(names.sorted_keys(by_name)) do by_name[name].watcher:cancel() end
@@ -217,7 +226,10 @@ end
 
 --- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
 function groups.open(kind)
-  if kind.has_units then leases.after_removal = release_units end
+  if kind.has_units then
+    leases.after_removal = release_units
+    shutdown.listen(suspend_units)
+  end
   mk.job.watch_nodes(function() has_labels:set() end)
   mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)

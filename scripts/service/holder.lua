@@ -15,6 +15,7 @@ local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local monitor = require "service.monitor"
 local parts = require "service.parts"
+local shutdown = require "service.shutdown"
 local systemd = require "service.systemd"
 
 -- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd
@@ -26,6 +27,7 @@ local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
 local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a process.
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
+local RESUME_POLL_MS = 200
 
 local holder = {}
 
@@ -212,6 +214,12 @@ end
 
 -- ---- the singleton's function --------------------------------------------------------------------
 
+--- Stops the group gracefully if it runs on this node, which then takes the singleton again.
+function holder.interrupt(group)
+  local held = group.running
+  if held and held:valid() and not held.lease.stop_error then held:resign(0, mk.info().id) end
+end
+
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
 --- held, to "waiting", "starting", "running" or "stopping".
 function holder.run(group, held)
@@ -219,6 +227,8 @@ function holder.run(group, held)
   held:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
+  while group.user and shutdown.is_pending() do mk.task.sleep(RESUME_POLL_MS) end
+  group.running = held
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"
   if group.user then parts.wait_for_leftovers(group) end

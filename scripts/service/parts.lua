@@ -10,7 +10,7 @@ local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
-local parts = {}
+local parts = { UNIT_LOCKS = "lock/singleton/unit/" }
 
 local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 
@@ -19,7 +19,7 @@ local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 -- The key of an address is the holder key of its singleton in bundled:vip, so its value is the node's ID.
 local function address_key(vip) return ("lock/singleton/vip/%s/holder"):format(vip.ip) end
 
-local function unit_key(unit) return ("lock/singleton/unit/%s/owner"):format(unit) end
+local function unit_key(unit) return parts.UNIT_LOCKS .. unit .. "/owner" end
 
 local has_read = false
 

@@ -440,6 +440,30 @@ t.it("a check runs as its user, and a node without that account is not eligible"
   t.match(net:problems(1), "enable %-%-now moonkeeper%-runner@postgres.socket")
 end)
 
+for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 3, 2, gap_ms = 3000 },
+  { 2, 3, gap_ms = 3000 } } do
+  t.it("a slow unit is not killed by a shutdown of the nodes " .. table.concat(case, ", "), function()
+    local hosts <close>, c, net = start()
+    hosts.stop_ms[UNIT] = 20000
+    local unit = net:find(UNIT)
+    for _, id in ipairs(case) do
+      c:node(id):eval "mk.shutdown()"
+      c:run_for(case.gap_ms)
+    end
+    c:run_for(25000)
+    t.eq(unit.until_ms, unit.stops_ms)
+    t.eq(net:count_periods(UNIT), 1)
+    for _, id in ipairs(case) do t.ok(not c:node(id):status()) end
+  end, LONG)
+end
+
+t.it("a shutdown that leaves a quorum does not affect the service", function()
+  local _ <close>, c, net = start()
+  c:stop(3)
+  c:run_for(3000)
+  expect_undisturbed(net)
+end)
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end
