@@ -7,12 +7,14 @@
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.guards      drop-in files that let a unit start only on the holder
+--   service.rollout     validating a deployment, and undoing a rejected one
 --   service.shutdown    stopping the units before a shutdown ends the quorum
 --   service.interface   commands that change and announce addresses
 --   service.address     parsing of IPv4 and IPv6 addresses
 --   service.monitor     health problems and metrics
 local mk = require "moonkeeper"
 local groups = require "service.group"
+local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
 local KIND = { name = "service", label = "service", has_units = true }
@@ -45,4 +47,5 @@ mk.config.declare {
 local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
 
 groups.open(KIND)
-mk.config.reconcile("services", { start = start, stop = groups.stop, place = groups.place })
+mk.config.reconcile("services",
+  { check = rollout.validate, start = start, stop = groups.stop, place = groups.place })

@@ -279,7 +279,7 @@ local function encode_without_list_setting(values, excluded)
 end
 
 local action_types = { key = "string", start = "function", stop = "function", update = "function",
-  place = "function" }
+  place = "function", check = "function" }
 
 -- Starts an instance for each element of a list setting and updates the instances when the list changes.
 function config.reconcile(setting, actions)
@@ -291,6 +291,7 @@ function config.reconcile(setting, actions)
   instances:apply(current[setting] or {})
   config.on_change(function(new, old)
     if encode_without_list_setting(new, setting) ~= other_settings then return false end
+    if actions.check then actions.check(new[setting] or {}) end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
     if ok then return true end
     instances:apply(old[setting] or {})

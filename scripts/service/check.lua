@@ -103,6 +103,16 @@ function check.find_unit_error(group, states)
   end
 end
 
+--- Returns the reason why a group or an entry of the configuration does not fit this host, or nil. Changes
+--- nothing. `states` is nil if the units cannot be observed.
+function check.find_setup_error(entry, states)
+  for _, vip in ipairs(entry.addresses or {}) do
+    local _, reason = interface.check_link(vip)
+    if reason and (reason:find "Cannot find device" or reason:find "does not exist") then return reason end
+  end
+  return states and check.find_unit_error(entry, states)
+end
+
 -- ---- the node ------------------------------------------------------------------------------------
 
 --- Runs the steps that must succeed once before this node is eligible: it may configure the interfaces, and

@@ -10,6 +10,7 @@ local leases = require "moonkeeper.lease.holder"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
 local parts = require "service.parts"
+local rollout = require "service.rollout"
 local shutdown = require "service.shutdown"
 local systemd = require "service.systemd"
 
@@ -31,6 +32,8 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
+---@field version integer? The deployed version that has created the group, if it has units.
+---@field is_valid boolean? Whether this host has no objection to that version.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
@@ -101,16 +104,15 @@ local function list_managed_units()
   return units
 end
 
+local function update_units()
+  guards.update(list_managed_units)
+  rollout.restore(list_managed_units())
+end
+
 local function find_stray_unit(group, states)
   for i, state in ipairs(states) do
     if systemd.is_running(state) then return group.units[i] end
   end
-end
-
--- A deployment stops the units, so it must be undone if a misspelled name prevents their start.
-local function reject_version(group, reason)
-  local trial = mk.health.trial()
-  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
 end
 
 -- Returns the reason why the units cannot be managed, or nil.
@@ -124,7 +126,7 @@ local function observe_units(group)
     group.states, group.stray_unit = states, not is_held and find_stray_unit(group, states) or nil
   end
   local reason = check.find_unit_error(group, group.states)
-  if reason then reject_version(group, reason) end
+  if reason then rollout.reject(group, reason) end
   return reason
 end
 
@@ -132,13 +134,13 @@ end
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
   if group.user and group.labels then has_labels:wait() end
+  if group.user then rollout.admit(group, may_touch(group)) end
   local is_prepared = false
   while not is_prepared or group.user do
     local reason
-    if group.kind.has_units then guards.update(list_managed_units) end
+    if group.kind.has_units then update_units() end
     if may_touch(group) then
       if not is_prepared then is_prepared, reason = check.prepare(group) end
-      if group.user and reason and reason:find "Cannot find device" then reject_version(group, reason) end
       local unit_error = group.user and observe_units(group)
       reason = reason or unit_error
     else
@@ -155,6 +157,7 @@ end
 local function find_starting()
   for _, name in ipairs(names.sorted_keys(by_name)) do
     local group = by_name[name]
+    if not group.inspected.is_set then return group.title .. " is being prepared" end
     if group.singleton:held() and group.phase == "starting" then return group.title .. " is starting" end
   end
 end
@@ -168,7 +171,7 @@ function groups.start(kind, title, group)
   group.user = #group.units > 0 and systemd.USER or nil
   group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
   group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
-  group.created_ms = mk.time.now_ms()
+  group.created_ms, group.version = mk.time.now_ms(), group.user and mk.info().app_version
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
@@ -208,7 +211,7 @@ function groups.stop(group, is_removed)
   group.is_stopped = true
   if not is_removed then return end
   by_name[group.name] = nil
-  if group.user then guards.update(list_managed_units) end
+  if group.user then update_units() end
 end
 
 local function suspend_units()
@@ -219,15 +222,18 @@ end
 
 -- The guards outlast a shutdown and a restart of the app, but not its removal.
 local function release_units()
-  for _, name in ipairs(names.sorted_keys(by_name)) do by_name[name].watcher:cancel() end
-  by_name = {}
-  guards.update(list_managed_units)
+  for _, name in ipairs(names.sorted_keys(by_name)) do
+    by_name[name].watcher:cancel()
+    by_name[name] = nil
+  end
+  update_units()
 end
 
 --- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
 function groups.open(kind)
   if kind.has_units then
     leases.after_removal = release_units
+    rollout.listen(by_name)
     shutdown.listen(suspend_units)
   end
   mk.job.watch_nodes(function() has_labels:set() end)

@@ -15,6 +15,7 @@ local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local monitor = require "service.monitor"
 local parts = require "service.parts"
+local rollout = require "service.rollout"
 local shutdown = require "service.shutdown"
 local systemd = require "service.systemd"
 
@@ -232,6 +233,7 @@ function holder.run(group, held)
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"
   if group.user then parts.wait_for_leftovers(group) end
+  rollout.wait_if_rejected(group)
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
   for _, vip in ipairs(group.addresses) do
     interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))

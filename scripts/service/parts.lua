@@ -63,6 +63,17 @@ function parts.find_locked_unit(group)
   end
 end
 
+--- Waits until no node has locked the unit.
+function parts.wait_unlocked(unit, timeout_ms)
+  local until_ms = mk.time.now_ms() + timeout_ms
+  repeat
+    local owner, err = mk.kv.get(unit_key(unit))
+    if owner == nil and not err then return true end
+    mk.task.sleep(ASK_INTERVAL_MS)
+  until mk.time.now_ms() >= until_ms
+  return nil, "another node may still be running it"
+end
+
 -- ---- leftovers -----------------------------------------------------------------------------------
 
 --- Removes an address from this host, unless another app on this node is maintaining it.
@@ -91,19 +102,33 @@ function parts.stop_leftover_units(group)
   return systemd.stop(group, systemd.KILL_MS)
 end
 
---- Answers other nodes. find_group(name) returns one of this node's groups, or nil.
+--- Answers other nodes. find_group(name) returns one of this node's groups, or nil. The answer is the list
+--- of the units that this node has tried to stop, which lacks a new unit until the rollout arrives here.
 function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
     if not group or group.is_stopped then return "unknown" end
-    return group.inspected.is_set and "done" or "stopping"
+    return group.inspected.is_set and group.units or "stopping"
   end)
 end
 
 local function age_ms(group) return mk.time.now_ms() - group.created_ms end
 
+--- Returns true if some nodes may not have seen the group yet.
+function parts.is_rolling_out(group) return age_ms(group) < ROLLOUT_MS end
+
 -- After this time, every node has seen the group and has stopped or killed its leftovers.
 local function is_new(group) return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS end
+
+--- Returns true if the list has all units of the group.
+function parts.covers(units, group)
+  local listed = {}
+  for _, unit in ipairs(units) do listed[unit] = true end
+  for _, unit in ipairs(group.units) do
+    if not listed[unit] then return false end
+  end
+  return true
+end
 
 local function wait_for_node(node, group)
   local is_stopping, timeouts = false, 0
@@ -111,8 +136,10 @@ local function wait_for_node(node, group)
     local answer, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
     if answer == "stopping" then
       is_stopping = true
-    elseif answer == "unknown" or err and err.code == "not_found" then
-      if age_ms(group) >= ROLLOUT_MS or not mk.health.trial() then return end
+    elseif answer == "unknown" or type(answer) == "table" and not parts.covers(answer, group) then
+      if not mk.health.trial() then return end
+    elseif err and err.code == "not_found" then
+      if not parts.is_rolling_out(group) or not mk.health.trial() then return end
     elseif err and err.code == "timeout" then
       timeouts = timeouts + 1
       if not is_stopping and timeouts >= TIMEOUTS_MAX then return end
@@ -124,6 +151,7 @@ local function wait_for_node(node, group)
 end
 
 --- Waits until the other reachable nodes have tried to stop their leftover units, if the group is new.
+--- During a trial, that includes the nodes that do not have the group yet.
 function parts.wait_for_leftovers(group)
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
     if member.id ~= me and member.online then wait_for_node(member.id, group) end

@@ -464,6 +464,48 @@ t.it("a shutdown that leaves a quorum does not affect the service", function()
   expect_undisturbed(net)
 end)
 
+local function deploy(c, ...)
+  return c:deploy("service", "bundled:service", { config = { services = { ... } } })
+end
+
+for missing = 1, 3 do
+  t.it(("a unit that is missing on n%d is noticed before anything stops"):format(missing), function()
+    local hosts <close> = Hosts.new {}
+    local c = hosts.c
+    c:start()
+    hosts:start_unit(2, UNIT)
+    hosts.properties[missing]["db.service"] = { LoadState = "not-found" }
+    t.ok(not deploy(c, web(), { name = "db", units = { "db.service" } }))
+    c:run_for(3000)
+    t.eq(hosts.log, { "n2 starts nginx.service" })
+    t.ok(deploy(c, web()))
+    hosts.log = {}
+    t.ok(not deploy(c, web { units = { UNIT, "db.service" } }))
+    c:run_for(3000)
+    t.eq(hosts.log, {})
+  end, LONG)
+end
+
+for change, previous in pairs {
+  app = false, service = { name = "db", units = { "db.service" } }, unit = web { units = { MOUNT } },
+} do
+  t.it(("a unit runs on its old host again if a new %s is rejected"):format(change), function()
+    local hosts <close> = Hosts.new {}
+    local c = hosts.c
+    c:start()
+    if previous then t.ok(deploy(c, previous)) end
+    hosts:start_unit(3, UNIT)
+    hosts.stop_ms[UNIT] = 3000
+    t.ok(not deploy(c, web { check = { http = "http://nowhere/" }, start_ms = 2000 }))
+    c:run_for(10000)
+    hosts:wait_running(3, { UNIT }, 1)
+    t.eq(hosts.net:count_periods(UNIT), 3)
+    t.ok(deploy(c, web()))
+    t.ok(deploy(c, web { units = { MOUNT } }))
+    t.ok(not hosts.net:find(UNIT), "a removal restores nothing")
+  end, LONG)
+end
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end

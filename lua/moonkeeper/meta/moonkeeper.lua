@@ -1418,6 +1418,7 @@ function mk.config.on_change(fn) end
 
 ---@class mk.ReconcileActions: mk.Options
 ---@field key string? field that identifies an entry (default: "name")
+---@field check fun(entries: table[])? raises an error to reject a changed list before any instance is stopped; it may yield
 ---@field start fun(entry: table): any starts an entry and returns its instance
 ---@field stop fun(instance: any, is_removed: boolean) stops the instance of a removed or changed entry; it may yield
 ---@field update fun(instance: any, entry: table)? applies a change without restarting the instance

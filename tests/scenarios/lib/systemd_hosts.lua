@@ -58,6 +58,15 @@ function Hosts:describe(node, unit)
   return table.concat(lines)
 end
 
+function Hosts:may_start(node, unit)
+  for _, lease in pairs(self.leases) do
+    for _, permitted in ipairs(self:find_lease(node, lease.name) == lease and lease.units or {}) do
+      if permitted == unit then return true end
+    end
+  end
+  return not self.guards[node][unit]
+end
+
 function Hosts:run_systemctl(node, argv)
   local unit = argv[#argv]
   if unit == "ServiceWatchdogs" then
@@ -73,7 +82,7 @@ function Hosts:run_systemctl(node, argv)
     return { run_ms = self.show_ms, stdout = table.concat(lines) }
   elseif self.is_broken[node] then
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
-  else
+  elseif self:may_start(node, unit) then
     self:start_unit(node, unit)
     for _, lease in pairs(self.leases) do
       if self:find_lease(node, lease.name) == lease then self:set_deadline(node, lease, lease.until_ms) end

@@ -1,0 +1,177 @@
+-- Makes a rejected deployment leave running whatever ran before it. There are three stages:
+--
+--   1. Before a node applies a new configuration, every host validates the changed groups.
+--   2. Before a new group stops units that ran without moonkeeper, every host validates all of its groups.
+--      This also covers the first deployment of the app, and settings that differ between hosts.
+--   3. If the version is rejected later, those units are started again.
+--
+-- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
+-- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
+local mk = require "moonkeeper"
+local check = require "service.check"
+local core = require "moonkeeper.core"
+local parts = require "service.parts"
+local systemd = require "service.systemd"
+
+local POLL_MS, ASK_MS = 100, 2000
+
+local rollout = {}
+
+local me, APP = mk.info().id, mk.info().app
+local VALIDATE_TOPIC, VERDICT_TOPIC = "service.validate/" .. APP, "service.verdict/" .. APP
+
+local groups -- this node's groups by name
+local previous_units -- the set of the units in the previous configuration, if this app has run it
+local is_validating = false -- The app already has the next version, but the groups do not.
+local adopted = {} -- the units for stage 3 in start order, as { unit, group, version }
+
+-- Returns the record of this app in mk.apps, or nil if it is not deployed.
+local function read_app()
+  while mk.info().app_version do
+    local app, err = core.request("query", "mk.apps", "history", { name = APP }, { read = "local" })
+    if app or err.code == "not_found" then return app end
+    mk.task.sleep(POLL_MS)
+  end
+end
+
+local function is_rejected(number)
+  local app = number and read_app()
+  for _, version in ipairs(app and app.versions or {}) do
+    if version.version == number then return version.state == "failed" end
+  end
+  return false
+end
+
+--- Rejects the version on trial, if any.
+function rollout.reject(group, reason)
+  local trial = mk.health.trial()
+  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
+end
+
+--- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels the task,
+--- but a group can also be part of both versions.
+function rollout.wait_if_rejected(group)
+  if not is_rejected(group.version) then return end
+  while is_validating or mk.info().app_version == group.version do mk.task.sleep(POLL_MS) end
+  mk.task.sleep(POLL_MS) -- The reconciler stops the obsolete groups in tasks of their own.
+  group.version = mk.info().app_version
+end
+
+-- ---- stage 1 -------------------------------------------------------------------------------------
+
+local function find_error(entries)
+  for _, entry in ipairs(entries) do
+    local reason = mk.job.allows { nodes = entry.nodes, labels = entry.labels }
+      and check.find_setup_error(entry, (systemd.observe(entry)))
+    if reason then return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me) end
+  end
+  return false
+end
+
+local function format_parts(entry)
+  local words = { table.unpack(entry.units) }
+  for _, vip in ipairs(entry.addresses or {}) do table.insert(words, vip.interface) end
+  return table.concat(words, " ")
+end
+
+local function validate_changes(entries)
+  local changed = {}
+  for _, entry in ipairs(entries) do
+    local old = groups[entry.name]
+    if entry.units and not (old and format_parts(old) == format_parts(entry)) then
+      table.insert(changed, entry)
+    end
+  end
+  if #changed == 0 or not mk.health.trial() then return end
+  local reason
+  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
+    -- The values of references apply only to this host.
+    if member.id == me or member.online and not core.has_secrets() then
+      reason = mk.cluster.call(member.id, VALIDATE_TOPIC, changed, ASK_MS) or reason
+    end
+  end)
+  if reason then error(reason, 0) end
+end
+
+--- Raises an error if the entries of a version on trial cannot run on some host.
+function rollout.validate(entries)
+  is_validating = true
+  local ok, err = pcall(validate_changes, entries)
+  is_validating = false
+  if not ok then error(err, 0) end
+  previous_units = {}
+  for _, group in pairs(groups) do
+    for _, unit in ipairs(group.units) do previous_units[unit] = true end
+  end
+end
+
+-- ---- stage 2 -------------------------------------------------------------------------------------
+
+local function are_all_valid(wanted)
+  for _, group in pairs(groups) do
+    if group.user and not group.is_valid then return false end
+  end
+  return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted)
+end
+
+local function wait_for_verdicts(group)
+  local wanted = { name = group.name, units = group.units }
+  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
+    while (member.id == me or member.online) and parts.is_rolling_out(group) do
+      if mk.cluster.call(member.id, VERDICT_TOPIC, wanted, ASK_MS) then return end
+      mk.task.sleep(POLL_MS)
+    end
+  end)
+end
+
+--- Returns when a group that has just been created may stop the units on this host.
+function rollout.admit(group, is_permitted)
+  local trial = mk.health.trial()
+  local states = trial and is_permitted and systemd.observe(group)
+  local reason = states and check.find_setup_error(group, states)
+  while reason and mk.health.trial() do
+    rollout.reject(group, reason)
+    mk.task.sleep(POLL_MS)
+  end
+  rollout.wait_if_rejected(group)
+  group.is_valid = true
+  for i, state in ipairs(states or {}) do
+    local unit = group.units[i]
+    local is_new = not trial.previous or previous_units and not previous_units[unit]
+    if is_new and systemd.is_active(state) then
+      table.insert(adopted, { unit = unit, group = group, version = trial.version })
+      wait_for_verdicts(group)
+    end
+  end
+  rollout.wait_if_rejected(group)
+end
+
+-- ---- stage 3 -------------------------------------------------------------------------------------
+
+local function restart(unit, group)
+  local ok, reason = parts.wait_unlocked(unit, group.stop_ms + systemd.KILL_MS)
+  if ok then ok, reason = systemd.start(unit) end
+  if ok then return mk.log.info("service: unit restored after a rejected deployment", { unit = unit }) end
+  mk.history.record("unit_not_restored", ("cannot restore %s: %s"):format(unit, reason),
+    { severity = "error" })
+end
+
+--- Starts the units that a rejected version has stopped, except those that are keys of `managed`. Their
+--- guards must have been removed.
+function rollout.restore(managed)
+  local kept, released = {}, {}
+  for _, entry in ipairs(adopted) do table.insert(managed[entry.unit] == nil and released or kept, entry) end
+  adopted = kept
+  for _, entry in ipairs(released) do
+    if is_rejected(entry.version) then restart(entry.unit, entry.group) end
+  end
+end
+
+--- Answers other nodes. `by_name` is the table in which the caller maintains this node's groups.
+function rollout.listen(by_name)
+  groups = by_name
+  mk.cluster.handle(VALIDATE_TOPIC, find_error)
+  mk.cluster.handle(VERDICT_TOPIC, are_all_valid)
+end
+
+return rollout
