@@ -7,6 +7,7 @@
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.guards      drop-in files that let a unit start only on the holder
+--   service.orders      the orders of `moonkeeper services`
 --   service.rollout     validating a deployment, and undoing a rejected one
 --   service.shutdown    stopping the units before a shutdown ends the quorum
 --   service.interface   commands that change and announce addresses

@@ -9,6 +9,7 @@ local holder = require "service.holder"
 local leases = require "moonkeeper.lease.holder"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
+local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
 local shutdown = require "service.shutdown"
@@ -164,6 +165,13 @@ end
 
 -- ---- starting and stopping -----------------------------------------------------------------------
 
+local function obey_orders(name)
+  local group = by_name[name]
+  if not group then return end
+  if group.running and orders.interrupts(group, group.running.token) then holder.interrupt(group) end
+  group.singleton:set_idle(orders.is_stopped(group))
+end
+
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
 --- service.Group.
 function groups.start(kind, title, group)
@@ -191,6 +199,7 @@ function groups.start(kind, title, group)
   })
   group.watcher = core.spawn_shared(watch_host, group)
   by_name[group.name] = group
+  obey_orders(group.name)
   monitor.add(group)
   if group.user then shutdown.allow(group.stop_ms + systemd.KILL_MS) end
   return group
@@ -233,6 +242,7 @@ end
 function groups.open(kind)
   if kind.has_units then
     leases.after_removal = release_units
+    orders.watch(obey_orders)
     rollout.listen(by_name)
     shutdown.listen(suspend_units)
   end

@@ -14,6 +14,7 @@ local check = require "service.check"
 local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local monitor = require "service.monitor"
+local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
 local shutdown = require "service.shutdown"
@@ -215,6 +216,16 @@ end
 
 -- ---- the singleton's function --------------------------------------------------------------------
 
+-- A stopped service keeps its holder, so that it starts again on the same host.
+local function wait_while_stopped(group, held)
+  if not orders.is_stopped(group) then return end
+  group.phase = "stopped"
+  held:set_starting(false)
+  while orders.is_stopped(group) do mk.task.sleep(RESUME_POLL_MS) end
+  held:set_starting(true)
+  group.phase = "starting"
+end
+
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
   local held = group.running
@@ -222,13 +233,18 @@ function holder.interrupt(group)
 end
 
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
---- held, to "waiting", "starting", "running" or "stopping".
+--- held, to "stopped", "waiting", "starting", "running" or "stopping".
 function holder.run(group, held)
   core.set_urgent(core.current(), true)
   held:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
-  while group.user and shutdown.is_pending() do mk.task.sleep(RESUME_POLL_MS) end
+  if group.kind.has_units then orders.loaded:wait() end
+  wait_while_stopped(group, held)
+  while group.user and shutdown.is_pending() do
+    mk.task.sleep(RESUME_POLL_MS)
+    wait_while_stopped(group, held)
+  end
   group.running = held
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"

@@ -136,6 +136,7 @@ static bool is_operator_record(struct bytes key)
            starts_with(key, CONTROL_PREFIX "cron-cancel/") ||
            starts_with(key, CONTROL_PREFIX "task-cancel/") ||
            starts_with(key, CONTROL_PREFIX "worker/") ||
+           starts_with(key, CONTROL_PREFIX "service/") ||
            starts_with(key, CONTROL_PREFIX "singleton/");
 }
 

@@ -506,6 +506,24 @@ for change, previous in pairs {
   end, LONG)
 end
 
+t.it("a service restarts in place, and stays stopped through a failover until it is started", function()
+  local hosts <close>, c, net = start()
+  local function order(key, record)
+    t.ok(c:node(3):propose("kv", "set", { key = "mk.control/service/" .. key, value = record }))
+    c:run_for(3000)
+  end
+  order("web/restart", { token = t.ok(c:node(1):status()).apps[1].singletons[1].token })
+  t.ok(net:find(UNIT, 1))
+  order("web", { state = "stopped" })
+  t.ok(not net:find(UNIT) and not net:find(ADDRESS))
+  c:crash(1)
+  c:run_for(15000)
+  t.eq(net:count_periods(UNIT), 2)
+  t.ok(not net:problems(2):find "service")
+  order("web", {})
+  hosts:wait_running(2, PARTS, 1)
+end, LONG)
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end

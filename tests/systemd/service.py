@@ -74,6 +74,23 @@ class Service(HostsTest):
         self.assertEqual(self.holder.sh("systemctl show -P Result nginx.service"), "success")
         self.holder.sh(f"moonkeeper undrain {self.holder.name}")
 
+    def test_commands_stop_and_start_the_service_in_place(self):
+        host, running = self.holder, f"web is running on {self.holder.name}"
+        self.assertEqual(host.sh("moonkeeper services stop web"), "web is stopped")
+        self.assertFalse(is_mounted(host))
+        self.assertRegex(host.sh("moonkeeper services list"), r"web\s+stopped \(by ")
+        self.assertIn("services start web", host.sh("moonkeeper status"))
+        self.assertIn("it is stopped", host.run("moonkeeper services restart web").stderr)
+        self.assertIn("no such service", host.run("moonkeeper services start www").stderr)
+        self.assertEqual(host.sh("moonkeeper services start web"), running)
+        before = host.processes("nginx.service")
+        self.assertEqual(host.sh("moonkeeper services restart web"), running)
+        self.assertNotEqual(host.processes("nginx.service"), before)
+        host.sh("echo invalid >>/etc/nginx/nginx.conf")
+        self.assertIn(f"it has failed on {host.name}", host.run("moonkeeper services restart web").stderr)
+        web_service.install(host)
+        host.sh("moonkeeper singletons reset service/web")
+
     def test_failed_unit_moves_the_group(self):
         self.holder.sh("systemctl kill --signal=KILL nginx.service")
         self.expect_move()

@@ -14,6 +14,10 @@ local SETTLE_ATTEMPTS, SETTLE_DELAY_MS = 10, 100
 local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting = true }
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
+local UNDO_COMMANDS = {
+  ["undrain"] = true, ["cron resume"] = true, ["workers start"] = true, ["services start"] = true,
+  ["witness remove"] = true,
+}
 
 -- ---- collection ----------------------------------------------------------------------------------
 
@@ -84,8 +88,7 @@ end
 local function get_undo(record)
   local command = tostring(record.undo):gsub(" %-%-prefix [%w_./:@-]+$", "")
   local verb = command:match "^([%l ]+) [%w_.][%w_./:@-]*$"
-  if verb == "undrain" or verb == "cron resume" or verb == "workers start" then return record.undo end
-  if verb == "witness remove" then return record.undo end
+  return UNDO_COMMANDS[verb] and record.undo
 end
 
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without

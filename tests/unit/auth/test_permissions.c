@@ -49,7 +49,8 @@ static void operate_covers_no_key_that_chooses_a_program_or_its_host(void **stat
     static const char *const allowed[] = {
         "mk.control/node/n1/drain",      "mk.control/cron/cron/a",
         "mk.control/cron-cancel/cron/a", "mk.control/task-cancel/tasks/1",
-        "mk.control/worker/worker/a",    "mk.control/singleton/a"};
+        "mk.control/worker/worker/a",    "mk.control/singleton/a",
+        "mk.control/service/a"};
     static const char *const read_only[] = {"mk.control/",
                                             "mk.control/node/",
                                             "mk.control/node/n1/",

@@ -1,0 +1,115 @@
+-- moonkeeper services: gives orders to the bundled script `service` (service.orders), and follows their
+-- effect in the states of its singletons.
+local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
+local mk = require "moonkeeper"
+local singletons = require "moonkeeper.cli.singletons"
+local survey = require "moonkeeper.cli.survey"
+
+local POLL_MS, ACCEPT_MS = 100, 15000 -- ACCEPT_MS exceeds the longest backoff.
+local CLUSTER_VERSION = 3 -- An older node would ignore the orders.
+local STYLES = { running = "good", starting = "warn", stopping = "warn", stopped = "warn" }
+
+-- The holder of a stopped service is idle. Without a holder, the order alone keeps the service stopped.
+local function find_state(entry, order, statuses)
+  if not entry.holder then return order.state and "stopped" or "not running" end
+  for _, status in ipairs(statuses) do
+    for _, app in ipairs(status.id == entry.holder and status.apps or {}) do
+      for _, own in ipairs(app.singletons) do
+        if own.name == entry.name and own.token == entry.token and STYLES[own.state] then
+          return own.state == "running" and own.is_idle and "stopped" or own.state
+        end
+      end
+    end
+  end
+  return "unconfirmed"
+end
+
+local function collect(cluster)
+  local orders, services = control.try_list("service", "local") or {}, mk.array {}
+  for _, entry in ipairs(singletons.collect(cluster.statuses)) do
+    local name = entry.name:match "^service/(.*)"
+    local order = orders[name] or {}
+    services[#services + 1] = name and { name = name, state = find_state(entry, order, cluster.statuses),
+      node = entry.holder, token = entry.token, stopped_by = order.state and order.user,
+      failure = entry.failure }
+  end
+  return services
+end
+
+local function list()
+  cli.print_list(collect(survey.collect()), "SERVICE|STATE|NODE|LAST FAILURE", function(service)
+    local by, failure = service.stopped_by and (" (by %s)"):format(service.stopped_by) or "", service.failure
+    return { service.name, { service.state .. by, STYLES[service.state] or "bad" }, service.node or "-",
+      failure and ("%s: %s"):format(failure.node, failure.reason) or "-" }
+  end)
+end
+
+local function refuse(verb, name, reason, hint)
+  cli.fail("rejected", ("cannot %s %s: %s"):format(verb, name, reason), hint or "moonkeeper status")
+end
+
+-- Returns the service once it has stopped, or once it has started and stayed up.
+local function wait_for_effect(verb, old)
+  local known_failure, token, since_ms = old.failure and old.failure.token or 0, nil, nil
+  return control.wait(ACCEPT_MS, POLL_MS, function()
+    local cluster = survey.try_collect()
+    local service = cluster and cli.find_named(collect(cluster), old.name) or {}
+    local state, failure = service.state, service.failure
+    if verb == "stop" then return state == "stopped" and service or nil, state == "stopping" end
+    if failure and failure.token > known_failure then
+      refuse(verb, old.name, ("it has failed on %s: %s"):format(failure.node, failure.reason))
+    end
+    if state ~= "running" or verb == "restart" and service.token == old.token then
+      token = nil
+      return nil, state == "starting" or state == "stopping"
+    end
+    if token ~= service.token then token, since_ms = service.token, cli.now_ms() end
+    return cli.now_ms() - since_ms >= control.STABLE_MS and service or nil, true
+  end) or cli.fail("timeout", ("the order to %s %s is in effect, but no node has carried it out yet")
+    :format(verb, old.name), "moonkeeper status")
+end
+
+local function order(verb, name)
+  local cluster = survey.collect()
+  local service = cli.find_named(collect(cluster), name)
+  -- The order to stop outlasts the removal of a service, and must remain revocable.
+  if not service and not (verb == "start" and (control.get("service", name) or {}).state) then
+    cli.fail("not_found", ("cannot %s %s: there is no such service"):format(verb, name),
+      "moonkeeper services list")
+  elseif (cluster.contacted.cluster_version or 0) < CLUSTER_VERSION then
+    refuse(verb, name, "all members must be upgraded to release 0.4 first")
+  elseif verb == "stop" then
+    control.set("service", name, { action = "stopped the service " .. name, state = "stopped",
+      subject = "service " .. name, undo = "services start " .. name })
+  elseif verb == "start" then
+    control.set("service", name, { action = "started the service " .. name })
+  elseif service.state ~= "running" and service.state ~= "starting" then
+    refuse(verb, name, "it is " .. service.state, "moonkeeper services start " .. name)
+  else
+    control.set("service", name .. "/restart",
+      { action = "restarted the service " .. name, token = service.token })
+  end
+  service = service and wait_for_effect(verb, service) or { name = name, state = "removed" }
+  if cli.output == "json" then return cli.print(service) end
+  cli.printf("%s is %s%s", name, service.state, service.state == "running" and " on " .. service.node or "")
+end
+
+local function order_command(verb, summary, about)
+  return { name = verb, arguments = "NAME", min = 1, max = 1, summary = summary, about = about,
+    run = function(args) order(verb, args[1]) end }
+end
+
+return {
+  synopsis = "services list|stop|start|restart ...",
+  about = "Manage the groups of addresses and systemd units that the bundled service script runs. To move a "
+    .. "service, run moonkeeper singletons move service/NAME.",
+  { name = "list", summary = "list services with their state and node", run = list,
+    about = "List each service with its state, its holder and its latest failure." },
+  order_command("stop", "stop a service until it is started again",
+    "Stop the units, remove the addresses and wait. The service stays stopped through failovers and "
+    .. "deployments."),
+  order_command("start", "start a stopped service", "Start a service and wait until it has been up for 2 s."),
+  order_command("restart", "restart a service on the same node",
+    "Stop a service gracefully, start it again and wait until it has been up for 2 s."),
+}
