@@ -31,10 +31,11 @@ function account.check(user)
   end
 end
 
--- Adds the variables that differ for another account, which cannot access the node's entry in /proc.
+-- Adds the variables that differ for another account, which cannot access the node's entry in /proc or
+-- its data directory.
 function account.environment(user, env)
   if not user or user == "root" then return env end
-  local merged = { MOONKEEPER_PROGRAM = "moonkeeper" }
+  local merged = { MOONKEEPER_PROGRAM = "moonkeeper", MOONKEEPER_ENDPOINTS = "/run/moonkeeper/jobs.sock" }
   for name, value in pairs(env or {}) do merged[name] = value end
   return merged
 end

@@ -208,6 +208,15 @@ static bool covers(const struct user *u, const struct permission *granted, const
                                      : has_prefix(argument, granted->argument);
 }
 
+bool user_of_account(struct bytes name, struct user *out)
+{
+    if (name.size >= USER_ACCOUNT_NAME_BYTES || !starts_with(name, USER_ACCOUNT_PREFIX)) {
+        return false;
+    }
+    *out = (struct user){.name = name, .permissions = bytes_of_string("\x91\xa4lock")};
+    return true;
+}
+
 bool user_has_permission(const struct user *u, const char *word, struct bytes argument)
 {
     if (u->is_owner) {

@@ -45,6 +45,14 @@ extern const struct user user_anonymous;
 /* Unauthenticated user when tokens are required. Has no permissions. */
 extern const struct user user_unauthenticated;
 
+/* A local account that has a runner is the user "uid:NUMBER". No stored name contains a colon. */
+#define USER_ACCOUNT_PREFIX "uid:"
+enum { PERMISSIONS_VERSION_ACCOUNTS = 3 }; /* the first cluster version with such users */
+enum { USER_ACCOUNT_NAME_BYTES = sizeof USER_ACCOUNT_PREFIX "4294967295" };
+/* Returns the user for such a name, who has only the permission "lock". Borrows the name. Returns
+ * false for any other name and for a token hash. */
+bool user_of_account(struct bytes name, struct user *out);
+
 /* Validates a permission string. Errors: INVALID. */
 enum err permission_validate(const char *permission, struct errmsg *errmsg);
 

@@ -1,9 +1,11 @@
 #include "daemon/access.h"
 
+#include <stdio.h>
 #include <string.h>
 #include <xxhash.h>
 
 #include "auth/token.h"
+#include "os/process/runner_status.h"
 #include "wire/http_origin.h"
 #include "wire/reader.h"
 
@@ -93,6 +95,30 @@ enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool 
         out->token = bytes_of(a->member_key, sizeof a->member_key);
     }
     return ERR_OK;
+}
+
+enum err daemon_access_job(struct daemon_access *a, struct rpc_call *call, struct user *out,
+                           struct errmsg *errmsg)
+{
+    const uint8_t *hash = rpc_call_identity(call);
+    if (hash != NULL) {
+        return node_find_user(a->node, hash, out, errmsg);
+    }
+    uid_t uid;
+    *out = user_unauthenticated;
+    if (rpc_call_uid(call, &uid) && runner_status_has_uid(RUNNER_DIRECTORY, uid)) {
+        /* A user without a name could revoke every lease. */
+        snprintf(a->account_name, sizeof a->account_name, USER_ACCOUNT_PREFIX "%u", (unsigned)uid);
+        return node_find_account(a->node, bytes_of_string(a->account_name), out, errmsg);
+    }
+    return ERR_OK;
+}
+
+static share_id identify_job(void *ctx, struct rpc_call *call)
+{
+    struct user user;
+    return daemon_access_job(ctx, call, &user, NULL) == ERR_OK ? share_id_of(&user)
+                                                               : SHARE_UNAUTHENTICATED;
 }
 
 struct bytes daemon_http_header(const struct http_call *call, const char *name)
@@ -197,6 +223,13 @@ static uint64_t users_version(void *ctx)
 {
     const struct daemon_access *a = ctx;
     return node_users_generation(a->node);
+}
+
+const struct authenticator *daemon_access_job_authenticator(struct daemon_access *a)
+{
+    a->job_authenticator =
+        (struct authenticator){.ctx = a, .identify_rpc = identify_job, .version = users_version};
+    return &a->job_authenticator;
 }
 
 const struct authenticator *daemon_access_authenticator(struct daemon_access *a)

@@ -5,6 +5,7 @@
  * - Root and the node's user have full access through the Unix socket, or through any local
  *   connection if tokens are not required.
  * - A TLS client with a member's key has full access, as that member does on its peer links.
+ * - An account that has a runner may acquire locks through the job socket.
  * - Other clients have anonymous permissions, or none if tokens are required. */
 #ifndef MK_DAEMON_ACCESS_H
 #define MK_DAEMON_ACCESS_H
@@ -21,8 +22,9 @@ struct daemon_access {
     bool requires_tokens;
     bool has_open_metrics; /* /metrics requires no token */
     struct log_limit warnings;
-    struct authenticator authenticator;
-    uint8_t member_key[TLS_HASH_BYTES]; /* key presented by the current call */
+    struct authenticator authenticator, job_authenticator;
+    char account_name[USER_ACCOUNT_NAME_BYTES]; /* user of the current call on the job socket */
+    uint8_t member_key[TLS_HASH_BYTES];         /* key presented by the current call */
 };
 
 /* Authenticates an RPC call. is_local indicates that the call arrived on the Unix socket. out is
@@ -30,6 +32,11 @@ struct daemon_access {
  * node_find_user(). */
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
                            struct user *out, struct errmsg *errmsg);
+/* Like daemon_access_rpc(), for a call on the job socket, to which every local account can connect. */
+enum err daemon_access_job(struct daemon_access *a, struct rpc_call *call, struct user *out,
+                           struct errmsg *errmsg);
+/* Returns the authenticator for the job socket, which is owned by a. */
+const struct authenticator *daemon_access_job_authenticator(struct daemon_access *a);
 /* Returns the authenticator for the client listeners, or NULL if tokens are not required. The
  * result is owned by a. */
 const struct authenticator *daemon_access_authenticator(struct daemon_access *a);

@@ -101,7 +101,8 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
         log_in(c, call, params);
         return;
     }
-    enum err e = daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
+    enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, &user, &errmsg)
+                                : daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
     bool reloads = bytes_is(method, "reload");
     if (e == ERR_OK && reloads) {
         e = user_require(&user, "admin", (struct bytes){0}, &errmsg);

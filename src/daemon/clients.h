@@ -9,7 +9,8 @@
 struct daemon_clients {
     struct daemon_access *access;
     struct daemon_reload *reload;
-    bool is_local; /* serves the Unix socket */
+    bool is_local;    /* serves the Unix socket in the data directory */
+    bool is_for_jobs; /* serves the job socket */
 };
 
 /* Descriptions of the daemon's own methods, without handlers. Terminated by a NULL name. */

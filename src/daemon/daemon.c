@@ -5,6 +5,7 @@
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/alloc.h"
@@ -55,9 +56,10 @@ struct daemon {
     struct budget *budget;
     struct admission *admission;
     struct daemon_access access;
-    struct daemon_clients clients, local_clients;
+    struct daemon_clients clients, local_clients, job_clients;
     struct rpc_server *rpc;
     struct rpc_server *local; /* on a Unix socket in the data directory */
+    struct rpc_server *jobs;  /* on the job socket; NULL outside moonkeeper.service */
     struct daemon_http *http;
     struct daemon_scripts *scripts;
     struct daemon_reload *reload;
@@ -554,6 +556,35 @@ static enum err open_local(struct daemon *d, struct errmsg *errmsg)
                        : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->local, errmsg);
 }
 
+/* Opens the job socket, the endpoint of programs that run under other accounts (moonkeeper.account).
+ * systemd creates and removes its directory. */
+static enum err open_jobs(struct daemon *d, struct errmsg *errmsg)
+{
+    enum { JOBS_MAX = 256 };
+    static const char path[] = "/run/moonkeeper/jobs.sock";
+    struct stat directory;
+    if (getenv("RUNTIME_DIRECTORY") == NULL || stat("/run/moonkeeper", &directory) != 0 ||
+        directory.st_uid != geteuid()) {
+        return ERR_OK;
+    }
+    const struct rpc_server_callbacks callbacks = {.ctx = &d->job_clients,
+                                                   .on_request = daemon_clients_on_request,
+                                                   .on_drain = daemon_clients_on_drain};
+    struct rpc_server_options options = {
+        .frame_bytes_max = message_bytes_max(d),
+        .connections_max = JOBS_MAX,
+        .authenticator = daemon_access_job_authenticator(&d->access),
+        .budget = d->budget,
+        .admission = d->admission,
+    };
+    enum err e = address_from_path(path, &options.listen, errmsg);
+    e = e != ERR_OK ? e : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->jobs, errmsg);
+    if (e == ERR_OK && chmod(path, 0666) != 0) {
+        return err_format(errmsg, ERR_IO, "cannot change the mode of %s", path);
+    }
+    return e;
+}
+
 static enum err open_control(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_control_options options = {
@@ -669,9 +700,11 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
                                        .has_open_metrics = d->config->open_metrics};
     d->clients = (struct daemon_clients){.access = &d->access};
     d->local_clients = (struct daemon_clients){.access = &d->access, .is_local = true};
+    d->job_clients = (struct daemon_clients){.access = &d->access, .is_for_jobs = true};
     e = e != ERR_OK ? e : open_with_retries(d, open_links, errmsg);
     e = e != ERR_OK ? e : open_with_retries(d, open_rpc, errmsg);
     e = e != ERR_OK ? e : open_local(d, errmsg);
+    e = e != ERR_OK ? e : open_jobs(d, errmsg);
     e = e != ERR_OK ? e : open_control(d, errmsg);
     e = e != ERR_OK ? e : open_with_retries(d, open_http, errmsg);
     return e;
@@ -691,7 +724,7 @@ static void start_all(struct daemon *d)
                                                                   .source = d->source,
                                                                   .scripts = d->scripts,
                                                                   .log = d->log});
-    d->clients.reload = d->local_clients.reload = d->reload;
+    d->clients.reload = d->local_clients.reload = d->job_clients.reload = d->reload;
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_on_signal(d->loop, SIGTERM, on_terminate, d);
     loop_on_signal(d->loop, SIGHUP, on_hangup, d);
@@ -735,6 +768,7 @@ static void close_all(struct daemon *d)
     node_free(d->node);
     daemon_http_close(d->http);
     rpc_server_close(d->rpc);
+    rpc_server_close(d->jobs);
     if (d->local != NULL) {
         unlink(rpc_server_address(d->local)->host);
         rpc_server_close(d->local);

@@ -145,6 +145,22 @@ class Runner(HostsTest):
     def wait_healthy(self):
         self.hosts.each(lambda x: x.eventually("moonkeeper status"))
 
+    def test_allowed_account_may_lock_and_nothing_else(self):
+        host = self.hosts.nodes[0]
+
+        def run(account, command):
+            return host.run(f"runuser -u {account} -- env MOONKEEPER_ENDPOINTS=/run/moonkeeper/jobs.sock moonkeeper {command}")
+        self.hosts.deploy("cron", "bundled:cron", """return { jobs = { { name = "j", schedule = "0 3 1 1 *", user = "app",
+          argv = { "moonkeeper", "lock", "db", "--", "true" } } } }""")
+        self.addCleanup(host.sh, "moonkeeper apps remove cron")
+        result = run("app", "lock db -- echo held")
+        self.assertEqual(result.stdout, "held\n", result.stderr)
+        host.sh("moonkeeper cron run j")
+        host.eventually("moonkeeper cron history j | grep -w ok")
+        for command in "kv put a b", "kv get a", "users list", "lock singleton/service/web -- true":
+            self.assertIn("permission", run("app", command).stderr)
+        self.assertIn("token", run("nobody", "lock db -- true").stderr)
+
     def test_program_has_the_identity_of_the_account_and_no_sandbox(self):
         first = self.hosts.nodes[0]
         self.deploy("bundled:cron", """return { jobs = { { name = "who", schedule = "0 3 1 1 *", user = "app", nodes = { "n1" },

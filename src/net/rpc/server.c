@@ -202,6 +202,11 @@ bool rpc_call_is_from_owner(struct rpc_call *call)
     return c->is_owner;
 }
 
+bool rpc_call_uid(const struct rpc_call *call, uid_t *out)
+{
+    return !call->connection->closed && peer_user(call->connection->stream.fd, out);
+}
+
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof)
 {
     struct rpc_connection *c = call->connection;

@@ -6,6 +6,8 @@
 #ifndef MK_NET_RPC_SERVER_H
 #define MK_NET_RPC_SERVER_H
 
+#include <sys/types.h>
+
 #include <stdbool.h>
 #include <stdint.h>
 
@@ -91,6 +93,8 @@ void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct 
 bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params);
 /* Returns true if the client is a local process running as root or as the node's user. */
 bool rpc_call_is_from_owner(struct rpc_call *call);
+/* Finds the account of a local client. Returns false for a remote or disconnected one. */
+bool rpc_call_uid(const struct rpc_call *call, uid_t *out);
 /* Verifies a login proof against the connection's TLS session. Returns false without TLS. Only one
  * signature is checked per connection, because each check occupies the event loop. */
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof);

@@ -5,6 +5,7 @@
 
 #include "auth/token.h"
 #include "base/alloc.h"
+#include "base/assert.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -235,6 +236,19 @@ enum err node_find_user_by_name(struct node *n, struct bytes name, struct user *
     return e;
 }
 
+enum err node_find_account(const struct node *n, struct bytes name, struct user *out,
+                           struct errmsg *errmsg)
+{
+    /* An older member would reject the user's commands in users_check_protected(), and diverge. */
+    if (n->cluster_version.current < PERMISSIONS_VERSION_ACCOUNTS) {
+        return err_format(errmsg, ERR_DENIED,
+                          "this account needs a token until all members run release 0.4");
+    }
+    bool is_valid = user_of_account(name, out);
+    ASSERT(is_valid);
+    return ERR_OK;
+}
+
 enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
                          struct errmsg *errmsg)
 {
@@ -251,6 +265,10 @@ enum err users_reauthorize(struct node *n, struct bytes id, const struct machine
 {
     if (id.size == MEMBER_KEY_BYTES && node_has_member_key(n, id.data)) {
         return ERR_OK;
+    }
+    struct user account;
+    if (user_of_account(id, &account)) {
+        return users_authorize(n, &account, q, errmsg);
     }
     enum err e = n->users.is_current ? ERR_OK : reload_users(n, errmsg);
     for (uint32_t i = 0; e == ERR_OK && i < n->users.count; i++) {

@@ -37,3 +37,22 @@ bool runner_status_any(const char *directory, const char *condition)
     closedir(accounts);
     return holds;
 }
+
+/* Only root can create an entry, and systemd makes each account the owner of its directory. */
+bool runner_status_has_uid(const char *directory, uid_t uid)
+{
+    DIR *entries = opendir(directory);
+    if (entries == NULL) {
+        return false;
+    }
+    bool found = false;
+    const struct dirent *entry;
+    while (!found && (entry = readdir(entries)) != NULL) {
+        struct stat info;
+        found = entry->d_name[0] != '.' &&
+                fstatat(dirfd(entries), entry->d_name, &info, AT_SYMLINK_NOFOLLOW) == 0 &&
+                S_ISDIR(info.st_mode) && info.st_uid == uid;
+    }
+    closedir(entries);
+    return found;
+}

@@ -5,6 +5,7 @@
 #define MK_OS_PROCESS_RUNNER_STATUS_H
 
 #include <stdbool.h>
+#include <sys/types.h>
 
 #define RUNNER_DIRECTORY "/run/moonkeeper-runner"
 
@@ -17,5 +18,7 @@ bool runner_status_set(int directory_fd, const char *condition, bool holds);
 bool runner_status_has(const char *directory, const char *user, const char *condition);
 /* Returns true if the condition holds for any account. */
 bool runner_status_any(const char *directory, const char *condition);
+/* Returns true if the account with this ID has a running runner. */
+bool runner_status_has_uid(const char *directory, uid_t uid);
 
 #endif
