@@ -26,7 +26,7 @@ inside() {
     install_release ca-certificates
     printf '#!/bin/sh\nexit 101\n' | install /dev/stdin "$root/usr/sbin/policy-rc.d" # Start no services.
     apt_get satisfy "$dependencies"
-    [ $# -eq 0 ] || apt_get install --download-only "$@"
+    [ $# -eq 0 ] || apt_get install --reinstall --download-only "$@"
     rm "$root/usr/sbin/policy-rc.d"
     # The final rename ensures that an interrupted run leaves no image.
     rm -rf "$directory.partial"
