@@ -9,6 +9,7 @@ local holder = require "service.holder"
 local leases = require "moonkeeper.lease.holder"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
@@ -94,13 +95,12 @@ local function may_touch(group)
   return not group.user or mk.job.allows { nodes = group.nodes, labels = group.labels }
 end
 
+-- A host that has been excluded keeps its guards, because its units may be enabled at boot.
 local function list_managed_units()
   local units = {}
   for _, group in pairs(by_name) do
-    local is_known = not group.labels or has_labels.is_set
-    if not is_known or may_touch(group) then
-      for _, unit in ipairs(group.units) do units[unit] = is_known end
-    end
+    local needs_guard = (not group.labels or has_labels.is_set) and may_touch(group)
+    for _, unit in ipairs(group.units) do units[unit] = needs_guard end
   end
   return units
 end
@@ -229,8 +229,9 @@ local function suspend_units()
   end
 end
 
--- The guards outlast a shutdown and a restart of the app, but not its removal.
+-- The guards outlast a shutdown and a restart of the app, but not its removal from the cluster.
 local function release_units()
+  if nodes.is_witness() then return end
   for _, name in ipairs(names.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
     by_name[name] = nil

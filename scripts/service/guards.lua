@@ -57,7 +57,7 @@ local function apply(wanted)
 end
 
 --- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a
---- table that maps a unit to true if it needs a guard, and to false if that is not known yet.
+--- table that maps a unit to true if it needs a guard, and to false to leave it as it is.
 function guards.update(list_wanted)
   while not idle.is_set do idle:wait() end
   idle:clear()

@@ -264,7 +264,8 @@ static int spawn_cleanup_task(lua_State *L)
         const struct task_spec spec = {.kind = TASK_SPAWNED, .where = "on_end"};
         lua_pushboolean(L, false);
         lua_pushboolean(L, h->staged != NULL);
-        struct task *task = task_spawn(L, &spec, 2);
+        lua_pushboolean(L, h->host->reload->suspend);
+        struct task *task = task_spawn(L, &spec, 3);
         task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
                                "child processes did not stop in time");
     }

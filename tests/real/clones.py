@@ -14,6 +14,11 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import SHORT_ELECTION_MS, Cluster, Node, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
+APP = """local mk = require "moonkeeper"
+mk.log.info("script started")
+require("moonkeeper.lease.holder").after_removal = function() mk.log.info("changes to the host undone") end
+"""
+
 
 def quarantine(node):
     return ((node.status() or {}).get("quarantine") or {}).get("reason")
@@ -53,7 +58,7 @@ class ClusterTest(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, election_ms=SHORT_ELECTION_MS)
         script = pathlib.Path(self.cluster.directory, "app.lua")
-        script.write_text('require("moonkeeper").log.info("script started")')
+        script.write_text(APP)
         self.apps = f'{{ script = "{script}" }}'
         self.cluster.set_apps(self.apps)
         self.cluster.__enter__()
@@ -71,6 +76,7 @@ class ClusterTest(unittest.TestCase):
     def await_quarantine(self, node, reason, remedy):
         wait_until(lambda: quarantine(node) == reason, 20, reason)
         wait_until(lambda: not running_apps(node), 20, "scripts to stop")
+        self.assertNotIn("changes to the host undone", pathlib.Path(node.log).read_text())
         self.assertEqual(node.http_request("GET", "/readyz")[0], 503)
         self.assertEqual(node.http_request("POST", "/v3/kv/range")[0], 503)
         self.assertIn(remedy, moonkeeper("-e", node.address(), "kv", "get", "key").stderr)

@@ -506,6 +506,21 @@ for change, previous in pairs {
   end, LONG)
 end
 
+local function add_witness(c)
+  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } }))
+  c:run_for(3000)
+end
+
+t.it("a host that is excluded or becomes a witness keeps its guards", function()
+  local hosts <close> = Hosts.new {}
+  local c, both = hosts.c, { [MOUNT] = true, [UNIT] = true }
+  c:start()
+  t.ok(deploy(c, web()))
+  add_witness(c)
+  t.ok(deploy(c, web { nodes = { "n1" }, prefer = {} }))
+  t.eq(hosts.guards, { both, both, both })
+end, LONG)
+
 t.it("a service restarts in place, and stays stopped through a failover until it is started", function()
   local hosts <close>, c, net = start()
   local function order(key, record)
