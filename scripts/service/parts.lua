@@ -3,6 +3,7 @@
 -- rolled out. Unless noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
+local nodes = require "moonkeeper.job.nodes"
 local systemd = require "service.systemd"
 
 local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
@@ -150,11 +151,18 @@ local function wait_for_node(node, group)
   end
 end
 
+--- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
+function parts.for_each_host(fn)
+  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
+    if member.id == me or member.online and not nodes.is_witness(member.id) then fn(member.id) end
+  end)
+end
+
 --- Waits until the other reachable nodes have tried to stop their leftover units, if the group is new.
 --- During a trial, that includes the nodes that do not have the group yet.
 function parts.wait_for_leftovers(group)
-  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.id ~= me and member.online then wait_for_node(member.id, group) end
+  parts.for_each_host(function(node)
+    if node ~= me then wait_for_node(node, group) end
   end)
 end
 

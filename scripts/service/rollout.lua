@@ -84,10 +84,10 @@ local function validate_changes(entries)
   end
   if #changed == 0 or not mk.health.trial() then return end
   local reason
-  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
+  parts.for_each_host(function(node)
     -- The values of references apply only to this host.
-    if member.id == me or member.online and not core.has_secrets() then
-      reason = mk.cluster.call(member.id, VALIDATE_TOPIC, changed, ASK_MS) or reason
+    if node == me or not core.has_secrets() then
+      reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
   end)
   if reason then error(reason, 0) end
@@ -116,9 +116,9 @@ end
 
 local function wait_for_verdicts(group)
   local wanted = { name = group.name, units = group.units }
-  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    while (member.id == me or member.online) and parts.is_rolling_out(group) do
-      if mk.cluster.call(member.id, VERDICT_TOPIC, wanted, ASK_MS) then return end
+  parts.for_each_host(function(node)
+    while parts.is_rolling_out(group) do
+      if mk.cluster.call(node, VERDICT_TOPIC, wanted, ASK_MS) then return end
       mk.task.sleep(POLL_MS)
     end
   end)

@@ -521,6 +521,17 @@ t.it("a host that is excluded or becomes a witness keeps its guards", function()
   t.eq(hosts.guards, { both, both, both })
 end, LONG)
 
+t.it("a first deployment does not wait for a witness", function()
+  local hosts <close> = Hosts.new {}
+  local c = hosts.c
+  c:start()
+  add_witness(c)
+  hosts:start_unit(2, UNIT)
+  local began_ms = c:now_ms()
+  t.ok(deploy(c, web()))
+  t.le(c:programs("systemd-run")[1].started_ms - began_ms, 5000)
+end, LONG)
+
 t.it("a service restarts in place, and stays stopped through a failover until it is started", function()
   local hosts <close>, c, net = start()
   local function order(key, record)
