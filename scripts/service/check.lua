@@ -110,7 +110,7 @@ function check.find_setup_error(entry, states)
     local _, reason = interface.check_link(vip)
     if reason and (reason:find "Cannot find device" or reason:find "does not exist") then return reason end
   end
-  return states and check.find_unit_error(entry, states)
+  return states and (check.find_unit_error(entry, states) or select(2, check_account(entry)))
 end
 
 -- ---- the node ------------------------------------------------------------------------------------

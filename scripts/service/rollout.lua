@@ -71,6 +71,7 @@ end
 local function format_parts(entry)
   local words = { table.unpack(entry.units) }
   for _, vip in ipairs(entry.addresses or {}) do table.insert(words, vip.interface) end
+  words[#words + 1] = entry.check and entry.check.user
   return table.concat(words, " ")
 end
 

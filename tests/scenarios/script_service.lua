@@ -532,6 +532,15 @@ t.it("a first deployment does not wait for a witness", function()
   t.le(c:programs("systemd-run")[1].started_ms - began_ms, 5000)
 end, LONG)
 
+t.it("a check with an unknown user is rejected before anything stops", function()
+  local hosts <close> = Hosts.new {}
+  hosts.c:start()
+  t.ok(deploy(hosts.c, web()))
+  local _, err = deploy(hosts.c, web { check = { argv = { "pg_isready" }, user = "postgers" } })
+  t.match(tostring(err), "runner@postgers")
+  t.eq(hosts.net:count_periods(UNIT), 1)
+end, LONG)
+
 t.it("a service restarts in place, and stays stopped through a failover until it is started", function()
   local hosts <close>, c, net = start()
   local function order(key, record)
