@@ -8,6 +8,7 @@ local core = require "moonkeeper.core"
 local parts = require "service.parts"
 
 local ASK_MS, ASK_INTERVAL_MS = 1000, 200
+local INQUIRIES = 3 -- before the first suspension, because a busy voter can miss one
 local SUSPENSION_MS = 3000
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
 
@@ -42,8 +43,10 @@ end
 
 -- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.
 local function keep_quorum()
+  for _ = 1, INQUIRIES do
+    if not is_needed(false) then return end
+  end
   local until_ms, led_ms = mk.time.now_ms() + limit_ms, mk.time.now_ms()
-  if not is_needed(false) then return end
   while is_needed(true) and has_locked_units() do
     if mk.raft.status().leader_id then led_ms = mk.time.now_ms() end
     if mk.time.now_ms() >= math.min(until_ms, led_ms + LEADERLESS_MS) then return end
@@ -56,7 +59,8 @@ function shutdown.allow(stop_ms)
   if stop_ms <= limit_ms then return end
   if hook then hook:remove() end
   limit_ms = stop_ms
-  hook = mk.on("shutdown", keep_quorum, { name = "keep_quorum", timeout_ms = limit_ms + 2 * ASK_MS })
+  hook = mk.on("shutdown", keep_quorum,
+    { name = "keep_quorum", timeout_ms = limit_ms + (INQUIRIES + 2) * ASK_MS })
 end
 
 --- Answers other nodes. suspend() begins to stop this node's units.

@@ -464,6 +464,15 @@ t.it("a shutdown that leaves a quorum does not affect the service", function()
   expect_undisturbed(net)
 end)
 
+t.it("a voter that answers late during a shutdown does not affect the service", function()
+  local _ <close>, c, net = start()
+  t.ok(c:transfer(1))
+  c:inject { fault = "pause", target = 2, for_ms = 1200 }
+  c:stop(3)
+  c:run_for(3000)
+  expect_undisturbed(net)
+end)
+
 local function deploy(c, ...)
   return c:deploy("service", "bundled:service", { config = { services = { ... } } })
 end
