@@ -193,6 +193,9 @@ local function watch_units(group, held, ready_ms)
       failures, restart_until_ms, group.phase = 0, nil, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
       failures = failures + 1
+      if not failed_unit and group.phase == "starting" then
+        failure = failure .. " (raise start_ms if the service needs longer to warm up)"
+      end
       must(group, failures < group.fall, failure)
     end
     mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
