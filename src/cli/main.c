@@ -48,7 +48,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {WORK, "tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
     {WORK, "workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},
     {WORK, "services", "services list|stop|start|restart ...", "manage systemd services", cmd_lua},
-    {WORK, "singletons", "singletons list|move ...", "list singletons or move one", cmd_lua},
+    {WORK, "singletons", "singletons list|move|reset ...", "manage singletons", cmd_lua},
     {PROGRAMS, "lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock",
      cmd_lock},
     {PROGRAMS, "lead", "lead [-- COMMAND]", "run a command while a node is the leader", cmd_lead},

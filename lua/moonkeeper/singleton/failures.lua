@@ -1,7 +1,7 @@
 -- Remembers on which nodes the work of a singleton has failed. Each node maintains its own key `failed=NODE`,
 -- which has no lease and therefore survives restarts and deployments:
 --
---   reason      description of the failure
+--   reason      summary of the failure
 --   token       fencing token of the attempt
 --   at_ms       wall-clock time of the failure
 --   worked_ms   time for which the attempt had appeared to work
@@ -18,6 +18,7 @@ local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local stored = require "moonkeeper.job.stored"
+local summarize = require "moonkeeper.history.summarize"
 
 local WRITE_MS = 1000
 local AVOID_MS = 600000 -- how long a node comes last for a vacancy
@@ -84,7 +85,7 @@ end
 
 --- Records a failure of this node's attempt.
 function failures.add(self, held, reason)
-  self.unsaved_failure = { reason = reason, token = held.token, at_ms = core.wall_ms(),
+  self.unsaved_failure = { reason = summarize(reason), token = held.token, at_ms = core.wall_ms(),
     worked_ms = math.floor(held.worked_ms or 0) }
   failures.save(self)
 end
