@@ -11,6 +11,8 @@
  * limit with a heap that is only a third full. */
 enum { LARGE = 25, HIGH_ENDS = 70, HIGH_BEGINS = 80, FULL = 90 };
 enum { STEP_US = 250000, STEP_KIB = 256 };
+/* An older request is a stream, which must not prevent a restart for as long as it is open. */
+enum { REQUEST_US = 30000000 };
 
 static const char failure[] = "it exhausted its memory (limits.script_memory_bytes)";
 
@@ -29,7 +31,7 @@ static bool has_requests(const struct app *app)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        if (serves_request(task)) {
+        if (serves_request(task) && host_now_us(app->host) - task->created_us < REQUEST_US) {
             return true;
         }
     }
@@ -38,15 +40,19 @@ static bool has_requests(const struct app *app)
 
 void memory_pressure_on_error(struct app *app, const struct task *task, const char *message)
 {
-    app->pressure.has_lost_task |=
-        task != NULL && !serves_request(task) && strstr(message, "not enough memory") != NULL;
+    /* The text alone could be the reply of a server. */
+    if (task != NULL && strstr(message, "not enough memory") != NULL && app->memory.has_refusals) {
+        app->pressure.has_lost_task |= !serves_request(task);
+        app->memory.has_refusals = false;
+    }
 }
 
 /* The second case covers an app that catches its errors, or that has no memory to report them. */
 static bool looks_exhausted(const struct app *app)
 {
-    return (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
-           (app->memory.has_run_out && exceeds(app, FULL) && !has_requests(app));
+    bool is_full = (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
+                   (app->memory.has_run_out && exceeds(app, FULL));
+    return is_full && !has_requests(app);
 }
 
 static void check_exhaustion(struct app *app)

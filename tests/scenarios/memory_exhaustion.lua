@@ -5,11 +5,16 @@ t.requires "sim"
 
 local SCRIPT = "scripts/leaker.lua"
 
+local function allow_memory_errors(c)
+  c:allow_errors "not enough memory"
+  c:allow_errors "stack overflow" -- Lua's message if it cannot enlarge a stack
+end
+
 local function start(leak, way)
   local config = { leak = leak }
   local c = t.cluster { n = 1, limits = { script_memory_bytes = 4 << 20 }, config = config,
     scripts = way == "local" and { SCRIPT } or nil }
-  c:allow_errors "not enough memory"
+  allow_memory_errors(c)
   c:program("beat", { run_ms = 100 })
   c:start()
   if way ~= "local" then t.ok(c:deploy("leaker", SCRIPT, { config = config, trial_ms = 0 })) end
@@ -56,6 +61,32 @@ t.it("a request cannot restart an app that has room for its own data", function(
   c:run_for(3000)
   t.eq(generation(c), 1)
 end)
+
+t.it("a request cannot restart an app by leaving no room for its work", function()
+  local c <close> = start "scratch"
+  t.eq(c:node(1):http("POST", "/hold").status, 200)
+  c:run_for(3000)
+  t.gt(#c:events { name = "error" }, 0)
+  t.eq(generation(c), 1)
+end)
+
+t.it("the text of an error cannot restart an app", function()
+  local c <close> = start "quoted"
+  t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
+  c:run_for(10000)
+  t.eq(generation(c), 1)
+end)
+
+t.it("a leak that follows the leadership causes few elections", function()
+  local c <close> = t.cluster { limits = { script_memory_bytes = 4 << 20 }, config = { leak = "sudden" },
+    scripts = { SCRIPT } }
+  allow_memory_errors(c)
+  c:program("beat", { run_ms = 100 })
+  c:start()
+  local term = c:wait_leader():term()
+  c:run_for(100000)
+  t.le(c:wait_leader():term() - term, 6, "elections")
+end, { timeout_ms = 200000, seeds = 1 })
 
 t.it("a nearly full heap is a warning until the data is released", function()
   local c <close> = start "none"

@@ -80,6 +80,10 @@ local function find_successor()
   local deployed, own = fetch_settled_deployments(), core.request "status"
   if not deployed or not own then return nil end
   local ours = running_apps(own, deployed)
+  -- A leak would follow the leadership, so such an app moves only at the pace of failing work.
+  for _, app in ipairs(own.apps) do
+    if (host.app(app.app) or {}).is_exhausted then ours[app.app] = true end
+  end
   return find_best_voter(deployed, function(theirs) return count_additional(ours, theirs) end)
 end
 

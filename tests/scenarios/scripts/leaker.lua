@@ -19,6 +19,14 @@ function leaks.temporary()
   while true do list = { list, ("x"):rep(90000) } end
 end
 
+function leaks.sudden()
+  while true do add_chunks() end
+end
+
+function leaks.quoted() error "the database replied: not enough memory" end
+
+function leaks.scratch() return ("x"):rep(1000000) end
+
 function leaks.none() end
 
 mk.http.route("POST", "/keep", function(request)
@@ -27,6 +35,12 @@ mk.http.route("POST", "/keep", function(request)
   return { status = 200 }
 end)
 mk.http.route("POST", "/waste", leaks.temporary)
+mk.http.route("POST", "/hold", function()
+  local list = {}
+  for i = 1, 28 do list[i] = ("x"):rep(100000) end
+  mk.task.sleep(2000)
+  return { body = tostring(#list) }
+end)
 
 mk.on_reload(function() error "the leak must not be handed over" end)
 
