@@ -53,6 +53,16 @@ t.it("hands the leadership to a draining server if there is no other", function(
   t.eq(c:leader().id, 1)
 end)
 
+t.it("hands the leadership to a server with a failed app if there is no other", function()
+  c:allow_errors "cannot start"
+  c:reload(1, { scripts = { "scripts/fails_late.lua" } })
+  c:run_for(1000)
+  t.ok(c:transfer(WITNESS))
+  c:crash(2)
+  c:run_for(5000)
+  t.eq(c:leader().id, 1)
+end)
+
 t.it("loads no app after a restart of the cluster, until it stops being a witness", function()
   for id = 1, 3 do c:crash(id, { host = true }) end
   c:start()

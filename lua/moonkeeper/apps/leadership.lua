@@ -19,9 +19,10 @@ local WITNESS_ERROR_MS = 10000
 local situation, backoff
 local witness_leads_ms -- since when this node has been both a witness and the leader
 
-local function is_healthy(status)
+local function is_healthy(status, may_lack_apps)
   for _, problem in ipairs(status.problems) do
-    if problem.severity == "critical" then return false end
+    local is_tolerated = may_lack_apps and problem.code == "app_failed"
+    if problem.severity == "critical" and not is_tolerated then return false end
   end
   return status.role == "follower" and not status.disk.full
 end
@@ -59,14 +60,15 @@ local function fetch_settled_deployments()
 end
 
 -- Returns the ID of the healthy voter with the highest positive score(apps, id), where `apps` is the set of
--- apps that the voter runs, or nil if there is no such voter.
-local function find_best_voter(deployed, score, accepts_draining)
+-- apps that the voter runs, or nil if there is no such voter. A last resort may be draining or have a failed
+-- app.
+local function find_best_voter(deployed, score, is_last_resort)
   local best, best_score = nil, 0
   for _, member in ipairs(core.members()) do
     local is_candidate = member.voter and member.online and not member.is_self
-      and not nodes.is_witness(member.id) and (accepts_draining or not nodes.is_draining(member.id))
+      and not nodes.is_witness(member.id) and (is_last_resort or not nodes.is_draining(member.id))
     local status = is_candidate and core.request("status", member.id)
-    if status and status.leader == core.info().id and is_healthy(status) then
+    if status and status.leader == core.info().id and is_healthy(status, is_last_resort) then
       local value = score(running_apps(status, deployed), member.id)
       if value > best_score then best, best_score = member.id, value end
     end
