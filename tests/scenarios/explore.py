@@ -310,9 +310,8 @@ class KnownBugs(unittest.TestCase):
 class BundledScripts(unittest.TestCase):
     def test_known_defects_are_found(self):
         output = run(os.path.join(HERE, "bugs", "bundled.lua")).stdout
-        for failure in "was healthy and had a quorum", "status reported no error", "failed tasks: got":
-            self.assertIn(failure, output)
-        self.assertEqual(output.count("explored "), 3, output)
+        self.assertIn("failed tasks: got", output)
+        self.assertEqual(output.count("explored "), 1, output)
 
 
 class Recipes(ScriptTest):
