@@ -5,7 +5,6 @@
 #include <signal.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/alloc.h"
@@ -13,10 +12,10 @@
 #include "base/exit_codes.h"
 #include "base/min.h"
 #include "daemon/addresses.h"
-#include "daemon/clients.h"
 #include "daemon/control.h"
 #include "daemon/http.h"
 #include "daemon/keys.h"
+#include "daemon/listeners.h"
 #include "daemon/reload.h"
 #include "daemon/scripts.h"
 #include "lua/embed.h"
@@ -56,10 +55,7 @@ struct daemon {
     struct budget *budget;
     struct admission *admission;
     struct daemon_access access;
-    struct daemon_clients clients, local_clients, job_clients;
-    struct rpc_server *rpc;
-    struct rpc_server *local; /* on a Unix socket in the data directory */
-    struct rpc_server *jobs;  /* on the job socket; NULL outside moonkeeper.service */
+    struct daemon_listeners listeners;
     struct daemon_http *http;
     struct daemon_scripts *scripts;
     struct daemon_reload *reload;
@@ -522,7 +518,7 @@ static void create_budgets(struct daemon *d)
 
 static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
 {
-    const struct rpc_server_options options = {
+    const struct rpc_server_options port = {
         .listen = d->addresses.client,
         .tls = d->addresses.client_has_tls ? d->keys.own : NULL,
         .frame_bytes_max = message_bytes_max(d),
@@ -531,58 +527,12 @@ static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
         .budget = d->budget,
         .admission = d->admission,
     };
-    const struct rpc_server_callbacks callbacks = {.ctx = &d->clients,
-                                                   .on_request = daemon_clients_on_request,
-                                                   .on_drain = daemon_clients_on_drain};
-    return rpc_server_open(d->loop, &options, &callbacks, d->log, &d->rpc, errmsg);
-}
-
-/* Opens the local client socket, accessible only to root and the node's user. */
-static enum err open_local(struct daemon *d, struct errmsg *errmsg)
-{
-    enum { LOCAL_MAX = 64 };
-    const struct rpc_server_callbacks callbacks = {.ctx = &d->local_clients,
-                                                   .on_request = daemon_clients_on_request,
-                                                   .on_drain = daemon_clients_on_drain};
-    struct rpc_server_options options = {
-        .frame_bytes_max = message_bytes_max(d), .connections_max = LOCAL_MAX, .budget = d->budget};
-    struct errmsg reason = {""};
-    enum err e = daemon_local_address(d->config->data_dir, &options.listen, &reason);
-    if (e == ERR_INVALID) { /* Test directories can exceed the socket path limit. */
-        log_warn(d->log, "local client socket disabled", log_text("reason", reason.text));
-        return ERR_OK;
-    }
-    return e != ERR_OK ? err_format(errmsg, e, "%s", reason.text)
-                       : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->local, errmsg);
-}
-
-/* Opens the job socket, the endpoint of programs that run under other accounts (moonkeeper.account).
- * systemd creates and removes its directory. */
-static enum err open_jobs(struct daemon *d, struct errmsg *errmsg)
-{
-    enum { JOBS_MAX = 256 };
-    static const char path[] = "/run/moonkeeper/jobs.sock";
-    struct stat directory;
-    if (getenv("RUNTIME_DIRECTORY") == NULL || stat("/run/moonkeeper", &directory) != 0 ||
-        directory.st_uid != geteuid()) {
-        return ERR_OK;
-    }
-    const struct rpc_server_callbacks callbacks = {.ctx = &d->job_clients,
-                                                   .on_request = daemon_clients_on_request,
-                                                   .on_drain = daemon_clients_on_drain};
-    struct rpc_server_options options = {
-        .frame_bytes_max = message_bytes_max(d),
-        .connections_max = JOBS_MAX,
-        .authenticator = daemon_access_job_authenticator(&d->access),
-        .budget = d->budget,
-        .admission = d->admission,
-    };
-    enum err e = address_from_path(path, &options.listen, errmsg);
-    e = e != ERR_OK ? e : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->jobs, errmsg);
-    if (e == ERR_OK && chmod(path, 0666) != 0) {
-        return err_format(errmsg, ERR_IO, "cannot change the mode of %s", path);
-    }
-    return e;
+    const struct daemon_listeners_options options = {.loop = d->loop,
+                                                     .log = d->log,
+                                                     .access = &d->access,
+                                                     .data_dir = d->config->data_dir,
+                                                     .port = port};
+    return daemon_listeners_open(&options, &d->listeners, errmsg);
 }
 
 static enum err open_control(struct daemon *d, struct errmsg *errmsg)
@@ -611,7 +561,7 @@ static enum err open_http(struct daemon *d, struct errmsg *errmsg)
         .body_bytes_max = message_bytes_max(d),
         .public_bytes_max = (uint32_t)d->config->limits.public_body_bytes,
         .connections_max = d->descriptors.http,
-        .clients = d->rpc,
+        .clients = d->listeners.port.server,
         .budget = d->budget,
         .admission = d->admission,
         .names = d->config->http_names,
@@ -698,13 +648,8 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
                                        .requires_tokens =
                                            addresses_require_tokens(d->config, &d->addresses),
                                        .has_open_metrics = d->config->open_metrics};
-    d->clients = (struct daemon_clients){.access = &d->access};
-    d->local_clients = (struct daemon_clients){.access = &d->access, .is_local = true};
-    d->job_clients = (struct daemon_clients){.access = &d->access, .is_for_jobs = true};
     e = e != ERR_OK ? e : open_with_retries(d, open_links, errmsg);
     e = e != ERR_OK ? e : open_with_retries(d, open_rpc, errmsg);
-    e = e != ERR_OK ? e : open_local(d, errmsg);
-    e = e != ERR_OK ? e : open_jobs(d, errmsg);
     e = e != ERR_OK ? e : open_control(d, errmsg);
     e = e != ERR_OK ? e : open_with_retries(d, open_http, errmsg);
     return e;
@@ -724,7 +669,7 @@ static void start_all(struct daemon *d)
                                                                   .source = d->source,
                                                                   .scripts = d->scripts,
                                                                   .log = d->log});
-    d->clients.reload = d->local_clients.reload = d->job_clients.reload = d->reload;
+    daemon_listeners_set_reload(&d->listeners, d->reload);
     daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_on_signal(d->loop, SIGTERM, on_terminate, d);
     loop_on_signal(d->loop, SIGHUP, on_hangup, d);
@@ -747,7 +692,7 @@ static void announce_ready(struct daemon *d)
     loop_wake(d->loop); /* there may be no script to wait for */
     guardian_wake(d->host->wake_fd);
     log_info(d->log, "ready", log_text("peer", address_text(links_address(d->links), peer)),
-             log_text("client", address_text(rpc_server_address(d->rpc), client)),
+             log_text("client", address_text(rpc_server_address(d->listeners.port.server), client)),
              log_text("http",
                       d->http != NULL ? address_text(daemon_http_address(d->http), http) : "off"),
              log_text("data_dir", d->config->data_dir));
@@ -767,12 +712,7 @@ static void close_all(struct daemon *d)
     budget_on_eviction(d->budget, NULL, NULL); /* The listeners outlive the node. */
     node_free(d->node);
     daemon_http_close(d->http);
-    rpc_server_close(d->rpc);
-    rpc_server_close(d->jobs);
-    if (d->local != NULL) {
-        unlink(rpc_server_address(d->local)->host);
-        rpc_server_close(d->local);
-    }
+    daemon_listeners_close(&d->listeners);
     links_close(d->links);
     admission_free(d->admission);
     daemon_keys_close(&d->keys);
