@@ -10,8 +10,8 @@
 /* Percentages of the limit. A table that doubles needs three times its size, so a leak can hit the
  * limit with a heap that is only a third full. */
 enum { LARGE = 25, HIGH_ENDS = 70, HIGH_BEGINS = 80, FULL = 90 };
-enum { STEP_US = 250000, STEP_KIB = 256 };
-/* An older request is a stream, which must not prevent a restart for as long as it is open. */
+enum { STEP_US = 250000, STEP_KIB = 256, REFUSALS_MAX = 3 };
+/* The longest time for which a request, or a series of overlapping ones, prevents a restart. */
 enum { REQUEST_US = 30000000 };
 
 static const char failure[] = "it exhausted its memory (limits.script_memory_bytes)";
@@ -47,19 +47,54 @@ void memory_pressure_on_error(struct app *app, const struct task *task, const ch
     }
 }
 
-/* The second case covers an app that catches its errors, or that has no memory to report them. */
-static bool looks_exhausted(const struct app *app)
+void memory_pressure_on_slice(const struct task *task)
 {
-    bool is_full = (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
-                   (app->memory.has_run_out && exceeds(app, FULL));
-    return is_full && !has_requests(app);
+    struct app *app = task->app;
+    if (app->memory.lacking_bytes > 0 && !serves_request(task)) {
+        app->pressure.lacking_bytes = app->memory.lacking_bytes;
+    }
+    app->memory.lacking_bytes = 0;
+}
+
+/* The second case covers an app that catches its errors, or that has no memory to report them. */
+static bool is_full(const struct app *app)
+{
+    return (app->pressure.has_lost_task && exceeds(app, LARGE)) ||
+           (app->memory.has_run_out && exceeds(app, FULL));
+}
+
+/* Returns true if the refused allocation still does not fit, and could be a table that doubles. */
+static bool cannot_grow(const struct app *app)
+{
+    size_t lacking = app->pressure.lacking_bytes, used = app->memory.used_bytes;
+    return lacking > 0 && lacking / 2 <= used && used + lacking > app->memory.limit_bytes;
+}
+
+/* Returns true if the heap is under pressure, and requests do not explain that. Memory that belongs
+ * to requests is released sooner or later, even on a node that is never without one. */
+static bool is_suspect(struct app *app)
+{
+    struct memory_pressure *p = &app->pressure;
+    bool has_pressure = is_full(app) || cannot_grow(app);
+    if (app->memory.used_bytes < p->excused_bytes / 4 * 3) {
+        p->excused_bytes = 0;
+    }
+    if (!has_pressure || !has_requests(app)) {
+        return has_pressure;
+    }
+    if (p->excused_bytes == 0) {
+        p->excused_bytes = app->memory.used_bytes;
+        p->excused_us = host_now_us(app->host);
+    }
+    return host_now_us(app->host) - p->excused_us >= REQUEST_US;
 }
 
 static void check_exhaustion(struct app *app)
 {
-    if (app->state == APP_RUNNING && app->kind != SCRIPT_APP_EVAL && looks_exhausted(app)) {
+    if (app->state == APP_RUNNING && app->kind != SCRIPT_APP_EVAL && is_suspect(app)) {
         lua_gc(app->main, LUA_GCCOLLECT); /* The data may have belonged to the task that failed. */
-        if (looks_exhausted(app)) {
+        app->pressure.refusals = cannot_grow(app) ? app->pressure.refusals + 1 : 0;
+        if (is_full(app) || app->pressure.refusals >= REFUSALS_MAX) {
             app->pressure.is_exhausted = true;
             app_mark_failed(app, failure, NULL);
             const struct log_field name = log_text("app", app->name);
@@ -70,6 +105,7 @@ static void check_exhaustion(struct app *app)
         }
     }
     app->pressure.has_lost_task = app->memory.has_run_out = false;
+    app->pressure.lacking_bytes = 0;
 }
 
 void memory_pressure_update(struct app *app)

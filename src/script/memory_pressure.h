@@ -6,6 +6,7 @@
 #define MK_SCRIPT_MEMORY_PRESSURE_H
 
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 
 struct app;
@@ -13,13 +14,19 @@ struct problems;
 struct task;
 
 struct memory_pressure {
-    bool has_lost_task; /* since the last update, a memory error has ended background work */
+    bool has_lost_task;   /* since the last update, a memory error has ended background work */
+    size_t lacking_bytes; /* allocation that background work was refused since then, or 0 */
+    uint32_t refusals;    /* consecutive ones for which the live data has left no room */
+    uint64_t excused_us;  /* since when requests have explained a full heap */
+    size_t excused_bytes; /* size of the heap at that time, or 0 */
     bool is_high, is_exhausted;
     uint64_t step_us; /* time of the next forced step of the collector */
 };
 
 /* Notes an uncaught error. task may be NULL. */
 void memory_pressure_on_error(struct app *app, const struct task *task, const char *message);
+/* Call this after each time slice of a task. */
+void memory_pressure_on_slice(const struct task *task);
 /* Call this after each run of the host. It may collect garbage. */
 void memory_pressure_update(struct app *app);
 void memory_pressure_check_health(const struct app *app, struct problems *out);

@@ -1,4 +1,5 @@
 -- An app whose live data fills its heap is restarted. Other memory errors leave it running.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -31,7 +32,7 @@ local function find_problem(c, code)
 end
 
 for _, way in ipairs { "local", "deployed" } do
-  for _, leak in ipairs { "chunks", "caught", "array" } do
+  for _, leak in ipairs { "chunks", "caught", "array", "caught_array" } do
     t.it(("a %s app with the leak '%s' is restarted"):format(way, leak), function()
       local c <close> = start(leak, way)
       c:run_for(1000)
@@ -64,9 +65,28 @@ end)
 
 t.it("a request cannot restart an app by leaving no room for its work", function()
   local c <close> = start "scratch"
-  t.eq(c:node(1):http("POST", "/hold").status, 200)
-  c:run_for(3000)
+  for _, pause_ms in ipairs { 31000, 3000 } do
+    t.eq(c:node(1):http("POST", "/hold").status, 200)
+    c:run_for(pause_ms)
+  end
   t.gt(#c:events { name = "error" }, 0)
+  t.eq(generation(c), 1)
+end)
+
+t.it("overlapping requests postpone a restart only for a while", function()
+  local c <close> = start "array"
+  c:run_until(function()
+    mk.task.spawn(function() c:node(1):http("POST", "/wait") end)
+    c:run_for(1000)
+    return generation(c) == 2
+  end, 55000)
+  c:run_for(4000)
+end)
+
+t.it("an app that handles oversized allocations is not restarted", function()
+  local c <close> = start "oversized"
+  t.eq(c:node(1):http("POST", "/keep", "15").status, 200)
+  c:run_for(3000)
   t.eq(generation(c), 1)
 end)
 

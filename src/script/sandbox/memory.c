@@ -46,6 +46,7 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
     if (block == NULL && new_size > 0) {
         m->has_run_out |= m->was_refused;
+        m->lacking_bytes = m->was_refused ? growth : m->lacking_bytes;
         m->was_refused = m->has_refusals = true;
         return NULL;
     }

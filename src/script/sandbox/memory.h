@@ -16,6 +16,7 @@ struct memory {
     uint64_t allocated_bytes; /* total of all allocations and growth; never decreases */
     bool was_refused;         /* the last request for more memory exceeded the limit */
     bool has_run_out;         /* so did its retry after the collection; the owner clears this */
+    size_t lacking_bytes;     /* growth that such a retry asked for; the owner clears this */
     bool has_refusals;        /* any request has been refused; the owner clears this */
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */

@@ -11,6 +11,7 @@
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
+#include "script/memory_pressure.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
@@ -413,6 +414,7 @@ void task_run(struct task *task)
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
     heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
+    memory_pressure_on_slice(task);
     warn_if_slow(task);
     if (status != LUA_YIELD || app->host->yield != YIELD_PREEMPT) {
         run_queue_end_burst(task);

@@ -14,6 +14,10 @@ function leaks.array()
   for i = 1, 5000 do kept[#kept + 1] = i end
 end
 
+function leaks.caught_array() pcall(leaks.array) end
+
+function leaks.oversized() pcall(string.rep, "x", 1 << 24) end
+
 function leaks.temporary()
   local list = {}
   while true do list = { list, ("x"):rep(90000) } end
@@ -35,6 +39,10 @@ mk.http.route("POST", "/keep", function(request)
   return { status = 200 }
 end)
 mk.http.route("POST", "/waste", leaks.temporary)
+mk.http.route("POST", "/wait", function()
+  mk.task.sleep(3000)
+  return { status = 200 }
+end)
 mk.http.route("POST", "/hold", function()
   local list = {}
   for i = 1, 28 do list[i] = ("x"):rep(100000) end
