@@ -14,6 +14,7 @@ local function start(config)
     if is_broken[node.id] then return { status = 502 } end
     posts = posts + 1
   end)
+  c:program("feed", { run_ms = 25000 })
   c:start()
   c:run_for(1000)
   t.ok(c:deploy("poster", "scripts/poster.lua", { config = config, trial_ms = 0 }))
@@ -24,8 +25,8 @@ local function count_posts() return posts end
 
 local function find_error()
   for _, node in ipairs(c:nodes()) do
-    for _, problem in ipairs(t.ok(node:status()).problems) do
-      if problem.code == "leader_work_failed" then return problem.cause end
+    for _, problem in ipairs(node:is_running() and t.ok(node:status()).problems or {}) do
+      if problem.code:find "^leader_work_" then return problem.cause end
     end
   end
 end
@@ -76,3 +77,63 @@ t.it("restarts in place and without a growing delay after occasional failures", 
     t.eq({ leader:term(), find_error() }, { term })
   end
 end, LONG)
+
+local function expect_error(is_expected, seconds)
+  for _ = 1, seconds do
+    t.eq(find_error() ~= nil, is_expected)
+    c:run_for(1000)
+  end
+end
+
+t.it("is an error and moves if every call of a slow timer fails", function()
+  local leader = start { timer_ms = 40000 }
+  is_broken[leader.id] = true
+  c:run_for(83000)
+  expect_error(true, 70)
+  c:run_for(20000)
+  t.eq({ posts, find_error() }, { 1 })
+end, LONG)
+
+for _, has_program in ipairs { false, true } do
+  t.it(("is no error if it works between regular failures (program: %s)"):format(has_program), function()
+    local term = start { has_program = has_program }:term()
+    for _ = 1, 4 do
+      if not has_program then c:inject { fault = "http_error", kind = "http" } end
+      expect_error(false, 25)
+    end
+    t.eq(c:leader():term(), term)
+  end, LONG)
+end
+
+t.it("steps down at the first failure, but pauses after all nodes have failed", function()
+  local term = start { on_error = "step_down", has_neighbor = true }:term()
+  is_broken = { true, true, true }
+  c:run_for(2500)
+  t.eq(c:leader():term() - term, 2, "elections")
+  c:run_for(10000)
+  expect_error(true, 60)
+  t.eq(c:leader():term() - term, 4, "elections")
+end, LONG)
+
+t.it("is an error whenever a node leads on which it has stopped", function()
+  local leader = start { on_error = "stop" }
+  is_broken[leader.id] = true
+  for _ = 1, 2 do
+    c:run_for(12000)
+    t.match(find_error(), "poster/post has stopped: .*rejected")
+    t.ok(c:transfer(leader.id % 3 + 1))
+    c:run_for(12000)
+    t.eq(find_error(), nil)
+    t.ok(c:transfer(leader.id))
+  end
+end)
+
+t.it("remains an error after a crash of the leader", function()
+  start()
+  is_broken = { true, true, true }
+  c:run_for(20000)
+  c:crash(c:leader().id)
+  c:wait_leader()
+  c:run_for(300)
+  expect_error(true, 15)
+end)

@@ -1,15 +1,14 @@
 -- Follows the leader-only work that keeps failing, reports it, and decides when another node should try it.
 --
--- A streak begins with a failure, and ends when a run has returned or has lasted long enough. Only the leader
--- has streaks. It sends them to its successor, so that the error and the delay between elections continue.
+-- A streak begins with a failure, and ends when a run has returned or has lasted long enough. The leader
+-- sends its streaks to the other nodes, so that the error and the delay between elections outlast it.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
+local stability = require "moonkeeper.job.stability"
 
-local PROBLEM, TOPIC, CALL_MS = "leader_work_failed", "moonkeeper.failing_work", 1000
+local TOPIC, CALL_MS, SHARE_MS = "moonkeeper.failing_work", 1000, 1000
 local ERROR_MS = 10000
--- A run has lasted long enough after twice the length of the run that failed, within these bounds.
-local STABLE_MIN_MS, STABLE_MAX_MS = 10000, 30000
 local FAILURES_PER_NODE = 3
 -- The pause after all candidates have failed, which then doubles.
 local PAUSE_MIN_MS, PAUSE_MAX_MS = 30000, 300000
@@ -18,9 +17,11 @@ local HANDOVER_MS = 15000
 
 local failing_work = {}
 
--- By "APP/NAME", { since_ms, stable_ms, is_down, error, failures }. `failures` counts those on this node.
+-- By "APP/NAME", { since_ms, worked_ms, stable_ms, is_down, error, failures }. `worked_ms` is the length of
+-- the last run, and `failures` counts those on this node.
 local streaks = {}
-local seen_ms = {} -- time of the last failure of each work that has been counted
+local counted = {} -- the last failed run of each work that has been counted
+local shared_ms -- when the streaks were last sent to all nodes, unless there were none
 -- `tried` is the set of the nodes that have failed in this round, and `due_ms` is the start of the next.
 local round = { tried = {}, pause_ms = 0 }
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
@@ -34,15 +35,22 @@ end
 
 local function end_streak(key)
   streaks[key] = nil
-  host.set_problem(PROBLEM, key, nil)
+  host.set_problem("leader_work_failed", key, nil)
+  host.set_problem("leader_work_stopped", key, nil)
   if not next(streaks) then round = { tried = {}, pause_ms = 0 } end
 end
 
 local function count_failure(key, work)
+  local required_ms = stability.required_ms(work, (streaks[key] or counted[key] or {}).worked_ms)
+  if not required_ms then end_streak(key) end
   local streak = streaks[key] or { since_ms = work.failed_ms, failures = 0 }
-  streaks[key], seen_ms[key] = streak, work.failed_ms
-  streak.failures = streak.failures + 1
-  streak.stable_ms = math.min(math.max(2 * work.failed_after_ms, STABLE_MIN_MS), STABLE_MAX_MS)
+  if not streaks[key] and required_ms and work.worked_ms >= stability.LONG_MS then
+    -- The run was mistaken for a recovery from the failure before it.
+    streak.since_ms, streak.failures = work.failed_ms - work.worked_ms, 1
+  end
+  streaks[key], counted[key] = streak, work
+  streak.failures, streak.worked_ms = streak.failures + 1, work.worked_ms
+  streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   streak.error = (host.app(work.app).last_error or "it was killed"):match "^[^\n]*"
 end
 
@@ -52,22 +60,26 @@ local function belongs_to_user(work)
   return work.path == "bundled:worker" or not work.path:find "^bundled:"
 end
 
-local function report(key, streak)
+local function report(key, streak, has_stopped)
   local cause = ("leader-only work %s keeps failing"):format(key)
   if obstacle then
     cause = ("%s, and stays on this node so as not to restart %s; make it a singleton"):format(cause,
       obstacle)
   end
-  host.set_problem(PROBLEM, key, streak.is_down and cause .. ": " .. streak.error or nil)
+  host.set_problem("leader_work_failed", key,
+    streak.is_down and not has_stopped and cause .. ": " .. streak.error or nil)
+  host.set_problem("leader_work_stopped", key, streak.is_down and has_stopped
+    and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil)
 end
 
 local function update_on_leader()
   local all, now_ms = index_work(), core.now_ms()
   active_ms, obstacle = now_ms, nil
-  for key in pairs(seen_ms) do seen_ms[key] = all[key] and seen_ms[key] end
+  for key in pairs(counted) do counted[key] = all[key] and counted[key] end
   for _, key in ipairs(names.sorted_keys(all)) do
     local work = all[key]
-    if work.failed_ms and work.failed_ms ~= seen_ms[key] then count_failure(key, work) end
+    local is_new = work.failed_ms and work.failed_ms ~= (counted[key] or {}).failed_ms
+    if is_new or work.has_stopped and not streaks[key] then count_failure(key, work) end
     if work.running_ms and not streaks[key] and belongs_to_user(work) then obstacle = obstacle or key end
   end
   for key, streak in pairs(streaks) do
@@ -76,63 +88,91 @@ local function update_on_leader()
       end_streak(key)
     else
       -- A run in progress may well succeed, so only a failure turns the streak into an error.
-      local is_waiting = streak.failures > 0 and not work.running_ms
+      local is_waiting = work.has_stopped or streak.failures > 0 and not work.running_ms
       streak.is_down = streak.is_down or is_waiting and now_ms - streak.since_ms >= ERROR_MS
-      report(key, streak)
+      report(key, streak, work.has_stopped)
     end
   end
 end
 
---- Updates the streaks and problems. Returns true while there are any.
-function failing_work.update(is_leader)
-  if is_leader then update_on_leader() end
-  for key in pairs(streaks) do
+local function to_message() return { streaks = streaks, round = round, now_ms = core.now_ms() } end
+
+local function share_streaks()
+  local is_due = shared_ms ~= nil -- The end of the last streak is sent at once.
+  if next(streaks) then is_due = not shared_ms or core.now_ms() - shared_ms >= SHARE_MS end
+  if not is_due then return end
+  shared_ms = next(streaks) and core.now_ms()
+  for _, member in ipairs(core.members()) do
+    if member.online and not member.is_self then
+      core.spawn(core.cluster_call, member.id, TOPIC, to_message(), CALL_MS)
+    end
+  end
+end
+
+--- Updates the streaks and problems, given core.status(). Returns true while there are any.
+function failing_work.update(status)
+  if status.leader_ready then
+    update_on_leader()
+    share_streaks()
+    return next(streaks) ~= nil
+  end
+  for key, streak in pairs(streaks) do
+    if (status.leader_id or core.info().id) == core.info().id then report(key, streak) end
     if core.now_ms() - active_ms > HANDOVER_MS then end_streak(key) end
   end
   return next(streaks) ~= nil
 end
 
---- Returns true if the work should move to a node for which is_untried() is true.
+--- Returns a reason if the work should move to a node for which is_untried() is true. The second result is
+--- true if its `on_error` is "step_down".
 function failing_work.wants_transfer()
-  if obstacle or round.due_ms and core.now_ms() < round.due_ms then return false end
+  if round.due_ms and core.now_ms() < round.due_ms then return nil end
   local all = index_work()
-  for key, streak in pairs(streaks) do
-    if streak.failures >= FAILURES_PER_NODE and all[key] and not all[key].running_ms then return true end
+  for _, key in ipairs(names.sorted_keys(streaks)) do
+    local streak, work = streaks[key], all[key]
+    if work and not work.running_ms and not work.has_stopped then
+      local is_due = streak.failures >= FAILURES_PER_NODE and not obstacle
+      if is_due or work.steps_down and streak.failures > 0 then
+        return ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error),
+          work.steps_down
+      end
+    end
   end
-  return false
 end
 
 function failing_work.is_untried(id) return not round.tried[id] end
 
---- Notes that no candidate remains. If none was available at all, there is no reason to pause.
+--- Notes that no candidate remains. If none was available at all, there is no reason to pause, unless the
+--- work asks this node to step down regardless.
 function failing_work.end_round()
-  if not next(round.tried) then return end
+  local is_alone, _, steps_down = not next(round.tried), failing_work.wants_transfer()
+  if is_alone and not steps_down then return end
   local pause_ms = math.min(math.max(2 * round.pause_ms, PAUSE_MIN_MS), PAUSE_MAX_MS)
   round = { tried = {}, pause_ms = pause_ms, due_ms = core.now_ms() + pause_ms }
+  if is_alone then core.request "step_down" end
 end
 
 --- Sends the streaks to a candidate, which counts as tried from now on. Returns true if it has that work.
 function failing_work.offer(id)
   round.tried[id], round.tried[core.info().id] = true, true
-  local message = { streaks = streaks, now_ms = core.now_ms(), tried = round.tried,
-    pause_ms = round.pause_ms }
-  return core.cluster_call(id, TOPIC, message, CALL_MS) == true
+  return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
 end
 
-local function accept_offer(message)
-  local all = index_work()
-  for key in pairs(message.streaks) do
-    if not all[key] then return false end
-  end
-  active_ms, round = core.now_ms(), { tried = message.tried, pause_ms = message.pause_ms }
-  for key, streak in pairs(message.streaks) do
-    streak.since_ms, streak.failures = streak.since_ms - message.now_ms + active_ms, 0
-    streaks[key] = streak
+-- Replaces this node's streaks with the leader's. Returns true if this node could run all of that work.
+local function receive(message)
+  if core.is_leader() then return false end
+  for key in pairs(streaks) do end_streak(key) end
+  local all, offset_ms, can_run = index_work(), core.now_ms() - message.now_ms, true
+  active_ms, obstacle, streaks, round = core.now_ms(), nil, message.streaks, message.round
+  round.due_ms = round.due_ms and round.due_ms + offset_ms
+  for key, streak in pairs(streaks) do
+    streak.since_ms, streak.failures = streak.since_ms + offset_ms, 0
+    can_run = can_run and all[key] ~= nil
   end
   host.notify()
-  return true
+  return can_run
 end
 
-core.handle(TOPIC, accept_offer)
+core.handle(TOPIC, receive)
 
 return failing_work

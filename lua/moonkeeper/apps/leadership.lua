@@ -210,7 +210,7 @@ end
 return function()
   local status = core.status()
   report_witness(status.leader_id)
-  local has_failing_work = failing_work.update(status.leader_ready)
+  local has_failing_work = failing_work.update(status)
   local delay_ms = status.leader_ready and step_as_leader(status) or nil
   if has_failing_work or witness_leads_ms then return POLL_MS end
   return delay_ms

@@ -606,6 +606,10 @@ function core.spawn_timer(...) end
 ---@return any ...
 function core.spawn_work(...) end
 
+-- stall_ms(owner) -> longest time for which none of its tasks or processes ran (src/script/api/task.c)
+---@return any ...
+function core.stall_ms(...) end
+
 -- start_daemon(fn, ...) -> Task. Like spawn_daemon, but the task starts even during a reload. Intended
 -- for tasks that look after a process or lease that the caller is already using.
 -- (src/script/api/task.c)

@@ -111,30 +111,35 @@ static int host_app(lua_State *L)
     return 1;
 }
 
-/* leader_work() -> {app, path, name, is_done, running_ms?, failed_ms?, failed_after_ms?} for each
- * enabled while_leader hook. A failure is listed only during the leadership in which it occurred. */
+/* leader_work() -> {app, path, name, is_done, steps_down, has_stopped, running_ms?, failed_ms?,
+ * worked_ms?, stall_ms?} for each while_leader hook that its script has not disabled. The last three
+ * describe a run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);
     const struct hook *hook;
     lua_newtable(L);
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind != HOOK_LEAD || hook->state != HOOK_ON ||
+        if (hook->kind != HOOK_LEAD || (hook->state != HOOK_ON && !hook->lead.has_stopped) ||
             hook->app->kind == SCRIPT_APP_EVAL) {
             continue;
         }
-        lua_createtable(L, 0, 7);
+        lua_createtable(L, 0, 10);
         set_text(L, "app", hook->app->name);
         set_text(L, "path", hook->app->path);
         set_text(L, "name", hook->name);
         set_bool(L, "is_done",
                  hook->lead.done_token != 0 && hook->lead.done_token == host->view.token);
+        set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN);
+        set_bool(L, "has_stopped", hook->lead.has_stopped);
         if (hook->call != NULL) {
             set_u64(L, "running_ms", (host_now_us(host) - hook->call_start_us) / 1000);
         }
-        if (hook->lead.failed_us != 0 && hook->lead.token == host->view.token) {
+        if (hook->lead.failed_us != 0 &&
+            (hook->lead.token == host->view.token || hook->lead.has_stopped)) {
             set_u64(L, "failed_ms", hook->lead.failed_us / 1000);
-            set_u64(L, "failed_after_ms", hook->lead.failed_after_us / 1000);
+            set_u64(L, "worked_ms", hook->lead.failed_after_us / 1000);
+            set_u64(L, "stall_ms", hook->lead.failed_stall_us / 1000);
         }
         lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
     }

@@ -579,6 +579,13 @@ static int core_blocked_ms(lua_State *L)
     return 1;
 }
 
+/* stall_ms(owner) -> longest time for which none of its tasks or processes ran */
+static int core_stall_ms(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)(check_task(L, 1)->stall_us / 1000));
+    return 1;
+}
+
 /* Task:done() -> boolean */
 static int task_done(lua_State *L)
 {
@@ -718,6 +725,7 @@ void api_task_add(lua_State *L)
         {"set_expiry", core_set_expiry},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
+        {"stall_ms", core_stall_ms},
         {"set_owner", core_set_owner},
         {"failed_by_descendant", core_failed_by_descendant},
         {"was_killed", core_was_killed},

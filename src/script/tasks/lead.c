@@ -229,6 +229,7 @@ void lead_schedule(struct hook *hook)
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     lead->start.fire = on_start;
+    lead->has_stopped &= hook->state != HOOK_ON;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
         hook->state != HOOK_ON || hook->app->phase > APP_PAUSED) {
         return;
@@ -276,18 +277,24 @@ static bool has_running_predecessor(const struct hook *hook)
 }
 
 /* The app manager decides whether another node should try (apps/failing_work.lua). */
+static void note_failure(struct hook *hook, uint64_t stall_us)
+{
+    struct lead *lead = &hook->lead;
+    lead->failed_us = host_now_us(hook->app->host);
+    lead->failed_after_us = lead->failed_us - hook->call_start_us;
+    lead->failed_stall_us = stall_us;
+    manager_notify(hook->app->host);
+}
+
 static void retry_later(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
-    lead->failed_us = host_now_us(host);
-    lead->failed_after_us = lead->failed_us - hook->call_start_us;
     if (lead->failed_after_us > LEAD_RETRY_MAX_US) {
         lead->retry_us = LEAD_RETRY_US;
     }
     deadline_set(&host->deadlines, &lead->start, lead->failed_us + lead->retry_us);
     lead->retry_us = min_u64(2 * lead->retry_us, LEAD_RETRY_MAX_US);
-    manager_notify(host);
 }
 
 void lead_dispatch(struct hook *hook)
@@ -311,6 +318,7 @@ void lead_dispatch(struct hook *hook)
     hook->call_start_us = host_now_us(host);
     if (!app_protect(hook->app, start_run, hook)) {
         hook->errors++;
+        note_failure(hook, 0);
         retry_later(hook);
     }
 }
@@ -330,17 +338,17 @@ void lead_on_finished(struct hook *hook, const struct task *task)
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
                (task->canceled == ERR_OK || task->failed_by_descendant)) {
-        switch (lead->on_error) {
-        case LEAD_RETRY:
-            retry_later(hook);
-            break;
-        case LEAD_STEP_DOWN:
+        note_failure(hook, task->stall_us);
+        /* The app manager paces the elections for the apps that it manages. */
+        bool is_managed = host->manager != NULL && hook->app->kind != SCRIPT_APP_EVAL;
+        if (lead->on_error == LEAD_STOP) {
+            hook->state = HOOK_OFF;
+            lead->has_stopped = true;
+        } else if (lead->on_error == LEAD_STEP_DOWN && !is_managed) {
             lead->done_token = lead->token;
             step_down(host);
-            break;
-        case LEAD_STOP:
-            hook->state = HOOK_OFF;
-            break;
+        } else {
+            retry_later(hook);
         }
     }
 }

@@ -49,8 +49,10 @@ struct lead {
     uint64_t run;        /* number of that run */
     uint64_t term;
     uint64_t retry_us;
-    uint64_t failed_us;       /* end of the last run that failed and is retried, or 0 */
+    uint64_t failed_us;       /* end of the last run that failed, or 0 */
     uint64_t failed_after_us; /* length of that run */
+    uint64_t failed_stall_us; /* stall_us of its task */
+    bool has_stopped;         /* LEAD_STOP has disabled the hook */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };

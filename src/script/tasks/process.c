@@ -30,6 +30,19 @@ bool process_is_dying_in(const struct script_host *host, uint64_t scope)
     return false;
 }
 
+bool process_exists_under(const struct task *ancestor)
+{
+    const struct process *p;
+    LIST_FOREACH (p, &ancestor->app->host->processes, link) {
+        for (const struct task *task = p->owner; task != NULL; task = task->parent) {
+            if (task == ancestor) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 static struct process *find_process(struct script_host *host, uint64_t id)
 {
     struct process *p;

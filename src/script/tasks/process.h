@@ -35,6 +35,8 @@ enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec);
 /* Returns true if a process in the scope has been killed but has not exited yet. */
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
+/* Returns true if the task or a descendant owns a process that has not been released. */
+bool process_exists_under(const struct task *ancestor);
 /* Records that the process has exited. */
 void process_mark_exited(struct script_host *host, uint64_t id);
 /* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */

@@ -283,7 +283,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
     task->kind = spec->kind;
-    task->created_us = host_now_us(app->host);
+    task->created_us = task->active_us = host_now_us(app->host);
     task->awaits_work =
         spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
     task->on_finish = spec->on_finish;

@@ -101,6 +101,8 @@ struct task {
 
     /* Waiting. */
     uint64_t waiting_since_us;
+    uint64_t active_us; /* when it or a descendant last ran */
+    uint64_t stall_us;  /* of an owner: the longest pause in which they had no process */
     enum task_wake wake;
     uint64_t ticket; /* ID of the current or last wait */
     struct deadline alarm;

@@ -15,6 +15,7 @@
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/failure.h"
+#include "script/tasks/process.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
@@ -389,6 +390,20 @@ static void warn_if_slow(struct task *task)
                fields, sizeof fields / sizeof *fields);
 }
 
+static void note_activity(struct task *task)
+{
+    enum { STALL_MIN_US = 1000000 }; /* Keeps the search for processes off the hot path. */
+    uint64_t now_us = host_now_us(task->app->host);
+    for (; task != NULL; task = task->parent) {
+        uint64_t gap_us = now_us - task->active_us;
+        if (task->is_owner && gap_us > STALL_MIN_US && gap_us > task->stall_us &&
+            !process_exists_under(task)) {
+            task->stall_us = gap_us;
+        }
+        task->active_us = now_us;
+    }
+}
+
 void task_run(struct task *task)
 {
     struct app *app = task->app;
@@ -409,6 +424,7 @@ void task_run(struct task *task)
     task->arguments = 0;
     int results = 0;
     observe_leader_work(task);
+    note_activity(task);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
     preempt_begin(task);
     int status = lua_resume(task->L, app->main, arguments, &results);

@@ -1,0 +1,18 @@
+-- Tells exclusive work that never gets anywhere from work that fails now and then.
+--
+-- A failed run is { worked_ms, stall_ms }: its length, and the longest time for which none of its tasks or
+-- programs ran. A short run is futile. A long one has done its job, unless it has mostly been waiting and has
+-- ended at the same point as the run before it, such as the first call of a timer or the first timeout.
+local stability = { LONG_MS = 10000 }
+
+local TOLERANCE_MS = 5000
+
+--- Returns the time that the next run must last to count as a recovery, or nil if this one was not futile.
+---@param previous_ms integer? Length of the previous failed run on any node.
+function stability.required_ms(run, previous_ms)
+  if run.worked_ms < stability.LONG_MS then return 2 * run.worked_ms end
+  local is_repetition = previous_ms and math.abs(run.worked_ms - previous_ms) < TOLERANCE_MS
+  if is_repetition and 2 * run.stall_ms > run.worked_ms then return run.worked_ms + TOLERANCE_MS end
+end
+
+return stability
