@@ -76,6 +76,19 @@ it("singleton", "attempts that last a few seconds do not hide an outage", functi
   expect_errors(work, 30000)
 end)
 
+for _, case in ipairs { { hang_ms = 2500, known_ms = 11500 }, { hang_ms = 30000, known_ms = 61500 } } do
+  it("singleton", ("hangs of %d ms are a continuous error"):format(case.hang_ms), function(work, c)
+    t.ok(c:propose("kv", "set", { key = "hang_ms", value = case.hang_ms }))
+    work:set_broken(1)
+    work:set_broken()
+    c:run_for(case.known_ms)
+    expect_errors(work, 70000)
+    t.ok(c:propose("kv", "delete", { key = "hang_ms" }))
+    c:run_for(2 * case.hang_ms + 15000)
+    t.eq(work:problems "error", "")
+  end)
+end
+
 it("singleton service worker", "a failed move returns the work", function(work, c, holder)
   for _, target in ipairs { others(holder) } do
     local starts = work:count_starts()

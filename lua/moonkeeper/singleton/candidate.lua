@@ -334,6 +334,7 @@ local function run_function(self, held, where)
       candidate.update(self)
     end })
     local _, failure = supervise(where, function()
+      held.task = core.current()
       self.fn(held)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)

@@ -5,6 +5,8 @@
 --   token       fencing token of the attempt
 --   at_ms       wall-clock time of the failure
 --   worked_ms   time for which the attempt had appeared to work
+--   stall_ms    see job.stability
+--   stable_ms   time for which the next attempt must last, if this one was futile
 --
 -- A node with a failure never takes the singleton from a holder. Only evidence of repair ends that: the work
 -- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
@@ -13,16 +15,18 @@
 -- Fields of the singleton:
 --
 --   unsaved_failure   this node's record until the view contains it; false for a pending deletion
+--   own_failure       this node's last record, even if it has been deleted
 --   reset_version     version of the operator's last reset, which voids all older records
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
+local stability = require "moonkeeper.job.stability"
 local stored = require "moonkeeper.job.stored"
 local summarize = require "moonkeeper.history.summarize"
 
 local WRITE_MS = 1000
 local AVOID_MS = 600000 -- how long a node comes last for a vacancy
-local STABLE_MIN_MS, STABLE_MAX_MS = 2000, 10000
+local STABLE_MIN_MS = 2000
 
 local failures = { RECENT_MS = 60000 } -- duration of the warning and of an increased backoff
 
@@ -53,24 +57,36 @@ function failures.penalty(self, node)
   return 0
 end
 
---- Describes the latest failure of any member after a log index. Returns nil if there is none.
-function failures.describe_latest(self, index)
-  local text
+-- Returns the latest failure of any member after a log index and its node, or nil.
+local function find_latest(self, index)
+  local latest, node
   for _, member in ipairs(core.members()) do
     local record, version = failures.get(self, member.id)
-    if record and version > index then
-      text, index = ("it has failed on %s: %s"):format(member.id, record.reason), version
-    end
+    if record and version > index then latest, node, index = record, member.id, version end
   end
-  return text
+  return latest, node
 end
 
---- Returns how long the work must stay up on this node to count as working. Work that has failed soon after
---- its start must clearly outlast that attempt.
+-- Returns the latest failure since the work was last stable, or an empty table.
+local function get_current(self) return find_latest(self, self.stable_token or keys.synced_index) or {} end
+
+--- Describes the latest failure of any member after a log index. Returns nil if there is none.
+function failures.describe_latest(self, index)
+  local record, node = find_latest(self, index)
+  return record and ("it has failed on %s: %s"):format(node, record.reason)
+end
+
+--- Returns how long the work must stay up on this node to count as working. It must clearly outlast a futile
+--- attempt on this node, and the one that it succeeds.
 function failures.stable_ms(self)
-  local worked_ms = stored.count((failures.get(self, me) or {}).worked_ms)
-  if worked_ms >= STABLE_MAX_MS then return STABLE_MIN_MS end
-  return math.max(STABLE_MIN_MS, 2 * worked_ms)
+  local own_ms = math.min(stored.count((failures.get(self, me) or {}).stable_ms), 2 * stability.LONG_MS)
+  return math.max(STABLE_MIN_MS, own_ms, stored.count(get_current(self).stable_ms))
+end
+
+--- Returns how long the attempt that was last found stable had in fact been hanging.
+function failures.hidden_ms(self)
+  local record = get_current(self)
+  return record.stable_ms and record.token == self.stable_token and stored.count(record.stall_ms) or 0
 end
 
 --- Makes one attempt to commit a pending change of this node's record.
@@ -85,8 +101,12 @@ end
 
 --- Records a failure of this node's attempt.
 function failures.add(self, held, reason)
-  self.unsaved_failure = { reason = summarize(reason), token = held.token, at_ms = core.wall_ms(),
-    worked_ms = math.floor(held.worked_ms or 0) }
+  local record = { reason = summarize(reason), token = held.token, at_ms = core.wall_ms(),
+    worked_ms = math.floor(held.worked_ms or 0), stall_ms = held.task and core.stall_ms(held.task) or 0 }
+  local previous, own = find_latest(self, 0) or {}, self.own_failure
+  if own and own.token > stored.count(previous.token) then previous = own end
+  record.stable_ms = stability.required_ms(record, stored.count(previous.worked_ms))
+  self.unsaved_failure, self.own_failure = record, record
   failures.save(self)
 end
 

@@ -5,7 +5,7 @@
 -- holder only during an outage. `self.outage` is nil or has these fields:
 --
 --   since_ms    start of the outage
---   index       log index after which failures belong to this outage
+--   hidden_ms   time before that for which the work turned out to have been hanging
 --   held_ms     when the singleton last had a holder
 --   cause       why the outage is not a planned one, or nil
 --   is_error    true while an error is reported
@@ -122,7 +122,7 @@ end
 local function find_problem(self, outage, progress, find_obstacle)
   local now_ms, working_ms = core.now_ms(), progress and progress.working_ms
   -- An attempt that appears to work neither raises the error nor clears it.
-  local is_long = now_ms - (working_ms or 0) - outage.since_ms >= DOWN_MS
+  local is_long = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms >= DOWN_MS
   if not progress then
     local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
     local is_due = now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
@@ -157,6 +157,7 @@ local function review(self, outage, find_obstacle)
   else
     local failure = failures.describe_latest(self, self.stable_token or keys.synced_index)
     outage.cause = failure or outage.cause
+    outage.hidden_ms = math.max(outage.hidden_ms or 0, failures.hidden_ms(self))
     -- Work that appears to be up is doubted only if an earlier attempt has failed.
     local is_up = progress and progress.working_ms and not failure
     local problem = not is_up and find_problem(self, outage, progress, find_obstacle)

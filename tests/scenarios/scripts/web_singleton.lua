@@ -2,6 +2,11 @@
 local mk = require "moonkeeper"
 
 mk.singleton("web", function(held)
+  local hang_ms = mk.kv.get "hang_ms"
+  if hang_ms then
+    mk.task.sleep(hang_ms)
+    return held:fail "timeout"
+  end
   local process = mk.exec.spawn { "web" }
   if process then process:wait() end
   held:fail "web has exited"
