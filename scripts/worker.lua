@@ -65,7 +65,7 @@ local settings = mk.config.declare {
 
 -- Attempts ----------------------------------------------------------------------------------------
 
--- Runs the worker until it exits. Returns { reason, output, has_started }.
+-- Runs the worker until it exits. Returns { reason, output, has_started, was_healthy }.
 local function run(worker, state, attempt)
   state:begin()
   local process, err = mk.job.spawn(worker, { tail_bytes = OUTPUT_BYTES, should_wait = function()
@@ -80,7 +80,8 @@ local function run(worker, state, attempt)
   mk.log.info("worker: started", { worker = worker.name, pid = process.pid, token = state.owner.token })
   state:write("running", { pid = process.pid })
   local status = process:wait(worker.well_after_ms)
-  if not status then
+  local was_healthy = not status
+  if was_healthy then
     state:forget_failures()
     state:write("running", { pid = process.pid })
     probation.finish(worker.name)
@@ -88,7 +89,8 @@ local function run(worker, state, attempt)
     status = process:wait()
     state.failures = 1
   end
-  return { reason = mk.job.describe_exit(status), output = process:tail(), has_started = true }
+  return { reason = mk.job.describe_exit(status), output = process:tail(), has_started = true,
+    was_healthy = was_healthy }
 end
 
 -- Runs one attempt. An attempt that is stopped gracefully does not count as a failure. Must be called in a
@@ -171,7 +173,7 @@ local function keep_running(worker, state)
   while true do
     local exit = assert(mk.task.spawn(run_attempt, worker, state):join())
     local wait_ms = handle_exit(worker, state, exit)
-    failover.retry(settings, worker, state, wait_ms)
+    failover.retry(settings, worker, state, wait_ms, exit.was_healthy)
   end
 end
 

@@ -51,7 +51,8 @@ local function publish()
     local node, token = keys.get(self.name, "holder")
     local failure = failures.get(self, core.info().id)
     list[i] = { name = self.name, state = candidate.state(self), holder = node, token = token,
-      moved_by = self.moved_by, is_idle = self.is_idle, is_fallback = self.is_fallback,
+      moved_by = self.moved_by, is_idle = self.is_idle,
+      is_fallback = self.is_fallback and self.outage ~= nil or nil, -- until a successor is stable
       failure = failure and { reason = failure.reason, token = failure.token },
       drain_failure = self.current and self.current.drain_failure }
   end
@@ -136,6 +137,7 @@ function Singleton:is_healthy() return self.healthy, not self.healthy and self.c
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
 function Singleton:set_idle(is_idle)
   self.is_idle = is_idle and true or nil
+  if is_idle then self.is_fallback = false end
   on_state()
 end
 

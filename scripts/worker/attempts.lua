@@ -8,6 +8,7 @@
 --   exits_total   all exits
 --   failed_on     set of the nodes that have given up on the worker since it was last healthy
 --   drained       draining nodes that the worker has left; see worker.handover
+--   tried         by node, the version of the drain during which the worker has failed there
 --   trial         version of the app on whose trial all of those exits occurred, if there is one
 --   order         version of the last order that an owner has carried out; see worker.orders
 local core = require "moonkeeper.core"
@@ -61,11 +62,11 @@ end
 function attempts.new(owner, prefix, worker)
   local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
     command = fingerprint(worker), argv = abbreviate(worker.argv), failures = 0, losses = 0, exits = 0,
-    exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {} }, Attempts)
+    exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {}, tried = {} }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
   self.exits_total, self.order = stored.count(record.exits_total), stored.count(record.order)
-  self.drained = handover.inherit(record)
+  self.drained, self.tried = handover.inherit(record), stored.table(record.tried)
   if record.command ~= self.command then return self end
   self.losses, self.exits = stored.count(record.losses), stored.count(record.exits)
   self.reason, self.output, self.trial = record.reason, record.output, record.trial
@@ -116,7 +117,8 @@ function Attempts:write(state, extra)
     command = self.command, argv = self.argv, order = self.order, trial = self.trial,
     failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
     reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects,
-    failed_on = next(self.failed_on) and self.failed_on, drained = next(self.drained) and self.drained }
+    failed_on = next(self.failed_on) and self.failed_on, drained = next(self.drained) and self.drained,
+    tried = next(self.drained) and next(self.tried) and self.tried }
   for name, value in pairs(extra or {}) do record[name] = value end
   while true do
     local results, err = owner.write { op = "set", key = self.key, value = record, if_version = self.version }

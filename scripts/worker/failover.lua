@@ -5,6 +5,8 @@
 -- `workers` has { reason, at_ms } for each worker that the node has given up on. The other fields repeat the
 -- latest entry. A key that release 0.2 has left behind has only those.
 local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
 
 local failover = {}
 
@@ -91,15 +93,36 @@ local function give_up(settings, worker, state)
   mk.log.warn("worker: cannot move to another node", { worker = worker.name, err = tostring(err) })
 end
 
+-- Gives a worker on the leader one attempt on each voter, and then returns it to the draining node that it
+-- has left. This completes or undoes the operator's transfer, so other leader-only work is no obstacle.
+local function continue_drain(worker, state, origin)
+  if state.failed_on[origin] or not nodes.is_fallback(origin) then return end
+  local version = nodes.drain_version(origin)
+  state.tried[me] = math.max(version, state.tried[me] or 0)
+  for _, member in ipairs(mk.cluster.members()) do
+    local id, can_lead = member.id, member.online and member.voter
+    if can_lead and (state.tried[id] or 0) < version and mk.job.is_eligible(worker, id) then
+      state.tried[id] = version -- Even a transfer that fails restarts the caller.
+      state:write "waiting"
+      state.owner.move(id)
+    end
+  end
+  local reason = ("worker %s has failed on %s: %s"):format(worker.name, me, state.reason)
+  if nodes.fail_drain(origin, reason) then state.owner.move(origin) end
+end
+
 -- Waits for wait_ms after an exit, unless the next attempt belongs on another node, which cancels the caller.
-function failover.retry(settings, worker, state, wait_ms)
+function failover.retry(settings, worker, state, wait_ms, was_healthy)
   local owner, limit = state.owner, worker.give_up_after
   -- Moving a sticky worker disturbs nothing else. Once it has had to move, it gets one attempt on each node,
   -- including the avoided ones, which may have been repaired.
   local is_roaming = owner.ticket ~= nil and next(state.failed_on) ~= nil
   -- Each successor of a planned move gets one attempt, unless the worker was failing before the move.
   local was_working = not is_roaming or next(state.drained) ~= nil
-  if was_working and owner.has_fallback() then owner.move(nil, state.reason) end
+  if not was_healthy and was_working and owner.has_fallback() then owner.move(nil, state.reason) end
+  if not was_healthy and not owner.ticket and not mk.job.is_draining() then
+    for _, origin in ipairs(names.sorted_keys(state.drained)) do continue_drain(worker, state, origin) end
+  end
   if limit > 0 and (state.failures >= limit or is_roaming and not state.failed_on[me]) then
     give_up(settings, worker, state)
     state.failures = 0

@@ -2,6 +2,7 @@
 -- workers that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
 local orders = require "worker.orders"
 local probe = require "worker.probe"
 local stored = require "moonkeeper.job.stored"
@@ -63,8 +64,8 @@ local function find_problem(worker, key, record, state)
     local is_down = state ~= "running" and mk.time.wall_ms() - stored.count(record.at_ms) >= ABSENT_MS
     return { severity = (is_down or stored.count(record.exits) > 1) and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),
-      remedy = ("See its output with moonkeeper kv get %s. If a deployment caused the failure, run "
-        .. "moonkeeper apps rollback %s"):format(key, mk.info().app) }
+      remedy = nodes.suggest_undrain(worker, ("See its output with moonkeeper kv get %s. If a deployment "
+        .. "caused the failure, run moonkeeper apps rollback %s"):format(key, mk.info().app)) }
   elseif state == "queued" then
     return { after_ms = ABSENT_MS,
       cause = ("worker %s is waiting for a process slot on %s"):format(name, record.node),

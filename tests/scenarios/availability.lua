@@ -100,12 +100,12 @@ it("singleton service worker", "a failed move returns the work", function(work, 
   end
 end)
 
-it("singleton service worker", "a failed drain returns the work, and succeeds after a repair",
+it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair",
   function(work, c, holder)
     local starts = work:count_starts()
     work:set_broken(others(holder))
     local _, err = c:drain(holder, 30000)
-    t.match(tostring(err), "remains on this node, because it has failed on n%d: ")
+    t.match(tostring(err), "remains on this node, because .* has failed on n%d: ")
     c:run_for(1000)
     t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 3 })
     _, err = c:drain(holder, 30000)
@@ -117,6 +117,22 @@ it("singleton service worker", "a failed drain returns the work, and succeeds af
     work:set_broken(others(holder))
     c:run_for(30000)
     t.eq(work:find_working(), nil, "a drained node takes nothing back")
+    t.match(work:problems("error", "remedy"), "moonkeeper undrain n" .. holder)
+  end)
+
+it("singleton service worker leader", "an incomplete drain takes work back late and after a restart",
+  function(work, c, holder)
+    t.err("timeout", c:drain(holder, 100))
+    c:run_for(15000)
+    c:crash(holder)
+    c:restart(holder)
+    c:run_for(5000)
+    t.ne(work:wait_working(1000), holder)
+    work:set_broken(others(holder))
+    work:wait_working(20000, holder)
+    local starts = work:count_starts()
+    c:run_for(15000)
+    t.eq({ work:count_starts(), work:problems "error" }, { starts, "" })
   end)
 
 it("service", "a slow planned stop or start is a warning", function(work, c)

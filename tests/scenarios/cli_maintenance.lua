@@ -54,7 +54,8 @@ t.it("drain reports its progress, and status shows who started it", function()
   local replies = {}
   for i = 1, 5 do replies[i] = status("n2", app(0, 0)) end
   for i = 6, 10 do replies[i] = status("n2", app(11, 3, "job x is running")) end
-  replies[11] = status("n2", app(11, 0))
+  for i = 11, 14 do replies[i] = status("n2", app(11, 0)) end
+  replies[15] = status("n2", app(12, 0))
   cli.replies["status n2"] = sequence(table.unpack(replies))
   cli:run "drain n2"
   cli.replies["status n2"] = status "n2"
@@ -69,11 +70,17 @@ $ drain n2
 ! draining n2 for 2 s; waiting because:
   job x is running
   app a has 2 more reasons to wait
+> whoami
+> propose kv set {if_version=11 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000003000
+    is_complete=true state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 n2 is drained and can be stopped. Afterward, run: moonkeeper undrain n2
 $ drain n2 --output=json
 > whoami
-> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000003000
+> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000004000
     state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+> whoami
+> propose kv set {if_version=13 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000004500
+    is_complete=true state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 print: {drained=true node=n2}
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
@@ -82,12 +89,12 @@ n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
 n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
 
 SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT
-node n2|draining<warn>|ops|2023-11-14T22:13:23Z|moonkeeper undrain n2
+node n2|draining<warn>|ops|2023-11-14T22:13:24Z|moonkeeper undrain n2
 
 cluster c: 3 of 3 nodes reachable, quorum is 2
 $ undrain n2
 > whoami
-> propose kv set {key=mk.control/node/n2/drain value={action=undrained n2 at_ms=1700000003500 user=ops}}
+> propose kv set {key=mk.control/node/n2/drain value={action=undrained n2 at_ms=1700000005250 user=ops}}
     {id=ID timeout_ms=5000}
 n2 takes work again
 $ undrain n2

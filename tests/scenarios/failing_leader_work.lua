@@ -137,3 +137,11 @@ t.it("remains an error after a crash of the leader", function()
   c:run_for(300)
   expect_error(true, 15)
 end)
+
+t.it("returns to a node whose drain is not complete", function()
+  local leader = start()
+  for id = 1, 3 do is_broken[id] = id ~= leader.id end
+  t.err("timeout", c:drain(leader.id, 0))
+  c:run_for(25000)
+  t.eq({ c:leader().id, find_error() }, { leader.id })
+end)

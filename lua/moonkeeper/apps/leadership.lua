@@ -2,6 +2,7 @@
 -- has failed. The successor is never draining, and in the second case it must run a strict superset of this
 -- node's apps, so transfers cannot form a cycle. It also moves leader-only work that keeps failing, at the
 -- pace that failing_work.lua sets. A witness hands over to any other kind of voter, and is never a successor.
+-- Only work that fails on all other nodes brings the leadership back to a node whose drain is not complete.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.failing_work"
 local host = require "moonkeeper.apps.host"
@@ -13,10 +14,12 @@ local nodes = require "moonkeeper.job.nodes"
 local CONFIRM_MS = 2000
 local CHECK_MAX_MS = 30000
 local DRAIN_RETRY_MS = 1000
+local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local POLL_MS = 250
 local WITNESS_ERROR_MS = 10000
 
 local situation, backoff
+local drain_failure -- { version, reason, at_ms } if this node has agreed to lead despite its drain
 local witness_leads_ms -- since when this node has been both a witness and the leader
 
 local function is_healthy(status, may_lack_apps)
@@ -112,6 +115,22 @@ local function transfer_for_drain()
   transfer(successor, false)
 end
 
+local function accept_drain_failure(reason)
+  if not nodes.is_fallback() or nodes.is_witness() or core.is_node_stopping() then return false end
+  if drain_failure and core.now_ms() - drain_failure.at_ms < RETURN_MS then return false end
+  drain_failure = { version = nodes.drain_version(), reason = tostring(reason), at_ms = core.now_ms() }
+  return true
+end
+
+-- The subject tells `moonkeeper drain` which command has failed. The next command tries again.
+local function report_drain_failure(is_leader)
+  if not drain_failure then return end
+  local is_current = drain_failure.version == nodes.drain_version()
+  host.set_problem("drain_failed", tostring(drain_failure.version), is_current and is_leader
+    and "the leadership remains on this node, because " .. drain_failure.reason or nil)
+  if not is_current then drain_failure = nil end
+end
+
 -- No leader-only work runs in the meantime, so even a rollout or a drain of the successor is no reason to
 -- wait.
 local function transfer_from_witness()
@@ -154,7 +173,7 @@ local function transfer_if_needed()
   transfer(successor, has_failed_app(deployed))
 end
 
-local function transfer_failing_work()
+local function transfer_failing_work(reason)
   local deployed, own = fetch_settled_deployments(), core.request "status"
   if not deployed or not own then return end
   local ours = running_apps(own, deployed)
@@ -164,6 +183,10 @@ local function transfer_failing_work()
     end
     return failing_work.is_untried(id) and 1 or 0
   end)
+  for _, member in ipairs(core.members()) do
+    local is_wanted = member.voter and not member.is_self and failing_work.is_untried(member.id)
+    if not successor and is_wanted and nodes.fail_drain(member.id, reason) then successor = member.id end
+  end
   if not successor then return failing_work.end_round() end
   -- A retry may have begun while the voters were asked.
   if not (failing_work.wants_transfer() and failing_work.offer(successor) and core.is_leader()) then
@@ -186,16 +209,18 @@ local function describe_situation(term)
 end
 
 nodes.watch(host.notify)
+core.handle(nodes.DRAIN_TOPIC, accept_drain_failure)
 
 local function step_as_leader(status)
   if nodes.is_witness() then
     transfer_from_witness()
     return POLL_MS
-  elseif nodes.is_draining() then
+  elseif nodes.is_draining() and not drain_failure then
     transfer_for_drain()
     return DRAIN_RETRY_MS
   end
-  if failing_work.wants_transfer() then transfer_failing_work() end
+  local reason = failing_work.wants_transfer()
+  if reason then transfer_failing_work(reason) end
   local current = describe_situation(status.term)
   if current ~= situation then
     situation, backoff = current, loop.backoff(CHECK_MAX_MS)
@@ -210,6 +235,7 @@ end
 return function()
   local status = core.status()
   report_witness(status.leader_id)
+  report_drain_failure(status.leader_ready)
   local has_failing_work = failing_work.update(status)
   local delay_ms = status.leader_ready and step_as_leader(status) or nil
   if has_failing_work or witness_leads_ms then return POLL_MS end

@@ -1,5 +1,5 @@
 -- moonkeeper drain: moves all work away from a node and waits until the node can be stopped. The command
--- only writes a control record and watches; the nodes move the work, so interrupting the command is harmless.
+-- only writes control records and watches; the nodes move the work, so interrupting the command is harmless.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.job.drain"
@@ -56,7 +56,7 @@ end
 -- Returns nil when the node can be stopped, or the remaining reasons to wait at the deadline.
 local function wait(id, version, deadline_ms)
   local check, started_ms = drain.new_check(version), cli.now_ms()
-  local shown, shown_ms = nil, started_ms
+  local shown, shown_ms, completion = nil, started_ms, nil
   while true do
     local reasons, has_failed = find_obstacles(id, check)
     if has_failed then
@@ -64,7 +64,14 @@ local function wait(id, version, deadline_ms)
         ("repair that host and repeat the command, or run moonkeeper undrain %s"):format(id))
     end
     local now_ms = cli.now_ms()
-    if #reasons == 0 then return nil end
+    if #reasons == 0 then
+      if completion then return nil end
+      -- After a conflict, the next check follows the other command's record, or notices the undrain.
+      completion = control.set("node", id .. "/drain", drain.completion(id), version)
+      version = completion or select(2, control.get("node", id .. "/drain")) or version
+      check:advance(version)
+      deadline_ms, shown_ms = math.max(deadline_ms, now_ms - started_ms + drain.COMPLETION_MS), now_ms
+    end
     local text = format_reasons(reasons)
     if now_ms - started_ms >= deadline_ms and not check:is_confirming() then return text end
     if now_ms - shown_ms >= (text == shown and REMINDER_MS or PROGRESS_MS) then

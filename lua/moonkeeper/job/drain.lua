@@ -1,6 +1,6 @@
 -- Decides from the status replies of all members whether a draining node can be stopped. The module performs
 -- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
-local drain = {}
+local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
 -- A singleton has moved only if its new holder keeps it for this long. The time covers a function that fails
 -- at its start.
@@ -14,6 +14,14 @@ function drain.record(id, is_draining)
   if not is_draining then return { action = "undrained " .. id } end
   return { state = "draining", subject = "node " .. id, action = "started to drain " .. id,
     undo = "undrain " .. id }
+end
+
+--- Returns the record after which the node takes no work back. It must replace the first one once a check has
+--- found no obstacle, and then be checked in turn, because work may have returned in between.
+function drain.completion(id)
+  local record = drain.record(id, true)
+  record.action, record.is_complete = "drained " .. id, true
+  return record
 end
 
 local function add(reasons, format, ...) reasons[#reasons + 1] = format:format(...) end
@@ -141,6 +149,9 @@ function Check:is_confirming() return self.clear_ms ~= nil end
 --- Discards a partial confirmation. Must be called if the state of the cluster cannot be read.
 function Check:reset() self.clear_ms = nil end
 
+--- Continues with the version of the completion record.
+function Check:advance(version) self.version, self.clear_ms = version, nil end
+
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
 ---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
 --- draining nodes, and `apps` is the result of the query "list" of mk.apps.
@@ -158,6 +169,9 @@ function Check:find_obstacles(cluster, node, now_ms)
   end
   check_leadership(reasons, cluster, node)
   for _, problem in ipairs(status.problems) do
+    if problem.code == "drain_failed" and tonumber(problem.subject) >= self.version then
+      return { problem.cause }, true
+    end
     if IS_STARTING[problem.code] then add(reasons, "%s is still starting: %s", node.id, problem.cause) end
   end
   for _, app in ipairs(status.apps) do

@@ -1,7 +1,7 @@
 -- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
 --
 --   mk.control/node/ID/labels         { labels = { ... } }
---   mk.control/node/ID/drain          { state = "draining" }
+--   mk.control/node/ID/drain          { state = "draining", is_complete }
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which job.accounts writes
 local controls = require "moonkeeper.job.controls"
@@ -11,8 +11,9 @@ local task = require "moonkeeper.task"
 
 local REPORT_MS = 100 -- interval at which a draining node updates its report
 local REASONS_MAX = 20 -- reasons in the report of one app
+local CALL_MS = 1000
 
-local nodes = {}
+local nodes = { DRAIN_TOPIC = "moonkeeper.drain_failed" }
 
 local NAMES = { type = "table", min = 1, unique = true, items = { type = "string", min = 1 } }
 nodes.FIELDS = { nodes = NAMES, labels = NAMES }
@@ -20,6 +21,7 @@ nodes.FIELDS = { nodes = NAMES, labels = NAMES }
 local me = core.info().id
 local labels = {} -- list of labels by node ID
 local drains = {} -- version of the drain record by node ID, for the nodes that are draining
+local is_drained = {} -- set of the draining nodes that the operator has been told to be safe to stop
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
 local listeners, is_watching, is_synced = {}, false, false
@@ -36,6 +38,7 @@ local function apply(name, record, version)
     labels[node] = record and type(record.labels) == "table" and record.labels or nil
   elseif field == "drain" then
     drains[node] = record and record.state and version or nil
+    is_drained[node] = drains[node] and record.is_complete
   elseif field == "witness" then
     witnesses[node] = record and record.state and true or nil
   end
@@ -80,6 +83,14 @@ function nodes.is_witness(node) return witnesses[node or me] == true end
 -- Returns the log index of the latest command to drain the node, or nil if it is not draining.
 function nodes.drain_version(node) return drains[node or me] end
 
+-- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.
+function nodes.is_fallback(node) return nodes.is_draining(node) and not is_drained[node or me] end
+
+-- Asks such a node to keep the leadership, which the caller then transfers. Returns true if it agrees.
+function nodes.fail_drain(node, reason)
+  return nodes.is_fallback(node) and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
+end
+
 function nodes.account_record(node, user) return ("%s/account=%s"):format(node, user) end
 
 function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end
@@ -111,6 +122,16 @@ end
 function nodes.is_eligible(spec, node)
   require_view()
   return is_synced and not drains[node or me] and nodes.allows(spec, node)
+end
+
+-- Extends the remedy for work that is down if a draining node could run it.
+function nodes.suggest_undrain(spec, remedy)
+  for _, member in ipairs(core.members()) do
+    if drains[member.id] and nodes.allows(spec, member.id) then
+      return ("Run moonkeeper undrain %s if that host is usable. %s"):format(member.id, remedy)
+    end
+  end
+  return remedy
 end
 
 -- ---- drain report --------------------------------------------------------------------------------

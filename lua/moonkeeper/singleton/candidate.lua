@@ -11,8 +11,8 @@
 --   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
 --   standby     ready
 --
--- A draining node that has released the singleton remains its fallback until a successor is stable. It takes
--- the singleton back if no other node is left to try.
+-- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
+-- node is left to try.
 --
 -- Only the conditional write in campaign() and the lease make the holder exclusive. All other rules decide
 -- placement, and are based on views that may be out of date.
@@ -151,7 +151,9 @@ function candidate.update(self)
   track_holder(self)
   failures.update(self)
   if has_check_detected_failure(self) then failures.clear(self) end
-  if self.is_idle or not nodes.is_draining() then self.is_fallback = nil end
+  -- A singleton that has never had a holder is new work.
+  self.is_fallback = nodes.is_fallback() and not self.is_idle
+    and (self.last_holder or failures.describe_latest(self, 0)) ~= nil
   -- The node was healthy when its app restarted, so one check is enough to continue.
   if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
   local held, last = self.current, self.last_holder
@@ -295,7 +297,6 @@ end
 -- then, and a node that is shutting down exits right after the revocation.
 local function before_release(self, held)
   local lease = held.lease
-  self.is_fallback = nodes.is_draining() or nil
   record_failure(self, held)
   if held.failure ~= nil or not lease.stop_error then return end
   held.is_recorded = true

@@ -23,8 +23,7 @@ local POLL_MS = 250
 -- checks.
 local NO_HOLDER_MS = 3000
 local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
-local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels, and undrain any "
-  .. "node that has finished its maintenance"
+local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels"
 local CONFIRM_MS = 1000
 
 local outages = {}
@@ -150,7 +149,7 @@ local function review(self, outage, find_obstacle)
   if node then outage.held_ms = core.now_ms() end
   if node and not progress then return nil end -- The node itself reports an unreachable member.
   if progress and progress.is_stable then
-    self.outage, self.stable_token, self.is_fallback = nil, token, nil
+    self.outage, self.stable_token = nil, token
     if node == me then failures.clear(self) end
   elseif self.is_idle then
     self.outage = nil
@@ -163,6 +162,7 @@ local function review(self, outage, find_obstacle)
     local problem = not is_up and find_problem(self, outage, progress, find_obstacle)
     if problem and node and node ~= me and is_lagging() then return nil end
     outage.is_error = problem and problem.severity ~= "warning"
+    if outage.is_error then problem.remedy = nodes.suggest_undrain(self, problem.remedy) end
     return problem
   end
 end

@@ -50,10 +50,16 @@ function maintenance.drain(c, id, timeout_ms)
   c:node(id).is_drained = true
   local written, err = set(c, "node", name .. "/drain", drain.record(name, true))
   if not written then return nil, err end
-  local check = drain.new_check(written.version)
+  local check, completion = drain.new_check(written.version), nil
   while true do
     local reasons, has_failed = find_obstacles(c, name, check)
-    if #reasons == 0 then return true end
+    if #reasons == 0 then
+      if completion then return true end
+      completion, err = set(c, "node", name .. "/drain", drain.completion(name))
+      if not completion then return nil, err end
+      check:advance(completion.version)
+      until_ms = math.max(until_ms, core.now_ms() + drain.COMPLETION_MS)
+    end
     if has_failed then return nil, core.error("rejected", reasons[1]) end
     if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
     core.sleep(POLL_MS)

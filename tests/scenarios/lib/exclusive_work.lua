@@ -8,6 +8,8 @@ local KINDS = {
   singleton = { name = "web", script = "tests/scenarios/scripts/web_singleton.lua", mock = "web" },
   worker = { name = "worker/web", script = "bundled:worker", mock = "web", list = "workers",
     entry = { name = "web", argv = { "web" }, sticky = true } },
+  leader = { script = "bundled:worker", mock = "web", list = "workers",
+    entry = { name = "web", argv = { "web" } } },
   vip = { name = "vip/" .. ADDRESS, script = "bundled:vip", mock = URL, part = ADDRESS, list = "addresses",
     entry = { address = ADDRESS .. "/24", interface = "eth0", check = { http = URL }, prefer = { "n1" } } },
   service = { name = "service/web", script = "bundled:service", mock = URL, part = UNIT, list = "services",
@@ -56,12 +58,12 @@ function Work:set_broken(...)
   end
 end
 
--- Returns the causes of the problems of all nodes that have a severity, one per line.
-function Work:problems(severity)
+-- Returns the causes, or another field, of the problems of all nodes that have a severity, one per line.
+function Work:problems(severity, field)
   local causes = {}
   for id = 1, 3 do
     for _, problem in ipairs(t.ok(self.c:node(id):status()).problems) do
-      if problem.severity == severity then causes[#causes + 1] = problem.cause end
+      if problem.severity == severity then causes[#causes + 1] = problem[field or "cause"] end
     end
   end
   return table.concat(causes, "\n")
