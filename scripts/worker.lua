@@ -193,7 +193,10 @@ local function supervise(owner, worker)
   local order, was_stopped = orders.fetch(worker.name), false
   while true do
     local task = mk.task.spawn(obey, worker, state, order, was_stopped)
-    orders.wait_change(worker.name, order)
+    orders.wait_change(worker.name, order, function()
+      state:accept_order(state.order)
+      return not roster.has_attempt(worker.name) -- A reset ends a delay, but never a process.
+    end)
     task:cancel "an operator has given a new order"
     core.wait_task(task)
     roster.wait_stopped(worker.name)

@@ -9,6 +9,7 @@ local orders = {}
 local prefix
 local stopped = {} -- names of the workers that this node has seen an operator stop
 local changes = {} -- events by worker name
+local is_reset = {} -- names of the workers whose singleton has been reset since their order was fetched
 local observers = {} -- functions by worker name
 
 local function is_stop(record) return type(record) == "table" and record.state == "stopped" end
@@ -20,6 +21,14 @@ function orders.start(key_prefix)
     stopped[name] = is_stop(record) or nil
     if changes[name] then changes[name]:set() end
     if observers[name] then observers[name](stopped[name] ~= nil) end
+  end)
+  local is_synced = false
+  mk.job.watch_controls("singleton/" .. key_prefix, function(key, record)
+    local name = is_synced and record and record.reset and key:match "^(.*)/reset$"
+    is_synced = is_synced or not key
+    if not changes[name] then return end
+    is_reset[name] = true
+    changes[name]:set()
   end)
 end
 
@@ -44,17 +53,19 @@ function orders.fetch(name)
   changes[name] = changes[name] or mk.task.event()
   while true do
     changes[name]:clear()
+    is_reset[name] = nil
     local record, version = mk.kv.get(mk.job.control_key("worker", prefix .. name))
     if type(version) ~= "table" then return { version = version or 0, is_stopped = is_stop(record) } end
     mk.task.sleep(RETRY_MS)
   end
 end
 
--- Waits until the order that fetch() last returned has been replaced.
-function orders.wait_change(name, order)
+-- Waits until the order that fetch() last returned has been replaced, or until on_reset(), which is called
+-- after `moonkeeper singletons reset`, returns true.
+function orders.wait_change(name, order, on_reset)
   repeat
     changes[name]:wait()
-  until orders.fetch(name).version ~= order.version
+  until is_reset[name] and on_reset() or orders.fetch(name).version ~= order.version
 end
 
 return orders

@@ -184,3 +184,17 @@ it("worker", "a restart does not wait for other work to stop", function(work, c,
   local runs = c:programs "web"
   t.le(runs[#runs].started_ms - runs[#runs - 1].ended_ms, 500)
 end)
+
+it("worker", "a reset ends its backoff, but does not restart it", function(work, c)
+  work:deploy { restart_ms = 60000 }
+  work:set_broken(1, 2, 3)
+  c:run_for(3000)
+  work:set_broken()
+  t.eq(work:find_working(), nil)
+  work:reset()
+  work:wait_working(1000)
+  local starts = work:count_starts()
+  work:reset()
+  c:run_for(2000)
+  t.eq(work:count_starts(), starts)
+end)

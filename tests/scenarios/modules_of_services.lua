@@ -303,7 +303,7 @@ true
 ]=])
 
 check("worker.orders", "ignores a notification of an order that it has already fetched", [=[
-> node.job = { control_key = mk.job.control_key, watch_controls = function(_, fn) notify = fn end }
+> node.job = { control_key = mk.job.control_key, watch_controls = function(_, fn) notify = notify or fn end }
 >> m.start "p"
 >> order = m.fetch "w"
 >> function is_replaced()
