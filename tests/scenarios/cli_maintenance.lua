@@ -383,3 +383,20 @@ t.it("drain waits for a rollout, and also if it cannot tell whether there is one
   cli:run("drain n2 --deadline=0", "drain n2 --deadline=0")
   t.match(table.concat(cli.out.parts), "app a is being rolled out.*cannot read the state of the cluster")
 end)
+
+t.it("members remove keeps the last voter that is not a witness", function()
+  local cli, key = new_cli(), "mk.control/node/n2/witness"
+  cli.records[key] = { key = key, value = { state = "witness" } }
+  cli.replies.members = { { id = "n1", voter = true }, { id = "n2", voter = true }, { id = "n3" } }
+  cli.replies.members_remove = { { id = "n1", voter = true } }
+  cli:run("members remove n1", "members remove n2 --output=simple")
+  cli:expect [[
+$ members remove n1
+error (rejected): cannot remove n1: only witnesses would remain
+  try: add another member, or run moonkeeper witness remove first
+exit 1
+$ members remove n2 --output=simple
+> members_remove n2 5000
+n1
+]]
+end)

@@ -9,8 +9,9 @@ local CONFIG = { workers = { { name = "bound", argv = { "bound" } }, { name = "s
 
 local c
 
-local function set_witness(state)
-  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = state } }))
+local function set_witness(state, id)
+  local key = ("mk.control/node/n%d/witness"):format(id or WITNESS)
+  t.ok(c:propose("kv", "set", { key = key, value = { state = state } }))
 end
 
 local function wait_for_work_on(id)
@@ -105,4 +106,21 @@ t.it("holds no singleton of a local app", function()
   t.eq(c:programs "own", {})
   set_witness(nil)
   c:run_until(function() return c:programs "own"[1] end, 10000)
+end)
+
+t.it("starts no leader-only work of a local app, even right after a restart", function()
+  c:close()
+  c = t.cluster { scripts = { "scripts/leaker.lua" }, config = { leak = "none" } }
+  c:program "beat"
+  c:start()
+  c:run_for(2000)
+  for id = 1, 3 do set_witness("witness", id) end
+  c:run_for(1000)
+  local starts = #c:programs()
+  for id = 1, 3 do c:crash(id, { host = true }) end
+  c:start()
+  c:run_for(5000)
+  t.eq(#c:programs(), starts)
+  set_witness(nil, c:leader().id)
+  c:run_until(function() return #c:programs() > starts end, 1000)
 end)

@@ -5,7 +5,7 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local nodes = require "moonkeeper.job.nodes"
 
-local CRASHES_FILE = ".mk-app-crashes"
+local CRASHES_FILE, WITNESS_FILE = ".mk-app-crashes", ".mk-witness"
 local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
 
 local desired = {} -- Result of the "list" query.
@@ -13,7 +13,9 @@ local deployments_seen = 0
 local instances = {} -- Apps with a running control loop, indexed by name.
 local participants = {} -- Indexed like instances.
 local has_started = false
-local was_witness = false -- according to the view, when the apps were last read
+-- A restarted node can become the leader before it has read its role, so the role is also kept in a file.
+local has_witness_file -- nil until it has been read
+local was_witness -- according to the view, when the apps were last read
 
 -- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
 -- The delay keeps the cluster available long enough for a rollback to be committed.
@@ -52,15 +54,26 @@ end
 local function update_role()
   local key = controls.key("node", core.info().id .. "/witness")
   local item = core.request("query", "kv", "get", { key = key }, { read = "local" })
-  if item then host.set_witness(type(item.value) == "table" and item.value.state) end
-  return item ~= nil
+  if not item then return false end
+  local is_witness = type(item.value) == "table" and item.value.state ~= nil
+  host.set_witness(is_witness)
+  if is_witness ~= has_witness_file and core.fs.write(WITNESS_FILE, tostring(is_witness)) then
+    has_witness_file = is_witness
+  end
+  return true
 end
 
 return function()
+  if has_witness_file == nil then
+    has_witness_file = core.fs.read(WITNESS_FILE) == "true"
+    was_witness = has_witness_file
+    host.set_witness(was_witness)
+  end
   local deployments, is_witness = host.state().deployments, nodes.is_witness()
-  if deployments ~= deployments_seen or deployments > 0 and is_witness ~= was_witness then
+  if deployments ~= deployments_seen or is_witness ~= was_witness then
     -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
-    local apps = core.request("query", "mk.apps", "list")
+    local apps, err = core.request("query", "mk.apps", "list")
+    if err and err.reason == "unknown_machine" then apps = {} end
     if not apps then return loop.RETRY_MS end
     if not update_role() then return loop.RETRY_MS end
     if host.state().event_history then require "moonkeeper.history.deployments"(apps) end

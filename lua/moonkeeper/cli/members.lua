@@ -1,5 +1,6 @@
 -- moonkeeper members: lists and changes cluster membership.
 local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
 local token = require "moonkeeper.cli.token"
 
 local MINUTE_MS = 60000
@@ -53,7 +54,24 @@ local function count_roles(members)
   return voters, learners
 end
 
+-- The reads are local and may fail, so that they never keep an operator from repairing a cluster.
+local function is_last_server(id)
+  local records, servers, has_witness = control.try_list("node", "local") or {}, {}, false
+  for _, member in ipairs(next(records) and cli.request "members" or {}) do
+    if (records[member.id .. "/witness"] or {}).state then
+      has_witness = true
+    elseif member.voter then
+      servers[#servers + 1] = member.id
+    end
+  end
+  return has_witness and #servers == 1 and servers[1] == id
+end
+
 local function remove(id)
+  if is_last_server(id) then
+    cli.fail("rejected", ("cannot remove %s: only witnesses would remain"):format(id),
+      "add another member, or run moonkeeper witness remove first")
+  end
   local members, err = cli.request("members_remove", id, cli.timeout_ms())
   if err then
     local exit_code = cli.report(err)

@@ -319,10 +319,18 @@ static int host_mark_caught_up(lua_State *L)
     return 0;
 }
 
-/* set_witness(is_witness): makes state().deployed_apps false, or restores the node's setting */
+/* set_witness(is_witness): makes state().deployed_apps false and keeps leader-only work from
+ * starting, or undoes that */
 static int host_set_witness(lua_State *L)
 {
-    atomic_store(&get_host(L)->manager->is_witness, lua_toboolean(L, 1) != 0);
+    struct script_host *host = get_host(L);
+    bool was_witness = atomic_exchange(&host->manager->is_witness, lua_toboolean(L, 1) != 0);
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (was_witness && hook->kind == HOOK_LEAD) {
+            lead_schedule(hook);
+        }
+    }
     return 0;
 }
 

@@ -297,12 +297,17 @@ static void retry_later(struct hook *hook)
     lead->retry_us = min_u64(2 * lead->retry_us, LEAD_RETRY_MAX_US);
 }
 
+static bool is_witness(const struct script_host *host)
+{
+    return host->manager != NULL && atomic_load(&host->manager->is_witness);
+}
+
 void lead_dispatch(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
-        deadline_is_set(&lead->start) || has_running_predecessor(hook) ||
+        deadline_is_set(&lead->start) || has_running_predecessor(hook) || is_witness(host) ||
         !settle_ended_runs(host)) {
         return;
     }
