@@ -9,7 +9,6 @@
 --   service.guards      drop-in files that let a unit start only on the holder
 --   service.orders      the orders of `moonkeeper services`
 --   service.rollout     validating a deployment, and undoing a rejected one
---   service.shutdown    stopping the units before a shutdown ends the quorum
 --   service.interface   commands that change and announce addresses
 --   service.address     parsing of IPv4 and IPv6 addresses
 --   service.monitor     health problems and metrics

@@ -13,7 +13,7 @@ local nodes = require "moonkeeper.job.nodes"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
-local shutdown = require "service.shutdown"
+local shutdown = require "moonkeeper.job.shutdown"
 local systemd = require "service.systemd"
 
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.

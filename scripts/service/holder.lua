@@ -17,7 +17,7 @@ local monitor = require "service.monitor"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
-local shutdown = require "service.shutdown"
+local shutdown = require "moonkeeper.job.shutdown"
 local systemd = require "service.systemd"
 
 -- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd

@@ -11,7 +11,7 @@ local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
-local parts = { UNIT_LOCKS = "lock/singleton/unit/" }
+local parts = { UNIT_LOCKS = require("moonkeeper.job.shutdown").UNIT_LOCKS }
 
 local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 

@@ -224,8 +224,8 @@ static int spawn_end_task(lua_State *L)
  * before it stops that work, so the two periods of an app are added. */
 static uint64_t requested_shutdown_us(const struct script_host *host)
 {
-    uint64_t longest_us = 0;
-    const struct app *app;
+    const struct app *app = host->manager != NULL ? host->manager->app : NULL;
+    uint64_t longest_us = app != NULL ? app->shutdown_hook_us : 0;
     TAILQ_FOREACH (app, &host->apps, link) {
         longest_us = max_u64(longest_us, app->shutdown_hook_us + app->grace_us);
     }

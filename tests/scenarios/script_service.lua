@@ -477,6 +477,24 @@ local function deploy(c, ...)
   return c:deploy("service", "bundled:service", { config = { services = { ... } } })
 end
 
+t.it("a witness that ends the quorum waits for a slow unit", function()
+  local hosts <close> = Hosts.new {}
+  local c = hosts.c
+  c:start()
+  t.ok(deploy(c, web()))
+  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } }))
+  hosts:wait_running(1, PARTS, 6000)
+  hosts.stop_ms[UNIT] = 20000
+  local unit = hosts.net:find(UNIT)
+  c:run_for(3000)
+  c:stop(2)
+  c:run_for(3000)
+  c:node(3):eval "mk.shutdown()"
+  c:run_for(25000)
+  t.eq(unit.until_ms, t.ok(unit.stops_ms))
+  t.ok(not c:node(3):status())
+end, LONG)
+
 for missing = 1, 3 do
   t.it(("a unit that is missing on n%d is noticed before anything stops"):format(missing), function()
     local hosts <close> = Hosts.new {}

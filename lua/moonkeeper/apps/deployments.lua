@@ -3,10 +3,12 @@ local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 
 local CRASHES_FILE, WITNESS_FILE = ".mk-app-crashes", ".mk-witness"
 local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
+local WITNESS_STOP_MS = 300000 -- A witness does not know the stop_ms of the services.
 
 local desired = {} -- Result of the "list" query.
 local deployments_seen = 0
@@ -50,6 +52,8 @@ local function spawn_app_loop(name)
   return instance
 end
 
+local function list_witnessed_apps() return nodes.is_witness() and names.sorted_keys(desired) or {} end
+
 -- The view of the nodes can lag behind the list of apps, and a witness must not load an app even briefly.
 local function update_role()
   local key = controls.key("node", core.info().id .. "/witness")
@@ -57,6 +61,7 @@ local function update_role()
   if not item then return false end
   local is_witness = type(item.value) == "table" and item.value.state ~= nil
   host.set_witness(is_witness)
+  if is_witness then require("moonkeeper.job.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps) end
   if is_witness ~= has_witness_file and core.fs.write(WITNESS_FILE, tostring(is_witness)) then
     has_witness_file = is_witness
   end
