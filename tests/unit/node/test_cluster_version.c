@@ -95,6 +95,24 @@ static void fence_key_requires_a_cluster_that_understands_it(void **ctx)
     rig_end(c);
 }
 
+static void account_needs_a_token_until_all_members_know_accounts(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(9);
+    o.max_cluster_version = PERMISSIONS_VERSION_ACCOUNTS - 1;
+    struct cluster *c = rig_start_with(&o);
+    const struct bytes name = bytes_of_string("uid:1000");
+    struct user user;
+    struct errmsg errmsg = {""};
+    for (uint32_t i = 0; i < 3; i++) {
+        assert_int_equal(node_find_account(node_of(c, 0), name, &user, &errmsg), ERR_DENIED);
+        assert_non_null(strstr(errmsg.text, "until all members"));
+        restart_with_version(c, i, PERMISSIONS_VERSION_ACCOUNTS);
+    }
+    assert_int_equal(node_find_account(node_of(c, 0), name, &user, &errmsg), ERR_OK);
+    rig_end(c);
+}
+
 static uint64_t kv_version(struct cluster *c)
 {
     struct machine_info kv;
@@ -241,6 +259,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(version_is_raised_when_all_members_support_it),
         cmocka_unit_test(new_cluster_starts_with_the_newest_version),
+        cmocka_unit_test(account_needs_a_token_until_all_members_know_accounts),
         cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
         cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
         cmocka_unit_test(member_of_an_unsupported_release_is_reported),

@@ -1,0 +1,99 @@
+#!/usr/bin/env python3
+"""Tests exclusive work in a cluster that mixes this release with the oldest supported one. Requires root."""
+import os
+import pathlib
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from command import BINARY, failure, main  # noqa: E402
+from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
+from releases import current_cluster_version, released_binary  # noqa: E402
+from scheduling import suite  # noqa: E402
+from virtual_ip import checked, create_cluster  # noqa: E402
+
+TIMEOUT = 60
+# Usage: sh PROGRAM KIND. The kernel's lock detects a second instance.
+PROGRAM = """
+cd "$(dirname "$0")"
+exec 9> "$1.lock"
+flock -n 9 || echo "$1" >> overlaps
+echo "$MOONKEEPER_NODE" > "$1.node"
+exec sleep 1000
+"""
+# `moonkeeper services` recognizes a service by the name of its singleton.
+SINGLETON = """
+local mk = require "moonkeeper"
+mk.singleton("service/web", function() mk.exec.spawn { "sh", "%s", "singleton" } end)
+"""
+WORKERS = """
+local program = "%s"
+return { workers = { { name = "leader", argv = { "sh", program, "leader" } },
+  { name = "sticky", argv = { "sh", program, "sticky" }, sticky = true } } }
+"""
+
+
+@suite("long")
+class MixedCluster(unittest.TestCase):
+    def setUp(self):
+        self.hosts = Hosts(released_binary())
+        self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
+        create_cluster(self.hosts)
+        self.directory = pathlib.Path(self.hosts.directory)
+        self.new, self.old, self.third = self.hosts.nodes
+        program = self.write("program.sh", PROGRAM)
+        self.cli("apps", "deploy", "web", self.write("web.lua", SINGLETON % program), "--trial", "0")
+        self.cli("apps", "deploy", "worker", "bundled:worker", "--trial", "0",
+                 "--config", self.write("workers.lua", WORKERS % program))
+        self.upgrade(self.new)
+
+    def write(self, name, text):
+        (self.directory / name).write_text(text)
+        return str(self.directory / name)
+
+    def run_cli(self, *arguments):
+        return self.new.run([BINARY, *arguments])
+
+    def cli(self, *arguments):
+        return checked(self.run_cli(*arguments))
+
+    def upgrade(self, host):
+        self.assertEqual(host.stop(), 0)
+        self.start(host, BINARY)
+
+    def start(self, host, binary):
+        host.start(binary=binary)
+        self.hosts.wait_settled(TIMEOUT)
+        wait_until(lambda: self.run_cli("status").returncode == 0, TIMEOUT, "a healthy cluster")
+
+    def wait_for_work_on(self, host):
+        wait_until(lambda: [path.read_text().strip() for path in self.directory.glob("*.node")] == [host.name] * 3,
+                   TIMEOUT, f"all work to run on {host.name}")
+
+    def test_work_moves_between_the_releases_without_overlap(self):
+        self.cli("drain", self.third.name)
+        for source, target in (self.old, self.new), (self.new, self.old):
+            self.run_cli("drain", source.name, "--deadline", "0")  # A second drain cannot complete.
+            self.wait_for_work_on(target)
+            self.cli("undrain", source.name)
+        for source, binary, target in (self.old, released_binary(), self.new), (self.new, BINARY, self.old):
+            source.kill(guardian=True)
+            self.wait_for_work_on(target)
+            self.start(source, binary)
+        self.assertFalse((self.directory / "overlaps").exists())
+
+    def test_new_commands_are_refused_until_the_last_member_is_upgraded(self):
+        commands = [("services", verb, "web") for verb in ("stop", "start", "restart")]
+        self.upgrade(self.third)
+        for command in [*commands, ("witness", "add", self.third.name)]:
+            result = self.run_cli(*command)
+            self.assertEqual(result.returncode, 1)
+            self.assertIn("upgrade", result.stderr)
+        self.upgrade(self.old)
+        wait_until(lambda: self.new.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the new version")
+        self.cli("witness", "add", self.third.name)
+
+
+if __name__ == "__main__":
+    in_namespaces()
+    main()
