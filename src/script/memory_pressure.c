@@ -74,8 +74,17 @@ static bool cannot_grow(const struct app *app)
  * to requests is released sooner or later, even on a node that is never without one. */
 static bool is_suspect(struct app *app)
 {
+    enum { EPISODE_US = 300 * 1000 * 1000 };
     struct memory_pressure *p = &app->pressure;
     bool has_pressure = is_full(app) || cannot_grow(app);
+    if (has_pressure) {
+        /* Episodes that are far apart say nothing about a leak. */
+        if (host_now_us(app->host) - p->pressure_us > EPISODE_US) {
+            p->excused_bytes = 0;
+            p->refusals = 0;
+        }
+        p->pressure_us = host_now_us(app->host);
+    }
     if (app->memory.used_bytes < p->excused_bytes / 4 * 3) {
         p->excused_bytes = 0;
     }

@@ -18,6 +18,7 @@ struct memory_pressure {
     size_t lacking_bytes; /* allocation that background work was refused since then, or 0 */
     uint32_t refusals;    /* consecutive ones for which the live data has left no room */
     uint64_t excused_us;  /* since when requests have explained a full heap */
+    uint64_t pressure_us; /* last time at which the heap was under pressure */
     size_t excused_bytes; /* size of the heap at that time, or 0 */
     bool is_high, is_exhausted;
     uint64_t step_us; /* time of the next forced step of the collector */

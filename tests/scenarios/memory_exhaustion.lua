@@ -90,6 +90,13 @@ t.it("an app that handles oversized allocations is not restarted", function()
   t.eq(generation(c), 1)
 end)
 
+t.it("refusals that are minutes apart do not add up to a restart", function()
+  local c <close> = start "rare"
+  t.eq(c:node(1):http("POST", "/keep", "20").status, 200)
+  c:run_for(1300000)
+  t.eq(generation(c), 1)
+end, { timeout_ms = 1400000 })
+
 t.it("the text of an error cannot restart an app", function()
   local c <close> = start "quoted"
   t.eq(c:node(1):http("POST", "/keep", "15").status, 200)

@@ -18,6 +18,12 @@ function leaks.caught_array() pcall(leaks.array) end
 
 function leaks.oversized() pcall(string.rep, "x", 1 << 24) end
 
+function leaks.rare()
+  mk.task.sleep(400000)
+  local s = kept[1]:rep(3)
+  pcall(function() return s .. s .. s .. s .. s .. s .. s .. s end)
+end
+
 function leaks.temporary()
   local list = {}
   while true do list = { list, ("x"):rep(90000) } end
