@@ -63,8 +63,9 @@ t.it("drain reports its progress, and status shows who started it", function()
   cli:expect [[
 $ drain n2
 > whoami
-> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000000000
-    state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n2/drain value={action=started to drain n2
+    at_ms=1700000000000 is_pending=true state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID
+    timeout_ms=5000}
 ! draining n2 for 1 s; waiting because:
   app a has not noticed the drain yet
 ! draining n2 for 2 s; waiting because:
@@ -72,15 +73,15 @@ $ drain n2
   app a has 2 more reasons to wait
 > whoami
 > propose kv set {if_version=11 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000003000
-    is_complete=true state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+    state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 n2 is drained and can be stopped. Afterward, run: moonkeeper undrain n2
 $ drain n2 --output=json
 > whoami
-> propose kv set {key=mk.control/node/n2/drain value={action=started to drain n2 at_ms=1700000004000
+> propose kv set {if_version=12 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000004000
     state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 > whoami
 > propose kv set {if_version=13 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000004500
-    is_complete=true state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
+    state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
 print: {drained=true node=n2}
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
@@ -124,8 +125,9 @@ usage: invalid --deadline "soon": must be a duration such as 90s or 2h
 exit 2
 $ drain n1 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
-    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n1/drain value={action=started to drain n1
+    at_ms=1700000000000 is_pending=true state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID
+    timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   the cluster would lose its quorum of 2: n2 is not ready, n3 is unreachable
   n1 is still the leader; no other voter runs a
@@ -135,8 +137,9 @@ error (rejected): n1 cannot be stopped safely after 0:
 exit 1
 $ drain n3 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n3/drain value={action=started to drain n3 at_ms=1700000000000
-    state=draining subject=node n3 undo=undrain n3 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=0 key=mk.control/node/n3/drain value={action=started to drain n3
+    at_ms=1700000000000 is_pending=true state=draining subject=node n3 undo=undrain n3 user=ops}} {id=ID
+    timeout_ms=5000}
 error (rejected): n3 cannot be stopped safely after 0:
   the cluster would lose its quorum of 2: n1 is draining, n2 is not ready
   n3 is unreachable, so its work is unknown
@@ -144,16 +147,18 @@ error (rejected): n3 cannot be stopped safely after 0:
 exit 1
 $ drain n1 --deadline=0
 > whoami
-> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
-    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=11 key=mk.control/node/n1/drain value={action=started to drain n1
+    at_ms=1700000000000 is_pending=true state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID
+    timeout_ms=5000}
 error (rejected): n1 cannot be stopped safely after 0:
   cannot read the state of the cluster: not_leader
   try: the node is still draining; repeat the command, or run moonkeeper undrain n1
 exit 1
 $ drain n1
 > whoami
-> propose kv set {key=mk.control/node/n1/drain value={action=started to drain n1 at_ms=1700000000000
-    state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID timeout_ms=5000}
+> propose kv set {if_version=13 key=mk.control/node/n1/drain value={action=started to drain n1
+    at_ms=1700000000000 is_pending=true state=draining subject=node n1 undo=undrain n1 user=ops}} {id=ID
+    timeout_ms=5000}
 error (conflict): cannot drain n1: it was undrained in the meantime
 exit 1
 ]]

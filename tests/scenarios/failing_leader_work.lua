@@ -141,7 +141,16 @@ end)
 t.it("returns to a node whose drain is not complete", function()
   local leader = start()
   for id = 1, 3 do is_broken[id] = id ~= leader.id end
-  t.err("timeout", c:drain(leader.id, 0))
+  t.err("rejected", c:drain(leader.id, 60000))
   c:run_for(25000)
   t.eq({ c:leader().id, find_error() }, { leader.id })
+end)
+
+t.it("does not return to a drained node when the drain is repeated", function()
+  local leader = start()
+  t.ok(c:drain(leader.id))
+  for id = 1, 3 do is_broken[id] = id ~= leader.id end
+  c:drain(leader.id, 0)
+  c:run_for(25000)
+  t.ne(c:leader().id, leader.id)
 end)

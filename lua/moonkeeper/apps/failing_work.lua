@@ -140,6 +140,17 @@ function failing_work.wants_transfer()
   end
 end
 
+--- Returns the set of the user's leader-only work that runs here and is not failing.
+function failing_work.list_healthy()
+  local healthy = {}
+  for key, work in pairs(index_work()) do
+    healthy[key] = work.running_ms and not streaks[key] and belongs_to_user(work) or nil
+  end
+  return healthy
+end
+
+function failing_work.is_failing(key) return streaks[key] ~= nil end
+
 function failing_work.is_untried(id) return not round.tried[id] end
 
 --- Notes that no candidate remains. If none was available at all, there is no reason to pause, unless the
@@ -155,7 +166,10 @@ end
 --- Sends the streaks to a candidate, which counts as tried from now on. Returns true if it has that work.
 function failing_work.offer(id)
   round.tried[id], round.tried[core.info().id] = true, true
-  return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
+  local has_work, err = core.cluster_call(id, TOPIC, to_message(), CALL_MS)
+  local _, steps_down = failing_work.wants_transfer()
+  -- A node of release 0.3 does not know the topic.
+  return has_work == true or steps_down and err ~= nil and err.code == "not_found"
 end
 
 -- Replaces this node's streaks with the leader's. Returns true if this node could run all of that work.

@@ -15,6 +15,7 @@ local CONFIRM_MS = 2000
 local CHECK_MAX_MS = 30000
 local DRAIN_RETRY_MS = 1000
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
+local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
 local POLL_MS = 250
 local WITNESS_ERROR_MS = 10000
 
@@ -97,6 +98,21 @@ local function transfer(successor, is_urgent)
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 
+local handover -- { work, since_ms }: the healthy work that this node has given up for its drain
+
+-- Holds up the drain until that work has kept running on the next leader, so that it can still return.
+local function report_handover(is_leader)
+  if not handover then return end
+  if is_leader then handover.since_ms = core.now_ms() end
+  local unproven
+  for key in pairs(nodes.is_draining() and handover.work or {}) do
+    if failing_work.is_failing(key) or core.now_ms() - handover.since_ms < PROOF_MS then unproven = key end
+  end
+  host.set_problem("drain_pending", "",
+    unproven and ("leader-only work %s has yet to keep running on another node"):format(unproven))
+  if not unproven and not nodes.is_fallback() then handover = nil end
+end
+
 -- Transfers leadership to the voter that runs the most apps, provided that it runs all apps that have
 -- leader-only work on this node.
 local function transfer_for_drain()
@@ -112,6 +128,8 @@ local function transfer_for_drain()
   end)
   if not successor or not nodes.is_draining() then return end
   core.log("info", "transferring leadership because the node is draining", { to = successor })
+  handover = handover or { work = failing_work.list_healthy() }
+  report_handover(true)
   transfer(successor, false)
 end
 
@@ -237,7 +255,8 @@ return function()
   report_witness(status.leader_id)
   report_drain_failure(status.leader_ready)
   local has_failing_work = failing_work.update(status)
+  report_handover(status.role == "leader" or not status.leader_id)
   local delay_ms = status.leader_ready and step_as_leader(status) or nil
-  if has_failing_work or witness_leads_ms then return POLL_MS end
+  if has_failing_work or witness_leads_ms or handover then return POLL_MS end
   return delay_ms
 end

@@ -54,9 +54,9 @@ local function format_reasons(reasons)
 end
 
 -- Returns nil when the node can be stopped, or the remaining reasons to wait at the deadline.
-local function wait(id, version, deadline_ms)
+local function wait(id, first_record, version, deadline_ms)
   local check, started_ms = drain.new_check(version), cli.now_ms()
-  local shown, shown_ms, completion = nil, started_ms, nil
+  local shown, shown_ms, completion, completed_ms = nil, started_ms, nil, nil
   while true do
     local reasons, has_failed = find_obstacles(id, check)
     if has_failed then
@@ -71,6 +71,11 @@ local function wait(id, version, deadline_ms)
       version = completion or select(2, control.get("node", id .. "/drain")) or version
       check:advance(version)
       deadline_ms, shown_ms = math.max(deadline_ms, now_ms - started_ms + drain.COMPLETION_MS), now_ms
+      completed_ms = now_ms
+    elseif completion and now_ms - completed_ms >= drain.COMPLETION_MS and not check:is_confirming() then
+      -- Nobody has been told that the node can be stopped, so it must take failing work back again.
+      version, completion = control.set("node", id .. "/drain", first_record, version) or version, nil
+      check:advance(version)
     end
     local text = format_reasons(reasons)
     if now_ms - started_ms >= deadline_ms and not check:is_confirming() then return text end
@@ -88,8 +93,13 @@ local function run(args, flags)
     or cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
   control.require_member("drain", id)
   -- Even if the node is already draining, the write tests whether the other voters can store entries.
-  local version = control.set("node", id .. "/drain", drain.record(id, true))
-  local remaining = wait(id, version, deadline_ms)
+  local record, version
+  repeat
+    local current, current_version = control.get("node", id .. "/drain")
+    record = drain.first_record(id, current)
+    version = control.set("node", id .. "/drain", record, current_version or 0)
+  until version
+  local remaining = wait(id, record, version, deadline_ms)
   if remaining then
     cli.fail("rejected", ("%s cannot be stopped safely after %s:\n%s"):format(id, flags.deadline or DEADLINE,
       remaining), ("the node is still draining; repeat the command, or run moonkeeper undrain %s"):format(id))

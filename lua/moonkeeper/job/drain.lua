@@ -13,15 +13,22 @@ local IS_STARTING = { app_starting = true, catching_up = true }
 function drain.record(id, is_draining)
   if not is_draining then return { action = "undrained " .. id } end
   return { state = "draining", subject = "node " .. id, action = "started to drain " .. id,
-    undo = "undrain " .. id }
+    undo = "undrain " .. id, is_pending = true }
 end
 
 --- Returns the record after which the node takes no work back. It must replace the first one once a check has
 --- found no obstacle, and then be checked in turn, because work may have returned in between.
 function drain.completion(id)
   local record = drain.record(id, true)
-  record.action, record.is_complete = "drained " .. id, true
+  record.action, record.is_pending = "drained " .. id, nil
   return record
+end
+
+--- Returns the record with which a command replaces `current`. A node that has been declared safe to stop, by
+--- any release, may be under maintenance, and must not take work back.
+function drain.first_record(id, current)
+  if current and current.state and not current.is_pending then return drain.completion(id) end
+  return drain.record(id, true)
 end
 
 local function add(reasons, format, ...) reasons[#reasons + 1] = format:format(...) end
@@ -172,6 +179,7 @@ function Check:find_obstacles(cluster, node, now_ms)
     if problem.code == "drain_failed" and tonumber(problem.subject) >= self.version then
       return { problem.cause }, true
     end
+    if problem.code == "drain_pending" then add(reasons, "%s", problem.cause) end
     if IS_STARTING[problem.code] then add(reasons, "%s is still starting: %s", node.id, problem.cause) end
   end
   for _, app in ipairs(status.apps) do

@@ -1,7 +1,7 @@
 -- The app's view of the labels and drain states of the nodes, and the placement rules that depend on them.
 --
 --   mk.control/node/ID/labels         { labels = { ... } }
---   mk.control/node/ID/drain          { state = "draining", is_complete }
+--   mk.control/node/ID/drain          { state = "draining", is_pending }
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which job.accounts writes
 local controls = require "moonkeeper.job.controls"
@@ -38,7 +38,7 @@ local function apply(name, record, version)
     labels[node] = record and type(record.labels) == "table" and record.labels or nil
   elseif field == "drain" then
     drains[node] = record and record.state and version or nil
-    is_drained[node] = drains[node] and record.is_complete
+    is_drained[node] = drains[node] and not record.is_pending
   elseif field == "witness" then
     witnesses[node] = record and record.state and true or nil
   end

@@ -48,7 +48,8 @@ end
 function maintenance.drain(c, id, timeout_ms)
   local name, until_ms = name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_TIMEOUT_MS)
   c:node(id).is_drained = true
-  local written, err = set(c, "node", name .. "/drain", drain.record(name, true))
+  local current = c:query("kv", "get", { key = controls.key("node", name .. "/drain") }) or {}
+  local written, err = set(c, "node", name .. "/drain", drain.first_record(name, current.value))
   if not written then return nil, err end
   local check, completion = drain.new_check(written.version), nil
   while true do
