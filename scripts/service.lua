@@ -8,6 +8,7 @@
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.guards      drop-in files that let a unit start only on the holder
 --   service.orders      the orders of `moonkeeper services`
+--   service.maintenance leaving a group unmanaged, and taking it back
 --   service.rollout     validating a deployment, and undoing a rejected one
 --   service.interface   commands that change and announce addresses
 --   service.address     parsing of IPv4 and IPv6 addresses

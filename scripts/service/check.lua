@@ -3,6 +3,7 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 local interface = require "service.interface"
+local orders = require "service.orders"
 local parts = require "service.parts"
 local run = require "service.command"
 local systemd = require "service.systemd"
@@ -135,7 +136,8 @@ end
 --- The health check of the group's singleton, which enforces the timeout. The service of a group with units
 --- runs only on the holder, so service.holder checks it instead.
 function check.node(group)
-  if group.obstacle then return nil, group.obstacle end
+  local obstacle = orders.find_obstacle(group) or group.obstacle
+  if obstacle then return nil, obstacle end
   local checked = {}
   for _, vip in ipairs(group.addresses) do
     if not checked[vip.interface] then
@@ -144,7 +146,7 @@ function check.node(group)
     end
     checked[vip.interface] = true
   end
-  if group.user then return true end
+  if group.user or group.is_detached then return true end
   return check.service(group)
 end
 

@@ -7,6 +7,7 @@ local core = require "moonkeeper.core"
 local guards = require "service.guards"
 local holder = require "service.holder"
 local leases = require "moonkeeper.lease.holder"
+local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
 local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
@@ -34,6 +35,8 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
+---@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
+---@field is_evicting boolean? Whether such parts are being stopped.
 ---@field version integer? The deployed version that has created the group, if it has units.
 ---@field is_valid boolean? Whether this host has no objection to that version.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
@@ -118,7 +121,8 @@ end
 
 -- Returns the reason why the units cannot be managed, or nil.
 local function observe_units(group)
-  local was_held = group.singleton:held() or parts.find_locked_unit(group)
+  local was_held = group.singleton:held() or group.is_detached and not group.is_evicting
+    or parts.find_locked_unit(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
   if not states and not group.states then return err end
@@ -134,6 +138,7 @@ end
 -- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
+  if group.kind.has_units then maintenance.load(group) end
   if group.user and group.labels then has_labels:wait() end
   if group.user then rollout.admit(group, may_touch(group)) end
   local is_prepared = false
@@ -169,7 +174,7 @@ local function obey_orders(name)
   local group = by_name[name]
   if not group then return end
   if group.running and orders.interrupts(group, group.running.token) then holder.interrupt(group) end
-  group.singleton:set_idle(orders.is_stopped(group))
+  orders.update_idle(group)
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
@@ -183,7 +188,7 @@ function groups.start(kind, title, group)
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
-    addresses[i].interface, addresses[i].expires_ms = entry.interface, 0
+    addresses[i].interface, addresses[i].user, addresses[i].expires_ms = entry.interface, group.user, 0
   end
   group.addresses = addresses
   group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
@@ -197,7 +202,11 @@ function groups.start(kind, title, group)
     grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
-  group.watcher = core.spawn_shared(watch_host, group)
+  group.watcher = core.spawn_shared(function()
+    local watcher = mk.task.spawn(watch_host, group)
+    if kind.has_units then maintenance.watch(group) end
+    watcher:join()
+  end)
   by_name[group.name] = group
   obey_orders(group.name)
   monitor.add(group)
@@ -225,7 +234,7 @@ end
 
 local function suspend_units()
   for _, name in ipairs(names.sorted_keys(by_name)) do
-    if by_name[name].user then holder.interrupt(by_name[name]) end
+    if by_name[name].user and not by_name[name].is_detached then holder.interrupt(by_name[name]) end
   end
 end
 
@@ -234,7 +243,7 @@ local function release_units()
   if nodes.is_witness() then return end
   for _, name in ipairs(names.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
-    by_name[name] = nil
+    if not orders.get_pin(by_name[name]) then by_name[name] = nil end
   end
   update_units()
 end

@@ -13,6 +13,7 @@ local mk = require "moonkeeper"
 local check = require "service.check"
 local core = require "moonkeeper.core"
 local interface = require "service.interface"
+local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
 local orders = require "service.orders"
 local parts = require "service.parts"
@@ -120,6 +121,7 @@ end
 -- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
 -- their lifetimes end the stop early.
 local function stop_units(group, held)
+  if group.phase == "unmanaged" then return end
   group.phase = "stopping"
   if not held:valid() then return end
   -- Without the lease unit, nothing would end a slow stop in time.
@@ -202,8 +204,7 @@ local function watch_units(group, held, ready_ms)
   end
 end
 
-local function run_units(group, held)
-  local ready_ms = mk.time.now_ms() + group.start_ms
+local function start_timer(group, held)
   local pid = must(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
   group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
   -- The scope shields the tasks of the stop from any further cancellation.
@@ -211,10 +212,14 @@ local function run_units(group, held)
   local extended = mk.task.event()
   mk.task.spawn(keep, extend_units, group, held, extended)
   extended:wait()
+end
+
+local function run_units(group, held)
+  local ready_ms = mk.time.now_ms() + group.start_ms
   must(group, mk.task.with_timeout(group.start_ms, start_units, group),
     ("the units did not start within %d ms"):format(group.start_ms))
   mk.log.info("service: units started", { service = group.name })
-  watch_units(group, held, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
+  mk.task.spawn(watch_units, group, held, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
 end
 
 -- ---- the singleton's function --------------------------------------------------------------------
@@ -229,6 +234,36 @@ local function wait_while_stopped(group, held)
   group.phase = "starting"
 end
 
+-- Starts the parts or adopts those that are running, and keeps them until the group has been pinned.
+local function run_managed(group, held)
+  core.set_urgent(core.current(), true)
+  held:set_starting(true)
+  group.phase = "starting"
+  for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
+  local assigned = mk.task.event()
+  mk.task.spawn(keep, extend_addresses, group, held, assigned)
+  assigned:wait()
+  monitor.count_assignment(group)
+  if group.user then start_timer(group, held) end
+  must(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
+  if group.user then
+    run_units(group, held)
+  else
+    held:set_starting(false)
+    group.phase = "running"
+  end
+  maintenance.wait_until_pinned(group, held)
+  group.phase = "unmanaged"
+  core.cancel_children "the group is unmanaged"
+end
+
+local function run_unmanaged(group, held)
+  group.phase = "unmanaged"
+  must(group, maintenance.detach(group, held))
+  held:set_starting(false)
+  orders.wait(function() return not orders.is_unmanaged(group) end)
+end
+
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
   local held = group.running
@@ -236,12 +271,11 @@ function holder.interrupt(group)
 end
 
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
---- held, to "stopped", "waiting", "starting", "running" or "stopping".
+--- held, to "stopped", "waiting", "starting", "running", "unmanaged" or "stopping".
 function holder.run(group, held)
   core.set_urgent(core.current(), true)
   held:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
-  for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
   if group.kind.has_units then orders.loaded:wait() end
   wait_while_stopped(group, held)
   while group.user and shutdown.is_pending() do
@@ -258,13 +292,13 @@ function holder.run(group, held)
     interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
   end
   if group.user then systemd.defer_stop(group) end
-  local assigned = mk.task.event()
-  mk.task.spawn(keep, extend_addresses, group, held, assigned)
-  assigned:wait()
-  monitor.count_assignment(group)
-  if group.user then return run_units(group, held) end
-  held:set_starting(false)
-  group.phase = "running"
+  -- If the pin is incomplete, the cleanup of the previous term may have stopped the parts.
+  local pin = orders.get_pin(group)
+  if pin and pin.is_complete and orders.is_unmanaged(group) then run_unmanaged(group, held) end
+  while true do
+    mk.task.scope(run_managed, group, held)
+    run_unmanaged(group, held)
+  end
 end
 
 return holder

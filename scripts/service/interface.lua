@@ -13,11 +13,14 @@ local function run_ip(argv, user)
 end
 
 -- Unlike `ip address delete`, this command succeeds if the address is absent.
-local function removal(vip) return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip } end
+local function removal(vip, filter)
+  return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip, filter }
+end
 
--- Registers the removal of the address as a cleanup command. Raises an error on failure.
+-- Registers the removal of the address as a cleanup command, which spares an address without a lifetime.
+-- Raises an error on failure.
 function interface.defer_removal(vip, timeout_ms)
-  mk.exec.defer(removal(vip), { timeout_ms = timeout_ms, user = vip.user })
+  mk.exec.defer(removal(vip, "dynamic"), { timeout_ms = timeout_ms, user = vip.user })
 end
 
 -- Returns the address's line in `ip address`, which is empty if the address is not configured.
@@ -27,7 +30,7 @@ end
 
 function interface.remove(vip) return run_ip(removal(vip), vip.user) end
 
--- Adds the address or resets its lifetime.
+-- Adds the address or resets its lifetime, which may be "forever".
 function interface.assign(vip, seconds)
   local lifetime = tostring(seconds)
   local argv = { "ip", "address", "replace", vip.cidr, "dev", vip.interface, "valid_lft", lifetime }

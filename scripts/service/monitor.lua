@@ -3,6 +3,7 @@
 local mk = require "moonkeeper"
 local cleanup = require "moonkeeper.lease.cleanup"
 local guards = require "service.guards"
+local orders = require "service.orders"
 
 local INTERVAL_MS = 1000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
@@ -35,6 +36,13 @@ local function find_holder_problem(group)
 end
 
 local function find_problem(group, members)
+  local pin = orders.get_pin(group)
+  if pin then
+    return { severity = "warning",
+      cause = ("%s is unmanaged on %s, so it is not monitored and cannot fail over")
+        :format(group.title, pin.node),
+      remedy = ("Run moonkeeper services manage %s; add --force if that host is off"):format(group.name) }
+  end
   local problem = group.singleton:held() and find_holder_problem(group)
   if problem then return problem end
   local is_healthy, reason = group.singleton:is_healthy()

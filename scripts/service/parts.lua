@@ -4,6 +4,7 @@
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local nodes = require "moonkeeper.job.nodes"
+local orders = require "service.orders"
 local systemd = require "service.systemd"
 
 local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
@@ -22,6 +23,10 @@ local function address_key(vip) return ("lock/singleton/vip/%s/holder"):format(v
 
 local function unit_key(unit) return parts.UNIT_LOCKS .. unit .. "/owner" end
 
+function parts.is_lock(key)
+  return key:find("^" .. unit_key ".*") or key:find("^" .. address_key { ip = ".*" })
+end
+
 local has_read = false
 
 -- Returns true if the key may have this value. A node that has never had a quorum cannot answer even a local
@@ -37,19 +42,28 @@ local function may_be_owner(key, owner)
   return has_read
 end
 
---- Locks all parts under the singleton's lease, and calls on_wait() whenever one is in use. Returns false if
---- the outcome is unknown, in which case the lease must be given up.
+--- Returns the values of the group's locks by key.
+function parts.list_locks(group)
+  local locks = {}
+  for _, vip in ipairs(group.addresses) do locks[address_key(vip)] = me end
+  for _, unit in ipairs(group.units) do locks[unit_key(unit)] = mk.job.process_id() end
+  return locks
+end
+
+--- Locks all parts under the singleton's lease, except those that are pinned to this host, and calls
+--- on_wait() whenever one is in use. Returns false if the lease must be given up, because the outcome is
+--- unknown or the group is unmanaged elsewhere.
 function parts.lock(group, held, on_wait)
-  local ops, compare = {}, {}
-  local function add(key, value)
-    if key == held.key then return end
-    table.insert(compare, { key = key, version = 0 })
-    table.insert(ops, { op = "set", key = key, value = value, lease = held.lease.id })
-  end
-  for _, vip in ipairs(group.addresses) do add(address_key(vip), me) end
-  for _, unit in ipairs(group.units) do add(unit_key(unit), mk.job.process_id()) end
-  if #ops == 0 then return true end
+  local locks = parts.list_locks(group)
+  if locks[held.key] then return true end -- bundled:vip
   for failures = 1, math.maxinteger do
+    if orders.find_obstacle(group) then return false end
+    local ops, compare, pin = {}, orders.compare(group), orders.get_pin(group)
+    for key, value in pairs(locks) do
+      local lease = not (pin and pin.locks[key]) and held.lease.id or nil
+      if lease then table.insert(compare, { key = key, version = 0 }) end
+      table.insert(ops, { op = "set", key = key, value = value, lease = lease })
+    end
     local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
     if locked or err.code ~= "conflict" then return locked ~= nil end
     on_wait()
@@ -79,6 +93,7 @@ end
 
 --- Removes an address from this host, unless another app on this node is maintaining it.
 function parts.remove_stale_address(vip, group)
+  if group.is_detached then return true end
   local description, err = interface.describe_address(vip)
   if not description or description == "" then return description, err end
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
@@ -88,9 +103,17 @@ function parts.remove_stale_address(vip, group)
   return interface.remove(vip)
 end
 
+--- Stops units that run without a lease, and kills them after stop_ms if their `states` are known.
+function parts.stop_units(group, states)
+  if systemd.stop(group, group.stop_ms) then return true end
+  if states then systemd.kill(group, states) end
+  return systemd.stop(group, systemd.KILL_MS)
+end
+
 --- Stops the group's units on this host, unless another app on this node is running them.
 function parts.stop_leftover_units(group)
-  local locked = parts.find_locked_unit(group)
+  if group.is_detached then return true end
+  local locked = not orders.is_pinned_here(group) and parts.find_locked_unit(group)
   if locked then return nil, locked .. " belongs to another service on this node" end
   local states, err = systemd.observe(group)
   if not states then return nil, err end
@@ -98,9 +121,7 @@ function parts.stop_leftover_units(group)
   for _, state in ipairs(states) do has_leftovers = has_leftovers or systemd.is_running(state) end
   if not has_leftovers then return true end
   mk.log.warn("service: stopping leftover units", { service = group.name })
-  if systemd.stop(group, group.stop_ms) then return true end
-  systemd.kill(group, states)
-  return systemd.stop(group, systemd.KILL_MS)
+  return parts.stop_units(group, states)
 end
 
 --- Answers other nodes. find_group(name) returns one of this node's groups, or nil. The answer is the list

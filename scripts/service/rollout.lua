@@ -8,8 +8,10 @@
 -- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
 local mk = require "moonkeeper"
+local address = require "service.address"
 local check = require "service.check"
 local core = require "moonkeeper.core"
+local orders = require "service.orders"
 local parts = require "service.parts"
 local systemd = require "service.systemd"
 
@@ -69,13 +71,28 @@ local function find_error(entries)
 end
 
 local function format_parts(entry)
-  local words = { table.unpack(entry.units) }
-  for _, vip in ipairs(entry.addresses or {}) do table.insert(words, vip.interface) end
+  local words = { table.unpack(entry.units or {}) }
+  for _, vip in ipairs(entry.addresses or {}) do
+    table.insert(words, (vip.cidr or address.parse(vip.address).cidr) .. "@" .. vip.interface)
+  end
   words[#words + 1] = entry.check and entry.check.user
   return table.concat(words, " ")
 end
 
+-- Nothing would ever stop a part that is taken out of an unmanaged group.
+local function validate_unmanaged(entries)
+  local listed = {}
+  for _, entry in ipairs(entries) do listed[entry.name] = format_parts(entry) end
+  for name, group in pairs(groups) do
+    if orders.get_pin(group) and listed[name] ~= format_parts(group) then
+      error(("cannot change the parts of %s: it is unmanaged; run moonkeeper services manage %s first")
+        :format(group.title, name), 0)
+    end
+  end
+end
+
 local function validate_changes(entries)
+  validate_unmanaged(entries)
   local changed = {}
   for _, entry in ipairs(entries) do
     local old = groups[entry.name]

@@ -7,6 +7,8 @@
 --
 -- The lease unit has one runtime directory for each unit, the unit's permit, without which the unit cannot
 -- start (service.guards). Every stop first removes the permits, so that nothing starts a unit behind it.
+--
+-- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
 local mk = require "moonkeeper"
 local run = require "service.command"
 
@@ -23,8 +25,6 @@ local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 -- ignored. `systemctl stop` exits with 5 if a unit is not loaded, and with 0 if systemd has given up on a
 -- process, so only the states of the units prove that they have stopped.
 local STOP_SCRIPT = [[
-# Stop the units
-rm -df PERMITS
 have_stopped() {
   states=$(systemctl show --property=ActiveState,ControlGroup,Job "$0" "$@") || exit
   left=$(echo "$states" | grep -Ev '^$|=(inactive|failed)?$')
@@ -39,6 +39,13 @@ done
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
 have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
 
+-- $0 is the lease unit, $1 is the marker, and the other arguments are the permits.
+local DETACH_SCRIPT = [[
+# Detach the units
+touch "$1" && shift || exit
+systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] || exit
+mkdir -p "$@"]]
+
 local systemd = { USER = USER, KILL_MS = 2000 } -- KILL_MS is the time limit of kill().
 
 --- Returns the reason why a unit cannot be part of a group, or nil.
@@ -52,6 +59,10 @@ function systemd.find_error(unit)
 end
 
 local function lease_unit(group) return ("moonkeeper-lease-%s.service"):format(group.name) end
+
+local function marker_path(group) return "/run/moonkeeper-unmanaged-" .. group.name end
+
+local function skip_if_unmanaged(group) return ("[ ! -e %s ] || exit 0\n"):format(marker_path(group)) end
 
 -- Backslashes and colons have a special meaning in RuntimeDirectory=.
 local function permit_name(unit) return PERMITS .. unit:gsub("[\\:]", { ["\\"] = "+", [":"] = "," }) end
@@ -130,15 +141,17 @@ function systemd.is_changing(state)
   return state.Job ~= "" and not has_crashed
 end
 
-local function stop_command(group)
-  local script = STOP_SCRIPT:gsub("PERMITS", join_units(group, systemd.permit_path))
+local function stop_command(group, condition)
+  local script = ("# Stop the units\n%srm -df %s\n%s")
+    :format(condition or "", join_units(group, systemd.permit_path), STOP_SCRIPT)
   return append({ "sh", "-c", script, lease_unit(group) }, reverse(group.units))
 end
 
 --- Registers the graceful stop of the units as a cleanup command. It is retried until the units have stopped
 --- or the lease unit has killed them. Raises an error on failure.
 function systemd.defer_stop(group)
-  mk.exec.defer(stop_command(group), { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS })
+  mk.exec.defer(stop_command(group, skip_if_unmanaged(group)),
+    { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS })
 end
 
 --- Stops the units gracefully, in reverse order, and then the lease unit.
@@ -217,6 +230,7 @@ function systemd.start_lease(group, lifetime_ms)
     "Description=moonkeeper lease of " .. group.title,
     ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
     "RuntimeDirectory=" .. join_units(group, permit_name),
+    "ExecStartPre=rm -f " .. marker_path(group),
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
     "ExecStartPre=-systemctl reset-failed " .. table.concat(group.units, " "),
     -- A reboot stops the node first, so that the node can stop the units in order and hand over the group.
@@ -224,7 +238,8 @@ function systemd.start_lease(group, lifetime_ms)
     -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
     -- transient unit when it reloads its configuration.
     "ExecStopPost=-sh", "StandardInput=data",
-    "StandardInputData=" .. mk.base64.encode(write_kill_script(group, group.states)),
+    "StandardInputData="
+      .. mk.base64.encode(skip_if_unmanaged(group) .. write_kill_script(group, group.states)),
   }
   for _, unit in ipairs(list_earlier_units(group)) do table.insert(properties, "After=" .. unit) end
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
@@ -237,6 +252,13 @@ function systemd.start_lease(group, lifetime_ms)
   if not states then return nil, show_error end
   if not systemd.is_active(states.lease) then return nil, lease_unit(group) .. " did not start" end
   return states.lease.MainPID
+end
+
+--- Ends the lease unit, but leaves the units as they are and permits their start. start_lease() undoes this.
+function systemd.detach(group)
+  local argv = { "sh", "-c", DETACH_SCRIPT, lease_unit(group), marker_path(group) }
+  for _, unit in ipairs(group.units) do table.insert(argv, systemd.permit_path(unit)) end
+  return run("detaching the units", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end
 
 --- Makes the lease unit end lifetime_ms after systemd has processed the request, which it has on return. Root

@@ -47,7 +47,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {WORK, "cron", "cron list|history|run|simulate ...", "manage scheduled jobs", cmd_lua},
     {WORK, "tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
     {WORK, "workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},
-    {WORK, "services", "services list|stop|start|restart ...", "manage systemd services", cmd_lua},
+    {WORK, "services", "services list|stop|unmanage|...", "manage systemd services", cmd_lua},
     {WORK, "singletons", "singletons list|move|reset ...", "manage singletons", cmd_lua},
     {PROGRAMS, "lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock",
      cmd_lock},

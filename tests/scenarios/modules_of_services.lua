@@ -204,6 +204,7 @@ check("service.check", "rejects a peer address, a link without carrier and a fai
 >> end
 >> function run(ip, service)
 >>   local group = { addresses = { { ip = ip or "10.0.0.1", interface = "eth0" } }, check = service }
+>>   group.name = "web"
 >>   local is_prepared, reason = m.prepare(group)
 >>   if is_prepared then is_prepared, reason = m.node(group) end
 >>   return is_prepared, reason

@@ -176,6 +176,30 @@ class Service(HostsTest):
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
         self.assertIs(wait_ready(self.hosts), self.holder)
 
+    def test_unmanaged_service_needs_no_node(self):
+        host, other = self.holder, self.hosts.others(self.holder)[0]
+        nginx, address = host.processes("nginx.service"), f"ip -o address show to {ADDRESS}"
+        self.assertEqual(other.sh("moonkeeper services unmanage web"), f"web is unmanaged on {host.name}")
+        self.wait_problem(other, "the service web is unmanaged")
+        self.assertIn("it is unmanaged", other.run("moonkeeper services stop web").stderr)
+        self.hosts.each("systemctl stop moonkeeper")
+        self.assertIn("valid_lft forever", host.sh(address))
+        self.assertFalse(host.succeeds("systemctl is-active moonkeeper-lease-web"))
+        self.assertEqual(host.processes("nginx.service"), nginx)
+        self.hosts.each("systemctl restart nginx")
+        self.assertIs(poll(lambda: find_holder(self.hosts), "nginx to serve requests"), host)
+        nginx = host.processes("nginx.service")
+        self.hosts.each("systemctl start moonkeeper")
+        other.eventually("moonkeeper status && moonkeeper services list | grep unmanaged")
+        self.assertEqual(other.sh("moonkeeper services manage web"), f"web is running on {host.name}")
+        self.assertEqual(host.processes("nginx.service"), nginx)
+        self.assertIn("dynamic", host.sh(address))
+        host.sh("test ! -e /run/moonkeeper-unmanaged-web; moonkeeper services unmanage web")
+        host.power_off()
+        self.assertIn("web is running on", other.sh("moonkeeper services manage web --force"))
+        host.boot()
+        wait_ready(self.hosts)
+
 
 if __name__ == "__main__":
     main()

@@ -8,11 +8,13 @@ local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS, ACCEPT_MS = 100, 15000 -- ACCEPT_MS exceeds the longest backoff.
 local CLUSTER_VERSION = 3 -- An older node would ignore the orders.
-local STYLES = { running = "good", starting = "warn", stopping = "warn", stopped = "warn" }
+local STYLES = { running = "good", starting = "warn", stopping = "warn", stopped = "warn",
+  unmanaged = "warn" }
 
 -- The holder of a stopped service is idle. Without a holder, the order alone keeps the service stopped.
-local function find_state(entry, order, statuses)
-  if not entry.holder then return order.state and "stopped" or "not running" end
+local function find_state(entry, order, pin, statuses)
+  if pin then return pin.is_complete and "unmanaged" or "unconfirmed" end
+  if not entry.holder then return order.state == "stopped" and "stopped" or "not running" end
   for _, status in ipairs(statuses) do
     for _, app in ipairs(status.id == entry.holder and status.apps or {}) do
       for _, own in ipairs(app.singletons) do
@@ -29,17 +31,17 @@ local function collect(cluster)
   local orders, services = control.try_list("service", "local") or {}, mk.array {}
   for _, entry in ipairs(singletons.collect(cluster.statuses)) do
     local name = entry.name:match "^service/(.*)"
-    local order = orders[name] or {}
-    services[#services + 1] = name and { name = name, state = find_state(entry, order, cluster.statuses),
-      node = entry.holder, token = entry.token, stopped_by = order.state and order.user,
-      failure = entry.failure }
+    local order, pin = orders[name] or {}, name and orders[name .. "/pin"]
+    services[#services + 1] = name and { name = name, state = find_state(entry, order, pin, cluster.statuses),
+      node = pin and pin.node or entry.holder, token = entry.token, failure = entry.failure,
+      ordered_by = order.state and order.user }
   end
   return services
 end
 
 local function list()
   cli.print_list(collect(survey.collect()), "SERVICE|STATE|NODE|LAST FAILURE", function(service)
-    local by, failure = service.stopped_by and (" (by %s)"):format(service.stopped_by) or "", service.failure
+    local by, failure = service.ordered_by and (" (by %s)"):format(service.ordered_by) or "", service.failure
     return { service.name, { service.state .. by, STYLES[service.state] or "bad" }, service.node or "-",
       failure and ("%s: %s"):format(failure.node, failure.reason) or "-" }
   end)
@@ -49,7 +51,7 @@ local function refuse(verb, name, reason, hint)
   cli.fail("rejected", ("cannot %s %s: %s"):format(verb, name, reason), hint or "moonkeeper status")
 end
 
--- Returns the service once it has stopped, or once it has started and stayed up.
+-- Returns the service once it is stopped or unmanaged, or once it has started and stayed up.
 local function wait_for_effect(verb, old)
   local known_failure, token, since_ms = old.failure and old.failure.token or 0, nil, nil
   return control.wait(ACCEPT_MS, POLL_MS, function()
@@ -60,6 +62,7 @@ local function wait_for_effect(verb, old)
     if failure and failure.token > known_failure then
       refuse(verb, old.name, ("it has failed on %s: %s"):format(failure.node, failure.reason))
     end
+    if verb == "unmanage" then return state == "unmanaged" and service or nil, state == "starting" end
     if state ~= "running" or verb == "restart" and service.token == old.token then
       token = nil
       return nil, state == "starting" or state == "stopping"
@@ -70,38 +73,65 @@ local function wait_for_effect(verb, old)
     :format(verb, old.name), "moonkeeper status")
 end
 
-local function order(verb, name)
+-- Even with --force, a host that answers gets the chance to confirm, because that cannot cause an overlap.
+local function manage(name, cluster, is_forced)
+  local pin, action = control.get("service", name .. "/pin"), "resumed managing the service " .. name
+  local function is_confirmed() return not control.get("service", name .. "/pin") or nil end
+  local should_wait = not is_forced
+  for _, status in ipairs(cluster.statuses) do should_wait = should_wait or pin and status.id == pin.node end
+  control.set("service", name, { action = action })
+  if not pin or should_wait and control.wait(ACCEPT_MS, POLL_MS, is_confirmed) then return end
+  if is_forced then
+    return control.set("service", name, { action = action .. " by force", is_forced = true })
+  end
+  cli.fail("timeout", ("%s stays unmanaged until %s confirms the order"):format(name, pin.node),
+    ("start that node, or make sure that its host is off and run moonkeeper services manage %s --force")
+      :format(name))
+end
+
+local function order(verb, name, flags)
   local cluster = survey.collect()
-  local service = cli.find_named(collect(cluster), name)
-  -- The order to stop outlasts the removal of a service, and must remain revocable.
-  if not service and not (verb == "start" and (control.get("service", name) or {}).state) then
+  local service, state = cli.find_named(collect(cluster), name), (control.get("service", name) or {}).state
+  local is_unmanaged = state == "unmanaged" or control.get("service", name .. "/pin")
+  -- An order outlasts the removal of a service, and must remain revocable.
+  if not service and not (state and (verb == "start" or verb == "manage")) then
     cli.fail("not_found", ("cannot %s %s: there is no such service"):format(verb, name),
       "moonkeeper services list")
   elseif (cluster.contacted.cluster_version or 0) < CLUSTER_VERSION then
     refuse(verb, name, "all members must be upgraded to release 0.4 first")
+  elseif verb == "manage" and state ~= "stopped" then
+    manage(name, cluster, flags.force)
+  elseif is_unmanaged and verb ~= "unmanage" then
+    refuse(verb, name, "it is unmanaged", "moonkeeper services manage " .. name)
   elseif verb == "stop" then
     control.set("service", name, { action = "stopped the service " .. name, state = "stopped",
       subject = "service " .. name, undo = "services start " .. name })
   elseif verb == "start" then
     control.set("service", name, { action = "started the service " .. name })
-  elseif service.state ~= "running" and service.state ~= "starting" then
-    refuse(verb, name, "it is " .. service.state, "moonkeeper services start " .. name)
+  elseif state == "stopped" then
+    refuse(verb, name, "it is stopped", "moonkeeper services start " .. name)
+  elseif service.state ~= "running" and service.state ~= "starting" and not is_unmanaged then
+    refuse(verb, name, "it is " .. service.state)
+  elseif verb == "unmanage" then
+    control.set("service", name, { action = "stopped managing the service " .. name, state = "unmanaged",
+      subject = "service " .. name, undo = "services manage " .. name })
   else
     control.set("service", name .. "/restart",
       { action = "restarted the service " .. name, token = service.token })
   end
   service = service and wait_for_effect(verb, service) or { name = name, state = "removed" }
   if cli.output == "json" then return cli.print(service) end
-  cli.printf("%s is %s%s", name, service.state, service.state == "running" and " on " .. service.node or "")
+  cli.printf("%s is %s%s", name, service.state,
+    verb ~= "stop" and service.node and " on " .. service.node or "")
 end
 
-local function order_command(verb, summary, about)
-  return { name = verb, arguments = "NAME", min = 1, max = 1, summary = summary, about = about,
-    run = function(args) order(verb, args[1]) end }
+local function order_command(verb, summary, about, flags)
+  return { name = verb, arguments = "NAME", min = 1, max = 1, summary = summary, about = about, flags = flags,
+    run = function(args, given) order(verb, args[1], given) end }
 end
 
 return {
-  synopsis = "services list|stop|start|restart ...",
+  synopsis = "services list|stop|start|restart|manage|unmanage ...",
   about = "Manage the groups of addresses and systemd units that the bundled service script runs. To move a "
     .. "service, run moonkeeper singletons move service/NAME.",
   { name = "list", summary = "list services with their state and node", run = list,
@@ -112,4 +142,11 @@ return {
   order_command("start", "start a stopped service", "Start a service and wait until it has been up for 2 s."),
   order_command("restart", "restart a service on the same node",
     "Stop a service gracefully, start it again and wait until it has been up for 2 s."),
+  order_command("unmanage", "leave a service on its host for maintenance",
+    "Stop monitoring a service. It stays on its host and starts nowhere else, even while moonkeeper is "
+    .. "stopped or has no quorum."),
+  order_command("manage", "end the maintenance of a service",
+    "Wait until the host of an unmanaged service has confirmed, and the service has been up for 2 s. Units "
+    .. "that are running are not restarted.",
+    { { "force", nil, "do not require the confirmation; the service runs twice unless that host is off" } }),
 }

@@ -16,7 +16,7 @@ local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 local UNDO_COMMANDS = {
   ["undrain"] = true, ["cron resume"] = true, ["workers start"] = true, ["services start"] = true,
-  ["witness remove"] = true,
+  ["witness remove"] = true, ["services manage"] = true,
 }
 
 -- ---- collection ----------------------------------------------------------------------------------

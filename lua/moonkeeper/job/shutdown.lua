@@ -36,10 +36,12 @@ end
 
 -- A node that is shutting down answers no calls, but its units stay locked until they have stopped.
 local function has_locked_units()
-  local items, err = mk.kv.list(shutdown.UNIT_LOCKS,
-    { read = "local", limit = 1, timeout_ms = ASK_INTERVAL_MS })
+  local items, err = mk.kv.list(shutdown.UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
   if not items then return err.code == "timeout" end
-  return #items > 0
+  for _, item in ipairs(items) do
+    if item.lease then return true end -- The other units are unmanaged.
+  end
+  return false
 end
 
 -- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.

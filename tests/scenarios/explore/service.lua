@@ -1,4 +1,5 @@
 -- No part of a service ever runs on two hosts, and it returns to the preferred node after the faults.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local Hosts = require "lib.systemd_hosts"
 local RELOCATING_FAULTS = require "lib.relocating_faults"
@@ -31,3 +32,22 @@ t.it("bundled:service stays exclusive while its programs fail", function()
   hosts.c:run_until(function() return hosts.net:find(PARTS[3]) end, 90000, "the service runs")
   for _, part in ipairs(PARTS) do hosts.net:count_periods(part) end
 end, { modes = { "sim" }, timeout_ms = 120000 })
+
+t.it("bundled:service stays exclusive while it becomes unmanaged and managed again", function()
+  local hosts <close> = start()
+  local c = hosts.c
+  hosts:wait_running(1, PARTS, 30000)
+  local operator = mk.task.spawn(function()
+    for _, record in ipairs { { state = "unmanaged" }, {} } do
+      repeat c:run_for(1500) until hosts:order("web", record)
+    end
+  end)
+  c:explore { for_ms = 4000, runs = 96 }
+  operator:join()
+  c:run_for(15000)
+  c:run_until(function()
+    local period = hosts.net:find(PARTS[3])
+    return period and period.until_ms < math.huge
+  end, 90000, "the service is managed")
+  for _, part in ipairs(PARTS) do hosts.net:count_periods(part) end
+end, { modes = { "sim" }, timeout_ms = 240000 })

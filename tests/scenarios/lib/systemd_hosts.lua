@@ -96,9 +96,16 @@ function Hosts:run_systemd_run(node, argv)
   local name = command:match "%-%-unit=(%S+)"
   if self:find_lease(node, name) then return { code = 1, stderr = "the unit already exists" } end
   for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do units[#units + 1] = unit end
-  self.last_pid = self.last_pid + 1
-  self.leases[node .. name] = { name = name, pid = self.last_pid, units = units,
-    until_ms = self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS }
+  self.last_pid, self.detached[node .. name] = self.last_pid + 1, nil
+  self.leases[node .. name] = { name = name, pid = self.last_pid, units = units }
+  self:set_deadline(node, self.leases[node .. name],
+    self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS)
+end
+
+function Hosts:run_detach_script(node, argv)
+  local lease = self:find_lease(node, argv[4])
+  if lease then self:set_deadline(node, lease, math.huge) end
+  self.leases[node .. argv[4]], self.detached[node .. argv[4]] = nil, true
 end
 
 function Hosts:run_systemd_notify(node, argv)
@@ -112,6 +119,7 @@ end
 
 -- Like a real stop job, the stop of a unit continues if the script is killed.
 function Hosts:run_stop_script(node, argv)
+  if self.detached[node .. argv[4]] and argv[3]:find "unmanaged" then return end
   if self.cannot_stop == node then return { code = 1, stderr = "Job failed" } end
   for i = 5, #argv do
     if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
@@ -131,6 +139,11 @@ function Hosts:run_guard_script(node, argv)
   local guarded = {}
   for i = 5, #argv, 2 do guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]] end
   self.guards[node] = guarded
+end
+
+-- Writes a control record as `moonkeeper services` does.
+function Hosts:order(name, record)
+  return self.c:propose("kv", "set", { key = "mk.control/service/" .. name, value = record })
 end
 
 -- Waits until the node runs all of the units and addresses, and checks that none has ever run twice at once.
@@ -159,7 +172,7 @@ end
 function Hosts.new(settings)
   local c = t.cluster(settings)
   local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
-    guards = { {}, {}, {} },
+    guards = { {}, {}, {} }, detached = {},
     properties = { {}, {}, {} }, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
   c:allow_user "root"
   c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
@@ -168,6 +181,7 @@ function Hosts.new(settings)
   c:program("sh", function(node, argv)
     if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
     if argv[3]:find "^# Update the guards" then return self:run_guard_script(node.id, argv) end
+    if argv[3]:find "^# Detach" then return self:run_detach_script(node.id, argv) end
     if argv[4] then return self:run_stop_script(node.id, argv) end
     for unit in argv[3]:gmatch "'(.-)'" do -- the kill script
       if self.cannot_stop ~= node.id then self:stop_unit(node.id, unit, 0) end

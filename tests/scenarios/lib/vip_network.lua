@@ -24,7 +24,7 @@ end
 
 function Network:run_ip(node, argv)
   local command, result = table.concat(argv, " "), { run_ms = { 1, 3 } }
-  local address = command:match " to (%S+)$" or command:match "replace (%S+)/"
+  local address = command:match " to (%S+)" or command:match "replace (%S+)/"
   local period = address and self:find(address, node)
   if self.failing[node] and command:find(self.failing[node]) then
     result.code, result.stderr = 2, "RTNETLINK answers: Operation not permitted\n"
@@ -35,9 +35,9 @@ function Network:run_ip(node, argv)
     local flags = period and period.until_ms < math.huge and " dynamic " or ""
     result.stdout = period and "2: eth0 " .. address .. flags or ""
   elseif command:find "address flush" and period then
-    period.until_ms = self.c:now_ms()
+    if argv[#argv] ~= "dynamic" or period.until_ms < math.huge then period.until_ms = self.c:now_ms() end
   elseif command:find "address replace" then
-    self:assign(node, address, 1000 * command:match "valid_lft (%d+)" + self.late_ms)
+    self:assign(node, address, 1000 * (command:match "valid_lft (%d+)" or math.huge) + self.late_ms)
   end
   return result
 end

@@ -1,0 +1,42 @@
+-- Tests the refusals of `moonkeeper services`. tests/systemd/service.py covers the successful commands.
+local fake_cli = require "lib.fake_cli"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+t.it("maintenance needs upgraded members, and its end needs the host or --force", function()
+  local records = { web = { state = "unmanaged" }, ["web/pin"] = { node = "n3", is_complete = true } }
+  local status = fake_cli.status("n1", { cluster_version = 2, apps = { { app = "service",
+    singletons = { { name = "service/web", state = "running", holder = "n1", token = 5 } } } } })
+  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
+    ["kv get"] = function(_, _, args) return { value = records[args.key:match "service/(.*)"] } end,
+    ["kv set"] = { version = 9 } }
+  cli:run "services unmanage web"
+  status.cluster_version = 3
+  cli:run("services start web", "services manage web", "services manage web --force")
+  cli:expect [[
+$ services unmanage web
+error (rejected): cannot unmanage web: all members must be upgraded to release 0.4 first
+  try: moonkeeper status
+exit 1
+$ services start web
+error (rejected): cannot start web: it is unmanaged
+  try: moonkeeper services manage web
+exit 1
+$ services manage web
+> whoami
+> propose kv set {key=mk.control/service/web value={action=resumed managing the service web
+    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+error (timeout): web stays unmanaged until n3 confirms the order
+  try: start that node, or make sure that its host is off and run moonkeeper services manage web --force
+exit 1
+$ services manage web --force
+> whoami
+> propose kv set {key=mk.control/service/web value={action=resumed managing the service web
+    at_ms=1700000015000 user=ann}} {id=ID timeout_ms=5000}
+> whoami
+> propose kv set {key=mk.control/service/web value={action=resumed managing the service web by force
+    at_ms=1700000015000 is_forced=true user=ann}} {id=ID timeout_ms=5000}
+web is running on n1
+]]
+end)

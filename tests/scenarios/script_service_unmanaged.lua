@@ -1,0 +1,147 @@
+-- Tests the maintenance mode of bundled:service.
+local Hosts = require "lib.systemd_hosts"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local ADDRESS, UNIT = "10.0.0.100", "nginx.service"
+local PARTS, UNMANAGED = { ADDRESS, UNIT }, { state = "unmanaged" }
+
+local function deploy(c, settings, app)
+  local entry = { name = "web", addresses = { { address = ADDRESS .. "/24", interface = "eth0" } },
+    units = { UNIT }, prefer = { "n1", "n2" } }
+  for name, value in pairs(settings) do entry[name] = value or nil end
+  return c:deploy(app or "service", "bundled:service", { config = { services = { entry } } })
+end
+
+local function order(hosts, record)
+  t.ok(hosts:order("web", record))
+  hosts.c:run_for(4000)
+end
+
+local function expect_undisturbed(net, parts)
+  for _, part in ipairs(parts or PARTS) do
+    t.eq(net:count_periods(part), 1)
+    t.ok(net:find(part, 1))
+  end
+end
+
+-- Each test begins with the service unmanaged on n1.
+local function it(name, fn, settings)
+  t.it(name, function()
+    local hosts <close> = Hosts.new {}
+    hosts.c:start()
+    t.ok(deploy(hosts.c, settings or {}))
+    hosts:wait_running(1, { ADDRESS }, 6000)
+    t.ok(hosts.c:transfer(3))
+    order(hosts, UNMANAGED)
+    fn(hosts, hosts.c, hosts.net)
+  end, { timeout_ms = 300000 })
+end
+
+for _, fault in ipairs { "crash", "stop", "isolate" } do
+  it("a service outlasts its node, which then adopts it: " .. fault, function(hosts, c, net)
+    c[fault](c, 1)
+    c:run_for(15000)
+    t.match(net:problems(2), "the service web is unmanaged on n1")
+    t.ok(not net:problems(2):find "singleton")
+    order(hosts, {})
+    c:run_for(10000)
+    if fault == "isolate" then c:heal() else c:restart(1) end
+    c:run_for(15000)
+    expect_undisturbed(net)
+    t.ok(not (net:problems(1) .. net:problems(2)):find "web")
+    c:pause(1)
+    hosts:wait_running(2, PARTS, 10000)
+  end)
+end
+
+for name, units in pairs { ["a service"] = { UNIT }, ["a group of addresses"] = false } do
+  it(name .. " outlasts a shutdown of the cluster and a start without a quorum", function(hosts, c, net)
+    local began_ms = c:now_ms()
+    for id = 3, 1, -1 do c:stop(id) end
+    t.le(c:now_ms() - began_ms, 15000)
+    c:restart(1)
+    c:run_for(15000)
+    c:restart(2)
+    c:run_for(10000)
+    order(hosts, {})
+    expect_undisturbed(net, units and PARTS or { ADDRESS })
+    t.lt(net:find(ADDRESS).until_ms, math.huge)
+  end, { units = units })
+end
+
+it("a stopped unit stays stopped until the service is managed", function(hosts, c, net)
+  hosts:stop_unit(1, UNIT, 0)
+  c:run_for(5000)
+  t.ok(c:reload(1, { force = true }))
+  t.ok(deploy(c, { fall = 3 }))
+  c:run_for(5000)
+  t.eq(net:find(UNIT), nil)
+  order(hosts, {})
+  hosts:wait_running(1, PARTS, 1)
+end)
+
+it("a service moves if its host turns out to be broken", function(hosts)
+  hosts.is_broken[1] = true
+  order(hosts, {})
+  hosts:wait_running(2, PARTS, 1000)
+end)
+
+it("a host that cannot hold the service confirms by stopping it", function(hosts, c, net)
+  net.link_down[1], hosts.stop_ms[UNIT] = true, 8000
+  c:run_for(20000)
+  t.match(net:problems(1), "^the service web is unmanaged on n1[^\n]*$")
+  expect_undisturbed(net)
+  order(hosts, {})
+  hosts:wait_running(2, PARTS, 25000)
+end)
+
+it("a partitioned host does not act on an order that may be obsolete", function(hosts, c, net)
+  net.link_down[1] = true
+  c:run_for(4000)
+  order(hosts, {})
+  c:isolate(1)
+  order(hosts, UNMANAGED)
+  c:run_for(15000)
+  expect_undisturbed(net)
+end)
+
+it("force needs no confirmation, and the host stops its parts when it returns", function(hosts, c, net)
+  c:crash(1)
+  order(hosts, { is_forced = true })
+  t.ok(net:find(UNIT, 2))
+  order(hosts, UNMANAGED)
+  c:restart(1)
+  c:run_for(3000)
+  t.ok(not net:find(UNIT, 1) and not net:find(ADDRESS, 1))
+end)
+
+it("force does not bypass a host that is confirming", function(hosts, _, net)
+  hosts.notify_ms = 900
+  order(hosts, { is_forced = true })
+  expect_undisturbed(net)
+  t.eq(net:problems(1), "")
+end)
+
+it("a service starts again if it could not be detached", function(hosts, c, net)
+  order(hosts, {})
+  net.failing[1] = "forever"
+  order(hosts, UNMANAGED)
+  net.failing[1] = nil
+  c:run_for(15000)
+  t.eq(t.ok(net:find(UNIT)).until_ms, math.huge)
+  net:count_periods(UNIT)
+end)
+
+it("no drain, deployment or other app takes the parts", function(hosts, c, net)
+  t.ok(not c:drain(1, 4000))
+  t.match(tostring(select(2, deploy(c, { name = "www" }))), "it is unmanaged")
+  t.match(tostring(select(2, deploy(c, { addresses = false }))), "it is unmanaged")
+  t.ok(c:propose("mk.apps", "remove", { name = "service" }))
+  c:run_for(3000)
+  t.ok(hosts.guards[2][UNIT])
+  t.ok(deploy(c, { name = "www", nodes = { "n2" } }, "other"))
+  c:run_for(10000)
+  expect_undisturbed(net)
+end)
