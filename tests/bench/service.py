@@ -3,11 +3,13 @@
 
     ./do bench service [--rounds 3] [--only REGEX] [--no-pacemaker]
     ./do bench service --broken-host SECONDS
+    ./do bench service --cpu SECONDS
 
 Each system in turn manages the group on three hosts with systemd. Every 10 ms, the client connects to the
 address, to measure outages, and to each host's own address, to count the hosts that run nginx.
 
-With --broken-host, nginx on the preferred host returns 502, and the total outage is compared with keepalived's."""
+With --broken-host, nginx on the preferred host returns 502, and the total outage is compared with keepalived's.
+With --cpu, the CPU time of the holder's whole host is compared with that before the deployment."""
 import argparse
 import contextlib
 import http.client
@@ -180,6 +182,7 @@ FAULTS = {
     "SIGSTOP to all processes": stop_all,
 }
 FAULT_SECONDS = 12
+SETTLE_SECONDS = 16  # The announcements of an address are frequent at first.
 
 
 def run_trial(system, fault):
@@ -262,6 +265,30 @@ def compare_broken_host(seconds):
     sys.exit(f"the outage exceeds {BROKEN_HOST_RATIO} times keepalived's" if ours > BROKEN_HOST_RATIO * theirs else 0)
 
 
+def measure_cpu(hosts, seconds):
+    """Returns the percentage of a core that all processes of each host use, including systemd."""
+    def read():
+        return [int((x.cgroup / "cpu.stat").read_text().split()[1]) for x in hosts.nodes]
+    time.sleep(SETTLE_SECONDS)
+    before = read()
+    time.sleep(seconds)
+    return [(end - start) / seconds / 1e4 for start, end in zip(before, read())]
+
+
+def compare_cpu(seconds):
+    enter_namespaces([])
+    with Hosts() as hosts:
+        hosts.each(web_service.install)
+        hosts.create_cluster()
+        hosts.each("systemctl enable --now moonkeeper-runner@root.socket")
+        idle = measure_cpu(hosts, seconds)
+        web_service.deploy(hosts)
+        holder, leader = web_service.wait_ready(hosts), hosts.wait_settled()
+        for x, before, after in zip(hosts.nodes, idle, measure_cpu(hosts, seconds)):
+            role = ("holder" if x is holder else "standby") + (", leader" if x is leader else "")
+            print(f"{x.name} ({role}): {after - before:.2f}% of a core for the service, plus {before:.2f}% without it")
+
+
 def print_row(*cells):
     print("| " + " | ".join(cells) + " |")
 
@@ -273,7 +300,11 @@ def run():
     parser.add_argument("--no-pacemaker", action="store_true", help="measure only moonkeeper")
     parser.add_argument("--broken-host", type=int, metavar="SECONDS",
                         help="instead, break the preferred host for this long, and compare with keepalived")
+    parser.add_argument("--cpu", type=int, metavar="SECONDS", help="instead, measure the CPU usage for this long")
     options = parser.parse_args(sys.argv[2:])
+    if options.cpu:
+        compare_cpu(options.cpu)
+        return
     if options.broken_host:
         compare_broken_host(options.broken_host)
     names = [name for name in FAULTS if re.search(options.only, name)]
