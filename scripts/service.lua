@@ -3,6 +3,7 @@
 --
 --   service.group       shared settings, and the singleton of a group
 --   service.holder      starting, keeping and stopping a group on the node that holds it
+--   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease

@@ -20,6 +20,7 @@ local parts = require "service.parts"
 local rollout = require "service.rollout"
 local shutdown = require "moonkeeper.job.shutdown"
 local systemd = require "service.systemd"
+local warmup = require "service.warmup"
 
 -- A lifetime ends this long before the lease. The kernel removes an expired address up to 1.1 s late. systemd
 -- is up to 250 ms late, and the units then have to exit and be unmounted.
@@ -176,7 +177,7 @@ end
 -- ready_ms, only the states of the units count. A restart by an administrator or a package script has the
 -- time limits of a stop and a start.
 local function watch_units(group, held, ready_ms)
-  local failures, restart_until_ms = 0, nil
+  local failures, restart_until_ms, extension_ms = 0, nil, nil
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
     local failed_unit, is_restart = find_failed_unit(group)
@@ -189,10 +190,19 @@ local function watch_units(group, held, ready_ms)
       ready_ms = math.min(restart_until_ms, next_ms + group.warmup_ms)
       group.phase, failed_unit = "starting", nil
     end
-    if failure and group.phase == "starting" then held:set_starting(true, failure) end
+    if failure and group.phase == "starting" then
+      held:set_starting(true, failure)
+      if not (extension_ms or failed_unit or is_restart) and mk.time.now_ms() >= ready_ms then
+        extension_ms = warmup.extend(group, held)
+        ready_ms = ready_ms + extension_ms
+      end
+    end
     if not failure then
-      if group.phase ~= "running" then held:set_starting(false) end
-      failures, restart_until_ms, group.phase = 0, nil, "running"
+      if group.phase ~= "running" then
+        held:set_starting(false)
+        warmup.finish(group, (extension_ms or 0) > 0)
+      end
+      failures, restart_until_ms, extension_ms, group.phase = 0, nil, nil, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
       failures = failures + 1
       if not failed_unit and group.phase == "starting" then

@@ -187,6 +187,48 @@ for cause, fail in pairs {
   end)
 end
 
+local function new_warming(warmup_ms)
+  local hosts, c, net = new(web { check = { http = "http://warming/" } })
+  local function is_warm(node)
+    local period = net:find(UNIT, node)
+    return period and c:now_ms() - period.from_ms >= hosts.warmup_ms
+  end
+  hosts.warmup_ms = warmup_ms
+  c:http_server("http://warming/", function(node) return { status = is_warm(node.id) and 200 or 503 } end)
+  c:start()
+  c:run_until(function() return is_warm(1) end, warmup_ms + 40000, "the first start")
+  c:run_for(4000)
+  return hosts, c, function() return is_warm() end
+end
+
+t.it("a slow service starts and fails over without start_ms, but returns from a drain", function()
+  local hosts <close>, c, is_warm = new_warming(40000)
+  t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
+  c:crash(1)
+  c:run_for(42000)
+  t.ok(is_warm())
+  c:run_for(3000)
+  t.ok(not c:drain(2, 13000))
+  hosts:wait_running(2, PARTS, 1)
+end, LONG)
+
+t.it("the first deployment of a service allows it 30 s to warm up", function()
+  local hosts <close> = Hosts.new {}
+  local c, entry = hosts.c, web { check = { http = "http://warming/" } }
+  c:http_server("http://warming/", function() return { status = c:now_ms() > 25000 and 200 or 503 } end)
+  c:start()
+  t.ok(c:deploy("service", "bundled:service", { config = { services = { entry } } }))
+end, LONG)
+
+t.it("a service that has become slow gets one long attempt after every ten short ones", function()
+  local hosts <close>, c, is_warm = new_warming(0)
+  hosts.warmup_ms = math.huge
+  c:run_for(220000)
+  hosts.warmup_ms = 60000
+  c:run_until(is_warm, 180000, "the start")
+  t.eq(hosts.net:count_periods(UNIT), 23)
+end, { seeds = 1, timeout_ms = 600000 })
+
 t.it("leftovers are stopped at startup without a quorum, except on an excluded node", function()
   local hosts <close>, c, net = new(web { nodes = { "n1", "n2" } })
   hosts:start_unit(3, UNIT)

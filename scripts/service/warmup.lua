@@ -1,0 +1,50 @@
+-- Decides how long the check of a service without start_ms may fail once its units are active.
+--
+-- A slow service looks like a broken one, and no other host can try while an attempt lasts. An attempt is
+-- therefore extended only if the service cannot return to a working host, and if the key
+-- lock/singleton/service/NAME/warmup allows it:
+--
+--   absent, or 0   The next attempt of last resort is extended.
+--   N              N short attempts come first, because the service was fast or an extension was in vain.
+--   "slow"         The last successful attempt needed the extension, so every attempt gets it.
+local mk = require "moonkeeper"
+local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
+local keys = require "moonkeeper.singleton.keys"
+
+local SHORT_ATTEMPTS = 10
+local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the attempt.
+
+local warmup = {}
+
+local function load(group) return (keys.get(group.singleton.name, "warmup")) end
+
+local function store(group, value)
+  if value == load(group) then return end
+  core.notify("propose", "kv", "set",
+    { key = keys.path(group.singleton.name, "warmup"), value = value, reserve = true }, {})
+end
+
+--- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
+function warmup.extend(group, held)
+  if group.warmup_ms == group.start_ms or held:has_fallback() then return 0 end
+  local short_attempts = math.tointeger(load(group)) or 0
+  if short_attempts > 0 then
+    store(group, short_attempts - 1)
+    return 0
+  end
+  local trial = mk.health.trial()
+  if load(group) ~= "slow" then
+    -- A trial has only one attempt. Otherwise, a host gets its second one after all others have failed.
+    if not trial and failures.penalty(group.singleton, mk.info().id) == 0 then return 0 end
+    store(group, SHORT_ATTEMPTS)
+  end
+  return trial and TRIAL_EXTENSION_MS or group.start_ms - group.warmup_ms
+end
+
+--- Records that the check has passed after a start.
+function warmup.finish(group, was_extended)
+  if group.warmup_ms ~= group.start_ms then store(group, was_extended and "slow" or SHORT_ATTEMPTS) end
+end
+
+return warmup
