@@ -100,7 +100,7 @@ class Moonkeeper:
 
     def wait_ready(self):
         """Returns the holder, which is made the Raft leader, because that is the worst case."""
-        holder = web_service.wait_ready(self.hosts)
+        holder = web_service.wait_ready(self.hosts, after_fault=True)
         poll(lambda: self.hosts.wait_settled() is holder or holder.succeeds(f"moonkeeper transfer {holder.name}"),
              "the leadership transfer")
         return holder

@@ -62,11 +62,11 @@ def find_holder(hosts):
     return None
 
 
-def wait_ready(hosts):
-    """Waits until one node runs the service and the others could take over. Returns the first."""
+def wait_ready(hosts, after_fault=False):
+    """Waits until one node runs the service and the others could take over. Returns the first.
+    Only after a fault may the service have failed on the others."""
     def states():
-        # A node on which the service has failed can still take over.
-        return [singleton["state"].replace("failing", "standby")
+        return [singleton["state"].replace("failing", "standby") if after_fault else singleton["state"]
                 for x in hosts.nodes for app in (x.status() or {}).get("apps", [])
                 for singleton in app.get("singletons", [])]
     poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")

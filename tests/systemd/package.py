@@ -32,6 +32,7 @@ class Package(HostsTest):
         self.reload()
         self.relax_sandbox()
         self.upgrade()
+        self.downgrade()
         self.reboot()
         self.remove()
 
@@ -107,6 +108,14 @@ class Package(HostsTest):
         sh("systemctl disable --now moonkeeper")
         self.host.install()
         self.assertEqual(sh("systemctl show -P ActiveState moonkeeper"), "inactive")
+
+    def downgrade(self):
+        """An older release may not know the guards of bundled:service, so only an upgrade keeps them."""
+        guard, loaded = "/etc/systemd/system/nginx.service.d/moonkeeper-guard-web.conf", "systemctl show -P DropInPaths nginx"
+        self.host.write(guard, "[Unit]\nConditionPathExists=/nonexistent\n")
+        for version, expected in (None, guard), ("99", guard), (None, ""):
+            self.host.install(version)
+            self.assertEqual(self.host.sh(loaded), expected)
 
     def reboot(self):
         self.host.sh("systemctl enable --now moonkeeper moonkeeper-runner@www-data.socket")

@@ -69,7 +69,20 @@ class Patching(HostsTest):
                 x.sh(f"{APT} --reinstall {package}", timeout=APT_SECONDS)
                 if package == "libc6":
                     self.assertNotEqual(x.guardian_pid(), guardian, "needrestart has not restarted the node")
-                self.holder = wait_ready(self.hosts)
+                # A service moves only if its node restarts, or if a package stops a unit while it is unpacked.
+                may_move = x is self.holder and package != "nginx"
+                if may_move and package != "libc6":
+                    wait_ready(self.hosts, after_fault=True)
+                    x.sh("moonkeeper singletons reset service/web")
+                previous, self.holder = self.holder, wait_ready(self.hosts)
+                self.assertTrue(may_move or self.holder is previous, f"{package} on {x.name} has moved the service")
+
+    def test_reinstalling_packages_of_an_unmanaged_service(self):
+        self.holder.sh("moonkeeper services unmanage web")
+        self.holder.sh(f"{APT} --reinstall postgresql-{self.version} libc6", timeout=APT_SECONDS)
+        self.assertTrue(self.holder.processes(self.database))
+        self.hosts.others(self.holder)[0].sh("moonkeeper services manage web")
+        self.assertIs(wait_ready(self.hosts), self.holder)
 
     def test_restart_completes_in_place(self):
         self.slow_down_stop(5)

@@ -35,7 +35,7 @@ class Service(HostsTest):
         web_service.deploy(cls.hosts)
 
     def setUp(self):
-        self.holder = wait_ready(self.hosts)
+        self.holder = wait_ready(self.hosts, after_fault=True)
         self.arp = self.enterContext(ArpProber(self.hosts, [ADDRESS]))
         self.ports = self.enterContext(PortProber([x.host for x in self.hosts.nodes]))
         poll(lambda: self.arp.responders(ADDRESS) and self.ports.responders(self.holder.host), "the probes")
@@ -104,7 +104,7 @@ class Service(HostsTest):
         for number, kinds in cases:
             with self.subTest(signal=number.name, kinds=kinds):
                 self.signal_holder(number, kinds)
-                self.holder = wait_ready(self.hosts)
+                self.holder = wait_ready(self.hosts, after_fault=True)
                 self.check_exclusive()
 
     def signal_holder(self, number, kinds):
@@ -169,12 +169,12 @@ class Service(HostsTest):
         self.assertFalse(is_mounted(standby))
         standby.reboot()
         self.assertEqual(standby.processes("nginx.service"), [])
-        wait_ready(self.hosts)
+        wait_ready(self.hosts, after_fault=True)
         standby.sh(f"mkdir -p /run/moonkeeper-permit/srv-web+x2ddata.mount; systemctl start '{MOUNT_UNIT}'")
         self.wait_problem(standby, "ddata.mount is running on this node, which does not hold the service web")
         standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
-        self.assertIs(wait_ready(self.hosts), self.holder)
+        self.assertIs(wait_ready(self.hosts, after_fault=True), self.holder)
 
     def test_unmanaged_service_needs_no_node(self):
         host, other = self.holder, self.hosts.others(self.holder)[0]
@@ -198,7 +198,7 @@ class Service(HostsTest):
         host.power_off()
         self.assertIn("web is running on", other.sh("moonkeeper services manage web --force"))
         host.boot()
-        wait_ready(self.hosts)
+        wait_ready(self.hosts, after_fault=True)
 
 
 if __name__ == "__main__":
