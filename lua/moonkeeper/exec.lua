@@ -193,12 +193,12 @@ end
 
 -- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
 -- can use them.
-core.on_end(function(is_shutdown, has_successor, is_suspended)
+core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
   if is_shutdown then return holder.stop_all(core.error("shutdown", "the node is shutting down")) end
   local stopping = core.spawn(stop_all, APP)
   holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
-  if not has_successor and not is_suspended and holder.after_removal then holder.after_removal() end
+  if not is_same_script and not is_suspended and holder.after_removal then holder.after_removal() end
 end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function

@@ -37,7 +37,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
 ---@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
----@field version integer? The deployed version that has created the group, if it has units.
+---@field version integer? The deployed version that has created the group.
 ---@field is_valid boolean? Whether this host has no objection to that version.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
@@ -108,9 +108,9 @@ local function list_managed_units()
   return units
 end
 
-local function update_units()
-  guards.update(list_managed_units)
-  rollout.restore(list_managed_units())
+local function update_host(kind)
+  if kind.has_units then guards.update(list_managed_units) end
+  rollout.restore()
 end
 
 local function find_stray_unit(group, states)
@@ -140,11 +140,11 @@ end
 local function watch_host(group)
   if group.kind.has_units then maintenance.load(group) end
   if group.user and group.labels then has_labels:wait() end
-  if group.user then rollout.admit(group, may_touch(group)) end
+  rollout.admit(group, may_touch(group))
   local is_prepared = false
   while not is_prepared or group.user do
     local reason
-    if group.kind.has_units then update_units() end
+    update_host(group.kind)
     if may_touch(group) then
       if not is_prepared then is_prepared, reason = check.prepare(group) end
       local unit_error = group.user and observe_units(group)
@@ -184,7 +184,7 @@ function groups.start(kind, title, group)
   group.user = #group.units > 0 and systemd.USER or nil
   group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
   group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
-  group.created_ms, group.version = mk.time.now_ms(), group.user and mk.info().app_version
+  group.created_ms, group.version = mk.time.now_ms(), mk.info().app_version
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
@@ -229,7 +229,7 @@ function groups.stop(group, is_removed)
   group.is_stopped = true
   if not is_removed then return end
   by_name[group.name] = nil
-  if group.user then update_units() end
+  update_host(group.kind)
 end
 
 local function suspend_units()
@@ -238,24 +238,24 @@ local function suspend_units()
   end
 end
 
--- The guards outlast a shutdown and a restart of the app, but not its removal from the cluster.
-local function release_units()
+-- The guards outlast a shutdown and a restart of the app, but not its removal or replacement.
+local function release_parts(kind)
   if nodes.is_witness() then return end
   for _, name in ipairs(names.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
     if not orders.get_pin(by_name[name]) then by_name[name] = nil end
   end
-  update_units()
+  update_host(kind)
 end
 
 --- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
 function groups.open(kind)
   if kind.has_units then
-    leases.after_removal = release_units
     orders.watch(obey_orders)
-    rollout.listen(by_name)
     shutdown.listen(suspend_units)
   end
+  leases.after_removal = function() release_parts(kind) end
+  rollout.listen(by_name)
   mk.job.watch_nodes(function() has_labels:set() end)
   mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)

@@ -42,6 +42,11 @@ function interface.assign(vip, seconds)
   return run_ip(table.move(options, 1, #options, #argv + 1, argv), vip.user)
 end
 
+-- Adds the address as it was before moonkeeper managed it.
+function interface.restore(vip)
+  return run_ip({ "ip", "address", "replace", vip.static_cidr, "dev", vip.interface }, vip.user)
+end
+
 -- Sends a gratuitous ARP request or an unsolicited neighbor advertisement.
 function interface.announce(vip)
   return run("`moonkeeper announce`",

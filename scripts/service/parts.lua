@@ -78,11 +78,11 @@ function parts.find_locked_unit(group)
   end
 end
 
---- Waits until no node has locked the unit.
-function parts.wait_unlocked(unit, timeout_ms)
+--- Waits until no node has locked the part, which is { unit } or { vip }.
+function parts.wait_unlocked(part, timeout_ms)
   local until_ms = mk.time.now_ms() + timeout_ms
   repeat
-    local owner, err = mk.kv.get(unit_key(unit))
+    local owner, err = mk.kv.get(part.vip and address_key(part.vip) or unit_key(part.unit))
     if owner == nil and not err then return true end
     mk.task.sleep(ASK_INTERVAL_MS)
   until mk.time.now_ms() >= until_ms
@@ -91,7 +91,8 @@ end
 
 -- ---- leftovers -----------------------------------------------------------------------------------
 
---- Removes an address from this host, unless another app on this node is maintaining it.
+--- Removes an address from this host, unless another app on this node is maintaining it. Sets
+--- vip.static_cidr if it had no lifetime.
 function parts.remove_stale_address(vip, group)
   if group.is_detached then return true end
   local description, err = interface.describe_address(vip)
@@ -100,6 +101,7 @@ function parts.remove_stale_address(vip, group)
   if description:find " dynamic " and may_be_owner(address_key(vip), me) then return true end
   mk.log.warn(group.kind.name .. ": removing a stale address",
     { address = vip.ip, interface = vip.interface })
+  if not description:find " dynamic " then vip.static_cidr = description:match "inet6? (%S+)" end
   return interface.remove(vip)
 end
 

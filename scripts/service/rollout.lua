@@ -3,7 +3,7 @@
 --   1. Before a node applies a new configuration, every host validates the changed groups.
 --   2. Before a new group stops units that ran without moonkeeper, every host validates all of its groups.
 --      This also covers the first deployment of the app, and settings that differ between hosts.
---   3. If the version is rejected later, those units are started again.
+--   3. If the version is rejected later, those units are started again, and static addresses are restored.
 --
 -- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
@@ -11,6 +11,7 @@ local mk = require "moonkeeper"
 local address = require "service.address"
 local check = require "service.check"
 local core = require "moonkeeper.core"
+local interface = require "service.interface"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local systemd = require "service.systemd"
@@ -25,7 +26,7 @@ local VALIDATE_TOPIC, VERDICT_TOPIC = "service.validate/" .. APP, "service.verdi
 local groups -- this node's groups by name
 local previous_units -- the set of the units in the previous configuration, if this app has run it
 local is_validating = false -- The app already has the next version, but the groups do not.
-local adopted = {} -- the units for stage 3 in start order, as { unit, group, version }
+local adopted = {} -- the parts for stage 3 in start order, as { unit or vip, group, version }
 
 -- Returns the record of this app in mk.apps, or nil if it is not deployed.
 local function read_app()
@@ -142,10 +143,10 @@ local function wait_for_verdicts(group)
   end)
 end
 
---- Returns when a group that has just been created may stop the units on this host.
+--- Returns when a group that has just been created may stop its parts on this host.
 function rollout.admit(group, is_permitted)
   local trial = mk.health.trial()
-  local states = trial and is_permitted and systemd.observe(group)
+  local states = trial and group.user and is_permitted and systemd.observe(group)
   local reason = states and check.find_setup_error(group, states)
   while reason and mk.health.trial() do
     rollout.reject(group, reason)
@@ -153,6 +154,9 @@ function rollout.admit(group, is_permitted)
   end
   rollout.wait_if_rejected(group)
   group.is_valid = true
+  for _, vip in ipairs(trial and group.addresses or {}) do
+    table.insert(adopted, { vip = vip, group = group, version = trial.version })
+  end
   for i, state in ipairs(states or {}) do
     local unit = group.units[i]
     local is_new = not trial.previous or previous_units and not previous_units[unit]
@@ -166,22 +170,33 @@ end
 
 -- ---- stage 3 -------------------------------------------------------------------------------------
 
-local function restart(unit, group)
-  local ok, reason = parts.wait_unlocked(unit, group.stop_ms + systemd.KILL_MS)
-  if ok then ok, reason = systemd.start(unit) end
-  if ok then return mk.log.info("service: unit restored after a rejected deployment", { unit = unit }) end
-  mk.history.record("unit_not_restored", ("cannot restore %s: %s"):format(unit, reason),
+local function restart(entry)
+  local name, vip = entry.unit or entry.vip.ip, entry.vip
+  local ok, reason = parts.wait_unlocked(entry, entry.group.singleton.grace_ms + entry.group.singleton.ttl_ms)
+  if ok and vip then ok, reason = interface.restore(vip) end
+  if ok and vip then interface.announce(vip) end
+  if ok and entry.unit then ok, reason = systemd.start(entry.unit) end
+  if ok then return mk.log.info("service: part restored after a rejected deployment", { part = name }) end
+  mk.history.record("part_not_restored", ("cannot restore %s: %s"):format(name, reason),
     { severity = "error" })
 end
 
---- Starts the units that a rejected version has stopped, except those that are keys of `managed`. Their
---- guards must have been removed.
-function rollout.restore(managed)
-  local kept, released = {}, {}
-  for _, entry in ipairs(adopted) do table.insert(managed[entry.unit] == nil and released or kept, entry) end
+--- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
+--- units must have been removed.
+function rollout.restore()
+  local managed, kept, released = {}, {}, {}
+  for _, group in pairs(groups) do
+    for _, unit in ipairs(group.units) do managed[unit] = true end
+    for _, vip in ipairs(group.addresses) do managed[vip.ip] = true end
+  end
+  for _, entry in ipairs(adopted) do
+    if entry.unit or entry.vip.static_cidr or not entry.group.is_stopped then
+      table.insert(managed[entry.unit or entry.vip.ip] and kept or released, entry)
+    end
+  end
   adopted = kept
   for _, entry in ipairs(released) do
-    if is_rejected(entry.version) then restart(entry.unit, entry.group) end
+    if (entry.unit or entry.vip.static_cidr) and is_rejected(entry.version) then restart(entry) end
   end
 end
 

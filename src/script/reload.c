@@ -265,7 +265,8 @@ static int spawn_cleanup_task(lua_State *L)
         lua_pushboolean(L, false);
         lua_pushboolean(L, h->staged != NULL);
         lua_pushboolean(L, h->host->reload->suspend);
-        struct task *task = task_spawn(L, &spec, 3);
+        lua_pushboolean(L, h->staged != NULL && strcmp(h->staged->path, h->old->path) == 0);
+        struct task *task = task_spawn(L, &spec, 4);
         task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
                                "child processes did not stop in time");
     }

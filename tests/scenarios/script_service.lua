@@ -575,6 +575,35 @@ for change, previous in pairs {
   end, LONG)
 end
 
+for script, config in pairs { service = { services = { web() } }, vip = { addresses = web().addresses } } do
+  t.it(("a static address returns to its host if bundled:%s is rejected"):format(script), function()
+    local hosts <close> = Hosts.new {}
+    local c, net = hosts.c, hosts.net
+    c:start()
+    for id = 1, 3 do net:assign(id, ADDRESS, math.huge) end -- The version may not reach every host.
+    net.failing = { "valid_lft", "valid_lft", "valid_lft" }
+    t.ok(not c:deploy(script, "bundled:" .. script, { config = config }))
+    c:run_for(10000)
+    for id = 1, 3 do t.eq(t.ok(net:find(ADDRESS, id)).until_ms, math.huge) end
+    t.lt(3, #net.periods, "the address had been removed")
+  end, LONG)
+end
+
+t.it("the guards outlast a restart of the app, but not its replacement by another script", function()
+  local hosts <close> = Hosts.new {}
+  local c = hosts.c
+  c:start()
+  t.ok(deploy(c, web()))
+  local updates = {}
+  function hosts.run_guard_script(_, _, argv) table.insert(updates, argv[5] or "none") end
+  t.ok(c:reload(2, { force = true }))
+  c:run_for(1000)
+  t.eq(updates, { UNIT })
+  hosts.run_guard_script = nil
+  t.ok(c:deploy("service", "bundled:vip", { config = { addresses = web().addresses } }))
+  t.eq(hosts.guards, { {}, {}, {} })
+end, LONG)
+
 local function add_witness(c)
   t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } }))
   c:run_for(3000)

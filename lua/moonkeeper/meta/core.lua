@@ -351,8 +351,8 @@ function core.observe_lease(...) end
 ---@return any ...
 function core.on(...) end
 
--- on_end(fn): registers fn(is_shutdown, has_successor, is_suspended) to run as a task when this
--- generation ends (src/script/api/node.c)
+-- on_end(fn): registers fn(is_shutdown, has_successor, is_suspended, is_same_script) to run as a task
+-- when this generation ends (src/script/api/node.c)
 ---@return any ...
 function core.on_end(...) end
 

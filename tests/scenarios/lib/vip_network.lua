@@ -33,7 +33,7 @@ function Network:run_ip(node, argv)
     result.stdout = is_down and "2: eth0: <NO-CARRIER,UP>" or "2: eth0: <UP,LOWER_UP>"
   elseif command:find "address show" then
     local flags = period and period.until_ms < math.huge and " dynamic " or ""
-    result.stdout = period and "2: eth0 " .. address .. flags or ""
+    result.stdout = period and ("2: eth0 inet %s/16%s"):format(address, flags) or ""
   elseif command:find "address flush" and period then
     if argv[#argv] ~= "dynamic" or period.until_ms < math.huge then period.until_ms = self.c:now_ms() end
   elseif command:find "address replace" then
