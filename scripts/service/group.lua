@@ -42,6 +42,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
+---@field is_unresponsive boolean? Whether the holder's latest attempt has failed.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
 ---@field running mk.Held? The latest term as the holder in which the group began to start.

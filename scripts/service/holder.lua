@@ -131,7 +131,10 @@ local function stop_units(group, held)
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(keep, extend, group, held)
   end
-  local stopped, reason = systemd.stop(group, group.stop_ms)
+  local stopped, reason = false, "systemctl does not respond"
+  if not group.is_unresponsive or systemd.are_all_active(group) ~= nil then
+    stopped, reason = systemd.stop(group, group.stop_ms)
+  end
   if not stopped then
     mk.log.warn("service: killing the units", { service = group.name, reason = reason })
     systemd.kill(group, group.states)
@@ -148,8 +151,9 @@ end
 -- at once if the lease unit has ended, because extend_units() may not notice that. The second result is true
 -- if all units that are not active are being restarted on request.
 local function find_failed_unit(group)
-  if systemd.are_all_active(group) then return nil end
-  local states = systemd.observe(group)
+  local are_active = systemd.are_all_active(group)
+  local states = are_active == false and systemd.observe(group)
+  group.is_unresponsive = not are_active and not states
   if not states then return nil end
   if states.lease.MainPID ~= group.timer.pid then
     group.timer = nil
@@ -180,9 +184,11 @@ local function watch_units(group, held, ready_ms)
   local failures, restart_until_ms, extension_ms = 0, nil, nil
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
-    local failed_unit, is_restart = find_failed_unit(group)
+    -- If systemctl hangs, a series of failed checks waits for it only once.
+    local failed_unit, is_restart
+    if failures == 0 or not group.is_unresponsive then failed_unit, is_restart = find_failed_unit(group) end
     local failure = failed_unit or find_failed_check(group)
-    if failure and not failed_unit then -- A restart may have begun during the check.
+    if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
       failed_unit, is_restart = find_failed_unit(group)
     end
     if is_restart then
@@ -216,7 +222,7 @@ end
 
 local function start_timer(group, held)
   local pid = must(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
-  group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
+  group.timer, group.is_unresponsive = { pid = pid, expires_ms = 0, delay_ms = 0 }, false
   -- The scope shields the tasks of the stop from any further cancellation.
   mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
   local extended = mk.task.event()

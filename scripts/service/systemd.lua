@@ -118,10 +118,12 @@ function systemd.observe(group)
   return states
 end
 
---- Returns true if the group's units and the lease unit are all active. This costs far less than observe().
+--- Returns true if the group's units and the lease unit are all active, and nil after a timeout. This
+--- costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
-  local output = run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  local output, _, is_late = run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  if is_late then return nil end
   return output == ("active\n"):rep(#group.units + 1)
 end
 

@@ -155,6 +155,13 @@ for cause, fail in pairs {
   end)
 end
 
+t.it("a broken holder gives up within 17 s even if systemctl hangs", function()
+  local hosts <close>, c = start { check = { http = "http://service/" }, fall = 3 }
+  c:program("systemctl", { node = 1, run_ms = math.huge })
+  hosts.sick, hosts.stop_ms[UNIT] = 1, 60000
+  hosts:wait_running(2, PARTS, 17000)
+end)
+
 t.it("one failed check does not move a service, and a slow start is not a failure", function()
   local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 8000 })
   hosts.sick = 1

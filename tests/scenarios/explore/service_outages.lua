@@ -21,8 +21,7 @@ local function explore_service(limits)
     end
   end
   c:monitor(limits)
-  -- If the commands of a broken holder also hang, their timeouts add to the outage.
-  c:explore { for_ms = 5000, runs = 96, max_faults = 1 }
+  c:explore { for_ms = 5000, runs = 96 }
 end
 
 t.it("a service stays up", function() explore_service { max_outage_ms = 30000 } end)
