@@ -12,6 +12,7 @@
 --   service.maintenance leaving a group unmanaged, and taking it back
 --   service.rollout     validating a deployment, and undoing a rejected one
 --   service.interface   commands that change and announce addresses
+--   service.coprocess   long-running programs in place of the frequent commands
 --   service.address     parsing of IPv4 and IPv6 addresses
 --   service.monitor     health problems and metrics
 local mk = require "moonkeeper"

@@ -6,6 +6,7 @@ local check = require "service.check"
 local core = require "moonkeeper.core"
 local guards = require "service.guards"
 local holder = require "service.holder"
+local interface = require "service.interface"
 local leases = require "moonkeeper.lease.holder"
 local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
@@ -22,6 +23,7 @@ local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
 local RETRY_MS, OBSERVE_MS = 1000, 10000
+local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 
 ---@class service.Kind How a script names its groups.
 ---@field name string Prefix of singletons, metrics and log messages.
@@ -43,6 +45,7 @@ local RETRY_MS, OBSERVE_MS = 1000, 10000
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
 ---@field is_unresponsive boolean? Whether the holder's latest attempt has failed.
+---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
 ---@field running mk.Held? The latest term as the holder in which the group began to start.
@@ -157,6 +160,8 @@ local function watch_host(group)
     group.obstacle = reason
     group.inspected:set()
     mk.task.sleep((reason or group.stray_unit) and RETRY_MS or OBSERVE_MS)
+    local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
+    if held and group.user then held.lease.released:wait(HOLDER_OBSERVE_MS - OBSERVE_MS) end
   end
 end
 
@@ -261,6 +266,7 @@ function groups.open(kind)
   mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)
   monitor.start()
+  core.spawn_shared(interface.monitor_links)
 end
 
 return groups

@@ -28,10 +28,11 @@ local LATENESS_MS = 1200
 -- A lifetime is extended for the last time when this much usable lease time remains.
 local LAST_SECOND_MS = 1100
 local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
-local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a process.
+local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a request.
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 local RESUME_POLL_MS = 200
+local UNCHANGED_MS = 10000 -- longest time for which active units are assumed to stay active
 
 local holder = {}
 
@@ -55,15 +56,17 @@ end
 
 local function usable_ms(held) return math.floor(held:remaining_ms()) - LATENESS_MS end
 
--- Calls extend(group, held) now and after each lease renewal, and sets `extended` after the first call. The
--- lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time does.
--- If renewals stop, a final call covers most of the difference.
+-- Calls extend(group, held, fast) now and after each lease renewal, and sets `extended` after the first call.
+-- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
+-- does. If renewals stop, a final call covers most of the difference.
 local function keep(extend, group, held, extended)
   core.set_urgent(core.current(), true) -- Like the renewal, the update must not wait for long computations.
+  local fast = { extend_lease = systemd.new_extender(),
+    assign = interface.new_assigner((group.addresses[1] or {}).user) }
   while held:valid() do
     local delay_ms = usable_ms(held) - LAST_SECOND_MS
     local final_ms = mk.time.now_ms() + delay_ms
-    extend(group, held)
+    extend(group, held, fast)
     if extended then extended:set() end
     held.lease:wait_renewal(delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil)
   end
@@ -80,10 +83,14 @@ local function announce(vip)
   end
 end
 
-local function extend_address(group, held, vip)
+local function extend_address(group, held, vip, fast)
   local now_ms, seconds = mk.time.now_ms(), usable_ms(held) // 1000
   if seconds <= 0 then return end
-  must(group, interface.assign(vip, seconds))
+  if not fast then
+    must(group, interface.assign(vip, seconds))
+  elseif not fast.assign(vip, seconds) then
+    return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
+  end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
     if vip.announcer then
       vip.announcer:cancel()
@@ -95,26 +102,30 @@ local function extend_address(group, held, vip)
   vip.expires_ms = now_ms + 1000 * seconds
 end
 
-local function extend_addresses(group, held)
-  for _, vip in ipairs(group.addresses) do extend_address(group, held, vip) end
+local function extend_addresses(group, held, fast)
+  for _, vip in ipairs(group.addresses) do extend_address(group, held, vip, fast) end
 end
 
 -- systemd measures the lifetime from the moment at which it gets the request. A request is expected to be as
 -- late as the previous one. Returns false if it was much later, so that the timer is set too late.
-local function reset_timer(group, timer, held)
+local function reset_timer(group, timer, held, fast)
   local sent_ms, expected_ms = mk.time.now_ms(), timer.delay_ms
   local lifetime_ms = usable_ms(held) - math.max(0, expected_ms - NOTIFY_DELAY_MS)
-  must(group, systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
+  if not fast then
+    must(group, systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
+  elseif not fast.extend_lease(timer.pid, math.max(1, lifetime_ms)) then
+    return reset_timer(group, timer, held)
+  end
   timer.expires_ms, timer.delay_ms = sent_ms + lifetime_ms, math.floor(mk.time.now_ms() - sent_ms)
   return timer.delay_ms <= math.max(NOTIFY_DELAY_MS, expected_ms + NOTIFY_DELAY_MS // 2)
 end
 
-local function extend_units(group, held)
+local function extend_units(group, held, fast)
   local timer, lifetime_ms = group.timer, usable_ms(held)
   local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
   if not timer then return end
   if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
-  if not reset_timer(group, timer, held) then reset_timer(group, timer, held) end
+  if not reset_timer(group, timer, held, fast) then reset_timer(group, timer, held) end
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
@@ -150,8 +161,11 @@ end
 -- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Gives up
 -- at once if the lease unit has ended, because extend_units() may not notice that. The second result is true
 -- if all units that are not active are being restarted on request.
-local function find_failed_unit(group)
+local function find_failed_unit(group, is_suspect)
+  local stamp, now_ms, last = systemd.get_change_stamp(), mk.time.now_ms(), group.last_active
+  if last and last.stamp == stamp and now_ms - last.at_ms < UNCHANGED_MS and not is_suspect then return end
   local are_active = systemd.are_all_active(group)
+  group.last_active = are_active and stamp and { stamp = stamp, at_ms = now_ms }
   local states = are_active == false and systemd.observe(group)
   group.is_unresponsive = not are_active and not states
   if not states then return nil end
@@ -189,7 +203,7 @@ local function watch_units(group, held, ready_ms)
     if failures == 0 or not group.is_unresponsive then failed_unit, is_restart = find_failed_unit(group) end
     local failure = failed_unit or find_failed_check(group)
     if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
-      failed_unit, is_restart = find_failed_unit(group)
+      failed_unit, is_restart = find_failed_unit(group, true)
     end
     if is_restart then
       restart_until_ms = restart_until_ms or mk.time.now_ms() + group.stop_ms + group.start_ms

@@ -2,11 +2,15 @@
 -- additional fields `interface` and `user`, the account that runs the commands (nil: the node's own). Unless
 -- noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
+local coprocess = require "service.coprocess"
 local run = require "service.command"
 
 local TIMEOUT_MS = 2000
+local SUBSCRIBE_MS, LINK_CACHE_MS = 1000, 30000
 
 local interface = {}
+
+local links_up -- by interface, when it was seen to be up; nil unless changes are being monitored
 
 local function run_ip(argv, user)
   return run("`" .. table.concat(argv, " ") .. "`", argv, { timeout_ms = TIMEOUT_MS, user = user })
@@ -30,8 +34,7 @@ end
 
 function interface.remove(vip) return run_ip(removal(vip), vip.user) end
 
--- Adds the address or resets its lifetime, which may be "forever".
-function interface.assign(vip, seconds)
+local function assignment(vip, seconds)
   local lifetime = tostring(seconds)
   local argv = { "ip", "address", "replace", vip.cidr, "dev", vip.interface, "valid_lft", lifetime }
   -- Without these IPv6 options, the node's own connections could use the address as their source, duplicate
@@ -39,7 +42,19 @@ function interface.assign(vip, seconds)
   -- address.
   local options = vip.is_ipv6 and { "preferred_lft", "0", "nodad", "noprefixroute" }
     or { "preferred_lft", lifetime }
-  return run_ip(table.move(options, 1, #options, #argv + 1, argv), vip.user)
+  return table.move(options, 1, #options, #argv + 1, argv)
+end
+
+-- Adds the address or resets its lifetime, which may be "forever".
+function interface.assign(vip, seconds) return run_ip(assignment(vip, seconds), vip.user) end
+
+-- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so the
+-- output of a second command confirms the first.
+function interface.new_assigner(user)
+  local batch = coprocess({ "ip", "-brief", "-batch", "-" }, user)
+  return function(vip, seconds)
+    return batch:ask(table.concat(assignment(vip, seconds), " ", 2) .. "\nlink show dev lo\n")
+  end
 end
 
 -- Adds the address as it was before moonkeeper managed it.
@@ -61,10 +76,28 @@ end
 
 -- Verifies that the interface is up and has a carrier.
 function interface.check_link(vip)
+  local cache, now_ms = links_up or {}, mk.time.now_ms()
+  if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then return true end
   local link, err = run_ip { "ip", "-oneline", "link", "show", "dev", vip.interface }
   if not link then return nil, err end
   if not link:find "[<,]LOWER_UP[,>]" then return nil, ("the link of %s is down"):format(vip.interface) end
+  cache[vip.interface] = now_ms
   return true
+end
+
+-- Runs forever, and lets check_link() reuse its result until any link changes. The cache is replaced instead
+-- of cleared, which also discards the result of a check in progress.
+function interface.monitor_links()
+  while true do
+    local process = mk.exec.spawn({ "ip", "-oneline", "monitor", "link" },
+      { stdout = "capture", stderr = "drop", stop_signal = "KILL" })
+    if process and not process:wait(SUBSCRIBE_MS) then
+      repeat links_up = {} until not process:read_line()
+      links_up = nil
+      process:stop()
+    end
+    mk.task.sleep(LINK_CACHE_MS)
+  end
 end
 
 return interface

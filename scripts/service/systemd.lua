@@ -10,12 +10,14 @@
 --
 -- While a group is unmanaged, a marker file disables the cleanup command and the lease unit's kill script.
 local mk = require "moonkeeper"
+local coprocess = require "service.coprocess"
 local run = require "service.command"
 
 local USER = "root"
 local SHOW_TIMEOUT_MS, CLEANUP_TIMEOUT_MS = 5000, 1000
 local NAME_BYTES_MAX = 255
 local PERMITS = "moonkeeper-permit/" -- relative to /run
+local NOTIFY_ENV = { NOTIFY_SOCKET = "/run/systemd/notify" }
 local TYPES = { service = true, mount = true, socket = true }
 local ACTIVE_STATES = { active = true, reloading = true, refreshing = true }
 
@@ -126,6 +128,10 @@ function systemd.are_all_active(group)
   if is_late then return nil end
   return output == ("active\n"):rep(#group.units + 1)
 end
+
+--- Returns a value that changes when any unit begins to run commands or has stopped, or nil. systemd has a
+--- link in this directory for each such unit. That is not a documented interface, so it is only a hint.
+function systemd.get_change_stamp() return (mk.fs.stat "/run/systemd/units" or {}).modified_ms end
 
 --- Returns true unless the unit has stopped completely.
 function systemd.is_running(state)
@@ -267,7 +273,15 @@ end
 --- may send notifications on behalf of another process; see sd_pid_notify(3).
 function systemd.extend_lease(pid, lifetime_ms)
   local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }
-  return run("`systemd-notify`", argv, { user = USER, env = { NOTIFY_SOCKET = "/run/systemd/notify" } })
+  return run("`systemd-notify`", argv, { user = USER, env = NOTIFY_ENV })
+end
+
+--- Returns a function like extend_lease() that uses a service.coprocess.
+function systemd.new_extender()
+  local notifier = coprocess({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" runner notify' }, USER, NOTIFY_ENV)
+  return function(pid, lifetime_ms)
+    return notifier:ask(("%s WATCHDOG_USEC=%d\n"):format(pid, 1000 * lifetime_ms))
+  end
 end
 
 return systemd

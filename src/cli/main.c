@@ -55,7 +55,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {PROGRAMS, "run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
     {PROGRAMS, "announce", "announce ADDRESS INTERFACE", "announce an IP address to neighbors",
      cmd_announce},
-    {PROGRAMS, "runner", "runner serve|recover", "run programs for a node (used by systemd)",
+    {PROGRAMS, "runner", "runner serve|recover|notify", "run programs for a node (used by systemd)",
      cmd_runner},
     {NODES, "members", "members [list|add|replace|...]", "list or change cluster members", cmd_lua},
     {NODES, "labels", "labels list|add|remove ...", "manage the labels of the nodes", cmd_lua},

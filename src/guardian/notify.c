@@ -7,13 +7,14 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-void notify_systemd(const char *state)
+/* Sends a state with an optional control message, which is at most as large as struct ucred. */
+static bool send_state(const char *state, int type, const void *data, size_t data_size)
 {
     const char *path = getenv("NOTIFY_SOCKET");
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     if (path == NULL || (path[0] != '/' && path[0] != '@') ||
         strlen(path) >= sizeof address.sun_path) {
-        return;
+        return false;
     }
     size_t size = strlen(path);
     memcpy(address.sun_path, path, size);
@@ -22,9 +23,43 @@ void notify_systemd(const char *state)
     }
     int fd = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0);
     if (fd < 0) {
-        return;
+        return false;
     }
-    (void)sendto(fd, state, strlen(state), MSG_NOSIGNAL, (const struct sockaddr *)&address,
-                 (socklen_t)(offsetof(struct sockaddr_un, sun_path) + size));
+    _Alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof(struct ucred))] = {0};
+    struct msghdr message = {.msg_name = &address,
+                             .msg_namelen =
+                                 (socklen_t)(offsetof(struct sockaddr_un, sun_path) + size),
+                             .msg_iov = &(struct iovec){(void *)state, strlen(state)},
+                             .msg_iovlen = 1};
+    if (data != NULL) {
+        const struct cmsghdr header = {
+            .cmsg_len = CMSG_LEN(data_size), .cmsg_level = SOL_SOCKET, .cmsg_type = type};
+        memcpy(control, &header, sizeof header);
+        memcpy(control + CMSG_LEN(0), data, data_size);
+        message.msg_control = control;
+        message.msg_controllen = CMSG_SPACE(data_size);
+    }
+    bool is_sent = sendmsg(fd, &message, MSG_NOSIGNAL) >= 0;
     close(fd);
+    return is_sent;
+}
+
+void notify_systemd(const char *state)
+{
+    (void)send_state(state, 0, NULL, 0);
+}
+
+bool notify_systemd_as(pid_t pid, const char *state)
+{
+    const struct ucred sender = {.pid = pid, .uid = getuid(), .gid = getgid()};
+    int ends[2];
+    if (!send_state(state, SCM_CREDENTIALS, &sender, sizeof sender) || pipe(ends) != 0) {
+        return false;
+    }
+    /* systemd handles messages in order, and closes the descriptor when it reaches this one. */
+    bool is_sent = send_state("BARRIER=1", SCM_RIGHTS, &ends[1], sizeof ends[1]);
+    close(ends[1]);
+    bool is_processed = is_sent && read(ends[0], &(char){0}, 1) == 0;
+    close(ends[0]);
+    return is_processed;
 }

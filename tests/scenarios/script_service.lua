@@ -162,6 +162,18 @@ t.it("a broken holder gives up within 17 s even if systemctl hangs", function()
   hosts:wait_running(2, PARTS, 17000)
 end)
 
+t.it("a holder asks systemd rarely until a unit has changed", function()
+  local hosts <close>, c = start()
+  local function change() t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")') end
+  change()
+  local runs = #c:programs "systemctl"
+  c:run_for(15000)
+  t.le(#c:programs "systemctl" - runs, 5)
+  hosts:stop_unit(1, UNIT, 0)
+  change()
+  hosts:wait_running(2, PARTS, 2300)
+end)
+
 t.it("one failed check does not move a service, and a slow start is not a failure", function()
   local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 8000 })
   hosts.sick = 1

@@ -21,6 +21,7 @@ TTL_SECONDS = 7
 KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
 SELECTION = [(signal.SIGKILL, ("node",)), (signal.SIGKILL, ("guardian",)), (signal.SIGKILL, ("runner",)),
              (signal.SIGKILL, KINDS), (signal.SIGSTOP, KINDS)]
+COPROCESSES = "pgrep -f '^[^ ]* runner notify$'; pgrep -fx 'ip -brief -batch -'"
 DROP_IN = "/run/systemd/system/nginx.service.d/test.conf"
 # nginx reloads its configuration on SIGHUP, and keeps serving.
 IGNORES_STOP = "[Service]\nExecStop=\nKillSignal=SIGHUP\nExecStopPost=sleep 60\nTimeoutStopSec=60\nRestart=always\n"
@@ -91,6 +92,21 @@ class Service(HostsTest):
         web_service.install(host)
         host.sh("moonkeeper singletons reset service/web")
 
+    def test_coprocesses_keep_the_parts_but_are_dispensable(self):
+        host, nginx = self.holder, self.holder.processes("nginx.service")
+
+        def outlast_lifetimes():
+            resets = set()
+            poll(lambda: resets.add(host.sh("systemctl show -P WatchdogTimestampMonotonic moonkeeper-lease-web"))
+                 or len(resets) > TTL_SECONDS, "resets of the watchdog timer")
+            self.assertIs(find_holder(self.hosts), host)
+            self.assertEqual(host.processes("nginx.service"), nginx)
+        host.eventually(COPROCESSES)
+        pids = host.sh(COPROCESSES).split()
+        outlast_lifetimes()
+        host.sh(["kill", "-STOP", *pids])  # This fails if a coprocess has been given up.
+        outlast_lifetimes()
+
     def test_failed_unit_moves_the_group(self):
         self.holder.sh("systemctl kill --signal=KILL nginx.service")
         self.expect_move()
@@ -110,6 +126,7 @@ class Service(HostsTest):
     def signal_holder(self, number, kinds):
         """Some faults need not move the service, so their effects are observed until the lease has expired."""
         host, nginx = self.holder, self.holder.processes("nginx.service")
+        host.eventually(COPROCESSES, 60)
         stopped = find_processes(host, kinds) if number == signal.SIGSTOP else []
         send_signal(stopped, signal.SIGSTOP)
         if number == signal.SIGKILL:

@@ -1,6 +1,7 @@
 /* moonkeeper runner: the program behind moonkeeper-runner@.service. */
 #include <fcntl.h>
 #include <pwd.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -44,16 +45,32 @@ static int serve(struct cli *cli, struct runner_options *options, const char *cl
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
+static int relay_notifications(struct cli *cli)
+{
+    char line[128], *state;
+    while (fgets(line, sizeof line, stdin) != NULL) {
+        long pid = strtol(line, &state, 10);
+        if (pid <= 0 || pid != (pid_t)pid || *state != ' ' || strchr(state, '\n') == NULL) {
+            return cli_usage_error(cli, "expected lines of the form PID STATE");
+        }
+        if (!notify_systemd_as((pid_t)pid, state + 1) || write(STDOUT_FILENO, "ok\n", 3) != 3) {
+            return cli_fail(cli, ERR_IO, "cannot notify systemd", NULL);
+        }
+    }
+    return EXIT_OK;
+}
+
 int cmd_runner(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
-        .synopsis = "runner serve USER | runner recover",
-        .keywords = "serve recover",
+        .synopsis = "runner serve USER | runner recover | runner notify",
+        .keywords = "serve recover notify",
         .description =
             "Runs programs under the current account for a node that runs as USER. Only systemd "
             "starts this command. To allow an account, run systemctl enable --now "
             "moonkeeper-runner@ACCOUNT.socket. After a runner has exited, recover runs its "
-            "pending cleanup commands.",
+            "pending cleanup commands. The bundled script service uses notify, which sends each "
+            "input line PID STATE to systemd on behalf of that process.",
         .arguments_min = 1,
         .arguments_max = 2};
     int exit_code;
@@ -61,9 +78,12 @@ int cmd_runner(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
+    if (count == 1 && strcmp(argv[0], "notify") == 0) {
+        return relay_notifications(cli);
+    }
     bool is_serving = count == 2;
     if (strcmp(argv[0], is_serving ? "serve" : "recover") != 0) {
-        return cli_usage_error(cli, "expected serve USER or recover");
+        return cli_usage_error(cli, "expected serve USER, recover or notify");
     }
     const char *records = getenv("RUNTIME_DIRECTORY");
     if (records == NULL || (is_serving && !has_listener())) {
