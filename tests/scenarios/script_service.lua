@@ -676,6 +676,17 @@ t.it("a service restarts in place, and stays stopped through a failover until it
   hosts:wait_running(2, PARTS, 1)
 end, LONG)
 
+t.it("a restart does not undo a move away from the preferred node", function()
+  local hosts <close>, c, net = start()
+  local function token() return t.ok(c:node(1):status()).apps[1].singletons[1].token end
+  t.ok(c:propose("kv", "set",
+    { key = "mk.control/singleton/service/web", value = { token = token(), node = "n2", user = "ann" } }))
+  c:run_for(4000)
+  t.ok(hosts:order("web/restart", { token = token() }))
+  c:run_for(8000)
+  t.eq({ net:find(UNIT).node, net:count_periods(UNIT) }, { 2, 3 })
+end)
+
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end

@@ -199,7 +199,8 @@ function Held:resign(pause_ms, node)
     error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
   end
   if node ~= nil and type(node) ~= "string" then error("resign(pause_ms, node): node must be an ID", 2) end
-  self.pause_ms, self.successor = pause_ms, node and { node = node } or self.successor
+  local moved_by = node == me and self.singleton.moved_by or nil -- A restart in place does not undo a move.
+  self.pause_ms, self.successor = pause_ms, node and { node = node, moved_by = moved_by } or self.successor
   holder.stop(self.lease, core.error("canceled", "the holder resigned"))
 end
 
