@@ -40,3 +40,14 @@ $ services manage web --force
 web is running on n1
 ]]
 end)
+
+t.it("an old failure that a starting node reports late does not fail a command", function()
+  local function status(failure)
+    return fake_cli.status("n1", { cluster_version = 3, apps = { { app = "service", singletons = {
+      { name = "service/web", state = "running", holder = "n1", token = 5, failure = failure } } } } })
+  end
+  local cli = fake_cli.new { status = fake_cli.sequence(status(), status { token = 4, reason = "old" }),
+    whoami = "ann", ["kv list"] = { items = {} }, ["kv get"] = {}, ["kv set"] = { version = 9 } }
+  cli:run "services start web"
+  t.le(fake_cli.NOW_MS + 2000, cli.now_ms, "the command waits for the service to stay up")
+end)

@@ -52,8 +52,10 @@ local function refuse(verb, name, reason, hint)
 end
 
 -- Returns the service once it is stopped or unmanaged, or once it has started and stayed up.
-local function wait_for_effect(verb, old)
+local function wait_for_effect(verb, old, commit_index)
   local known_failure, token, since_ms = old.failure and old.failure.token or 0, nil, nil
+  -- A node that is just starting reports the failures of earlier holders only later.
+  known_failure = math.max(known_failure, (old.token or commit_index) - 1)
   return control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
     local service = cluster and cli.find_named(collect(cluster), old.name) or {}
@@ -90,8 +92,9 @@ local function manage(name, cluster, is_forced)
 end
 
 local function order(verb, name, flags)
+  local state = (control.get("service", name) or {}).state -- This read also brings the node up to date.
   local cluster = survey.collect()
-  local service, state = cli.find_named(collect(cluster), name), (control.get("service", name) or {}).state
+  local service = cli.find_named(collect(cluster), name)
   local is_unmanaged = state == "unmanaged" or control.get("service", name .. "/pin")
   -- An order outlasts the removal of a service, and must remain revocable.
   if not service and not (state and (verb == "start" or verb == "manage")) then
@@ -119,7 +122,8 @@ local function order(verb, name, flags)
     control.set("service", name .. "/restart",
       { action = "restarted the service " .. name, token = service.token })
   end
-  service = service and wait_for_effect(verb, service) or { name = name, state = "removed" }
+  service = service and wait_for_effect(verb, service, cluster.contacted.commit_index)
+    or { name = name, state = "removed" }
   if cli.output == "json" then return cli.print(service) end
   cli.printf("%s is %s%s", name, service.state,
     verb ~= "stop" and service.node and " on " .. service.node or "")
