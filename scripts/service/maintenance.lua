@@ -33,8 +33,7 @@ local function commit(group, held, pin)
   table.insert(compare,
     { key = keys.path(group.singleton.name, "holder"), version = held and held.token or 0 })
   for key in pairs(old and old.locks or {}) do
-    -- A user who may write only control records must not be able to have arbitrary keys deleted.
-    if parts.is_lock(key) and not locks[key] then table.insert(ops, { op = "delete", key = key }) end
+    if not locks[key] then table.insert(ops, { op = "delete", key = key }) end
   end
   for key, value in pairs(locks) do
     table.insert(ops, { op = "set", key = key, value = value, lease = not pin and held.lease.id or nil })
@@ -134,7 +133,7 @@ function maintenance.watch(group)
     local is_late = is_due and mk.time.now_ms() - since_ms >= CLAIM_MS + group.rise * group.interval_ms
     if group.is_detached then
       if is_late or not is_own then evict(group) end
-    elseif is_late or orders.get_pin(group) and orders.is_forced(group) then
+    elseif is_late or orders.get_pin(group) and orders.get(group).is_forced then
       commit(group, nil, nil)
     end
     orders.update_idle(group)

@@ -1,26 +1,33 @@
--- Follows the control records of the services. `moonkeeper services` writes the first two:
+-- Follows the control records of the services. `moonkeeper services` writes the first two. The third
+-- has a kind of its own, so that the permission `operate` does not allow writing it.
 --
 --   service/NAME           { state = "stopped" or "unmanaged" }, or { is_forced } after `manage --force`
 --   service/NAME/restart   { token }: the holder with this fencing token must restart the service
---   service/NAME/pin       { node, locks, is_complete }: only this node may run it; see service.maintenance
+--   service-pin/NAME       { node, locks, is_complete }: only this node may run it; see service.maintenance
 local mk = require "moonkeeper"
 local controls = require "moonkeeper.job.controls"
+local core = require "moonkeeper.core"
+local follow = require "moonkeeper.kv.follow"
+
+local PREFIX = controls.PREFIX .. "service" -- One watch delivers both kinds in the order of their commits.
 
 local orders = { loaded = mk.task.event() } -- set when the existing records are known
 
 local me = mk.info().id
-local records, versions, changed = {}, {}, mk.task.event()
+local records, versions, changed = {}, {}, mk.task.event() -- by key
 
-function orders.is_stopped(group) return (records[group.name] or {}).state == "stopped" end
+function orders.key(group) return controls.key("service", group.name) end
 
-function orders.is_unmanaged(group) return (records[group.name] or {}).state == "unmanaged" end
+function orders.pin_key(group) return controls.key("service-pin", group.name) end
 
-function orders.is_forced(group) return (records[group.name] or {}).is_forced end
+function orders.get(group) return records[orders.key(group)] or {} end
 
-function orders.pin_key(group) return controls.key("service", group.name .. "/pin") end
+function orders.is_stopped(group) return orders.get(group).state == "stopped" end
+
+function orders.is_unmanaged(group) return orders.get(group).state == "unmanaged" end
 
 function orders.get_pin(group)
-  local pin = records[group.name .. "/pin"]
+  local pin = records[orders.pin_key(group)]
   return pin and type(pin.locks) == "table" and pin or nil
 end
 
@@ -28,13 +35,13 @@ function orders.is_pinned_here(group) return (orders.get_pin(group) or {}).node 
 
 --- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node knows them.
 function orders.compare(group)
-  return { { key = controls.key("service", group.name), version = versions[group.name] or 0 },
-    { key = orders.pin_key(group), version = versions[group.name .. "/pin"] or 0 } }
+  local key, pin_key = orders.key(group), orders.pin_key(group)
+  return { { key = key, version = versions[key] or 0 }, { key = pin_key, version = versions[pin_key] or 0 } }
 end
 
 --- Returns true if the holder with this token must stop the group.
 function orders.interrupts(group, token)
-  return orders.is_stopped(group) or (records[group.name .. "/restart"] or {}).token == token
+  return orders.is_stopped(group) or (records[orders.key(group) .. "/restart"] or {}).token == token
 end
 
 --- Returns the reason why maintenance keeps this node from holding the group, or nil.
@@ -56,11 +63,11 @@ function orders.wait(condition, ms) changed:wait_until(condition, ms) end
 
 --- Calls on_change(name) whenever the orders for a service have changed.
 function orders.watch(on_change)
-  mk.job.watch_controls("service", function(key, record, version)
+  core.spawn_shared(follow, PREFIX, function(key, record, version)
     if not key then return orders.loaded:set() end
-    records[key], versions[key] = record, version
+    records[PREFIX .. key], versions[PREFIX .. key] = type(record) == "table" and record or nil, version
     changed:set()
-    on_change(key:match "^[^/]*")
+    on_change(key:match "/([^/]*)")
   end)
 end
 

@@ -23,10 +23,6 @@ local function address_key(vip) return ("lock/singleton/vip/%s/holder"):format(v
 
 local function unit_key(unit) return parts.UNIT_LOCKS .. unit .. "/owner" end
 
-function parts.is_lock(key)
-  return key:find("^" .. unit_key ".*") or key:find("^" .. address_key { ip = ".*" })
-end
-
 local has_read = false
 
 -- Returns true if the key may have this value. A node that has never had a quorum cannot answer even a local

@@ -5,11 +5,11 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 t.it("maintenance needs upgraded members, and its end needs the host or --force", function()
-  local records = { web = { state = "unmanaged" }, ["web/pin"] = { node = "n3", is_complete = true } }
+  local records = { service = { state = "unmanaged" }, ["service-pin"] = { node = "n3" } }
   local status = fake_cli.status("n1", { cluster_version = 2, apps = { { app = "service",
     singletons = { { name = "service/web", state = "running", holder = "n1", token = 5 } } } } })
   local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
-    ["kv get"] = function(_, _, args) return { value = records[args.key:match "service/(.*)"] } end,
+    ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
     ["kv set"] = { version = 9 } }
   cli:run "services unmanage web"
   status.cluster_version = 3

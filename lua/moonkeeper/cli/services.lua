@@ -29,9 +29,10 @@ end
 
 local function collect(cluster)
   local orders, services = control.try_list("service", "local") or {}, mk.array {}
+  local pins = control.try_list("service-pin", "local") or {}
   for _, entry in ipairs(singletons.collect(cluster.statuses)) do
     local name = entry.name:match "^service/(.*)"
-    local order, pin = orders[name] or {}, name and orders[name .. "/pin"]
+    local order, pin = orders[name] or {}, pins[name]
     services[#services + 1] = name and { name = name, state = find_state(entry, order, pin, cluster.statuses),
       node = pin and pin.node or entry.holder, token = entry.token, failure = entry.failure,
       ordered_by = order.state and order.user }
@@ -77,8 +78,8 @@ end
 
 -- Even with --force, a host that answers gets the chance to confirm, because that cannot cause an overlap.
 local function manage(name, cluster, is_forced)
-  local pin, action = control.get("service", name .. "/pin"), "resumed managing the service " .. name
-  local function is_confirmed() return not control.get("service", name .. "/pin") or nil end
+  local pin, action = control.get("service-pin", name), "resumed managing the service " .. name
+  local function is_confirmed() return not control.get("service-pin", name) or nil end
   local should_wait = not is_forced
   for _, status in ipairs(cluster.statuses) do should_wait = should_wait or pin and status.id == pin.node end
   control.set("service", name, { action = action })
@@ -95,7 +96,7 @@ local function order(verb, name, flags)
   local state = (control.get("service", name) or {}).state -- This read also brings the node up to date.
   local cluster = survey.collect()
   local service = cli.find_named(collect(cluster), name)
-  local is_unmanaged = state == "unmanaged" or control.get("service", name .. "/pin")
+  local is_unmanaged = state == "unmanaged" or control.get("service-pin", name)
   -- An order outlasts the removal of a service, and must remain revocable.
   if not service and not (state and (verb == "start" or verb == "manage")) then
     cli.fail("not_found", ("cannot %s %s: there is no such service"):format(verb, name),
