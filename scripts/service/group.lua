@@ -102,9 +102,13 @@ local function may_touch(group)
   return not group.user or mk.job.allows { nodes = group.nodes, labels = group.labels }
 end
 
--- A host that has been excluded keeps its guards, because its units may be enabled at boot.
+-- A host that has been excluded keeps its guards, because its units may be enabled at boot. So does a
+-- unit that is unmanaged but no longer configured, which any unit may be until the pins are known.
 local function list_managed_units()
-  local units = {}
+  local units = orders.loaded.is_set and {} or { ["*"] = false }
+  for _, pin in pairs(orders.list_pins()) do
+    for _, unit in ipairs(pin.app == mk.info().app and pin.units or {}) do units[unit] = false end
+  end
   for _, group in pairs(by_name) do
     local needs_guard = (not group.labels or has_labels.is_set) and may_touch(group)
     for _, unit in ipairs(group.units) do units[unit] = needs_guard end
@@ -126,7 +130,7 @@ end
 -- Returns the reason why the units cannot be managed, or nil.
 local function observe_units(group)
   local was_held = group.singleton:held() or group.is_detached and not group.is_evicting
-    or parts.find_locked_unit(group)
+    or parts.find_locked_unit(group) or group.obstacle and parts.find_unmanaged_owner(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
   if not states and not group.states then return err end
@@ -210,7 +214,12 @@ function groups.start(kind, title, group)
   })
   group.watcher = core.spawn_shared(function()
     local watcher = mk.task.spawn(watch_host, group)
-    if kind.has_units then maintenance.watch(group) end
+    if kind.has_units then
+      group.inspected:wait()
+      orders.loaded:wait()
+      guards.update(list_managed_units)
+      maintenance.watch(group)
+    end
     watcher:join()
   end)
   by_name[group.name] = group
@@ -249,7 +258,7 @@ local function release_parts(kind)
   if nodes.is_witness() then return end
   for _, name in ipairs(names.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
-    if not orders.get_pin(by_name[name]) then by_name[name] = nil end
+    by_name[name] = nil
   end
   update_host(kind)
 end
@@ -258,6 +267,7 @@ end
 function groups.open(kind)
   if kind.has_units then
     orders.watch(obey_orders)
+    mk.job.on_drain(orders.list_drain_reasons)
     shutdown.listen(suspend_units)
   end
   leases.after_removal = function() release_parts(kind) end

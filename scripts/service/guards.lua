@@ -11,8 +11,8 @@ local systemd = require "service.systemd"
 local TIMEOUT_MS = 30000
 
 -- $0 is the name of the drop-in files. The arguments are pairs of a unit and its permit; an empty permit
--- leaves the unit as it is. Other units lose their guard. The marker makes the next run reload systemd if
--- this one is interrupted.
+-- leaves the unit as it is. Other units lose their guard, unless one is "*". The marker makes the next run
+-- reload systemd if this one is interrupted.
 local SCRIPT = [[
 # Update the guards
 set -e
@@ -20,7 +20,7 @@ cd /etc/systemd/system
 marker=/run/$0.changed
 for file in *.d/"$0"; do
   [ -e "$file" ] || continue
-  case " $* " in *" ${file%.d/*} "*) continue; esac
+  case " $* " in *" ${file%.d/*} "*|*" * "*) continue; esac
   touch "$marker"
   rm "$file"
   rmdir --ignore-fail-on-non-empty "${file%/*}"

@@ -11,6 +11,7 @@
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local keys = require "moonkeeper.singleton.keys"
+local names = require "moonkeeper.names"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local systemd = require "service.systemd"
@@ -46,15 +47,14 @@ end
 local function pin(group, held, is_complete)
   while orders.is_unmanaged(group) do
     local record = { node = me, locks = parts.list_locks(group), is_complete = is_complete, user = me,
+      app = mk.info().app, units = group.units, parts = orders.format_parts(group),
       at_ms = mk.time.wall_ms(), action = (is_complete and "detached " or "pinned ") .. group.title }
     if commit(group, held, record) then return true end
   end
 end
 
-local function file_name(group) return ("service-%s.unmanaged"):format(group.name) end
-
 local function remove_file(group)
-  local _, err = mk.fs.remove(file_name(group))
+  local _, err = mk.fs.remove(parts.file_name(group))
   if err and err.code ~= "not_found" then return nil, tostring(err) end
   group.is_detached = false
   return true
@@ -63,7 +63,7 @@ end
 --- Sets group.is_detached from the file.
 function maintenance.load(group)
   while group.is_detached == nil do
-    local info, err = mk.fs.stat(file_name(group))
+    local info, err = mk.fs.stat(parts.file_name(group))
     if info or err.code == "not_found" then group.is_detached = info ~= nil else mk.task.sleep(RETRY_MS) end
   end
 end
@@ -95,7 +95,8 @@ end
 --- and the permits.
 function maintenance.detach(group, held)
   group.is_detached = true -- A write that fails may still have created the file.
-  local ok, reason = mk.fs.write(file_name(group), "")
+  local ok, reason = mk.fs.write(parts.file_name(group),
+    table.concat(names.sorted_keys(parts.list_locks(group)), "\n"))
   for _, vip in ipairs(group.addresses) do
     if ok then ok, reason = interface.assign(vip, "forever") end
   end
@@ -122,13 +123,13 @@ local function evict(group)
 end
 
 --- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.
+--- The group must have been inspected, and the orders loaded.
 function maintenance.watch(group)
-  group.inspected:wait()
-  orders.loaded:wait()
   local since_ms -- when the pinned host should have begun to take the singleton
   while true do
     local is_own = orders.is_pinned_here(group)
     local is_due = is_own and not orders.is_unmanaged(group) and not group.singleton:held()
+      and not orders.has_other_parts(group)
     since_ms = is_due and (since_ms or mk.time.now_ms())
     local is_late = is_due and mk.time.now_ms() - since_ms >= CLAIM_MS + group.rise * group.interval_ms
     if group.is_detached then

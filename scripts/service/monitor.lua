@@ -37,7 +37,10 @@ end
 
 local function find_problem(group, members)
   local pin = orders.get_pin(group)
-  if pin then
+  if orders.has_other_parts(group) then
+    return { cause = ("the parts of %s have changed while it is unmanaged"):format(group.title),
+      remedy = "Restore them in the configuration: " .. tostring(pin.parts) }
+  elseif pin then
     return { severity = "warning",
       cause = ("%s is unmanaged on %s, so it is not monitored and cannot fail over")
         :format(group.title, pin.node),

@@ -3,11 +3,14 @@
 --
 --   service/NAME           { state = "stopped" or "unmanaged" }, or { is_forced } after `manage --force`
 --   service/NAME/restart   { token }: the holder with this fencing token must restart the service
---   service-pin/NAME       { node, locks, is_complete }: only this node may run it; see service.maintenance
+--   service-pin/NAME       { node, app, locks, units, parts, is_complete }: only this node may run
+--                          the service; see service.maintenance
 local mk = require "moonkeeper"
+local address = require "service.address"
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local follow = require "moonkeeper.kv.follow"
+local names = require "moonkeeper.names"
 
 local PREFIX = controls.PREFIX .. "service" -- One watch delivers both kinds in the order of their commits.
 
@@ -33,6 +36,43 @@ end
 
 function orders.is_pinned_here(group) return (orders.get_pin(group) or {}).node == me end
 
+--- Returns the pins of all services by name, including those that are no longer configured.
+function orders.list_pins()
+  local pins = {}
+  for key in pairs(records) do
+    local name = key:match "[^/]*$"
+    pins[name] = orders.get_pin { name = name }
+  end
+  return pins
+end
+
+--- Lists what a drain of this node must wait for, whether or not it holds the singletons.
+function orders.list_drain_reasons()
+  local pins, reasons = orders.list_pins(), {}
+  if not orders.loaded.is_set then return { "the states of the services are not known yet" } end
+  for _, name in ipairs(names.sorted_keys(pins)) do
+    if pins[name].node == me then
+      table.insert(reasons, ("service %s is unmanaged; run moonkeeper services manage %s"):format(name, name))
+    end
+  end
+  return reasons
+end
+
+--- Describes what a group or an entry of the configuration uses on this host.
+function orders.format_parts(entry)
+  local words = { table.unpack(entry.units or {}) }
+  for _, vip in ipairs(entry.addresses or {}) do
+    table.insert(words, (vip.cidr or address.parse(vip.address).cidr) .. "@" .. vip.interface)
+  end
+  words[#words + 1] = entry.check and entry.check.user
+  return table.concat(words, " ")
+end
+
+--- Returns true if the app has started with other parts than those that are pinned to this host.
+function orders.has_other_parts(group)
+  return orders.is_pinned_here(group) and orders.get_pin(group).parts ~= orders.format_parts(group)
+end
+
 --- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node knows them.
 function orders.compare(group)
   local key, pin_key = orders.key(group), orders.pin_key(group)
@@ -48,11 +88,11 @@ end
 function orders.find_obstacle(group)
   local pin = orders.get_pin(group)
   if pin and pin.node ~= me then return ("it is unmanaged on %s"):format(pin.node) end
+  if orders.has_other_parts(group) then return "its parts have changed while it is unmanaged" end
   if group.is_evicting or group.is_detached and not pin then return "its unmanaged parts have not stopped" end
 end
 
---- Declares whether the singleton needs a holder. That of an unmanaged group is not idle, because a drain of
---- its host must not report success.
+--- Declares whether the singleton needs a holder.
 function orders.update_idle(group)
   local is_unmanaged = group.is_detached or (orders.get_pin(group) or {}).is_complete
   group.singleton:set_idle(orders.is_stopped(group) or is_unmanaged and not group.singleton:held())

@@ -46,6 +46,23 @@ function parts.list_locks(group)
   return locks
 end
 
+--- Returns the name of the local file that lists the locks of a detached group, one per line.
+function parts.file_name(group) return ("service-%s.unmanaged"):format(group.name) end
+
+--- Returns a message if a part of the group belongs to another service that is unmanaged on this host. That
+--- service may no longer be deployed, so its file counts until a quorum confirms that it is obsolete.
+function parts.find_unmanaged_owner(group)
+  for _, file in ipairs(mk.fs.list() or {}) do
+    local name = file:match "^service%-(.*)%.unmanaged$"
+    for key in (name and name ~= group.name and mk.fs.read(file) or ""):gmatch "%S+" do
+      if parts.list_locks(group)[key] then
+        local pin, err = mk.kv.get(orders.pin_key { name = name })
+        if pin or err then return "one of its parts belongs to the unmanaged service " .. name end
+      end
+    end
+  end
+end
+
 --- Locks all parts under the singleton's lease, except those that are pinned to this host, and calls
 --- on_wait() whenever one is in use. Returns false if the lease must be given up, because the outcome is
 --- unknown or the group is unmanaged elsewhere.
@@ -95,6 +112,8 @@ function parts.remove_stale_address(vip, group)
   if not description or description == "" then return description, err end
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
   if description:find " dynamic " and may_be_owner(address_key(vip), me) then return true end
+  local conflict = parts.find_unmanaged_owner(group)
+  if conflict then return nil, conflict end
   mk.log.warn(group.kind.name .. ": removing a stale address",
     { address = vip.ip, interface = vip.interface })
   if not description:find " dynamic " then vip.static_cidr = description:match "inet6? (%S+)" end
@@ -113,6 +132,8 @@ function parts.stop_leftover_units(group)
   if group.is_detached then return true end
   local locked = not orders.is_pinned_here(group) and parts.find_locked_unit(group)
   if locked then return nil, locked .. " belongs to another service on this node" end
+  local conflict = parts.find_unmanaged_owner(group)
+  if conflict then return nil, conflict end
   local states, err = systemd.observe(group)
   if not states then return nil, err end
   local has_leftovers = systemd.is_running(states.lease)

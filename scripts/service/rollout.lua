@@ -8,7 +8,6 @@
 -- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
 local mk = require "moonkeeper"
-local address = require "service.address"
 local check = require "service.check"
 local core = require "moonkeeper.core"
 local interface = require "service.interface"
@@ -20,6 +19,7 @@ local POLL_MS, ASK_MS = 100, 2000
 
 local rollout = {}
 
+local format_parts = orders.format_parts
 local me, APP = mk.info().id, mk.info().app
 local VALIDATE_TOPIC, VERDICT_TOPIC = "service.validate/" .. APP, "service.verdict/" .. APP
 
@@ -71,21 +71,14 @@ local function find_error(entries)
   return false
 end
 
-local function format_parts(entry)
-  local words = { table.unpack(entry.units or {}) }
-  for _, vip in ipairs(entry.addresses or {}) do
-    table.insert(words, (vip.cidr or address.parse(vip.address).cidr) .. "@" .. vip.interface)
-  end
-  words[#words + 1] = entry.check and entry.check.user
-  return table.concat(words, " ")
-end
-
--- Nothing would ever stop a part that is taken out of an unmanaged group.
+-- Nothing would ever stop a part that is taken out of an unmanaged group. A group that already differs from
+-- its pin must be able to change back.
 local function validate_unmanaged(entries)
   local listed = {}
   for _, entry in ipairs(entries) do listed[entry.name] = format_parts(entry) end
   for name, group in pairs(groups) do
-    if orders.get_pin(group) and listed[name] ~= format_parts(group) then
+    local pin = orders.get_pin(group)
+    if pin and pin.parts == format_parts(group) and listed[name] ~= pin.parts then
       error(("cannot change the parts of %s: it is unmanaged; run moonkeeper services manage %s first")
         :format(group.title, name), 0)
     end

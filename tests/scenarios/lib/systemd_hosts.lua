@@ -136,7 +136,7 @@ end
 -- Maintains self.guards, the set of guarded units by node. All apps share it.
 function Hosts:run_guard_script(node, argv)
   if self.read_only == node then return { code = 1, stderr = "Read-only file system" } end
-  local guarded = {}
+  local guarded = argv[5] == "*" and self.guards[node] or {}
   for i = 5, #argv, 2 do guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]] end
   self.guards[node] = guarded
 end
