@@ -264,7 +264,7 @@ local function wait_while_stopped(group, held)
   group.phase = "starting"
 end
 
--- Starts the parts or adopts those that are running, and keeps them until the group has been pinned.
+-- Starts the parts or adopts those that are running, and keeps them until the group has been marked.
 local function run_managed(group, held)
   core.set_urgent(core.current(), true)
   held:set_starting(true)
@@ -282,7 +282,7 @@ local function run_managed(group, held)
     held:set_starting(false)
     group.phase = "running"
   end
-  maintenance.wait_until_pinned(group, held)
+  maintenance.wait_until_marked(group, held)
   group.phase = "unmanaged"
   core.cancel_children "the group is unmanaged"
 end
@@ -324,7 +324,10 @@ function holder.run(group, held)
   if group.user then systemd.defer_stop(group) end
   -- If the pin is incomplete, the cleanup of the previous term may have stopped the parts.
   local pin = orders.get_pin(group)
-  if pin and pin.is_complete and orders.is_unmanaged(group) then run_unmanaged(group, held) end
+  if pin and pin.is_complete and orders.is_unmanaged(group) then
+    must(group, maintenance.mark(group))
+    run_unmanaged(group, held)
+  end
   while true do
     mk.task.scope(run_managed, group, held)
     run_unmanaged(group, held)

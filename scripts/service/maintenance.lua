@@ -1,7 +1,8 @@
 -- Carries out `moonkeeper services unmanage` and `manage`. An unmanaged group is exclusive without a lease:
 --
 --   pin      The holder commits the pin (service.orders), and makes the locks of the parts permanent.
---   detach   It creates a local file, removes the lifetimes of the parts, and marks the pin as complete.
+--   mark     It creates a local file and the marker of service.systemd, while it still keeps the parts alive.
+--   detach   It removes the lifetimes of the parts, and marks the pin as complete.
 --   attach   It gives the parts lifetimes again (service.holder), and removes the file.
 --   unpin    It deletes the pin, and returns the locks to its lease.
 --
@@ -53,9 +54,29 @@ local function pin(group, held, is_complete)
   end
 end
 
+-- Withdraws the order to unmanage the group.
+local function refuse(group, reason)
+  local order = orders.get(group)
+  local record = { refusal = ("%s on %s"):format(reason, me), user = me, at_ms = mk.time.wall_ms(),
+    action = ("kept managing %s: %s"):format(group.title, reason) }
+  while order.state == "unmanaged" and orders.get(group) == order do
+    mk.kv.txn({ { op = "set", key = orders.key(group), value = record } },
+      { compare = orders.compare(group), reserve = true })
+    orders.wait(function() return orders.get(group) ~= order end, RETRY_MS)
+  end
+end
+
+-- The operator has not seen this holder, on which the service may never have worked.
+local function refuse_if_inherited(group, held)
+  if (orders.get(group).token or held.token) ~= held.token then refuse(group, "it has been restarted") end
+end
+
 local function remove_file(group)
   local _, err = mk.fs.remove(parts.file_name(group))
-  if err and err.code ~= "not_found" then return nil, tostring(err) end
+  if err then -- A read-only file system refuses to remove even a file that does not exist.
+    local info, stat_error = mk.fs.stat(parts.file_name(group))
+    if info or stat_error.code ~= "not_found" then return nil, tostring(err) end
+  end
   group.is_detached = false
   return true
 end
@@ -72,6 +93,7 @@ end
 
 --- Ends the maintenance, if any. The units must have a lifetime, and the addresses must be getting one.
 function maintenance.unpin(group, held)
+  refuse_if_inherited(group, held)
   if group.is_detached then
     for _, vip in ipairs(group.addresses) do
       while vip.expires_ms == 0 do mk.task.sleep(RETRY_MS) end
@@ -83,26 +105,45 @@ function maintenance.unpin(group, held)
   return true
 end
 
---- Returns when the group has been pinned to this host on an operator's order.
-function maintenance.wait_until_pinned(group, held)
-  repeat
-    maintenance.unpin(group, held) -- An attempt with an unknown outcome can outlast its order.
-    orders.wait(function() return orders.is_unmanaged(group) or orders.get_pin(group) end)
-  until pin(group, held, false)
+--- Keeps the cleanup, the lease unit and later node processes from stopping the parts of a pinned group.
+function maintenance.mark(group)
+  group.is_detached = true -- A write that fails may still have created the file.
+  local ok, err = mk.fs.write(parts.file_name(group),
+    table.concat(names.sorted_keys(parts.list_locks(group)), "\n"))
+  if not ok then return nil, ("cannot write %s: %s"):format(parts.file_name(group), err) end
+  if not group.user then return true end
+  return systemd.set_marker(group, true)
 end
 
---- Makes the parts of a pinned group independent of this node. After a reboot, this restores the addresses
---- and the permits.
-function maintenance.detach(group, held)
-  group.is_detached = true -- A write that fails may still have created the file.
-  local ok, reason = mk.fs.write(parts.file_name(group),
-    table.concat(names.sorted_keys(parts.list_locks(group)), "\n"))
-  for _, vip in ipairs(group.addresses) do
-    if ok then ok, reason = interface.assign(vip, "forever") end
+--- Returns when the group has been pinned to this host on an operator's order, and marked.
+function maintenance.wait_until_marked(group, held)
+  while true do
+    orders.wait(function() return orders.is_unmanaged(group) or orders.get_pin(group) end)
+    refuse_if_inherited(group, held)
+    if pin(group, held, false) then
+      local ok, reason = maintenance.mark(group)
+      if ok then return end
+      refuse(group, reason)
+      while group.user and not systemd.set_marker(group, false) do mk.task.sleep(RETRY_MS) end
+    end
+    -- An attempt with an unknown outcome can also outlast its order.
+    while not maintenance.unpin(group, held) do mk.task.sleep(RETRY_MS) end
   end
-  if ok and group.user then ok, reason = systemd.detach(group) end
-  if not ok then return nil, tostring(reason) end
-  pin(group, held, true)
+end
+
+--- Makes the parts of a marked group independent of this node, or withdraws a new order if an address cannot
+--- be made permanent. After a reboot, this restores the addresses and the permits.
+function maintenance.detach(group, held)
+  local address_error
+  for _, vip in ipairs(group.addresses) do
+    address_error = address_error or select(2, interface.assign(vip, "forever"))
+  end
+  if group.user then -- Adopting the units again also requires the end of the lease unit.
+    local ok, reason = systemd.detach(group)
+    if not ok then return nil, reason end
+  end
+  if address_error and (orders.get_pin(group) or {}).is_complete then return nil, address_error end
+  if address_error then refuse(group, address_error) else pin(group, held, true) end
   return true
 end
 

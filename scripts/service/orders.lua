@@ -1,7 +1,8 @@
 -- Follows the control records of the services. `moonkeeper services` writes the first two. The third
 -- has a kind of its own, so that the permission `operate` does not allow writing it.
 --
---   service/NAME           { state = "stopped" or "unmanaged" }, or { is_forced } after `manage --force`
+--   service/NAME           { state = "stopped" }, { state = "unmanaged", token } for one holder,
+--                          { refusal } if that has failed, or { is_forced } after `manage --force`
 --   service/NAME/restart   { token }: the holder with this fencing token must restart the service
 --   service-pin/NAME       { node, app, locks, units, parts, is_complete }: only this node may run
 --                          the service; see service.maintenance

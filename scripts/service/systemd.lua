@@ -41,10 +41,9 @@ done
 systemctl stop --job-mode=ignore-dependencies "$0" 2>/dev/null
 have_stopped "$@" || { echo "processes remain:" $left; exit 1; }]]
 
--- $0 is the lease unit, $1 is the marker, and the other arguments are the permits.
+-- $0 is the lease unit, and the arguments are the permits.
 local DETACH_SCRIPT = [[
 # Detach the units
-touch "$1" && shift || exit
 systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] || exit
 mkdir -p "$@"]]
 
@@ -262,9 +261,16 @@ function systemd.start_lease(group, lifetime_ms)
   return states.lease.MainPID
 end
 
---- Ends the lease unit, but leaves the units as they are and permits their start. start_lease() undoes this.
+--- Creates or removes the marker. start_lease() also removes it.
+function systemd.set_marker(group, is_set)
+  local path = marker_path(group)
+  return run("updating " .. path, is_set and { "touch", path } or { "rm", "-f", path },
+    { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+end
+
+--- Ends the lease unit and permits the start of the units, which the marker keeps running.
 function systemd.detach(group)
-  local argv = { "sh", "-c", DETACH_SCRIPT, lease_unit(group), marker_path(group) }
+  local argv = { "sh", "-c", DETACH_SCRIPT, lease_unit(group) }
   for _, unit in ipairs(group.units) do table.insert(argv, systemd.permit_path(unit)) end
   return run("detaching the units", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end

@@ -124,14 +124,37 @@ it("force does not bypass a host that is confirming", function(hosts, _, net)
   t.eq(net:problems(1), "")
 end)
 
-it("a service starts again if it could not be detached", function(hosts, c, net)
+local function get_order(c) return t.ok(c:node(3):eval 'return (mk.kv.get "mk.control/service/web")') end
+
+for step, fail in pairs {
+  forever = function(hosts) hosts.net.failing[1] = "forever" end,
+  ["cannot write"] = function(_, c) c:inject { fault = "file_error", subject = "unmanaged" } end,
+  ["timed out"] = function(hosts, c)
+    c:program("touch", function(node, argv)
+      hosts:set_marker(node.id, argv[2], true)
+      return { run_ms = math.huge }
+    end)
+  end,
+} do
+  it("a service stays up and managed if it cannot be detached: " .. step, function(hosts, c, net)
+    order(hosts, {})
+    fail(hosts, c)
+    order(hosts, UNMANAGED)
+    c:run_for(10000)
+    expect_undisturbed(net)
+    t.match(get_order(c).refusal, step)
+    c:pause(1)
+    hosts:wait_running(2, PARTS, 10000)
+  end)
+end
+
+it("a successor does not inherit the order", function(hosts, c)
   order(hosts, {})
-  net.failing[1] = "forever"
-  order(hosts, UNMANAGED)
-  net.failing[1] = nil
-  c:run_for(15000)
-  t.eq(t.ok(net:find(UNIT)).until_ms, math.huge)
-  net:count_periods(UNIT)
+  local token = c:node(3):eval 'return (select(2, mk.kv.get "lock/singleton/service/web/holder"))'
+  c:pause(1)
+  order(hosts, { state = "unmanaged", token = token })
+  hosts:wait_running(2, PARTS, 10000)
+  t.eq(get_order(c).refusal, "it has been restarted on n2")
 end)
 
 it("no drain, deployment or other app takes the parts", function(hosts, c, net)

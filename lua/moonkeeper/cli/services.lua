@@ -65,7 +65,11 @@ local function wait_for_effect(verb, old, commit_index)
     if failure and failure.token > known_failure then
       refuse(verb, old.name, ("it has failed on %s: %s"):format(failure.node, failure.reason))
     end
-    if verb == "unmanage" then return state == "unmanaged" and service or nil, state == "starting" end
+    if verb == "unmanage" then
+      local refusal = cluster and not service.ordered_by and (control.get("service", old.name) or {}).refusal
+      if refusal then refuse(verb, old.name, refusal) end
+      return state == "unmanaged" and service or nil, state == "starting"
+    end
     if state ~= "running" or verb == "restart" and service.token == old.token then
       token = nil
       return nil, state == "starting" or state == "stopping"
@@ -118,7 +122,7 @@ local function order(verb, name, flags)
     refuse(verb, name, "it is " .. service.state)
   elseif verb == "unmanage" then
     control.set("service", name, { action = "stopped managing the service " .. name, state = "unmanaged",
-      subject = "service " .. name, undo = "services manage " .. name })
+      subject = "service " .. name, undo = "services manage " .. name, token = service.token })
   else
     control.set("service", name .. "/restart",
       { action = "restarted the service " .. name, token = service.token })

@@ -39,6 +39,7 @@ end
 -- Makes the lease unit kill its running units at a new time.
 function Hosts:set_deadline(node, lease, until_ms)
   lease.until_ms = until_ms
+  if self.detached[node .. lease.name] then until_ms = math.huge end
   for _, unit in ipairs(lease.units) do
     local period = self.net:find(unit, node)
     if period then period.until_ms = math.min(period.stops_ms, until_ms) end
@@ -102,10 +103,16 @@ function Hosts:run_systemd_run(node, argv)
     self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS)
 end
 
+function Hosts:set_marker(node, path, is_set)
+  local name = path:gsub("^/run/moonkeeper%-unmanaged%-(.*)", "moonkeeper-lease-%1.service")
+  local lease = self:find_lease(node, name)
+  self.detached[node .. name] = is_set
+  if lease then self:set_deadline(node, lease, lease.until_ms) end
+end
+
 function Hosts:run_detach_script(node, argv)
   local lease = self:find_lease(node, argv[4])
-  if lease then self:set_deadline(node, lease, math.huge) end
-  self.leases[node .. argv[4]], self.detached[node .. argv[4]] = nil, true
+  if lease then self:set_deadline(node, lease, self.c:now_ms()) end
 end
 
 function Hosts:run_systemd_notify(node, argv)
@@ -178,6 +185,8 @@ function Hosts.new(settings)
   c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
   c:program("systemd-run", function(node, argv) return self:run_systemd_run(node.id, argv) end)
   c:program("systemd-notify", function(node, argv) return self:run_systemd_notify(node.id, argv) end)
+  c:program("touch", function(node, argv) self:set_marker(node.id, argv[2], true) end)
+  c:program("rm", function(node, argv) self:set_marker(node.id, argv[3], nil) end)
   c:program("sh", function(node, argv)
     if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
     if argv[3]:find "^# Update the guards" then return self:run_guard_script(node.id, argv) end
