@@ -24,6 +24,8 @@ local maintenance = {}
 
 local me = mk.info().id
 
+local function claim_ms(group) return CLAIM_MS + group.rise * group.interval_ms end
+
 -- ---- the pin and the file ------------------------------------------------------------------------
 
 -- Replaces or deletes the pin together with the locks, unless the orders or the holder have changed. Without
@@ -49,6 +51,7 @@ local function pin(group, held, is_complete)
   while orders.is_unmanaged(group) do
     local record = { node = me, locks = parts.list_locks(group), is_complete = is_complete, user = me,
       app = mk.info().app, units = group.units, parts = orders.format_parts(group),
+      confirm_ms = group.singleton.ttl_ms + claim_ms(group) + group.singleton.grace_ms,
       at_ms = mk.time.wall_ms(), action = (is_complete and "detached " or "pinned ") .. group.title }
     if commit(group, held, record) then return true end
   end
@@ -163,23 +166,31 @@ local function evict(group)
   group.is_evicting = false
 end
 
+-- Returns true if even a healthy host cannot claim the singleton now. An attempt that has failed since the
+-- order is no excuse.
+local function is_claim_delayed(singleton, ordered_ms)
+  if singleton:held() or not mk.raft.status().leader_id then return true end
+  if singleton.failed_ms and singleton.failed_ms >= ordered_ms then return false end
+  return singleton.backoff_reason or keys.get(singleton.name, "holder")
+end
+
 --- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.
 --- The group must have been inspected, and the orders loaded.
 function maintenance.watch(group)
-  local since_ms -- when the pinned host should have begun to take the singleton
+  local ordered_ms, since_ms -- when this host saw the order; since when it could have taken the singleton
   while true do
-    local is_own = orders.is_pinned_here(group)
-    local is_due = is_own and not orders.is_unmanaged(group) and not group.singleton:held()
-      and not orders.has_other_parts(group)
-    since_ms = is_due and (since_ms or mk.time.now_ms())
-    local is_late = is_due and mk.time.now_ms() - since_ms >= CLAIM_MS + group.rise * group.interval_ms
+    local is_own, now_ms = orders.is_pinned_here(group), mk.time.now_ms()
+    local is_due = is_own and not orders.is_unmanaged(group) and not orders.has_other_parts(group)
+    ordered_ms = is_due and (ordered_ms or now_ms)
+    since_ms = is_due and not is_claim_delayed(group.singleton, ordered_ms) and (since_ms or now_ms)
+    local is_late = since_ms and now_ms - since_ms >= claim_ms(group)
     if group.is_detached then
       if is_late or not is_own then evict(group) end
     elseif is_late or orders.get_pin(group) and orders.get(group).is_forced then
       commit(group, nil, nil)
     end
     orders.update_idle(group)
-    orders.wait(function() return since_ms or group.is_detached or orders.get_pin(group) end)
+    orders.wait(function() return ordered_ms or group.is_detached or orders.get_pin(group) end)
     mk.task.sleep(RETRY_MS)
   end
 end

@@ -4,8 +4,8 @@
 --   service/NAME           { state = "stopped" }, { state = "unmanaged", token } for one holder,
 --                          { refusal } if that has failed, or { is_forced } after `manage --force`
 --   service/NAME/restart   { token }: the holder with this fencing token must restart the service
---   service-pin/NAME       { node, app, locks, units, parts, is_complete }: only this node may run
---                          the service; see service.maintenance
+--   service-pin/NAME       { node, app, locks, units, parts, confirm_ms, is_complete }: only this node
+--                          may run the service; see service.maintenance
 local mk = require "moonkeeper"
 local address = require "service.address"
 local controls = require "moonkeeper.job.controls"

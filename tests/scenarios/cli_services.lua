@@ -41,6 +41,40 @@ web is running on n1
 ]]
 end)
 
+t.it("--force bypasses neither a running host nor a removed app, and a refusal is reported", function()
+  local records = { ["service-pin"] = { node = "n1", parts = "nginx.service", confirm_ms = 20000 },
+    service = { refusal = "the disk is full on n1" } }
+  local status = fake_cli.status("n1", { cluster_version = 3, apps = { { app = "service",
+    singletons = { { name = "service/web", state = "draining", holder = "n1", token = 5 } } } } })
+  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
+    ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
+    ["kv set"] = { version = 9 } }
+  cli:run("services manage web --force", "services unmanage web")
+  status.apps = {}
+  cli:run "services manage web --force"
+  cli:expect [[
+$ services manage web --force
+> whoami
+> propose kv set {key=mk.control/service/web value={action=resumed managing the service web
+    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+error (timeout): web stays unmanaged: n1 was running, but has not confirmed
+  try: moonkeeper status; to use --force, turn that host off first
+exit 1
+$ services unmanage web
+> whoami
+> propose kv set {key=mk.control/service/web value={action=stopped managing the service web
+    at_ms=1700000035000 state=unmanaged subject=service web token=5 undo=services manage web user=ann}} {id=ID
+    timeout_ms=5000}
+error (rejected): cannot unmanage web: the disk is full on n1
+  try: moonkeeper status
+exit 1
+$ services manage web --force
+error (rejected): cannot manage web: it is unmanaged on n1, but no running app has it
+  try: deploy the service again with the same parts: nginx.service
+exit 1
+]]
+end)
+
 t.it("an old failure that a starting node reports late does not fail a command", function()
   local function status(failure)
     return fake_cli.status("n1", { cluster_version = 3, apps = { { app = "service", singletons = {

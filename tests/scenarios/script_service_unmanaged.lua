@@ -97,6 +97,21 @@ it("a host that cannot hold the service confirms by stopping it", function(hosts
   hosts:wait_running(2, PARTS, 25000)
 end)
 
+it("a host that waits for the lease of its previous process keeps the service", function(hosts, c, net)
+  c:crash(1, { host = true }) -- The model keeps the parts, as after a kill of the guardian.
+  c:restart(1)
+  order(hosts, {})
+  c:run_for(35000)
+  expect_undisturbed(net)
+  t.lt(net:find(UNIT).until_ms, math.huge)
+end, { ttl_ms = 30000 })
+
+it("a host that fails to adopt the service gives it up", function(hosts, c)
+  c:program("systemd-run", { node = 1, code = 1, run_ms = 1 })
+  order(hosts, {})
+  hosts:wait_running(2, PARTS, 30000)
+end)
+
 it("a partitioned host does not act on an order that may be obsolete", function(hosts, c, net)
   net.link_down[1] = true
   c:run_for(4000)

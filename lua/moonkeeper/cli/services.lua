@@ -80,17 +80,26 @@ local function wait_for_effect(verb, old, commit_index)
     :format(verb, old.name), "moonkeeper status")
 end
 
--- Even with --force, a host that answers gets the chance to confirm, because that cannot cause an overlap.
-local function manage(name, cluster, is_forced)
-  local pin, action = control.get("service-pin", name), "resumed managing the service " .. name
+local function is_candidate(cluster, name, node)
+  local entry = cli.find_named(singletons.collect(cluster.statuses), "service/" .. name)
+  return entry and entry.states[node] ~= nil
+end
+
+-- A host that answers is never bypassed, because it may still be stopping the service.
+local function manage(name, pin, cluster, is_forced)
+  local action = "resumed managing the service " .. name
   local function is_confirmed() return not control.get("service-pin", name) or nil end
-  local should_wait = not is_forced
-  for _, status in ipairs(cluster.statuses) do should_wait = should_wait or pin and status.id == pin.node end
   control.set("service", name, { action = action })
-  if not pin or should_wait and control.wait(ACCEPT_MS, POLL_MS, is_confirmed) then return end
+  if not pin then return end
+  if is_candidate(cluster, name, pin.node) then
+    if control.wait(ACCEPT_MS + pin.confirm_ms, POLL_MS, is_confirmed) then return end
+    cli.fail("timeout", ("%s stays unmanaged: %s was running, but has not confirmed"):format(name, pin.node),
+      "moonkeeper status; to use --force, turn that host off first")
+  end
   if is_forced then
     return control.set("service", name, { action = action .. " by force", is_forced = true })
   end
+  if control.wait(ACCEPT_MS, POLL_MS, is_confirmed) then return end
   cli.fail("timeout", ("%s stays unmanaged until %s confirms the order"):format(name, pin.node),
     ("start that node, or make sure that its host is off and run moonkeeper services manage %s --force")
       :format(name))
@@ -100,7 +109,12 @@ local function order(verb, name, flags)
   local state = (control.get("service", name) or {}).state -- This read also brings the node up to date.
   local cluster = survey.collect()
   local service = cli.find_named(collect(cluster), name)
-  local is_unmanaged = state == "unmanaged" or control.get("service-pin", name)
+  local pin = control.get("service-pin", name)
+  local is_unmanaged = state == "unmanaged" or pin
+  if pin and not service then
+    refuse(verb, name, ("it is unmanaged on %s, but no running app has it"):format(pin.node),
+      "deploy the service again with the same parts: " .. pin.parts)
+  end
   -- An order outlasts the removal of a service, and must remain revocable.
   if not service and not (state and (verb == "start" or verb == "manage")) then
     cli.fail("not_found", ("cannot %s %s: there is no such service"):format(verb, name),
@@ -108,7 +122,7 @@ local function order(verb, name, flags)
   elseif (cluster.contacted.cluster_version or 0) < CLUSTER_VERSION then
     refuse(verb, name, "all members must be upgraded to release 0.4 first")
   elseif verb == "manage" and state ~= "stopped" then
-    manage(name, cluster, flags.force)
+    manage(name, pin, cluster, flags.force)
   elseif is_unmanaged and verb ~= "unmanage" then
     refuse(verb, name, "it is unmanaged", "moonkeeper services manage " .. name)
   elseif verb == "stop" then
@@ -157,5 +171,5 @@ return {
   order_command("manage", "end the maintenance of a service",
     "Wait until the host of an unmanaged service has confirmed, and the service has been up for 2 s. Units "
     .. "that are running are not restarted.",
-    { { "force", nil, "do not require the confirmation; the service runs twice unless that host is off" } }),
+    { { "force", nil, "bypass a host that does not answer; the service runs twice unless it is off" } }),
 }
