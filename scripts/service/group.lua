@@ -39,6 +39,7 @@ local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
 ---@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
 ---@field is_evicting boolean? Whether such parts are being stopped.
+---@field is_adopted boolean? Whether the holder has taken over such parts, and their check has yet to pass.
 ---@field version integer? The deployed version that has created the group.
 ---@field is_valid boolean? Whether this host has no objection to that version.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.

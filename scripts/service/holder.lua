@@ -32,7 +32,8 @@ local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
 local RESUME_POLL_MS = 200
-local UNCHANGED_MS = 10000 -- longest time for which active units are assumed to stay active
+-- Longest time for which active units are assumed to stay active, with a check and without one.
+local UNCHANGED_MS, UNCHECKED_MS = 10000, 3000
 
 local holder = {}
 
@@ -163,7 +164,8 @@ end
 -- if all units that are not active are being restarted on request.
 local function find_failed_unit(group, is_suspect)
   local stamp, now_ms, last = systemd.get_change_stamp(), mk.time.now_ms(), group.last_active
-  if last and last.stamp == stamp and now_ms - last.at_ms < UNCHANGED_MS and not is_suspect then return end
+  local limit_ms = group.check and UNCHANGED_MS or UNCHECKED_MS
+  if last and last.stamp == stamp and now_ms - last.at_ms < limit_ms and not is_suspect then return end
   local are_active = systemd.are_all_active(group)
   group.last_active = are_active and stamp and { stamp = stamp, at_ms = now_ms }
   local states = are_active == false and systemd.observe(group)
@@ -221,6 +223,7 @@ local function watch_units(group, held, ready_ms)
       if group.phase ~= "running" then
         held:set_starting(false)
         warmup.finish(group, (extension_ms or 0) > 0)
+        group.is_adopted = false
       end
       failures, restart_until_ms, extension_ms, group.phase = 0, nil, nil, "running"
     elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
@@ -268,7 +271,7 @@ end
 local function run_managed(group, held)
   core.set_urgent(core.current(), true)
   held:set_starting(true)
-  group.phase = "starting"
+  group.phase, group.is_adopted = "starting", group.is_detached
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
   local assigned = mk.task.event()
   mk.task.spawn(keep, extend_addresses, group, held, assigned)

@@ -82,6 +82,7 @@ local function add_unit_problems(group, problems)
 end
 
 local function is_up(group)
+  if orders.is_pinned_here(group) then return true end
   if not group.singleton:held() or group.phase ~= "running" then return false end
   for _, vip in ipairs(group.addresses) do
     if mk.time.now_ms() >= vip.expires_ms then return false end

@@ -44,6 +44,7 @@ end
 
 --- Records that the check has passed after a start.
 function warmup.finish(group, was_extended)
+  if group.is_adopted and not was_extended then return end -- The units may have been warm already.
   if group.warmup_ms ~= group.start_ms then store(group, was_extended and "slow" or SHORT_ATTEMPTS) end
 end
 

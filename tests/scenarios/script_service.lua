@@ -163,7 +163,7 @@ t.it("a broken holder gives up within 17 s even if systemctl hangs", function()
 end)
 
 t.it("a holder asks systemd rarely until a unit has changed", function()
-  local hosts <close>, c = start()
+  local hosts <close>, c = start { check = { http = "http://service/" } }
   local function change() t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")') end
   change()
   local runs = #c:programs "systemctl"
@@ -172,6 +172,14 @@ t.it("a holder asks systemd rarely until a unit has changed", function()
   hosts:stop_unit(1, UNIT, 0)
   change()
   hosts:wait_running(2, PARTS, 2300)
+end)
+
+t.it("without a check, a holder notices within 5 s that a unit is stuck in its stop", function()
+  local hosts <close>, c = start()
+  t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")')
+  c:run_for(1500)
+  hosts.properties[1][UNIT] = { ActiveState = "deactivating" }
+  hosts:wait_running(2, PARTS, 5000)
 end)
 
 t.it("one failed check does not move a service, and a slow start is not a failure", function()
@@ -223,6 +231,10 @@ end
 t.it("a slow service starts and fails over without start_ms, but returns from a drain", function()
   local hosts <close>, c, is_warm = new_warming(40000)
   t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
+  for _, record in ipairs { { state = "unmanaged" }, {} } do -- Adopting warm units is not a fast start.
+    t.ok(hosts:order("web", record))
+    c:run_for(4000)
+  end
   c:crash(1)
   c:run_for(42000)
   t.ok(is_warm())

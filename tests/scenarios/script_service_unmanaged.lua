@@ -78,6 +78,7 @@ it("a stopped unit stays stopped until the service is managed", function(hosts, 
   t.ok(deploy(c, { fall = 3 }))
   c:run_for(5000)
   t.eq(net:find(UNIT), nil)
+  t.eq(t.ok(c:node(1):metrics())['moonkeeper_script_service_held{app="service",service="web"}'], 1)
   order(hosts, {})
   hosts:wait_running(1, PARTS, 1)
 end)
