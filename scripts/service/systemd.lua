@@ -253,7 +253,8 @@ function systemd.start_lease(group, lifetime_ms)
   for _, property in ipairs(properties) do
     table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))
   end
-  local started, err = run("`systemd-run`", append(argv, { "sleep", "infinity" }), { user = USER })
+  local started, err = run("`systemd-run`", append(argv, { "sleep", "infinity" }),
+    { user = USER, timeout_ms = math.max(SHOW_TIMEOUT_MS, group.start_ms) })
   if not started then return nil, err end
   local states, show_error = systemd.observe(group)
   if not states then return nil, show_error end

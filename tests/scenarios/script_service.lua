@@ -202,6 +202,7 @@ end)
 
 for cause, fail in pairs {
   ["starting srv.mount failed with exit status 1: Job for"] = function(hosts) hosts.is_broken[1] = true end,
+  ["`systemd-run` timed out"] = function(hosts) hosts.c:program("systemd-run", { node = 1 }) end,
   ["the units did not start within 2000 ms"] = function(hosts) hosts.start_ms = 3000 end,
   ["the HTTP check returned status 503"] = function(hosts) hosts.sick = 1 end,
 } do
