@@ -16,6 +16,7 @@
 #include "base/bytes.h"
 #include "os/loop.h"
 #include "os/process/cgroup.h"
+#include "os/process/helper.h"
 #include "os/process/packet.h"
 #include "os/process/proc.h"
 #include "os/process/supervisor_internal.h"
@@ -142,6 +143,7 @@ struct spawn_args {
     const struct supervisor_spec *spec;
     int fds[SUPERVISOR_ARGUMENTS]; /* indexed by argv position; -1: none */
     char *argv[SUPERVISOR_ARGUMENTS + 1];
+    int helper_fd; /* -1: none */
     struct supervisor_shared *shared;
 };
 
@@ -167,6 +169,9 @@ static void exec_supervisor(struct spawn_args *b)
         fcntl(b->fds[i], F_SETFD, 0);
     }
     rlimits_restore();
+    if (b->helper_fd >= 0) {
+        fexecve(b->helper_fd, b->argv, environ);
+    }
     execve("/proc/self/exe", b->argv, environ);
     b->shared->supervisor_failed = errno;
     _exit(EXIT_FAILURE);
@@ -181,6 +186,17 @@ static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *b)
         _exit(EXIT_FAILURE);
     }
     return pid;
+}
+
+/* Moves a descriptor above the standard descriptors. */
+static int move_above_stdio(int fd)
+{
+    if (fd < 0 || fd > STDERR_FILENO) {
+        return fd;
+    }
+    int moved = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
+    close(fd);
+    return moved;
 }
 
 static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
@@ -200,7 +216,12 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
         snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
         b.argv[i] = numbers[i];
     }
+    /* A supervisor runs cleanup_argv with its own binary, which must be the complete one. */
+    b.helper_fd = spec->cleanup_argv == NULL ? move_above_stdio(helper_open()) : -1;
     pid_t pid = vfork_supervisor(&b);
+    if (b.helper_fd >= 0) {
+        close(b.helper_fd);
+    }
     int failed = pid > 0 ? shared->supervisor_failed : 0;
     if (failed != 0) {
         waitpid(pid, NULL, 0);
@@ -208,17 +229,6 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
         return -1;
     }
     return pid;
-}
-
-/* Moves a descriptor above the standard descriptors. */
-static int move_above_stdio(int fd)
-{
-    if (fd < 0 || fd > STDERR_FILENO) {
-        return fd;
-    }
-    int moved = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
-    close(fd);
-    return moved;
 }
 
 static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *spec,

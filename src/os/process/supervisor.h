@@ -16,8 +16,8 @@
  * crashed or stopped node. With cleanup_argv, the surviving supervisor or monitor waits for the
  * owner and runs that command if the owner dies.
  *
- * The supervisor re-executes this binary to avoid copying a large node's page tables. Times are
- * microseconds of CLOCK_BOOTTIME, which includes suspend. */
+ * The supervisor executes the helper (helper.h) or this binary, to avoid copying a large node's page
+ * tables. Times are microseconds of CLOCK_BOOTTIME, which includes suspend. */
 #ifndef MK_OS_PROCESS_SUPERVISOR_H
 #define MK_OS_PROCESS_SUPERVISOR_H
 
