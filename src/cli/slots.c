@@ -10,6 +10,8 @@
 
 enum { MS_PER_S = 1000, S_PER_MINUTE = 60, S_PER_HOUR = 3600 };
 
+static const char DIGITS[] = "0123456789";
+
 static enum err read_zone(const char *name, struct time_zone **out, struct errmsg *errmsg)
 {
     if (strcmp(name, "UTC") == 0) {
@@ -93,28 +95,58 @@ static int64_t local_to_utc(const struct slots *s, int64_t local_s)
     return at_s > span.from_s ? at_s : span.from_s;
 }
 
+/* Consumes one of the separators and a number of up to two digits, if that is at most max. */
+static bool take_field(const char **text, const char *separators, int max, int *out)
+{
+    if (strspn(*text, separators) != 1) {
+        return false;
+    }
+    size_t digits = strspn(*text + 1, DIGITS);
+    long value = strtol(*text + 1, NULL, 10);
+    if (digits == 0 || digits > 2 || value > max) {
+        return false;
+    }
+    *text += 1 + digits;
+    *out = (int)value;
+    return true;
+}
+
+/* Consumes a separator and HH:MM[:SS[.FRACTION]], if present. The fraction is ignored. */
+static bool take_clock(const char **text, const char *separators, int *out_s)
+{
+    const char *rest = *text;
+    int hour, minute, second = 0;
+    if (!take_field(&rest, separators, 23, &hour) || !take_field(&rest, ":", 59, &minute)) {
+        return false;
+    }
+    if (take_field(&rest, ":", 59, &second) && *rest == '.') {
+        rest += 1 + strspn(rest + 1, DIGITS);
+    }
+    *text = rest;
+    *out_s = hour * S_PER_HOUR + minute * S_PER_MINUTE + second;
+    return true;
+}
+
 enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_ms,
                           struct errmsg *errmsg)
 {
-    int year = 0, month = 0, day = 0, hour = 0, minute = 0, end = 0;
-    char rest[40] = "";
-    bool good = strlen(text) < sizeof rest &&
-                sscanf(text, "%4d-%2d-%2d%n", &year, &month, &day, &end) == 3 && end >= 8;
+    int year = 0, month = 0, day = 0, end = 0, clock_s = 0, offset_s = 0;
+    bool good = sscanf(text, "%4d-%2d-%2d%n", &year, &month, &day, &end) == 3 && year >= 1970 &&
+                month >= 1 && month <= 12 && day >= 1 &&
+                day <= (int)civil_month_days(year, (unsigned)month);
     if (good) {
-        snprintf(rest, sizeof rest, "%s", text + end);
-        size_t size = strlen(rest);
-        bool utc = size > 0 && rest[size - 1] == 'Z';
-        rest[size - utc] = 0;
-        end = 0;
-        good = rest[0] == 0 ||
-               ((rest[0] == ' ' || rest[0] == 'T') &&
-                sscanf(rest + 1, "%2d:%2d%n", &hour, &minute, &end) == 2 && rest[1 + end] == 0);
-        good = good && month >= 1 && month <= 12 && day >= 1 && hour >= 0 && hour <= 23 &&
-               minute >= 0 && minute <= 59 && year >= 1970 &&
-               day <= (int)civil_month_days(year, (unsigned)month);
-        int64_t days = good ? civil_days(year, (unsigned)month, day) : 0;
-        int64_t local_s = days * SECONDS_PER_DAY + hour * S_PER_HOUR + minute * S_PER_MINUTE;
-        *out_ms = (utc ? local_s : local_to_utc(s, local_s)) * MS_PER_S;
+        const char *rest = text + end;
+        bool has_clock = take_clock(&rest, " T", &clock_s);
+        int64_t at_s = civil_days(year, (unsigned)month, day) * SECONDS_PER_DAY + clock_s;
+        if (*rest == 0) {
+            at_s = local_to_utc(s, at_s);
+        } else if (strcmp(rest, "Z") != 0) {
+            rest += strspn(rest, " ");
+            bool is_west = *rest == '-';
+            good = has_clock && take_clock(&rest, "+-", &offset_s) && *rest == 0;
+            at_s += is_west ? offset_s : -offset_s;
+        }
+        *out_ms = at_s * MS_PER_S;
     }
     return good ? ERR_OK
                 : err_format(errmsg, ERR_INVALID,

@@ -27,8 +27,8 @@ int64_t slots_clock_change(const struct slots *s, int64_t from_ms, int64_t to_ms
 
 /* Formats a time as "2026-03-29 03:00 +02:00", including seconds if nonzero. Returns out. */
 const char *slots_text(const struct slots *s, int64_t at_ms, char out[SLOT_TEXT_MAX]);
-/* Parses "2026-03-29" or "2026-03-29 02:30" (or with T) as local time, or as UTC with a Z suffix.
- * An ambiguous time resolves to its first occurrence. Errors: INVALID. */
+/* Parses "2026-03-29" or "2026-03-29 02:30[:15]" (or with T) as local time, unless Z or an offset
+ * such as +02:00 follows. An ambiguous time resolves to its first occurrence. Errors: INVALID. */
 enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_ms,
                           struct errmsg *errmsg);
 

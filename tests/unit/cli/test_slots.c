@@ -40,6 +40,9 @@ static void time_is_interpreted_in_zone(void **state)
     assert_formats_as(&berlin, "2026-01-02T03:04", "2026-01-02 03:04 +01:00");
     assert_formats_as(&berlin, "2026-07-02 03:04", "2026-07-02 03:04 +02:00");
     assert_formats_as(&berlin, "2026-07-02T23:04Z", "2026-07-03 01:04 +02:00");
+    assert_formats_as(&berlin, "2026-07-02T03:04:05.678Z", "2026-07-02 05:04:05 +02:00");
+    assert_formats_as(&berlin, "2026-07-02T03:04:05-03:30", "2026-07-02 08:34:05 +02:00");
+    assert_formats_as(&utc, "2026-07-02 03:04 +02:00", "2026-07-02 01:04 +00:00");
     slots_close(&utc);
     slots_close(&berlin);
 }
@@ -67,6 +70,9 @@ static void invalid_time_is_rejected(void **state)
                                         "2026-01-01 24:00",
                                         "2026-01-01x",
                                         "2026-01-01 10:00x",
+                                        "2026-01-01 10:00:60",
+                                        "2026-01-01 10:00+02:00x",
+                                        "2026-01-01-10:00",
                                         "2026-01-01 10"};
     struct slots s = open_slots("@daily", "UTC");
     for (size_t i = 0; i < sizeof wrong / sizeof wrong[0]; i++) {
