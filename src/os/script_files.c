@@ -48,8 +48,8 @@ struct script_files {
 
 /* ---- on the thread --------------------------------------------------------------------------- */
 
-/* Builds the full path. If the file exists, follows symlinks, except for a removal. Returns false if the path is too
- * long. */
+/* Builds the full path. For a write, follows symlinks, which rename() would replace. Returns false if
+ * the path is too long. */
 static bool resolve_path(const struct script_files *f, const struct job *job, char out[PATH_MAX])
 {
     const char *path = job->path;
@@ -59,7 +59,7 @@ static bool resolve_path(const struct script_files *f, const struct job *job, ch
     if (size < 0 || (size_t)size >= sizeof named) {
         return false;
     }
-    if (job->operation == FILES_REMOVE || realpath(named, out) == NULL) {
+    if (job->operation != FILES_WRITE || realpath(named, out) == NULL) {
         memcpy(out, named, (size_t)size + 1);
     }
     return true;
@@ -127,7 +127,7 @@ static enum err write_all(int descriptor, struct bytes data)
         }
         at += (size_t)n;
     }
-    return fsync(descriptor) == 0 ? ERR_OK : err_from_errno(errno);
+    return ERR_OK;
 }
 
 static enum err sync_dir(char *full_path, char *slash)
@@ -193,6 +193,9 @@ static enum err write_file(const struct script_files *f, const char *path, char 
     }
     enum err e = set_permissions(descriptor, exists ? &old : NULL, mode);
     e = e != ERR_OK ? e : write_all(descriptor, data);
+    if (e == ERR_OK && fsync(descriptor) != 0) {
+        e = err_from_errno(errno);
+    }
     close(descriptor);
     if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
@@ -202,6 +205,22 @@ static enum err write_file(const struct script_files *f, const char *path, char 
         return e;
     }
     return sync_dir(full_path, strrchr(full_path, '/'));
+}
+
+static enum err append_file(const struct script_files *f, const struct job *job,
+                            char full_path[PATH_MAX])
+{
+    const int flags = O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
+    if (job->path[0] != '/') {
+        make_dirs(f, full_path);
+    }
+    int descriptor = open(full_path, flags, (mode_t)job->mode);
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    enum err e = write_all(descriptor, slice_bytes(job->data));
+    close(descriptor);
+    return e;
 }
 
 static enum err stat_file(const char *full_path, struct buffer *result)
@@ -319,6 +338,10 @@ static enum err run_operation(const struct script_files *f, const struct job *jo
         return list_dir(job->path, full_path, result, errmsg);
     case FILES_REMOVE:
         return remove_file(full_path);
+    case FILES_APPEND:
+        return append_file(f, job, full_path);
+    case FILES_DISCARD:
+        return remove(full_path) == 0 ? ERR_OK : err_from_errno(errno);
     }
     return ERR_INVALID;
 }

@@ -29,14 +29,22 @@ enum files_operation {
     FILES_LIST,
     /* Removes a file, a symbolic link or an empty directory, and replies with nil once the removal is durable. Errors: NOT_FOUND, IO. */
     FILES_REMOVE,
+    /* The next two are for files that a crash of the host may damage, and do not sync. */
+
+    /* Appends to a file, which is created with the given mode, and replies with nil. A failure may leave
+     * a part of the data in the file. Errors: as for FILES_WRITE. */
+    FILES_APPEND,
+    /* Otherwise like FILES_REMOVE. */
+    FILES_DISCARD,
 };
 
 /* All pointers are borrowed for the duration of the call. */
 struct files_request {
     enum files_operation operation;
     const char *path;
-    struct bytes data; /* FILES_WRITE only */
-    /* FILES_WRITE only. The exact permission bits, or FILES_MODE_DEFAULT to preserve those of an existing file. */
+    struct bytes data; /* FILES_WRITE and FILES_APPEND only */
+    /* The exact permission bits. FILES_WRITE also accepts FILES_MODE_DEFAULT, which preserves those
+     * of an existing file. */
     int mode;
 };
 

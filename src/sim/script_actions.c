@@ -300,11 +300,10 @@ uint64_t script_actions_begin_program(struct script_actions *all,
 uint64_t script_actions_begin_file(struct script_actions *all, struct script_action_origin origin,
                                    const struct files_request *request)
 {
-    static const char *const names[] = {[FILES_READ] = "fs.read",
-                                        [FILES_WRITE] = "fs.write",
-                                        [FILES_STAT] = "fs.stat",
-                                        [FILES_LIST] = "fs.list",
-                                        [FILES_REMOVE] = "fs.remove"};
+    static const char *const names[] = {
+        [FILES_READ] = "fs.read",      [FILES_WRITE] = "fs.write",   [FILES_STAT] = "fs.stat",
+        [FILES_LIST] = "fs.list",      [FILES_REMOVE] = "fs.remove", [FILES_APPEND] = "fs.append",
+        [FILES_DISCARD] = "fs.discard"};
     if (!is_recording(all)) {
         return 0;
     }

@@ -103,6 +103,22 @@ static enum err replace_file(const struct fs_port *fs, const char *name, struct 
     return e;
 }
 
+static enum err append_file(const struct fs_port *fs, const char *name, struct bytes data)
+{
+    struct fs_file *file;
+    uint64_t size = 0;
+    enum err e = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE, &file);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = fs->v->size(file, &size);
+    if (e == ERR_OK && data.size > 0) {
+        e = fs->v->write(file, size, &data, 1);
+    }
+    fs->v->close(file);
+    return e;
+}
+
 static struct path_entry *find_entry(const struct sim_files *f, struct bytes path)
 {
     struct path_entry *entry;
@@ -167,7 +183,9 @@ static enum err write_file(struct job *job, const char *name)
     if (has_file_as_parent(f, job->path)) {
         return err_format(&job->errmsg, ERR_IO, "Not a directory");
     }
-    enum err e = replace_file(fs, name, slice_bytes(job->data));
+    const bool is_append = job->operation == FILES_APPEND;
+    const struct bytes data = slice_bytes(job->data);
+    enum err e = is_append ? append_file(fs, name, data) : replace_file(fs, name, data);
     if (e != ERR_OK) {
         return e;
     }
@@ -178,7 +196,7 @@ static enum err write_file(struct job *job, const char *name)
     if (job->mode != FILES_MODE_DEFAULT) {
         entry->mode = job->mode;
     }
-    return fs->v->sync_dir(fs->ctx, ".");
+    return is_append ? ERR_OK : fs->v->sync_dir(fs->ctx, ".");
 }
 
 static enum err stat_file(struct job *job)
@@ -247,7 +265,7 @@ static enum err remove_file(struct job *job, const char *name)
     if (!removed->is_dir) {
         removed->mode = FILE_MODE; /* A later file of this name does not inherit the mode. */
         enum err e = fs->v->remove(fs->ctx, name);
-        return e != ERR_OK ? e : fs->v->sync_dir(fs->ctx, ".");
+        return e != ERR_OK || job->operation == FILES_DISCARD ? e : fs->v->sync_dir(fs->ctx, ".");
     }
     for (const struct path_entry *entry = f->entries; entry != NULL; entry = entry->hh.next) {
         if (name_in_dir(f, entry, job->path) != NULL) {
@@ -270,12 +288,14 @@ static enum err run_operation(struct job *job)
     case FILES_READ:
         return read_file(sim_fs_port(job->files->fs), name, &job->result);
     case FILES_WRITE:
+    case FILES_APPEND:
         return write_file(job, name);
     case FILES_STAT:
         return stat_file(job);
     case FILES_LIST:
         return list_dir(job);
     case FILES_REMOVE:
+    case FILES_DISCARD:
         return remove_file(job, name);
     }
     return ERR_INVALID;

@@ -16,6 +16,11 @@ core.metrics = {}
 core.msgpack = {}
 core.url = {}
 
+-- append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it.
+-- (src/script/api/fs.c)
+---@return any ...
+function core.append_file(...) end
+
 -- array(table?) -> table: see value_array() (src/script/api/node.c)
 ---@return any ...
 function core.array(...) end
@@ -122,10 +127,19 @@ function core.decode_stored(...) end
 ---@return any ...
 function core.defer(...) end
 
+-- discard_file(path) -> true | nil, err. Like fs.remove, but does not sync the directory.
+-- (src/script/api/fs.c)
+---@return any ...
+function core.discard_file(...) end
+
 -- double_heap_limit(): lets the app use twice the configured memory, and as many tasks as fit in it.
 -- (src/script/api/task.c)
 ---@return any ...
 function core.double_heap_limit(...) end
+
+-- embedded_file(path) -> contents of a file of the Lua library (src/script/sandbox/modules.c)
+---@return any ...
+function core.embedded_file(...) end
 
 -- emit(event, payload): dispatches an event to all apps on this node (src/script/api/hook.c)
 ---@return any ...

@@ -132,11 +132,31 @@ static int fs_remove(lua_State *L)
     return submit_path(L, FILES_REMOVE, check_path(L, 1), request_on_done);
 }
 
+/* append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it. */
+static int core_append_file(lua_State *L)
+{
+    size_t size;
+    struct files_request request = {
+        .operation = FILES_APPEND, .path = check_path(L, 1), .mode = 0600};
+    const char *data = luaL_checklstring(L, 2, &size);
+    request.data = bytes_of(data, size);
+    return submit(L, &request, request_on_done);
+}
+
+/* discard_file(path) -> true | nil, err. Like fs.remove, but does not sync the directory. */
+static int core_discard_file(lua_State *L)
+{
+    return submit_path(L, FILES_DISCARD, check_path(L, 1), request_on_done);
+}
+
 void api_fs_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {{"read", fs_read},     {"write", fs_write},
                                          {"stat", fs_stat},     {"list", fs_list},
                                          {"remove", fs_remove}, {NULL, NULL}};
+    static const luaL_Reg internal[] = {
+        {"append_file", core_append_file}, {"discard_file", core_discard_file}, {NULL, NULL}};
+    luaL_setfuncs(L, internal, 0);
     luaL_newlib(L, functions);
     lua_setfield(L, -2, "fs");
 }

@@ -207,8 +207,19 @@ static int read_relative_file(lua_State *L)
     return 1;
 }
 
+/* embedded_file(path) -> contents of a file of the Lua library */
+static int embedded_file(lua_State *L)
+{
+    const struct bytes text = embed_find(luaL_checkstring(L, 1));
+    luaL_argcheck(L, text.size > 0, 1, "no such file");
+    lua_pushlstring(L, (const char *)text.data, text.size);
+    return 1;
+}
+
 void api_modules_add(lua_State *L)
 {
+    lua_pushcfunction(L, embedded_file);
+    lua_setfield(L, -2, "embedded_file");
     lua_pushcfunction(L, read_relative_file);
     lua_setfield(L, -2, "read_relative_file");
 }
