@@ -131,6 +131,11 @@ struct bytes admin_action_user_name(const struct user *u)
     return bytes_of_string(u->is_owner ? "a local administrator" : "an anonymous client");
 }
 
+bool is_local_login(const struct user *u, struct bytes name)
+{
+    return u->is_owner && contains(name, " (local)");
+}
+
 static void stamp_record(const struct inspection *in, struct bytes record, struct buffer *out)
 {
     struct bytes user = admin_action_user_name(in->user);
@@ -138,9 +143,7 @@ static void stamp_record(const struct inspection *in, struct bytes record, struc
     struct open_map map = map_begin(out);
     for (uint32_t left = read_map(&r); left > 0; left--) {
         const struct bytes field = read_raw(&r), value = read_raw(&r), name = decode_string(field);
-        /* The node cannot know who has used sudo. The mark tells such a claim from a user's name. */
-        if (bytes_is(name, "user") && in->user->is_owner &&
-            contains(decode_string(value), " (local)")) {
+        if (bytes_is(name, "user") && is_local_login(in->user, decode_string(value))) {
             user = decode_string(value);
         } else if (!bytes_is(name, "user") && !bytes_is(name, "at_ms")) {
             write_raw(out, field);
@@ -210,6 +213,10 @@ bool admin_action_is_plain_write(const struct machine_request *q)
 enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
                               int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg)
 {
+    if (bytes_is(q->machine, AUTH_JOBS_MACHINE)) {
+        *out = (struct admin_action){0};
+        return jobs_inspect(u, q, out, errmsg);
+    }
     const bool is_kv = bytes_is(q->machine, "kv");
     *out = (struct admin_action){.is_administrative = is_kv ? !kv_has_permission_rule(q->name)
                                                             : machine_requires_admin(q->machine) ||
@@ -243,13 +250,14 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
     }
     if (out->is_control_record) {
         out->state = decode_string(view_get(o.value, "state"));
-        out->description = decode_string(view_get(o.value, "action"));
+        buffer_add_bytes(&out->description, decode_string(view_get(o.value, "action")));
     }
     return ERR_OK;
 }
 
 void admin_action_close(struct admin_action *a)
 {
+    buffer_close(&a->description);
     buffer_close(&a->subject);
     buffer_close(&a->args);
 }

@@ -2,7 +2,8 @@
  *
  * These are the commands that only an administrator may use, and kv commands that write a control
  * record, request a cron run, or delete or conditionally change a key that requires "programs".
- * Other writes to such keys submit tasks, which is ordinary traffic. */
+ * Other writes to such keys submit tasks, which is ordinary traffic. Likewise, all commands of
+ * mk.jobs are actions, except for the submission of a task. */
 #ifndef MK_AUTH_ACTIONS_H
 #define MK_AUTH_ACTIONS_H
 
@@ -14,9 +15,10 @@ struct admin_action {
     bool is_administrative;
     /* The command only sets a control record, which every node adds to the event history. */
     bool is_control_record;
-    /* That record's `state` and `action`. Both point into the request. */
-    struct bytes state, description;
-    struct buffer subject; /* the affected keys or name; never a value, which may be secret */
+    struct bytes state;        /* of that record; points into the request */
+    struct bytes login;        /* the name that the owner claims, if any; points into the request */
+    struct buffer description; /* completes the sentence "USER ..."; may be empty */
+    struct buffer subject;     /* the affected keys or name; never a value, which may be secret */
     /* If not empty, the arguments to propose instead, in which the fields `user` and `at_ms` of
      * control records and cron requests have been replaced. */
     struct buffer args;
@@ -25,7 +27,7 @@ struct admin_action {
 /* A cheap test that spares the most frequent command the call of admin_action_inspect(). */
 bool admin_action_is_plain_write(const struct machine_request *q);
 /* Inspects an authorized command. The caller closes out even on failure. Errors: INVALID if a control
- * record could not be attributed to the user. */
+ * record could not be attributed to the user, or if the arguments are ambiguous. */
 enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
                               int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg);
 void admin_action_close(struct admin_action *a);

@@ -3,6 +3,7 @@
 
 #include <string.h>
 
+#include "auth/actions.h"
 #include "auth/permissions.h"
 
 #define CONTROL_PREFIX "mk.control/"
@@ -32,5 +33,14 @@ bool prefix_has_protected_keys(const struct user *u, struct bytes prefix);
 
 /* Authorizes a kv request. Errors: DENIED. */
 enum err kv_authorize(const struct user *u, const struct machine_request *q, struct errmsg *errmsg);
+/* Authorizes a request to mk.jobs. Errors: DENIED, INVALID. */
+enum err jobs_authorize(const struct user *u, const struct machine_request *q,
+                        struct errmsg *errmsg);
+/* Implements admin_action_inspect() for mk.jobs. out must be zeroed. Errors: INVALID. */
+enum err jobs_inspect(const struct user *u, const struct machine_request *q,
+                      struct admin_action *out, struct errmsg *errmsg);
+/* Returns true if the user may attribute an action to this name. The node cannot know who has used
+ * sudo, so it accepts the owner's claim if that is marked as such. */
+bool is_local_login(const struct user *u, struct bytes name);
 
 #endif

@@ -15,14 +15,17 @@ const struct permission_info permission_table[] = {
     {"operate", "",
      "observe, view jobs, drain nodes, and pause, cancel, move or restart configured work"},
     {"programs", "",
-     "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
+     "submit and manage all jobs, and write the keys that control bundled scripts: tasks*, cron/, "
+     "worker/, notify/, "
      "backup/, mk.control/, lock/singleton/, lock/tasks* and their custom prefixes"},
+    {"submit", "KIND",
+     "submit tasks of this kind and read their results; QUEUE/KIND for a queue other than tasks"},
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
     {"write", "PREFIX",
      "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},
     {"lock", "NAME", "acquire the locks NAME and NAME/..., and advance their fencing tokens"},
-    {"command", "MACHINE", "run commands and queries on a state machine other than kv"},
-    {"query", "MACHINE", "run queries on a state machine other than kv"},
+    {"command", "MACHINE", "run commands and queries on a state machine that is not bundled"},
+    {"query", "MACHINE", "run queries on a state machine that is not bundled"},
     {"route", "PATH", "access script HTTP routes with this path prefix"},
     {0},
 };
@@ -132,10 +135,7 @@ static bool is_operator_record(struct bytes key)
         return slash != NULL &&
                bytes_is(bytes_of(slash, key.size - (size_t)(slash - key.data)), "/drain");
     }
-    return starts_with(key, CONTROL_PREFIX "cron/") ||
-           starts_with(key, CONTROL_PREFIX "cron-cancel/") ||
-           starts_with(key, CONTROL_PREFIX "task-cancel/") ||
-           starts_with(key, CONTROL_PREFIX "worker/") ||
+    return starts_with(key, CONTROL_PREFIX "worker/") ||
            starts_with(key, CONTROL_PREFIX "service/") ||
            starts_with(key, CONTROL_PREFIX "singleton/");
 }
@@ -188,6 +188,30 @@ static bool covers_machine(const struct permission *granted, const char *word, s
            (granted->argument.size == 0 || bytes_equal(granted->argument, machine));
 }
 
+struct queue_kind {
+    struct bytes queue, kind;
+};
+
+/* Parses KIND or QUEUE/KIND. The name of a queue may contain slashes. */
+static struct queue_kind parse_kind(struct bytes text)
+{
+    const uint8_t *slash = text.size > 0 ? memrchr(text.data, '/', text.size) : NULL;
+    if (slash == NULL) {
+        return (struct queue_kind){bytes_of_string("tasks"), text};
+    }
+    size_t size = (size_t)(slash - text.data);
+    return (struct queue_kind){bytes_of(text.data, size),
+                               bytes_of(slash + 1, text.size - size - 1)};
+}
+
+/* An argument without a kind asks for any kind of the queue. */
+static bool covers_kind(const struct permission *granted, struct bytes argument)
+{
+    const struct queue_kind own = parse_kind(granted->argument), wanted = parse_kind(argument);
+    return bytes_is(granted->word, "submit") && bytes_equal(own.queue, wanted.queue) &&
+           (wanted.kind.size == 0 || bytes_equal(own.kind, wanted.kind));
+}
+
 static bool covers(const struct user *u, const struct permission *granted, const char *word,
                    struct bytes argument)
 {
@@ -199,6 +223,9 @@ static bool covers(const struct user *u, const struct permission *granted, const
     }
     if (strcmp(word, "command") == 0 || strcmp(word, "query") == 0) {
         return covers_machine(granted, word, argument);
+    }
+    if (strcmp(word, "submit") == 0) {
+        return bytes_is(granted->word, "programs") || covers_kind(granted, argument);
     }
     if (!bytes_is(granted->word, word)) {
         return bytes_is(granted->word, "operate") && strcmp(word, "observe") == 0;
@@ -249,7 +276,7 @@ bool user_is_read_only(const struct user *u)
 {
     return !u->is_owner && !user_has_any_scope(u, "write") && !user_has_any_scope(u, "lock") &&
            !user_has_any_scope(u, "command") && !user_has_any_scope(u, "programs") &&
-           !user_has_any_scope(u, "operate");
+           !user_has_any_scope(u, "operate") && !user_has_any_scope(u, "submit");
 }
 
 /* ---- Error reporting ------------------------------------------------------------------------- */
@@ -316,8 +343,14 @@ enum err user_authorize(const struct user *u, const struct machine_request *q,
         return user_require(u, "admin", (struct bytes){0}, errmsg);
     }
     enum err e = user_require(u, "any", (struct bytes){0}, errmsg);
-    return e != ERR_OK ? e
-           : bytes_is(q->machine, "kv")
-               ? kv_authorize(u, q, errmsg)
-               : user_require(u, q->is_query ? "query" : "command", q->machine, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (bytes_is(q->machine, "kv")) {
+        return kv_authorize(u, q, errmsg);
+    }
+    if (bytes_is(q->machine, AUTH_JOBS_MACHINE)) {
+        return jobs_authorize(u, q, errmsg);
+    }
+    return user_require(u, q->is_query ? "query" : "command", q->machine, errmsg);
 }

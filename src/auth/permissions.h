@@ -1,6 +1,6 @@
 /* Authorization. A user has a list of permissions, each a name with an optional scope, such as
- * "write deploy/". A permission without a scope applies everywhere. Unknown permissions grant
- * nothing. */
+ * "write deploy/". A permission without a scope applies everywhere, except for "submit". Unknown
+ * permissions grant nothing. */
 #ifndef MK_AUTH_PERMISSIONS_H
 #define MK_AUTH_PERMISSIONS_H
 
@@ -10,6 +10,7 @@
 #include "base/err.h"
 
 #define AUTH_APPS_MACHINE  "mk.apps"  /* Accessible only with "admin". */
+#define AUTH_JOBS_MACHINE  "mk.jobs"  /* See jobs.c. */
 #define AUTH_USERS_MACHINE "mk.users" /* Accessible only with "admin". */
 #define PERMISSIONS_QUOTA_MACHINE \
     "mk.quota" /* built into the node; also restricted to administrators */
@@ -75,7 +76,8 @@ struct machine_request {
     bool is_query;
 };
 /* Checks that the user may make a request. For kv, this covers every key, range and fence,
- * including nested transactions. Unrecognized requests are denied. Errors: DENIED, TOO_LARGE. */
+ * including nested transactions. Unrecognized requests are denied. Errors: DENIED, INVALID,
+ * TOO_LARGE. */
 enum err user_authorize(const struct user *u, const struct machine_request *q,
                         struct errmsg *errmsg);
 

@@ -35,6 +35,9 @@ end
 local function add(args, flags)
   local user = { name = args[1], permissions = {} }
   for i, flag in ipairs(flags) do
+    if flag.name == "submit" and not flag.value:find "[^/]$" then
+      cli.usage_error "--submit needs KIND or QUEUE/KIND; repeat the flag for each kind"
+    end
     user.permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
   end
   if #user.permissions == 0 then

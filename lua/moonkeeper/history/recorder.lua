@@ -151,9 +151,14 @@ local function on_audit(ev)
   requests = requests + 1
   local message = ("%s requested %s"):format(ev.user, ev.method)
   if ev.subject ~= "" then message = message .. " " .. ev.subject end
+  local kind = "admin_request"
+  if ev.action ~= "" then
+    kind = ev.method == "mk.jobs submit" and "run_requested" or "operator_command"
+    message = ev.user .. " " .. ev.action
+  end
   if not ev.is_certain then message = message .. " (outcome unknown)" end
   store.record {
-    id = ("request/%s/%06d"):format(store.INCARNATION, requests), source = "audit", kind = "admin_request",
+    id = ("request/%s/%06d"):format(store.INCARNATION, requests), source = "audit", kind = kind,
     time_ms = ev.time_ms, user = ev.user, subject = ev.subject, message = message,
   }
 end

@@ -19,7 +19,7 @@ struct record {
     struct node *n;
     struct audit_reply reply;
     char user[TEXT_BYTES], method[TEXT_BYTES], subject[TEXT_BYTES];
-    char state[TEXT_BYTES], action[TEXT_BYTES]; /* of a control record */
+    char state[TEXT_BYTES], action[TEXT_BYTES]; /* see struct admin_action */
     bool is_owner, is_logged, is_control_record;
 };
 
@@ -48,7 +48,8 @@ static void write_log_line(struct record *r)
                                        log_text(names_member ? "member" : "subject", r->subject),
                                        log_text("by", r->is_owner ? "(host)" : r->user),
                                        log_text("state", r->state), log_text("action", r->action)};
-    size_t count = sizeof fields / sizeof *fields - (r->is_control_record ? 0 : 2);
+    bool has_details = r->is_control_record || r->action[0] != 0;
+    size_t count = sizeof fields / sizeof *fields - (has_details ? 0 : 2);
     users_log_audit(r->n, "administrative request", fields, count);
     r->is_logged = true;
 }
@@ -57,10 +58,11 @@ static void write_log_line(struct record *r)
 static void emit_event(const struct record *r, bool is_certain)
 {
     struct buffer fields = {0};
-    write_map(&fields, 4);
+    write_map(&fields, 5);
     write_text_field(&fields, "user", r->user);
     write_text_field(&fields, "method", r->method);
     write_text_field(&fields, "subject", r->subject);
+    write_text_field(&fields, "action", r->action);
     write_bool_field(&fields, "is_certain", is_certain);
     hook_events_post(r->n, "moonkeeper.audit", buffer_bytes(&fields));
     buffer_close(&fields);
@@ -145,7 +147,10 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
         struct record r = make_record(c->n, &user, method);
         copy_printable(buffer_bytes(&action.subject), r.subject);
         copy_printable(action.state, r.state);
-        copy_printable(action.description, r.action);
+        copy_printable(buffer_bytes(&action.description), r.action);
+        if (action.login.size > 0) {
+            copy_printable(action.login, r.user);
+        }
         r.is_control_record = action.is_control_record;
         *reply = await_reply(c, &r);
     }

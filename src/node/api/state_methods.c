@@ -40,8 +40,7 @@ static void write_query(const struct call *c, const struct machine_request *q, s
     write_str(out, u == NULL ? (struct bytes){0} : u->token.size > 0 ? u->token : u->name);
 }
 
-/* Checks the caller's permissions. On failure, replies with an error and returns false. */
-static bool authorize_request(const struct call *c, const struct machine_request *q)
+bool call_authorize(const struct call *c, const struct machine_request *q)
 {
     struct errmsg errmsg = {""};
     enum err err =
@@ -89,7 +88,7 @@ void method_propose(const struct call *c, struct params *p)
         return;
     }
     const struct machine_request q = {.machine = machine, .name = command, .args = args};
-    if (!authorize_request(c, &q)) {
+    if (!call_authorize(c, &q)) {
         return;
     }
     if (c->caller->user != NULL && user_is_read_only(c->caller->user)) {
@@ -145,7 +144,7 @@ void method_propose(const struct call *c, struct params *p)
 static void submit_read(const struct call *c, const struct machine_request *q,
                         struct read_request r)
 {
-    if (!authorize_request(c, q)) {
+    if (!call_authorize(c, q)) {
         return;
     }
     struct buffer query = {0};

@@ -46,11 +46,8 @@ static void permission_matches_by_prefix(void **state)
 static void operate_covers_no_key_that_chooses_a_program_or_its_host(void **state)
 {
     (void)state;
-    static const char *const allowed[] = {
-        "mk.control/node/n1/drain",      "mk.control/cron/cron/a",
-        "mk.control/cron-cancel/cron/a", "mk.control/task-cancel/tasks/1",
-        "mk.control/worker/worker/a",    "mk.control/singleton/a",
-        "mk.control/service/a"};
+    static const char *const allowed[] = {"mk.control/node/n1/drain", "mk.control/worker/worker/a",
+                                          "mk.control/singleton/a", "mk.control/service/a"};
     static const char *const read_only[] = {"mk.control/",
                                             "mk.control/node/",
                                             "mk.control/node/n1/",

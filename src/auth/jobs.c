@@ -1,0 +1,171 @@
+/* Permissions and audit records for the commands and queries of
+ * lua/moonkeeper/machines/jobs.sm.lua. Only the node that receives a request checks it, so these
+ * rules do not affect how an entry is applied. */
+#include "auth/actions.h"
+#include "auth/internal.h"
+#include "wire/reader.h"
+
+/* What suffices for an operation, in addition to "programs". */
+enum {
+    BY_OPERATOR = 1,
+    BY_OBSERVER = 2,
+    BY_READER = 4,         /* of the keys under QUEUE/ */
+    BY_SUBMITTER = 8,      /* of the kind, to which the state machine confines the request */
+    BY_ANY_SUBMITTER = 16, /* of any kind in the queue */
+};
+
+/* All other operations are internal to the nodes. */
+static const struct operation {
+    const char *name;
+    unsigned allowed;
+    const char *verb; /* for the audit trail; NULL for a query */
+} operations[] = {
+    {"submit", BY_SUBMITTER, "requested a run of"},
+    {"cancel", BY_OPERATOR, "canceled"},
+    {"retry", 0, "retried"},
+    {"purge", 0, "purged"},
+    {"pause", BY_OPERATOR, "paused"},
+    {"resume", BY_OPERATOR, "resumed"},
+    {"summary", BY_OBSERVER, NULL},
+    {"kinds", BY_OPERATOR | BY_READER, NULL},
+    {"kind", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
+    {"run", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
+    {"runs", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
+    {"kind_of", BY_OPERATOR | BY_READER | BY_ANY_SUBMITTER, NULL},
+};
+
+/* The fields up to KEEP are those that the permission "submit" may set. */
+enum field { QUEUE, KIND, ARGS, DELAY, AT, KEY, KEEP, ID, STATE, SLOT, USER, POLICY, FIELDS };
+static const char *const fields[FIELDS] = {"queue", "kind", "args",  "delay_ms", "at_ms", "key",
+                                           "keep",  "id",   "state", "slot",     "user",  "policy"};
+
+struct arguments {
+    bool has[FIELDS];
+    struct bytes text[FIELDS]; /* empty unless the value is a string */
+    bool has_privileged_field;
+};
+
+static const struct operation *find_operation(const struct machine_request *q)
+{
+    for (size_t i = 0; i < sizeof operations / sizeof *operations; i++) {
+        if (bytes_is(q->name, operations[i].name) && q->is_query == (operations[i].verb == NULL)) {
+            return &operations[i];
+        }
+    }
+    return NULL;
+}
+
+/* Errors: INVALID if the state machine could see other values than this function does. */
+static enum err read_arguments(struct bytes encoded, struct arguments *a, struct errmsg *errmsg)
+{
+    struct reader r = reader_of(encoded);
+    *a = (struct arguments){0};
+    for (uint32_t left = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0; left > 0; left--) {
+        const struct bytes name = read_str_or_bin(&r, SIZE_MAX);
+        struct reader value = reader_of(read_raw(&r));
+        size_t field = 0;
+        while (field < FIELDS && !bytes_is(name, fields[field])) {
+            field++;
+        }
+        if (r.err != ERR_OK || (field < FIELDS && a->has[field])) {
+            return err_format(errmsg, ERR_INVALID, "argument names must be distinct strings");
+        }
+        a->has_privileged_field |= field > KEEP;
+        if (field < FIELDS) {
+            a->has[field] = true;
+            a->text[field] = read_str_or_bin(&value, SIZE_MAX);
+        }
+    }
+    return ERR_OK;
+}
+
+/* Requires the permission "WORD QUEUE/SUFFIX". */
+static enum err require_in_queue(const struct user *u, const char *word, const struct arguments *a,
+                                 struct bytes suffix, struct errmsg *errmsg)
+{
+    struct buffer scope = {0};
+    buffer_add_bytes(&scope, a->text[QUEUE]);
+    buffer_add_format(&scope, "/");
+    buffer_add_bytes(&scope, suffix);
+    enum err e = user_require(u, word, buffer_bytes(&scope), errmsg);
+    buffer_close(&scope);
+    return e;
+}
+
+enum err jobs_authorize(const struct user *u, const struct machine_request *q,
+                        struct errmsg *errmsg)
+{
+    const struct bytes none = {0};
+    const struct operation *o = find_operation(q);
+    struct arguments a;
+    enum err e = read_arguments(q->args, &a, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (o == NULL || a.has[POLICY]) {
+        return user_require(u, "admin", none, errmsg);
+    }
+    /* With a slash, the kind "b/c" of the queue "a" would pass for the kind "c" of "a/b". */
+    const struct bytes kind = a.text[KIND];
+    const bool is_confined = kind.size > 0 && memchr(kind.data, '/', kind.size) == NULL &&
+                             (q->is_query || !a.has_privileged_field);
+
+    /* The error names the last alternative that was tried, so the broadest comes first. */
+    e = user_require(u, "programs", none, errmsg);
+    if (e != ERR_OK && (o->allowed & BY_OPERATOR) != 0) {
+        e = user_require(u, "operate", none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_OBSERVER) != 0) {
+        e = user_require(u, "observe", none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_SUBMITTER) != 0 && is_confined) {
+        e = require_in_queue(u, "submit", &a, kind, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_ANY_SUBMITTER) != 0) {
+        e = require_in_queue(u, "submit", &a, none, errmsg);
+    }
+    if (e != ERR_OK && (o->allowed & BY_READER) != 0) {
+        e = require_in_queue(u, "read", &a, none, errmsg);
+    }
+    return e;
+}
+
+/* Appends a phrase and a name, unless the name is empty. */
+static void add_phrase(struct buffer *out, const char *phrase, struct bytes name)
+{
+    if (name.size > 0) {
+        buffer_add_format(out, "%s", phrase);
+        buffer_add_bytes(out, name);
+    }
+}
+
+enum err jobs_inspect(const struct user *u, const struct machine_request *q,
+                      struct admin_action *out, struct errmsg *errmsg)
+{
+    const struct operation *o = find_operation(q);
+    struct arguments a;
+    enum err e = read_arguments(q->args, &a, errmsg);
+    out->is_administrative = !bytes_is(q->name, "submit") || a.has[SLOT];
+    if (e != ERR_OK || o == NULL || !out->is_administrative) {
+        return e;
+    }
+    if (is_local_login(u, a.text[USER])) {
+        out->login = a.text[USER];
+    }
+    buffer_add_bytes(&out->subject, a.text[QUEUE]);
+    add_phrase(&out->subject, "/", a.text[a.text[ID].size > 0 ? ID : KIND]);
+
+    struct buffer *text = &out->description;
+    buffer_add_format(text, "%s", o->verb);
+    if (a.text[ID].size > 0) {
+        add_phrase(text, " the run ", a.text[ID]);
+    } else if (a.text[STATE].size > 0 || a.text[KIND].size == 0) {
+        add_phrase(text, " the ", a.text[STATE]);
+        buffer_add_format(text, " runs");
+        add_phrase(text, " of ", a.text[KIND]);
+    } else {
+        add_phrase(text, " ", a.text[KIND]);
+    }
+    add_phrase(text, " in the queue ", a.text[QUEUE]);
+    return ERR_OK;
+}
