@@ -40,10 +40,13 @@ static bool is_valid_name(const char *name, size_t size)
     return true;
 }
 
-static bool is_bundled_name(const char *name)
+/* Release 0.3 treats a state machine named mk.jobs like any other. */
+static bool is_bundled(const struct machine *machine)
 {
+    const char *name = machine->info.name;
     return strcmp(name, "kv") == 0 || strcmp(name, AUTH_USERS_MACHINE) == 0 ||
-           strcmp(name, AUTH_APPS_MACHINE) == 0;
+           strcmp(name, AUTH_APPS_MACHINE) == 0 ||
+           (strcmp(name, AUTH_JOBS_MACHINE) == 0 && machine->is_portable);
 }
 
 /* Replaces the compiled chunk on top of the stack with its normalized form. [-1, +1, e] */
@@ -290,7 +293,7 @@ enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
         /* A long string created at load time may be used by any command. */
         l.machine->precise_metering = l.machine->precise_metering || m->run.has_long_string;
         l.machine->source_bytes = source.size;
-        l.machine->is_bundled = is_bundled_name(l.machine->info.name);
+        l.machine->is_bundled = is_bundled(l.machine);
         l.machine->is_builtin_kv = machine_kv_is_builtin(source);
         l.machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + source.size;
     }

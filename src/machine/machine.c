@@ -255,6 +255,9 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     in->functions_ref = in->machine->apply_ref;
     size_t start = in->result->size;
     uint64_t before_bytes = state_charged_bytes(m->state);
+    if (command->quota != NULL && command->quota->limit_bytes > 0) {
+        m->run.quota_percent = before_bytes * 100 / command->quota->limit_bytes;
+    }
     machine_begin_changes(m, in->machine);
     enum err e = run(in);
     if (e == ERR_OK && finish_command(in, command, before_bytes) != ERR_OK) {
@@ -263,6 +266,7 @@ static enum err run_command(struct invocation *in, const struct machine_command 
         write_nil(in->result);
     }
     m->run.admin = (struct bytes){0};
+    m->run.quota_percent = 0;
     update_cost_estimate(in->machine, m->spent, in->argument_units);
     machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {

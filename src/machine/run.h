@@ -43,6 +43,7 @@ struct machine_run {
     struct coverage_file *coverage; /* receives the line events, or NULL */
     struct machine_position at;
     enum quota_class quota_class;
+    uint64_t quota_percent; /* usage of the state quota before a command; otherwise 0 */
     uint64_t fence;
     struct bytes user;     /* borrowed for the run; empty: none */
     struct bytes admin;    /* likewise */
