@@ -14,6 +14,8 @@ const struct reason reasons[] = {
     {"lease_not_found", ERR_NOT_FOUND, "lease not found*", "the lease has ended or never existed"},
     {"key_not_found", ERR_NOT_FOUND, "cannot keep the *: key not found",
      "keep_value or keep_lease was used on a missing key"},
+    {"unknown_queue", ERR_NOT_FOUND, "no app has defined the queue *",
+     "no app has defined the queue"},
     {"unknown_machine", ERR_NOT_FOUND, "unknown state machine *",
      "the state machine is not installed"},
     {"duplicate_key", ERR_REJECTED, "cannot modify key * twice in one transaction",

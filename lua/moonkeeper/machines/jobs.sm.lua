@@ -1,0 +1,1307 @@
+-- Queues of runs: every transition of cron, tasks and mk.job.queue. Installed by the first app that defines a
+-- kind. lua/moonkeeper/queue/README.md describes the protocol and the records.
+--
+--   submit, advance, import  -> queued
+--   queued   -> running                  exchange
+--   queued   -> canceled, skipped        cancel; a pause or removal of a serial kind
+--   running  -> done, failed, canceled   the result of the attempt
+--   running  -> queued                   for a retry, or because the attempt never started
+--   finished -> queued                   retry; a late result of an attempt that was considered lost
+--
+-- Each st.queues[name] has these members:
+--
+--   version                 log index of the last change, for blocking queries
+--   info                    { sequence, limits, pools, hand }
+--   imported                { version, keys } of the last import; `created` is the queue's first log index
+--   kinds[name]             policy, counters and failures
+--   changes[number]         names of the kinds, in order of their last change
+--   runs[id]                the small part of a run, which each transition rewrites
+--   inputs[id], outputs[id] { args, argv } and { result, output }, which no transition reads
+--   keys[text]              run IDs by kind and idempotency key
+--   classes[key]            { kind, placement, avoid, count, rank }: ready runs that need the same nodes
+--   ranks[rank]             keys of the classes, by priority and then by the age of their first run
+--   ready[key][sequence]    IDs of the runs of a class
+--   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
+--   attempts[lease][id]     tokens of the attempts that are lost if that lease ends
+--   workers[node]           { version, slots, labels, load, stops, claims }
+--   shelves[key]            { pool, count, bytes, limit }: finished runs with a common retention limit
+--   shelved[key][sequence]  their IDs, in order of completion
+--
+-- st.timers[key] has the IDs of the delayed runs of all queues; see timer_key(). A queued run is in exactly
+-- one of `ready`, `lanes` and st.timers.
+--
+-- src/auth decides who may send a request. After a release, any edit to this file, even to a comment,
+-- requires a new state machine version.
+
+local copy, format, range = mk.copy, string.format, mk.range
+
+local NO_KIND = "(none)"
+local NAME_BYTES_MAX, NAMES_MAX, NAMES_BYTES_MAX = 255, 64, 1400
+local TIME_MS_MAX, PRIORITY_MAX = 1 << 47, 1000
+local EARLIER_MAX, AVOID_MAX, KEPT_MAX = 10, 3, 10000
+local WALL_CHECK_MS = 60000 -- The wall clock can be stepped while a timer is pending.
+
+-- These keep a request within its instruction limit and a reply within its size limit.
+local BATCH_MAX, SKIPS_MAX, SCAN_MAX, PAGE_BYTES = 100, 25, 2000, 256 * 1024
+
+-- From this usage of the state quota, a kind may have only a few small runs queued. The rest of the quota is
+-- left to other writes and other kinds.
+local FULL_PERCENT, FULL_QUEUED_MAX, SMALL_BYTES = 75, 10, 1024
+local IMPORT_QUEUED_MAX = 1000 -- replaces FULL_QUEUED_MAX, because an import also deletes keys
+local ENTRY_BYTES = 128 -- approximate cost of a state entry without its value
+
+local STATE_OF = { ok = "done", failed = "failed", timeout = "failed", interrupted = "failed",
+  canceled = "canceled", killed = "canceled", skipped = "skipped", missed = "skipped" }
+local STATES = { queued = true, running = true, done = true, failed = true, canceled = true, skipped = true }
+local TABLES = { "kinds", "changes", "runs", "inputs", "outputs", "keys", "classes", "ranks", "ready",
+  "lanes", "attempts", "workers", "shelves", "shelved" }
+local GROUPED = { "ready", "lanes", "attempts", "shelved" }
+
+-- A variable number of arguments anywhere in this file would make metering examine every instruction
+-- (src/machine/sandbox/cost.h).
+local function raise(code, message, a, b, c) error({ code = code, message = format(message, a, b, c) }) end
+
+local function first(t, from, to)
+  local step, state, start = range(t, from or math.mininteger, to)
+  return step(state, start)
+end
+
+-- ---- context -------------------------------------------------------------------------------------
+
+local function require_queue(st, name)
+  local q = type(name) == "string" and st.queues[name]
+  return q or error({ code = "not_found", reason = "unknown_queue",
+    message = format('no app has defined the queue "%s"', tostring(name)) })
+end
+
+-- A command changes many runs of few kinds, so it keeps the shared records in a context, which commit()
+-- writes once.
+local function open(st, name, meta)
+  local q = require_queue(st, name)
+  return { st = st, q = q, name = name, runs = q.runs, info = copy(q.info), meta = meta,
+    now_ms = meta.cluster_time_ms, wall_ms = meta.wall_ms, is_full = meta.quota_percent >= FULL_PERCENT,
+    kinds = {}, classes = {}, workers = {}, shelves = {}, ready = {}, lanes = {}, attempts = {}, shelved = {},
+    notices = mk.array {}, skips = 0 }
+end
+
+-- Returns a record of `kinds`, `classes`, `workers` or `shelves` for an update, or nil.
+local function cached(c, name, key)
+  local record = c[name][key]
+  if record then return record end
+  record = c.q[name][key]
+  c[name][key] = record and copy(record)
+  return c[name][key]
+end
+
+-- Returns a member of one of the GROUPED tables, which exists only while it has elements.
+local function group(c, name, key)
+  if not c[name][key] then
+    local parent = c.q[name]
+    if not parent[key] then parent[key] = {} end
+    c[name][key] = parent[key]
+  end
+  return c[name][key]
+end
+
+local function next_sequence(c)
+  c.info.sequence = c.info.sequence + 1
+  return c.info.sequence
+end
+
+local function load_run(c, id)
+  local run = c.runs[id]
+  return run and copy(run)
+end
+
+local function kind_of(c, run) return c.kinds[run.kind] or cached(c, "kinds", run.kind) end
+
+local function require_kind(c, name)
+  local kind = type(name) == "string" and cached(c, "kinds", name)
+  return kind or raise("not_found", 'unknown kind "%s"', tostring(name))
+end
+
+local function add_kind(c, name, policy)
+  c.kinds[name] = { policy = copy(policy), queued = 0, running = 0, finished = 0, failed = 0, counts = {},
+    failing = {}, cursor_version = 0 }
+  return c.kinds[name]
+end
+
+local function worker_of(c, node)
+  if not cached(c, "workers", node) then
+    c.workers[node] = { version = 0, slots = 0, load = 0, stops = {} }
+  end
+  return c.workers[node]
+end
+
+local function count_outcome(kind, outcome, count)
+  kind.counts[outcome] = (kind.counts[outcome] or 0) + count
+end
+
+-- Tells the proposer of something that it should log.
+local function notify(c, id, run, outcome)
+  c.notices[#c.notices + 1] = { id = id, kind = run.kind, slot = run.slot, state = run.state, node = run.node,
+    outcome = outcome, attempt = run.attempt, code = run.code, signal = run.signal, error = run.error }
+end
+
+-- ---- finished runs -------------------------------------------------------------------------------
+
+-- Returns the key, pool and count limit of the shelf for a run. Failures have their own pool, so that no
+-- success displaces them.
+local function choose_shelf(c, run)
+  local limits, own_limit = c.info.limits, kind_of(c, run).policy.history
+  if own_limit then return "own/" .. run.kind, "history", own_limit end
+  if run.state == "failed" then return "failed/" .. run.kind, "failed_history", limits.failed_history end
+  if run.key or run.keep then return "kept/" .. run.kind, "history", KEPT_MAX end
+  return "common", "history", limits.history
+end
+
+-- `sign` is 1 if the run is added to its shelf, and -1 if it is removed.
+local function account(c, run, sign)
+  local shelf = cached(c, "shelves", run.shelf)
+  local pool = c.info.pools[shelf.pool]
+  if shelf.count == 0 or shelf.count + sign == 0 then pool.shelves = pool.shelves + sign end
+  shelf.count, shelf.bytes = shelf.count + sign, shelf.bytes + sign * run.bytes
+  pool.bytes = pool.bytes + sign * run.bytes
+  local kind = kind_of(c, run)
+  kind.finished = kind.finished + sign
+  if run.state == "failed" then kind.failed = kind.failed + sign end
+end
+
+local function shelve(c, id, run)
+  local key, pool, limit = choose_shelf(c, run)
+  if not cached(c, "shelves", key) then c.shelves[key] = { pool = pool, count = 0, bytes = 0 } end
+  c.shelves[key].limit = limit
+  run.shelf, run.position = key, next_sequence(c)
+  run.bytes = 4 * ENTRY_BYTES + #(run.error or "") + (run.input_bytes or 0) + (run.output_bytes or 0)
+  group(c, "shelved", key)[run.position], c.runs[id] = id, run
+  account(c, run, 1)
+end
+
+local function unshelve(c, run)
+  account(c, run, -1)
+  group(c, "shelved", run.shelf)[run.position] = nil
+  run.shelf, run.position, run.bytes, run.ended_ms = nil, nil, nil, nil
+end
+
+-- Deletes a finished run.
+local function delete(c, id, run)
+  unshelve(c, run)
+  c.runs[id] = nil
+  if run.input_bytes then c.q.inputs[id] = nil end
+  if run.output_bytes then c.q.outputs[id] = nil end
+  if run.key then c.q.keys[run.kind .. "\n" .. run.key] = nil end
+end
+
+local function is_pool_full(c, name) return c.info.pools[name].bytes > c.info.limits[name .. "_bytes"] end
+
+-- While a pool is full, the shelves with more than an equal share of it lose all but their latest run.
+local function has_excess(c, shelf)
+  if shelf.count > shelf.limit then return true end
+  if shelf.count < 2 or not is_pool_full(c, shelf.pool) then return false end
+  return shelf.bytes * c.info.pools[shelf.pool].shelves > c.info.limits[shelf.pool .. "_bytes"]
+end
+
+-- Deletes up to `budget` runs from a shelf, and returns the rest of the budget.
+local function trim_shelf(c, key, budget)
+  local shelf = cached(c, "shelves", key)
+  for _, id in pairs(group(c, "shelved", key)) do
+    if budget == 0 or not has_excess(c, shelf) then break end
+    local run = load_run(c, id)
+    delete(c, id, run)
+    if shelf.pool == "failed_history" then
+      local kind = kind_of(c, run)
+      kind.evicted, kind.evicted_ms = (kind.evicted or 0) + 1, c.now_ms
+    end
+    budget = budget - 1
+  end
+  return budget
+end
+
+-- A command can delete more runs than it finishes, so any excess shrinks. An idle shelf can also have more
+-- than its share, so a hand passes over all shelves in turn.
+local function trim(c)
+  local budget = 2 * BATCH_MAX
+  for key in pairs(c.shelves) do budget = trim_shelf(c, key, budget) end
+  for _ = 1, 8 do
+    if not is_pool_full(c, "history") and not is_pool_full(c, "failed_history") then return end
+    c.info.hand = first(c.q.shelves, (c.info.hand or "") .. "\0")
+    if c.info.hand then budget = trim_shelf(c, c.info.hand, budget) end
+  end
+end
+
+-- ---- queued runs ---------------------------------------------------------------------------------
+
+local function class_key(run)
+  if not run.placement and not run.avoid then return run.kind .. "\n" end
+  local p = run.placement or {}
+  return table.concat({ run.kind, table.concat(p.nodes or {}, "\t"), table.concat(p.labels or {}, "\t"),
+    p.label or "", tostring(p.exclusive), table.concat(run.avoid or {}, "\t") }, "\n")
+end
+
+local function classes_of(q, kind) return range(q.classes, kind .. "\n", kind .. "\v") end
+
+-- `clock` is "c" for cluster time or "w" for the wall clock.
+local function timer_key(c, run, clock, due_ms)
+  return format("%s%013x%x/%s", clock, due_ms, run.sequence, c.name)
+end
+
+local function make_ready(c, id, run)
+  local key = class_key(run)
+  if not cached(c, "classes", key) then
+    c.classes[key] = copy { kind = run.kind, placement = run.placement, avoid = run.avoid, count = 0 }
+  end
+  c.classes[key].count = c.classes[key].count + 1
+  group(c, "ready", key)[run.sequence] = id
+  if run.submitted_ms ~= c.wall_ms then run.ready_ms = c.wall_ms end
+end
+
+local function dequeue(c, run)
+  local kind = kind_of(c, run)
+  kind.queued = kind.queued - 1
+  if run.timer then
+    c.st.timers[run.timer], kind.delayed = nil, kind.delayed - 1
+  elseif run.is_in_lane then
+    group(c, "lanes", run.kind)[run.sequence] = nil
+  else
+    local key = class_key(run)
+    local class = cached(c, "classes", key)
+    class.count, group(c, "ready", key)[run.sequence] = class.count - 1, nil
+  end
+  run.timer, run.is_in_lane, run.due_ms, run.ready_ms = nil, nil, nil, nil
+end
+
+local finish
+
+-- Queues and stores a run that is in no index. It is delayed if it has a `timer`.
+local function enqueue(c, id, run)
+  local kind = kind_of(c, run)
+  -- This comes first, because only the end of the current run releases the next one in its lane.
+  if run.slot and (not kind.current or kind.current.id == id) then
+    kind.current = { id = id, expires_ms = run.attempt == 0 and run.expires_ms or nil }
+  end
+  if kind.skip and run.sequence <= kind.skip.sequence and id ~= kind.skip.except then
+    -- Each skipped run makes way for the next one. A timer continues a long series in a later command.
+    c.skips, run.timer = c.skips + 1, nil
+    if c.skips <= SKIPS_MAX then return finish(c, id, run, "skipped", kind.skip.reason) end
+    run.timer = timer_key(c, run, "c", c.now_ms)
+  end
+  run.state, kind.queued = "queued", kind.queued + 1
+  if run.slot and kind.current.id ~= id then
+    run.is_in_lane, run.timer, group(c, "lanes", run.kind)[run.sequence] = true, nil, id
+  elseif run.timer then
+    c.st.timers[run.timer], kind.delayed = id, (kind.delayed or 0) + 1
+  else
+    make_ready(c, id, run)
+  end
+  c.runs[id] = run
+end
+
+local function requeue(c, id)
+  local run = load_run(c, id)
+  dequeue(c, run)
+  enqueue(c, id, run)
+end
+
+-- Ends and stores a run that is in no index.
+function finish(c, id, run, outcome, reason)
+  local kind = kind_of(c, run)
+  run.state, run.outcome, run.ended_ms, run.error = STATE_OF[outcome], outcome, c.wall_ms, reason or run.error
+  run.stop, run.avoid, run.due_ms = nil, nil, nil
+  count_outcome(kind, outcome, 1)
+  kind.last = { outcome = outcome, slot_ms = run.slot_ms, ended_ms = c.wall_ms, reason = reason }
+  if run.state == "failed" then
+    kind.last_failed = { at_ms = c.now_ms, successes = kind.counts.ok, error = run.error, code = run.code,
+      signal = run.signal }
+  end
+  -- The failure no longer has a retry ahead. An operator who cancels that retry has dealt with the failure.
+  if kind.failure and kind.failure.id == id then
+    kind.failure.is_retrying = false
+    if outcome == "canceled" then kind.failure = nil end
+  end
+  shelve(c, id, run)
+  if not kind.current or kind.current.id ~= id then return end
+  kind.current = nil
+  local _, next_id = first(group(c, "lanes", run.kind))
+  if next_id then requeue(c, next_id) end
+end
+
+-- Ends an unfinished run, or asks its node to do so.
+local function stop(c, id, run, outcome, reason)
+  if run.state == "queued" then
+    dequeue(c, run)
+    return finish(c, id, run, outcome, reason)
+  end
+  if not run.canceled_by or outcome == "canceled" then run.stop = { outcome = outcome, reason = reason } end
+  worker_of(c, run.node).stops[id], c.runs[id] = run.token, run
+  local current = kind_of(c, run).current
+  if current then current.is_stopping = true end
+end
+
+-- Makes a serial kind skip all runs that have been submitted so far, except for an attempt in progress.
+local function skip_submitted(c, kind, reason)
+  if not kind.policy.overlap then return end
+  kind.skip = { sequence = c.info.sequence, reason = reason }
+  if not kind.current then return end
+  if not kind.current.node then return requeue(c, kind.current.id) end
+  -- The rest of a long lane is skipped when the attempt ends.
+  local lane = group(c, "lanes", c.runs[kind.current.id].kind)
+  while c.skips < SKIPS_MAX and first(lane) do requeue(c, select(2, first(lane))) end
+end
+
+-- A run that has outlasted a pause or removal keeps its retries.
+local function spare_running(kind)
+  if kind.pause or kind.is_removed or not kind.skip then return end
+  kind.skip.except = kind.current and kind.current.node and kind.current.id
+end
+
+local function commit(c)
+  local q = c.q
+  trim(c)
+  for key, class in pairs(c.classes) do
+    if class.rank and q.ranks[class.rank] == key then q.ranks[class.rank] = nil end
+    if class.count > 0 then
+      local priority = cached(c, "kinds", class.kind).policy.priority or 0
+      class.rank = format("%03x%016x", PRIORITY_MAX - priority, (first(group(c, "ready", key))))
+      q.ranks[class.rank] = key
+    end
+    q.classes[key] = class.count > 0 and class or nil
+  end
+  for name, kind in pairs(c.kinds) do
+    if kind.change then q.changes[kind.change] = nil end
+    kind.change = next_sequence(c)
+    q.changes[kind.change], q.kinds[name] = name, kind
+  end
+  for key, shelf in pairs(c.shelves) do q.shelves[key] = shelf.count > 0 and shelf or nil end
+  for node, worker in pairs(c.workers) do q.workers[node] = worker end
+  for _, name in ipairs(GROUPED) do
+    for key, members in pairs(c[name]) do
+      if not first(members) then q[name][key] = nil end
+    end
+  end
+  q.info, q.version = c.info, c.meta.index
+end
+
+-- ---- attempts ------------------------------------------------------------------------------------
+
+-- Stores a run that has `node`, `lease` and `token` as running.
+local function occupy(c, id, run)
+  local kind, worker = kind_of(c, run), worker_of(c, run.node)
+  run.state, kind.running, worker.load = "running", kind.running + 1, worker.load + 1
+  if run.slot then kind.current = { id = id, slot = run.slot, node = run.node } end
+  if kind.failing[run.node] then kind.failing[run.node].is_probing = true end
+  group(c, "attempts", run.lease)[id], c.runs[id] = run.token, run
+end
+
+local function vacate(c, id, run)
+  local kind, worker = kind_of(c, run), worker_of(c, run.node)
+  kind.running, worker.load, worker.stops[id] = kind.running - 1, worker.load - 1, nil
+  if kind.current and kind.current.id == id then kind.current = { id = id } end
+  if kind.failing[run.node] then kind.failing[run.node].is_probing = nil end
+  group(c, "attempts", run.lease)[id] = nil
+  run.lease = nil
+end
+
+local function append_bounded(list, element, count_max)
+  list[#list + 1] = element
+  if #list > count_max then table.remove(list, 1) end
+  return list
+end
+
+local function begin_attempt(c, id, node, lease)
+  local run = load_run(c, id)
+  dequeue(c, run)
+  if run.token and not c.is_full then
+    local previous = { attempt = run.attempt, node = run.node, token = run.token, outcome = run.outcome }
+    run.earlier = append_bounded(run.earlier or {}, previous, EARLIER_MAX)
+  end
+  run.attempt, run.started_ms = run.attempt + 1, c.wall_ms
+  run.node, run.lease, run.token = node, lease, c.meta.index
+  run.outcome, run.error, run.code, run.signal, run.duration_ms = nil, nil, nil, nil, nil
+  occupy(c, id, run)
+  return { id = id, kind = run.kind, attempt = run.attempt, slot = run.slot, timeout_ms = run.timeout_ms,
+    name = run.name, movable = run.movable, has_input = run.input_bytes and true }
+end
+
+-- Returns how many more runs of a kind may start.
+local function room_of(kind)
+  local policy = kind.policy
+  if kind.pause and not policy.overlap then return 0 end
+  return (policy.concurrency or math.maxinteger) - kind.running
+end
+
+local function store_output(c, id, run, source)
+  local output = { result = source.result, output = source.output, is_output_cut = source.is_output_cut }
+  if run.output_bytes then c.q.outputs[id], run.output_bytes = nil, nil end
+  if output.result == nil and output.output == nil then return end
+  if c.meta.quota_percent >= 99 and mk.size(output) > SMALL_BYTES then
+    output = { output = "(output not stored: quota_exceeded)" }
+    run.error = run.error or "cannot store the result and output: the state quota is exhausted"
+  end
+  c.q.outputs[id], run.output_bytes = output, mk.size(output) + ENTRY_BYTES
+end
+
+-- Moves the run's node to the end of the nodes that its retries avoid. Returns true if the node is new.
+local function avoid_node(run)
+  local others = {}
+  for _, node in ipairs(run.avoid or {}) do
+    if node ~= run.node then others[#others + 1] = node end
+  end
+  local is_new = #others == #(run.avoid or {})
+  run.avoid = append_bounded(others, run.node, AVOID_MAX)
+  return is_new
+end
+
+-- Counts the different runs of a kind that have failed in a row on each node; see queue.placement.
+local function judge_node(c, id, run, outcome)
+  local kind = kind_of(c, run)
+  local streak = kind.failing[run.node]
+  if outcome == "ok" then
+    -- If a failing node recovers, the cause may have been common to all nodes.
+    if streak and streak.count >= kind.policy.failing_after then kind.failing = {} end
+    kind.failing[run.node] = nil
+  elseif avoid_node(run) and outcome ~= "interrupted" then
+    local successes = kind.counts.ok or 0
+    streak = streak or { count = 0, first_ms = c.now_ms, first_successes = successes }
+    streak.count, streak.last_ms, streak.last_successes = streak.count + 1, c.now_ms, successes
+    streak.id, streak.attempt, kind.failing[run.node] = id, run.attempt, streak
+  end
+end
+
+-- Returns the delay until the next attempt of a run whose attempt has not succeeded, or nil if it has none.
+local function charge_failure(c, run, result)
+  local policy = kind_of(c, run).policy
+  local retries = run.retries or policy.retries
+  if result.is_planned then
+    if policy.requeue or retries > 0 then return 0 end
+    return nil
+  end
+  run.failures = (run.failures or 0) + 1
+  if run.failures > retries then return nil end
+  local delay_ms = math.min(policy.retry_ms, TIME_MS_MAX)
+  if policy.backoff == "constant" then return delay_ms end
+  local max_ms, doublings = math.min(policy.retry_max_ms or delay_ms << 10, TIME_MS_MAX), run.failures - 1
+  if delay_ms > max_ms >> doublings then delay_ms = max_ms else delay_ms = delay_ms << doublings end
+  return delay_ms + c.meta.random(0, delay_ms // 4)
+end
+
+-- Takes back the claim of an attempt that has not started.
+local function undo_attempt(c, id, run, is_final)
+  run.attempt, run.node, run.token, run.started_ms = run.attempt - 1, nil, nil, nil
+  run.outcome, run.error, run.lost = nil, nil, nil
+  if run.stop then return finish(c, id, run, run.stop.outcome, run.stop.reason) end
+  if is_final then return finish(c, id, run, "missed") end
+  enqueue(c, id, run)
+end
+
+-- Applies the result of the latest attempt to a run that is in no index. `is_final` rules out a retry.
+local function conclude(c, id, run, result, is_final)
+  local kind, outcome = kind_of(c, run), result.outcome
+  if result.is_starved then avoid_node(run) end -- Otherwise, two such nodes could take turns forever.
+  if outcome == "unstarted" then return undo_attempt(c, id, run, is_final) end
+  run.code, run.signal, run.error = result.code, result.signal, result.error
+  run.duration_ms, kind.duration_ms = result.duration_ms, result.duration_ms or kind.duration_ms
+  run.lost = result.lost_lease and true
+  if run.lost then run.lost_token = run.token end
+  if result.is_move then run.moves = (run.moves or 0) + 1 end
+  local delay_ms
+  if outcome == "ok" then
+    kind.succeeded_ms, kind.succeeded_on, kind.failure = c.wall_ms, run.node, nil
+    judge_node(c, id, run, outcome)
+  elseif run.stop then
+    outcome, run.error = run.stop.outcome, run.stop.reason
+  else
+    if not result.is_planned then judge_node(c, id, run, outcome) end
+    delay_ms = charge_failure(c, run, result)
+  end
+  if outcome ~= "ok" and outcome ~= "canceled" then
+    kind.failure = { id = id, outcome = outcome, node = run.node, error = run.error, code = run.code,
+      signal = run.signal, is_retrying = true }
+  end
+  if delay_ms and not is_final then
+    -- No retention limit covers queued runs, so they must not grow while the queue is full.
+    store_output(c, id, run, c.is_full and {} or result)
+    if c.is_full then run.error = nil end
+    run.outcome = outcome
+    if delay_ms > 0 then
+      run.timer, run.due_ms = timer_key(c, run, "c", c.now_ms + delay_ms), c.wall_ms + delay_ms
+    end
+    enqueue(c, id, run)
+  else
+    store_output(c, id, run, result)
+    finish(c, id, run, outcome)
+  end
+  if outcome ~= "ok" then notify(c, id, run, outcome) end
+end
+
+-- Replaces the loss of a run's latest attempt with its true result.
+local function correct(c, id, run, result)
+  local kind, is_final = kind_of(c, run), false
+  if run.state == "queued" then
+    dequeue(c, run)
+  elseif run.state == "failed" then
+    unshelve(c, run)
+    count_outcome(kind, "interrupted", -1)
+    kind.retracted = (kind.retracted or 0) + 1 -- An exported counter must not decrease.
+    local is_superseded = kind.policy.overlap and kind.newest ~= run.sequence
+    local has_expired = run.attempt == 1 and c.wall_ms > (run.expires_ms or math.maxinteger)
+    is_final = is_superseded or has_expired and result.outcome == "unstarted"
+  elseif result.outcome == "ok" then
+    unshelve(c, run)
+  else
+    return -- The run has been canceled or skipped in the meantime.
+  end
+  run.lost_token, run.failures = nil, math.max(0, (run.failures or 0) - 1)
+  if kind.failure and kind.failure.id == id then kind.failure = nil end
+  local last, failure = kind.last, kind.failure
+  conclude(c, id, run, result, is_final)
+  if last and last.slot_ms ~= run.slot_ms then kind.last, kind.failure = last, failure or kind.failure end
+end
+
+-- A result can arrive twice, or after its attempt has been considered lost.
+local function apply_result(c, result)
+  local id, token = result.id, result.token
+  local run = load_run(c, id)
+  if not run then return end
+  if run.token == token and run.state == "running" then
+    if result.lost_lease and result.lost_lease ~= run.lease then return end -- Another lease has adopted it.
+    vacate(c, id, run)
+    conclude(c, id, run, result)
+  elseif result.lost_lease then
+    return
+  elseif run.lost_token ~= token then
+    -- The node repeats a result only if it has missed the reply, and with it the notice.
+    if run.token == token and run.outcome ~= "ok" then notify(c, id, run, run.outcome) end
+  elseif run.token == token then
+    correct(c, id, run, result)
+  else -- A later attempt has begun.
+    if result.outcome == "ok" then notify(c, id, run, "repeated") end
+    if result.is_planned or result.outcome == "unstarted" then run.failures = (run.failures or 1) - 1 end
+    run.lost_token = nil
+    c.runs[id] = run
+  end
+end
+
+-- ---- submission ----------------------------------------------------------------------------------
+
+local function is_name(value)
+  return type(value) == "string" and #value <= NAME_BYTES_MAX and value:find "^%C+$" ~= nil
+end
+
+local function list_of(is_element)
+  return function(list)
+    if type(list) ~= "table" then return false end
+    local count = 0
+    for _, element in pairs(list) do
+      if not is_element(element) then return false end
+      count = count + 1
+    end
+    return count > 0 and count == #list
+  end
+end
+
+local function integer_from(min)
+  return { format("an integer from %d to %d", min, TIME_MS_MAX), function(value)
+    return math.type(value) == "integer" and value >= min and value <= TIME_MS_MAX
+  end }
+end
+
+local function has_depth(value, depth)
+  if type(value) ~= "table" then return false end
+  for _, element in pairs(value) do
+    if depth == 1 or has_depth(element, depth - 1) then return true end
+  end
+  return false
+end
+
+local NAME = { format("a string of 1 to %d bytes without control characters", NAME_BYTES_MAX), is_name }
+local NAMES = { format("a list of strings with at most %d elements and %d bytes", NAMES_MAX, NAMES_BYTES_MAX),
+  function(list) -- They become part of a key.
+    return mk.size(list) <= NAMES_BYTES_MAX and list_of(is_name)(list) and #list <= NAMES_MAX
+  end }
+local FLAG = { "a boolean", function(value) return type(value) == "boolean" end }
+local FIELDS = {
+  queue = NAME, kind = NAME, key = NAME, user = NAME, label = NAME, nodes = NAMES, labels = NAMES,
+  keep = FLAG, exclusive = FLAG, movable = FLAG,
+  delay_ms = integer_from(0), at_ms = integer_from(0), retries = integer_from(0),
+  timeout_ms = integer_from(1),
+  argv = { "a list of strings", list_of(function(value) return type(value) == "string" end) },
+  policy = { "a table", function(value) return type(value) == "table" end },
+  -- Replies enclose the arguments in further tables.
+  args = { "nested at most 16 levels deep", function(value) return not has_depth(value, 17) end },
+  -- A slot is substituted into commands, so it must be safe in a shell.
+  slot = { "a time", function(value) return is_name(value) and value:find "^%w[%w:+_.-]*$" end },
+}
+
+-- This function and the next return what is wrong with a submission, or nil.
+local function check_field(name, value)
+  local rule = FIELDS[name]
+  if not rule then return format('unknown field "%s"', tostring(name):sub(1, NAME_BYTES_MAX)) end
+  if not rule[2](value) then return format("%s must be %s", name, rule[1]) end
+end
+
+local function check_combination(args)
+  if args.delay_ms and args.at_ms then return "use either delay_ms or at_ms" end
+  if (args.kind or NO_KIND) == NO_KIND and not args.argv then return "task has neither a kind nor argv" end
+end
+
+-- Returns a run for a valid submission, and stores its input.
+local function new_run(c, id, args)
+  local run = { kind = args.kind or NO_KIND, sequence = next_sequence(c), attempt = 0, key = args.key,
+    submitted_ms = c.wall_ms, keep = args.keep, movable = args.movable, retries = args.retries,
+    timeout_ms = args.timeout_ms, slot = args.slot }
+  local placement = { nodes = args.nodes, labels = args.labels, label = args.label,
+    exclusive = args.exclusive }
+  if mk.size(placement) > 1 then run.placement = copy(placement) end
+  if args.args ~= nil or args.argv then
+    local input = { args = args.args, argv = args.argv }
+    c.q.inputs[id], run.input_bytes = input, mk.size(input) + ENTRY_BYTES
+  end
+  if args.key then c.q.keys[run.kind .. "\n" .. args.key] = id end
+  if args.at_ms and args.at_ms > c.wall_ms then
+    run.timer, run.due_ms = timer_key(c, run, "w", args.at_ms), args.at_ms
+  elseif args.delay_ms and args.delay_ms > 0 then
+    run.timer, run.due_ms = timer_key(c, run, "c", c.now_ms + args.delay_ms), c.wall_ms + args.delay_ms
+  end
+  kind_of(c, run).newest = run.sequence
+  return run
+end
+
+local function has_room(c, kind)
+  if c.is_full and kind.queued >= FULL_QUEUED_MAX then return false end
+  return kind.queued < (kind.policy.max_queued or math.maxinteger)
+end
+
+-- Queues a new run, unless it belongs to a serial kind whose `overlap` policy forbids that.
+local function admit(c, id, run)
+  local kind = kind_of(c, run)
+  local overlap, current = kind.policy.overlap, kind.current
+  if current and overlap == "kill" then
+    local previous = load_run(c, current.id)
+    if previous.attempt > 0 then stop(c, current.id, previous, "killed", "the next run was due") end
+  end
+  if not kind.current or overlap ~= "skip" and has_room(c, kind) then return enqueue(c, id, run) end
+  finish(c, id, run, "skipped")
+  notify(c, id, run, "skipped")
+end
+
+-- A client without a token can only claim a name.
+local function user_of(c, args)
+  if args.user ~= nil and not is_name(args.user) then raise("invalid", "user must be %s", NAME[1]) end
+  return c.meta.user or c.meta.admin or args.user or "a script"
+end
+
+local function check_room(c, kind, args)
+  if args.args and mk.size(args.args) > (kind.policy.args_bytes_max or math.maxinteger) then
+    raise("too_large", "cannot submit the task: the args of a program must not exceed %d bytes. Pass the "
+      .. "name of a file or key instead", kind.policy.args_bytes_max)
+  elseif kind.queued >= (kind.policy.max_queued or math.maxinteger) then
+    raise("quota_exceeded", "the queue is full: %d tasks of this kind are waiting. Try again later, or raise "
+      .. "max_queued", kind.queued)
+  elseif not has_room(c, kind) or c.is_full and mk.size(args) > SMALL_BYTES then
+    raise("quota_exceeded", "the queue is full: %d%% of the state quota is in use. Try again later, purge "
+      .. 'tasks, or run "moonkeeper quota set SIZE"', c.meta.quota_percent)
+  end
+end
+
+-- FIELDS -> { id, state, is_duplicate }. `policy` defines a kind that its app has not published yet.
+local function submit(st, args, meta)
+  local defect
+  for name, value in pairs(args) do defect = defect or check_field(name, value) end
+  defect = defect or check_combination(args)
+  if defect then raise("invalid", "cannot submit the task: %s", defect) end
+  local c, name = open(st, args.queue, meta), args.kind or NO_KIND
+  local id = args.key and c.q.keys[name .. "\n" .. args.key]
+  if id then return { id = id, state = c.runs[id].state, is_duplicate = true } end
+  if args.policy and not cached(c, "kinds", name) then add_kind(c, name, args.policy) end
+  local kind = require_kind(c, name)
+  if kind.is_removed and not args.policy then raise("not_found", 'the kind "%s" has been removed', name) end
+  local is_serial = kind.policy.overlap ~= nil
+  if is_serial ~= (args.slot ~= nil) then
+    raise("invalid", 'cannot submit the task: "%s" is %s', name,
+      is_serial and "a cron job" or "not a cron job")
+  elseif is_serial then
+    mk.only(args, "queue kind slot user")
+    meta.quota "reserve"
+    args.slot = format("%s+%016x", args.slot, meta.index)
+    id = name .. "/" .. args.slot
+  else
+    check_room(c, kind, args)
+    id = format("%x", meta.index)
+  end
+  while c.runs[id] do id = id .. "+" end -- An imported run can have any ID.
+  local run = new_run(c, id, args)
+  if is_serial then run.slot_ms, run.requested_by = c.wall_ms, user_of(c, args) end
+  admit(c, id, run)
+  commit(c)
+  return { id = id, state = run.state }
+end
+
+-- ---- commands of nodes ---------------------------------------------------------------------------
+
+-- Work must be able to end even if it has exhausted the quota. The growth of these commands is bounded by the
+-- number of slots and the retention limits.
+local function command(fields, handle)
+  return function(st, args, meta)
+    mk.only(args, "queue " .. fields)
+    meta.quota "exempt"
+    local c = open(st, args.queue, meta)
+    local reply = handle(c, args) or {}
+    commit(c)
+    reply.notices = c.notices
+    return reply
+  end
+end
+
+local function forget_failures(kind) kind.failure, kind.failing = nil, {} end
+
+local function redefine(c, name, kind, change)
+  local old, new = kind.policy, copy(change.policy)
+  if kind.is_removed or change.is_repair or old.revision ~= new.revision then forget_failures(kind) end
+  if kind.is_removed then
+    kind.is_removed, kind.revivals = nil, (kind.revivals or 0) + 1
+    spare_running(kind)
+  end
+  kind.policy = new
+  if old.priority == new.priority then return end
+  -- Any further classes get their new rank with their next change.
+  for key in classes_of(c.q, name) do
+    c.reranked = (c.reranked or 0) + 1
+    if c.reranked > 5 * BATCH_MAX then return end
+    cached(c, "classes", key)
+  end
+end
+
+-- { limits, kinds = { [name] = { policy, is_repair } } }: a kind without a policy is removed.
+local define_kinds = command("limits kinds", function(c, args)
+  c.info.limits = copy(args.limits)
+  for name, change in pairs(args.kinds) do
+    local kind = cached(c, "kinds", name)
+    if not change.policy then
+      kind.is_removed = true
+      skip_submitted(c, kind, "the job was removed")
+    elseif kind then
+      redefine(c, name, kind, change)
+    else
+      add_kind(c, name, change.policy)
+    end
+  end
+end)
+
+local function define(st, args, meta)
+  if not st.queues[args.queue] then
+    -- Tables that are created empty are stored as one entry per element.
+    st.queues[args.queue] = {}
+    local q = st.queues[args.queue]
+    for _, name in ipairs(TABLES) do q[name] = {} end
+    q.imported = { version = 0, keys = {}, created = meta.index }
+    q.info = { sequence = 0,
+      pools = { history = { bytes = 0, shelves = 0 }, failed_history = { bytes = 0, shelves = 0 } } }
+  end
+  return define_kinds(st, args, meta)
+end
+
+local function report(c, args)
+  for _, result in ipairs(args.results) do apply_result(c, result) end
+end
+
+local function claim(c, worker, args)
+  local claimed, ids = mk.array {}, {}
+  for number, wanted in ipairs(args.wanted) do
+    local class = cached(c, "classes", wanted.class)
+    local count = class and math.min(wanted.count, class.count, room_of(kind_of(c, class))) or 0
+    for _, id in pairs(group(c, "ready", wanted.class)) do
+      if count <= 0 then break end
+      count = count - 1
+      local run = begin_attempt(c, id, args.node, wanted.lease)
+      run.wanted, claimed[#claimed + 1], ids[#ids + 1] = number, run, id
+    end
+  end
+  if ids[1] then worker.claims = { version = args.version, token = c.meta.index, ids = ids } end
+  return claimed
+end
+
+-- { node, slots, labels, results, version, wanted = { { class, count, lease }, ... }, void }
+--   -> { version, claimed }
+--
+-- Records results, and claims runs if `version` is that of the node's last exchange. A delayed or repeated
+-- request therefore claims nothing. `void` is the `version` of a request whose reply the node has missed.
+local function exchange(c, args)
+  local worker, claimed = worker_of(c, args.node), nil
+  report(c, args)
+  local claims = worker.claims
+  if claims and claims.version == args.void then
+    for _, id in ipairs(claims.ids) do
+      apply_result(c, { id = id, token = claims.token, outcome = "unstarted" })
+    end
+  end
+  if args.wanted and args.version == worker.version then claimed = claim(c, worker, args) end
+  worker.version, worker.slots, worker.labels = c.meta.index, args.slots, args.labels
+  return { version = worker.version, claimed = claimed }
+end
+
+-- { lease, attempts = { [id] = token } } -> { lost = { [id] = token } }: moves attempts to a newer lease.
+local function adopt(c, args)
+  local lost = {}
+  for id, token in pairs(args.attempts) do
+    local run = load_run(c, id)
+    if not run or run.state ~= "running" or run.token ~= token then
+      lost[id] = token
+    elseif run.lease < args.lease then
+      group(c, "attempts", run.lease)[id], group(c, "attempts", args.lease)[id] = nil, token
+      c.runs[id].lease = args.lease
+    end
+  end
+  return { lost = lost }
+end
+
+-- A slot that was marked as missed by a clock that was ahead can still run.
+local function is_placeholder(run) return run.outcome == "missed" and not run.expires_ms end
+
+-- Returns the new run, or nil if the slot already has one.
+local function add_slot(c, name, slot, follows_queued)
+  local id, kind = name .. "/" .. slot.slot, c.kinds[name]
+  local old = load_run(c, id)
+  if old and not is_placeholder(old) then return nil end
+  if old then delete(c, id, old) end
+  local run = new_run(c, id, { kind = name, slot = slot.slot })
+  run.slot_ms, run.expires_ms = slot.slot_ms, slot.expires_ms
+  if slot.action == "skip" then
+    finish(c, id, run, "skipped", slot.reason)
+  elseif slot.action == "start" and not follows_queued then
+    admit(c, id, run)
+  elseif slot.action ~= "miss" and has_room(c, kind) then
+    enqueue(c, id, run)
+  else
+    finish(c, id, run, "missed")
+    notify(c, id, run, "missed")
+  end
+  return run
+end
+
+local function forget_placeholders(c, name, after)
+  local count = 0
+  for id, run in range(c.runs, format("%s/%s\0", name, after), name .. "0") do
+    count = count + 1
+    if count > 2 * BATCH_MAX then return end
+    if is_placeholder(run) then delete(c, id, copy(run)) end
+  end
+end
+
+local function expire_current(c, kind)
+  local current = kind.current or {}
+  if c.wall_ms <= (current.expires_ms or math.maxinteger) then return end
+  local id, run = current.id, load_run(c, current.id)
+  stop(c, id, run, "missed")
+  notify(c, id, run, "missed")
+end
+
+-- mk.QueueAdvance -> { kind }: adds the runs of a serial kind and moves its producer's cursor in one step, so
+-- that each slot is submitted once.
+local function advance(c, args)
+  local kind, previous = require_kind(c, args.kind), nil
+  if args.version ~= kind.cursor_version or kind.is_removed then
+    raise("conflict", "the cursor of %s has changed", args.kind)
+  end
+  kind.cursor, kind.cursor_version = args.cursor, c.meta.index
+  for outcome, count in pairs(args.omitted or {}) do count_outcome(kind, outcome, count) end
+  if args.forget_after then forget_placeholders(c, args.kind, args.forget_after) end
+  if args.expire then expire_current(c, kind) end
+  for _, slot in ipairs(args.slots or {}) do
+    previous = add_slot(c, args.kind, slot, previous and previous.state == "queued") or previous
+  end
+  return { kind = kind }
+end
+
+local function import_kind(c, item)
+  local kind = cached(c, "kinds", item.kind)
+  if not kind then
+    kind = add_kind(c, item.kind, item.policy)
+    kind.is_removed = true
+  end
+  if item.kind_fields and not kind.cursor then
+    for name, value in pairs(item.kind_fields) do kind[name] = copy(value) end
+    kind.cursor_version = c.meta.index
+  end
+  return kind
+end
+
+-- Returns the ID for an imported run, or nil if there is nothing to add. A client of release 0.3 cancels or
+-- repeats a task by writing its key again. A key whose name merely looks like another task's ID does neither.
+local function make_way(c, item)
+  local id, name = item.id, (item.run_fields or {}).name
+  while c.runs[id] and c.runs[id].name ~= name do id = id .. "+" end
+  local old = load_run(c, id)
+  if not old then return id end
+  if item.outcome == "canceled" then
+    if not old.shelf then stop(c, id, old, "canceled") end
+  elseif old.shelf then
+    delete(c, id, old)
+    return id
+  end
+end
+
+local function import_run(c, kind, item)
+  local args, defect = { kind = item.kind }, item.defect
+  -- An invalid task keeps its valid fields.
+  for name, value in pairs(item.submission) do
+    local field_defect = check_field(name, value)
+    if field_defect then defect = field_defect else args[name] = value end
+  end
+  defect = defect or check_combination(args)
+  if args.key and c.q.keys[item.kind .. "\n" .. args.key] then return end
+  local id = make_way(c, item)
+  if not id then return end
+  local run = new_run(c, id, args)
+  for name, value in pairs(item.run_fields or {}) do run[name] = copy(value) end
+  run.is_invalid = defect and true -- It may lack a field that restricts it, so it must never run.
+  store_output(c, id, run, item)
+  if item.outcome then
+    run.state, run.outcome, run.timer = STATE_OF[item.outcome], item.outcome, nil
+    shelve(c, id, run)
+  elseif defect then
+    run.timer = nil
+    finish(c, id, run, "failed", "invalid task: " .. defect)
+    notify(c, id, run, "failed")
+  elseif run.lease and not kind.current then
+    run.timer = nil
+    occupy(c, id, run)
+  elseif run.lease then -- The attempt had overtaken a retry. Its process has ended with the upgrade.
+    conclude(c, id, run, { outcome = "interrupted", lost_lease = run.lease })
+  elseif kind.is_removed and kind.policy.overlap then
+    finish(c, id, run, "skipped", "the job was removed")
+  elseif item.is_new then
+    admit(c, id, run)
+  else
+    enqueue(c, id, run)
+  end
+end
+
+-- { version, keys, items = mk.QueueImport[] } -> { full }: adds the contents of some keys, and remembers
+-- those keys until the next import. The proposer deletes them in between. `full` is the set of the kinds that
+-- have had no room for a task, whose `key` must therefore remain.
+local function import(c, args)
+  local previous, keys, full = c.q.imported, copy(args.keys), {}
+  if args.version ~= previous.version then raise("conflict", "another import came first") end
+  for _, item in ipairs(args.items) do
+    local kind = import_kind(c, item)
+    if item.can_wait and c.is_full and kind.queued >= IMPORT_QUEUED_MAX then
+      keys[item.key], full[item.kind] = nil, true
+    elseif item.submission then
+      import_run(c, kind, item)
+    end
+    if item.report then apply_result(c, item.report) end
+  end
+  c.q.imported = { version = c.meta.index, keys = keys, created = previous.created }
+  return { full = full }
+end
+
+-- Returns the key and the run ID of the first timer of a clock, and the time until it is due.
+local function first_timer(st, clock, now_ms)
+  local key, id = first(st.timers, clock, clock .. "g")
+  return key, id, key and tonumber(key:sub(2, 14), 16) - now_ms
+end
+
+local function wake(st, meta)
+  if not first(st.timers) then return nil end
+  local _, _, cluster_ms = first_timer(st, "c", meta.cluster_time_ms)
+  local _, _, wall_ms = first_timer(st, "w", meta.wall_ms)
+  if not wall_ms then return cluster_ms end
+  return math.min(cluster_ms or wall_ms, wall_ms, WALL_CHECK_MS)
+end
+
+-- Releases due runs of one queue for each clock.
+local function release(st, _, meta)
+  meta.quota "exempt"
+  for clock, now_ms in pairs { c = meta.cluster_time_ms, w = meta.wall_ms } do
+    local c
+    for _ = 1, BATCH_MAX do
+      local key, id, left_ms = first_timer(st, clock, now_ms)
+      if not key or left_ms > 0 then break end
+      local queue = key:match "/(.*)"
+      c = c or open(st, queue, meta)
+      if c.name ~= queue then break end
+      requeue(c, id)
+    end
+    if c then commit(c) end
+  end
+end
+
+-- ---- commands of operators -----------------------------------------------------------------------
+
+-- A permission can be limited to a kind, so a request that names one must not reach a run of another.
+local function require_run(q, args)
+  local run = is_name(args.id) and q.runs[args.id]
+  if not run or args.kind ~= nil and run.kind ~= args.kind then
+    raise("not_found", "no such task: %s", tostring(args.id))
+  end
+  return run
+end
+
+-- Calls visit(id, run) for the runs that match { kind, state, after }, until it returns true or too many have
+-- been examined. Returns the value of `after` for the next page, or nil.
+local function scan(q, args, visit)
+  local name, state, from, to = args.kind, args.state, "", nil
+  if state ~= nil and not STATES[state] then raise("invalid", 'unknown state "%s"', tostring(state)) end
+  if name ~= nil then
+    local kind = is_name(name) and q.kinds[name] or raise("not_found", 'unknown kind "%s"', tostring(name))
+    if kind.policy.overlap then from, to = name .. "/", name .. "0" end
+  end
+  local count = 0
+  for id, run in range(q.runs, args.after and args.after .. "\0" or from, to) do
+    count = count + 1
+    local is_match = (not name or run.kind == name) and (not state or run.state == state)
+    if is_match and visit(id, run) or count == SCAN_MAX then return id end
+  end
+end
+
+-- Returns a command that takes { id, kind } and returns the previous { state }, or takes { kind, state,
+-- after } and returns { count, next }. act(c, id, run, user) returns false if it does not apply to the run.
+local function operation(verb, act)
+  return command("id kind state after user", function(c, args)
+    local user, count = user_of(c, args), 0
+    if args.id ~= nil then
+      local run = copy(require_run(c.q, args))
+      local state = run.state
+      if verb == "cancel" and state == "canceled" then return { count = 0, state = state } end
+      local applies, reason = act(c, args.id, run, user)
+      if applies == false then
+        raise("conflict", "cannot %s %s: %s", verb, args.id, reason or "its state is " .. state)
+      end
+      return { count = 1, state = state, node = run.node }
+    end
+    local after = scan(c.q, args, function(id, run)
+      if act(c, id, copy(run), user) ~= false then count = count + 1 end
+      return count == BATCH_MAX
+    end)
+    return { count = count, next = after }
+  end)
+end
+
+local function cancel(c, id, run, user)
+  if run.shelf then return false end
+  run.canceled_by = user
+  stop(c, id, run, "canceled", "canceled by " .. user)
+end
+
+local function retry(c, id, run)
+  if run.slot or run.is_invalid then return false, "submit it again instead" end
+  if not run.shelf then return false end
+  unshelve(c, run)
+  run.failures, run.lost, run.lost_token, run.canceled_by = nil, nil, nil, nil
+  enqueue(c, id, run)
+end
+
+local function purge(c, id, run, user)
+  if run.state == "running" then return false end
+  cancel(c, id, run, user)
+  delete(c, id, run)
+end
+
+-- { kind, user } -> { changed }. A change invalidates what the producer has decided without knowing of it.
+local function pause(c, args)
+  local kind = require_kind(c, args.kind)
+  if kind.pause then return { changed = false } end
+  kind.pause, kind.cursor_version = { user = user_of(c, args), at_ms = c.wall_ms }, c.meta.index
+  skip_submitted(c, kind, "the job was paused by " .. kind.pause.user)
+  return { changed = true }
+end
+
+-- Also gives the nodes on which the kind has failed another chance.
+local function resume(c, args)
+  local kind = require_kind(c, args.kind)
+  kind.failing = {}
+  if not kind.pause then return { changed = false } end
+  kind.ended_pause = { user = kind.pause.user, version = c.meta.index }
+  kind.pause, kind.cursor_version = nil, c.meta.index
+  spare_running(kind)
+  return { changed = true }
+end
+
+-- ---- queries -------------------------------------------------------------------------------------
+
+local function query(fields, handle)
+  return function(st, args, meta)
+    mk.only(args, "queue " .. fields)
+    return handle(require_queue(st, args.queue), args, meta)
+  end
+end
+
+local PRIVATE_FIELDS = { "placement", "avoid", "timer", "is_in_lane", "stop", "lost_token", "shelf",
+  "position", "bytes", "input_bytes", "output_bytes", "ready_ms", "keep" }
+
+-- Returns an mk.Run.
+local function describe_run(q, id, stored)
+  local run = copy(stored)
+  local parts = { run.placement or {}, run.input_bytes and q.inputs[id] or {},
+    run.output_bytes and q.outputs[id] or {} }
+  for _, part in ipairs(parts) do
+    for name, value in pairs(part) do run[name] = value end
+  end
+  run.id, run.cancel = id, run.canceled_by and true
+  for _, name in ipairs(PRIVATE_FIELDS) do run[name] = nil end
+  return run
+end
+
+-- { id or key, kind, finished } -> mk.Run. With `finished`, the result is { version = 1 } until the run has
+-- finished, so that a blocking query can wait for that.
+local function get_run(q, args)
+  if is_name(args.key) and is_name(args.kind) then args.id = q.keys[args.kind .. "\n" .. args.key] end
+  local run = require_run(q, args)
+  if args.finished and not run.shelf then return { version = 1 } end
+  return describe_run(q, args.id, run)
+end
+
+-- { kind, state, after } -> { runs, next }, in order of ID
+local function list_runs(q, args)
+  local runs, bytes = mk.array {}, 0
+  local after = scan(q, args, function(id, run)
+    runs[#runs + 1] = describe_run(q, id, run)
+    bytes = bytes + (run.input_bytes or 0) + (run.output_bytes or 0)
+    return #runs == 3 * BATCH_MAX or bytes > PAGE_BYTES
+  end)
+  return { runs = runs, next = after }
+end
+
+-- Returns the time since which the first run of any of a kind's first few classes has been ready, or nil.
+local function oldest_ms(q, name)
+  local oldest, count = nil, 0
+  for key in classes_of(q, name) do
+    local run = q.runs[select(2, first(q.ready[key]))]
+    oldest, count = math.min(oldest or math.maxinteger, run.ready_ms or run.submitted_ms), count + 1
+    if count == 16 then break end
+  end
+  return oldest
+end
+
+local function get_kind(q, args, meta)
+  local kind = is_name(args.kind) and q.kinds[args.kind]
+  if not kind then raise("not_found", 'unknown kind "%s"', tostring(args.kind)) end
+  return { kind = kind, oldest_ms = oldest_ms(q, args.kind), wall_ms = meta.wall_ms }
+end
+
+-- { after } -> { kinds = { { name, kind, oldest_ms }, ... }, limits, full, last, next }: the kinds that
+-- have changed since the reply whose `last` was `after`.
+local function list_kinds(q, args)
+  local reply = { kinds = mk.array {}, limits = q.info.limits, last = args.after or 0,
+    full = { percent = FULL_PERCENT, queued = FULL_QUEUED_MAX } }
+  for number, name in range(q.changes, reply.last + 1) do
+    if #reply.kinds == BATCH_MAX then
+      reply.next = reply.last
+      break
+    end
+    reply.last = number
+    reply.kinds[#reply.kinds + 1] = { name = name, kind = q.kinds[name], oldest_ms = oldest_ms(q, name) }
+  end
+  return reply
+end
+
+local function list_offering_nodes(q)
+  local nodes = mk.array {}
+  for node, worker in pairs(q.workers) do
+    if worker.slots > 0 then nodes[#nodes + 1] = node end
+  end
+  return nodes
+end
+
+-- { after, all } -> { kinds, next }: the counts of the kinds of all queues that are paused, have queued runs
+-- or, unless they are serial, running or failed ones. `all` includes the other kinds.
+local function summarize(st, args, meta)
+  local rows, count, after = mk.array {}, 0, args and args.after or { "", "" }
+  for queue, q in range(st.queues, after[1]) do
+    local workers = list_offering_nodes(q)
+    for name, kind in range(q.kinds, queue == after[1] and after[2] .. "\0" or "") do
+      local is_serial = kind.policy.overlap ~= nil
+      local is_active = kind.queued > 0 or not is_serial and kind.running + kind.failed > 0
+      if is_active or kind.pause or args and args.all then
+        local since_ms = oldest_ms(q, name)
+        rows[#rows + 1] = { queue = queue, kind = name, is_serial = is_serial, pause = kind.pause,
+          queued = kind.queued, delayed = kind.delayed or 0, running = kind.running, failed = kind.failed,
+          evicted = kind.evicted or 0, oldest_age_ms = since_ms and math.max(0, meta.wall_ms - since_ms),
+          is_removed = kind.is_removed, workers = since_ms and workers }
+      end
+      count = count + 1
+      if #rows == BATCH_MAX or count == SCAN_MAX // 4 then return { kinds = rows, next = { queue, name } } end
+    end
+  end
+  return { kinds = rows }
+end
+
+-- { node, limit, after } -> { workers, stops, classes, next }: what a node needs in order to choose runs.
+-- `all` includes the kinds that have reached their concurrency.
+local function poll(q, args)
+  local reply, count = { workers = {}, classes = mk.array {} }, 0
+  for node, worker in pairs(q.workers) do
+    local claims = worker.claims
+    reply.workers[node] = { version = worker.version, slots = worker.slots, labels = worker.labels,
+      load = worker.load, last_claim = claims and claims.token or 0 }
+    if node == args.node then reply.stops = worker.stops end
+  end
+  for rank, key in range(q.ranks, args.after or "") do
+    if count == args.limit then
+      reply.next = rank
+      break
+    end
+    count = count + 1
+    local class = copy(q.classes[key])
+    local kind = q.kinds[class.kind]
+    class.key, class.startable = key, math.min(class.count, room_of(kind))
+    if first(kind.failing) then class.failing, class.successes = kind.failing, kind.counts.ok or 0 end
+    if class.startable > 0 or args.all and not kind.pause then table.insert(reply.classes, class) end
+  end
+  return reply
+end
+
+local function list_leases(q)
+  local leases = mk.array {}
+  for lease in pairs(q.attempts) do leases[#leases + 1] = lease end
+  return leases
+end
+
+-- { lease, after } -> { attempts = { { id, token, kind, node }, ... }, next }
+local function list_attempts(q, args)
+  local attempts, tokens = mk.array {}, q.attempts[args.lease]
+  if not tokens then return { attempts = attempts } end
+  for id, token in range(tokens, args.after or "") do
+    if #attempts == BATCH_MAX // 2 then return { attempts = attempts, next = id } end
+    attempts[#attempts + 1] = { id = id, token = token, kind = q.runs[id].kind, node = q.runs[id].node }
+  end
+  return { attempts = attempts }
+end
+
+return {
+  name = "mk.jobs",
+  version = 1,
+  init = function(st) st.queues, st.timers = {}, {} end,
+  wake = wake,
+  apply = {
+    submit = submit,
+    cancel = operation("cancel", cancel),
+    retry = operation("retry", retry),
+    purge = operation("purge", purge),
+    pause = command("kind user", pause),
+    resume = command("kind user", resume),
+
+    define = define,
+    exchange = command("node slots labels results version wanted void", exchange),
+    report = command("results", report),
+    adopt = command("lease attempts", adopt),
+    advance = command("kind version cursor slots omitted forget_after expire", advance),
+    import = command("version keys items", import),
+    wake = release,
+  },
+  query = {
+    summary = summarize,
+    kinds = query("after", list_kinds),
+    kind = query("kind", get_kind),
+    run = query("id key kind finished", get_run),
+    runs = query("kind state after", list_runs),
+    kind_of = query("id", function(q, args) return require_run(q, args).kind end),
+
+    version = function(st, args) return { version = (st.queues[args.queue] or {}).version or 1 } end,
+    poll = query("node limit after all", poll),
+    input = query("id", function(q, args) return q.inputs[args.id] or {} end),
+    leases = query("", list_leases),
+    attempts = query("lease after", list_attempts),
+    imported = query("", function(q) return q.imported end),
+  },
+}
