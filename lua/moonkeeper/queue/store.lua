@@ -1,0 +1,113 @@
+-- Access to one queue of the mk.jobs state machine, and the loops that react to its changes.
+local core = require "moonkeeper.core"
+local task = require "moonkeeper.task"
+
+local MACHINE, SOURCE = "mk.jobs", "moonkeeper/machines/jobs.sm.lua"
+local CLUSTER_VERSION = 3 -- Members of earlier releases run their own engines, and do not protect mk.jobs.
+local RETRY_MS, WATCH_MS = 250, 600000
+local LOCAL, NO_OPTIONS = { read = "local" }, {}
+
+local Store = { RETRY_MS = RETRY_MS }
+Store.__index = Store
+
+--- `on_notice` receives the notices in the replies to commands.
+function Store.new(name, on_notice)
+  return setmetatable({ name = name, on_notice = on_notice, listeners = {},
+    connected = task.event(), -- set when the machine is installed and this node has caught up
+    -- connect() sets `connected_ms` and `connected_index`, and `upgrade_since_ms` while it waits.
+  }, Store)
+end
+
+--- Returns true if a request would fail with this error again, because its data exceeds a limit.
+function Store.is_permanent(err)
+  return err.code == "too_large" or err.code == "rejected" or err.code == "invalid"
+end
+
+function Store:query(name, args, opts)
+  args.queue = self.name
+  return core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
+end
+
+--- Queries this node's copy of the state.
+function Store:peek(name, args) return self:query(name, args, LOCAL) end
+
+--- Returns an iterator over the local replies to a paginated query. It raises an error on failure.
+function Store:pages(name, args)
+  local page
+  return function()
+    if page and not page.next then return nil end
+    if page then args.after = page.next end
+    page = assert(self:peek(name, args))
+    return page
+  end
+end
+
+---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
+function Store:propose(command, args, opts, is_remote)
+  args.queue = self.name
+  local method = is_remote and not core.is_leader() and "propose_remotely" or "propose"
+  local reply, err = core.request(method, MACHINE, command, args, opts or NO_OPTIONS)
+  for _, notice in ipairs(reply and reply.notices or NO_OPTIONS) do self.on_notice(notice) end
+  return reply, err
+end
+
+local function try_install(self)
+  local status = core.request "status"
+  if not status then return false end
+  if status.cluster_version < CLUSTER_VERSION then
+    self.upgrade_since_ms = self.upgrade_since_ms or core.now_ms()
+    return false
+  end
+  self.upgrade_since_ms = nil
+  return self:peek("version", {}) or core.request("load", core.embedded_file(SOURCE), NO_OPTIONS)
+end
+
+local function connect(self)
+  self.connected_index = core.request "barrier"
+  while not self.connected_index or not try_install(self) do
+    task.sleep(RETRY_MS)
+    self.connected_index = core.request "barrier"
+  end
+  self.connected_ms = core.now_ms()
+  self.connected:set()
+end
+
+--- Returns an event that is set whenever the queue changes.
+function Store:listen()
+  self.listeners[#self.listeners + 1] = task.event()
+  return self.listeners[#self.listeners]
+end
+
+--- Calls step() forever: again when `wake` is set, or after the delay that it returns. An error is retried.
+function Store:loop(wake, step, ...)
+  self.connected:wait()
+  while true do
+    wake:clear()
+    local ok, result = pcall(step, ...)
+    if ok then
+      wake:wait(result)
+    else
+      task.sleep(RETRY_MS) -- Raises an error if this task was canceled.
+      -- An error with a code is a failed request, such as during an election.
+      core.log(type(result) == "string" and "warn" or "debug", "retrying after error",
+        { queue = self.name, err = tostring(result) })
+    end
+  end
+end
+
+--- Installs the state machine when all members support it, and then notifies the listeners. Does not return.
+function Store:run()
+  connect(self)
+  local version
+  self:loop(task.event(), function()
+    while true do
+      local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
+      local reply = assert(self:query("version", {}, opts))
+      if reply.version == version then return RETRY_MS end -- A node that is stopping does not block.
+      version = reply.version
+      for _, event in ipairs(self.listeners) do event:set() end
+    end
+  end)
+end
+
+return Store
