@@ -1,0 +1,152 @@
+-- The kinds of a queue: their definitions on this node, and a copy of their replicated records.
+--
+-- A definition contains code and secrets, so it stays on its node. Only the part that transitions depend on,
+-- the policy, is replicated. Definitions differ between nodes during a rollout, and the leader's apply.
+local accounts = require "moonkeeper.job.accounts"
+local cluster = require "moonkeeper.cluster"
+local core = require "moonkeeper.core"
+local job = require "moonkeeper.job"
+local task = require "moonkeeper.task"
+
+local POLICY = { "retries", "retry_ms", "retry_max_ms", "backoff", "requeue", "priority", "concurrency",
+  "max_queued", "overlap", "history", "details" }
+local LIMITS = { "history", "history_bytes", "failed_history", "failed_history_bytes" }
+local BATCH_MAX, CALL_MS, RECHECK_MS = 50, 1000, 1000
+local COALESCE_MS = 50 -- minimum interval between updates of the copy
+local SUBSTITUTE_MS = 2000 -- time for the leader to start the app, before another node publishes instead
+local FAILING_AFTER, SERIAL_FAILING_AFTER = 3, 2 -- consecutive failed runs that make a node suspect
+local ENVIRONMENT_BYTES_MAX = 128 << 10 -- limit of Linux for one variable, such as TASK_ARGS
+
+local encode = core.msgpack.encode
+
+local Kinds = {}
+Kinds.__index = Kinds
+
+local function select_fields(source, fields)
+  local selected = {}
+  for _, name in ipairs(fields) do selected[name] = source[name] end
+  return selected
+end
+
+-- Returns the settings that can make a run fail.
+local function command_of(d)
+  return { d.argv or 0, d.env or 0, d.cwd or 0, d.timeout_ms or 0, d.nodes or 0, d.labels or 0, d.user }
+end
+
+--- Returns the policy for a definition.
+function Kinds.policy_of(definition)
+  local policy, command = select_fields(definition, POLICY), command_of(definition)
+  policy.failing_after = definition.overlap and SERIAL_FAILING_AFTER or FAILING_AFTER
+  policy.args_bytes_max = not definition.run and ENVIRONMENT_BYTES_MAX or nil
+  -- Arguments and variables can be secret, so only their total length is hashed. The value of a reference
+  -- may differ between nodes, which would look like a change.
+  if definition.argv and not core.has_secrets() then
+    command[1], command[2] = definition.argv[1], #encode { command[1], command[2] }
+    policy.revision = job.fingerprint(command)
+  end
+  return policy
+end
+
+function Kinds.new(queue)
+  return setmetatable({ queue = queue, store = queue.store, wake = queue.store:listen(),
+    definitions = {}, records = {}, -- by name
+    unchecked = {}, -- set of the names whose policy may differ from the replicated one
+    listeners = {}, published = task.event(), -- set while all policies are replicated
+  }, Kinds)
+end
+
+local function notify(self, name)
+  self.unchecked[name] = true
+  for _, fn in ipairs(self.listeners) do fn(name) end
+end
+
+--- Adds, replaces or removes a validated definition. Attempts in progress keep the previous one.
+function Kinds:define(name, definition)
+  local old = self.definitions[name]
+  if definition then
+    definition.release_account = accounts.use(definition)
+    definition.is_repair = old and encode(command_of(old)) ~= encode(command_of(definition))
+  end
+  if old then old.release_account() end
+  self.definitions[name] = definition
+  self.published:clear()
+  self.wake:set()
+  notify(self, name)
+end
+
+--- Updates the copy of a record, unless it is newer already.
+function Kinds:update(name, record)
+  local old = self.records[name]
+  if old and old.change > record.change then return end
+  self.records[name] = record
+  notify(self, name)
+end
+
+local function refresh(self)
+  repeat
+    local page, err = self.store:peek("kinds", { after = self.last })
+    if err and err.code == "not_found" then return end -- No node has published the queue yet.
+    for _, row in ipairs(assert(page, err).kinds) do
+      row.kind.oldest_ms = row.oldest_ms
+      self:update(row.name, row.kind)
+    end
+    self.last, self.limits, self.full = page.last, page.limits, page.full
+  until not page.next
+end
+
+-- Returns the argument of the command `define` for one kind, or nil if its record is up to date.
+local function find_change(definition, record)
+  local is_stored = record and not record.is_removed
+  if not definition then return is_stored and {} or nil end
+  if not core.is_leader() then definition.is_repair = nil end
+  local is_current = is_stored and encode(record.policy) == encode(definition.policy)
+  if is_current and not definition.is_repair then return nil end
+  return { policy = definition.policy, is_repair = definition.is_repair }
+end
+
+local function collect_changes(self)
+  local changes, count = {}, 0
+  for name in pairs(self.unchecked) do
+    changes[name] = find_change(self.definitions[name], self.records[name])
+    if changes[name] then count = count + 1 else self.unchecked[name] = nil end
+    if count == BATCH_MAX then break end
+  end
+  return changes
+end
+
+-- If the leader does not run the queue, the first member that does takes its place.
+local function is_publisher(self)
+  local me, leader = core.info().id, core.status().leader_id
+  if leader == me then return true end
+  if not leader or core.now_ms() < self.store.connected_ms + SUBSTITUTE_MS then return false end
+  for _, member in ipairs(cluster.members()) do
+    if member.id == leader or member.online and member.id < me then
+      local _, err = cluster.call(member.id, self.queue.topic, {}, CALL_MS)
+      if not err or err.code ~= "not_found" then return false end
+    end
+  end
+  return true
+end
+
+local function step(self)
+  refresh(self)
+  self.is_synced = true
+  local changes, limits = collect_changes(self), select_fields(self.queue.options, LIMITS)
+  if not next(changes) and encode(limits) == encode(self.limits or {}) then
+    self.published:set()
+    task.sleep(COALESCE_MS)
+  elseif is_publisher(self) then
+    assert(self.store:propose("define", { limits = limits, kinds = changes }))
+    for name in pairs(changes) do
+      if self.definitions[name] then self.definitions[name].is_repair = nil end
+    end
+    return 0
+  else
+    task.sleep(COALESCE_MS)
+    return RECHECK_MS
+  end
+end
+
+function Kinds:run() self.store:loop(self.wake, step, self) end
+
+return Kinds

@@ -1,0 +1,213 @@
+-- Reports the problems of a queue, and what a drain must wait for. Every node derives them from the
+-- replicated state. A kind is examined again only when it changes, has waiting runs, or at a long interval.
+local cluster = require "moonkeeper.cluster"
+local core = require "moonkeeper.core"
+local health = require "moonkeeper.health"
+local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
+local Placement = require "moonkeeper.queue.placement"
+local task = require "moonkeeper.task"
+
+local INTERVAL_MS, SURVEY_MS, CALL_MS = 30000, 1000, 1000
+local UPGRADE_ERROR_MS = 5 * 60000
+local STARVED_MS, FAILING_MS = 10000, 3600000 -- times for which these problems are reported
+local CLASSES_PER_CALL = 200
+
+local Monitor = {}
+Monitor.__index = Monitor
+
+-- ---- runs that no node accepts -------------------------------------------------------------------
+
+-- Returns the classes that this node does not accept. A node with a hung disk is online, but sees no runs.
+local function refuse(queue, classes)
+  local refused, status = core.array {}, classes[1] and health.status()
+  for _, class in ipairs(classes) do
+    if status and status.is_stale or not queue.runner:accepts(class) then refused[#refused + 1] = class end
+  end
+  return refused
+end
+
+-- Only a node itself knows whether it runs the app and has a kind in its settings, so the nodes are asked.
+local function find_stranded(queue, classes)
+  classes = refuse(queue, classes)
+  for _, member in ipairs(cluster.members()) do
+    -- A member may not have seen its own drain yet.
+    if member.online and not member.is_self and not nodes.is_draining(member.id) then
+      local rest = {}
+      for first = 1, #classes, CLASSES_PER_CALL do
+        local batch = table.move(classes, first, first + CLASSES_PER_CALL - 1, 1, {})
+        batch = cluster.call(member.id, queue.topic, batch, CALL_MS) or batch
+        table.move(batch, 1, #batch, #rest + 1, rest)
+      end
+      classes = rest
+    end
+  end
+  return classes
+end
+
+local function list_ready(queue)
+  local classes = {}
+  for page in queue.store:pages("poll", { limit = CLASSES_PER_CALL, all = true }) do
+    for _, class in ipairs(page.classes) do
+      classes[#classes + 1] = { kind = class.kind, placement = class.placement, count = class.count }
+    end
+  end
+  return classes
+end
+
+-- Updates `stranded`, which has the number of ready runs that no node accepts by kind.
+local function survey(self)
+  local ready, stranded = list_ready(self.queue), {}
+  for _, class in ipairs(find_stranded(self.queue, ready)) do
+    stranded[class.kind] = (stranded[class.kind] or 0) + class.count
+  end
+  for name in pairs(self.stranded) do self:notify(name) end
+  for _, class in ipairs(ready) do self:notify(class.kind) end
+  self.stranded = stranded
+  task.sleep(SURVEY_MS)
+  return ready[1] and 0
+end
+
+-- ---- problems ------------------------------------------------------------------------------------
+
+-- A member of an earlier release does not know the topic.
+local function describe_upgrade(queue, since_ms)
+  local outdated = {}
+  for _, member in ipairs(cluster.members()) do
+    if not cluster.call(member.id, queue.topic, {}, CALL_MS) then outdated[#outdated + 1] = member.id end
+  end
+  return { severity = core.now_ms() - since_ms < UPGRADE_ERROR_MS and "warning" or "error", after_ms = 1000,
+    cause = ("%s starts no runs on this node until all members run release 0.4"):format(queue.name),
+    remedy = ("Upgrade or remove %s"):format(outdated[1] and table.concat(outdated, ", ") or "the others") }
+end
+
+-- Returns the members on which a kind has recently kept failing while it succeeded elsewhere.
+local function list_failing(record, members)
+  local failing, last_good = {}, record.failing[record.succeeded_on]
+  if last_good and last_good.count >= record.policy.failing_after then return failing end
+  for _, member in ipairs(members) do
+    local streak = record.failing[member.id]
+    if streak and streak.count >= record.policy.failing_after then
+      local is_recent = core.cluster_time_ms() - streak.last_ms < FAILING_MS
+      if is_recent and (record.counts.ok or 0) > streak.first_successes then
+        failing[#failing + 1] = member.id
+      end
+    end
+  end
+  return failing
+end
+
+-- A rejected submission leaves no trace in the state, so its condition is evaluated here.
+local function is_full(record, thresholds, quota)
+  if record.queued >= (record.policy.max_queued or math.huge) then return true end
+  if record.queued < thresholds.queued then return false end
+  return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
+end
+
+-- Returns a problem if only a missing secret keeps this node from running a kind.
+local function check_secret(queue, name)
+  local definition = queue.kinds.definitions[name]
+  if not definition or not definition.missing_secret or queue.options.slots == 0 then return nil end
+  if not Placement.allows(definition, nil, core.info().id, queue.options.labels) then return nil end
+  return { remedy = "Provide the value and run moonkeeper reload, or exclude this node from the job",
+    cause = ("%s cannot run on this node: %s")
+      :format(queue.options.describe { kind = name }, definition.missing_secret) }
+end
+
+local function examine_changed(self, quota)
+  local queue, changed, members = self.queue, self.changed, cluster.members()
+  self.changed = {}
+  if core.now_ms() >= self.examine_all_ms then
+    self.examine_all_ms = core.now_ms() + INTERVAL_MS
+    for name in pairs(queue.kinds.records) do changed[name] = true end
+  end
+  for name in pairs(changed) do
+    local record = queue.kinds.records[name]
+    local problems = record and queue.options.examine { queue = queue.name, name = name, record = record,
+      members = members, stranded = self.stranded[name], failing = list_failing(record, members),
+      is_full = is_full(record, queue.kinds.full, quota) }
+    problems = problems or {}
+    problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
+    self.problems[name] = next(problems) and problems or nil
+    core.reset_budget()
+  end
+end
+
+local function check(self)
+  local queue, all = self.queue, {}
+  local prefix, since_ms = queue.name .. "/", queue.store.upgrade_since_ms
+  if since_ms then return { [prefix .. "(upgrade)"] = describe_upgrade(queue, since_ms) } end
+  local quota = queue.kinds.is_synced and core.status().leader_id and cluster.quota()
+  if not quota then return nil end
+  examine_changed(self, quota)
+  for _, problems in pairs(self.problems) do
+    for key, problem in pairs(problems) do all[key] = problem end
+  end
+  if core.now_ms() - queue.runner.starved_ms < STARVED_MS then
+    all[prefix .. "(processes)"] = { severity = "warning", after_ms = 0,
+      cause = "runs cannot start on this node because it has reached its limit of 256 processes",
+      remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs" }
+  end
+  all[prefix .. "(import)"] = queue.import_problem
+  return all
+end
+
+--- Schedules the examination of one kind or, without a name, of all kinds.
+function Monitor:notify(name)
+  if name then self.changed[name] = true else self.examine_all_ms, self.dependents = 0, nil end
+  self.health:wake()
+end
+
+-- ---- drain ---------------------------------------------------------------------------------------
+
+-- Returns a sentence for each kind that needs this node. A serial kind has a schedule, so it needs a node
+-- even while it has no run.
+local function list_dependents(queue)
+  local classes, own, counts, reasons = list_ready(queue), {}, {}, {}
+  for name, record in pairs(queue.kinds.records) do
+    if record.policy.overlap and not record.pause then classes[#classes + 1] = { kind = name, count = 0 } end
+  end
+  for _, class in ipairs(classes) do
+    if queue.runner:allows(class) then own[#own + 1] = class end
+  end
+  for _, class in ipairs(find_stranded(queue, own)) do counts[class.kind] = true end
+  for i, name in ipairs(names.sorted_keys(counts)) do
+    reasons[i] = queue.options.describe { kind = name } .. " has no other eligible node"
+  end
+  return reasons
+end
+
+local function list_drain_reasons(self)
+  local queue, runner, reasons = self.queue, self.queue.runner, {}
+  if queue.store.upgrade_since_ms then return reasons end
+  if not runner.version then return { ("the queue %s is being read"):format(queue.name) } end
+  -- This can yield, so it comes first. A change to any node in the meantime discards the result.
+  while not self.dependents or core.now_ms() >= self.dependents.until_ms do
+    local entry = { until_ms = 0 }
+    self.dependents = entry
+    entry.reasons = list_dependents(queue)
+    entry.until_ms = core.now_ms() + SURVEY_MS
+  end
+  for attempt in pairs(runner.attempts) do
+    reasons[#reasons + 1] = queue.options.describe(attempt.run) .. " is running"
+  end
+  table.sort(reasons)
+  if runner.results[1] or runner.void then
+    reasons[#reasons + 1] = "the results of runs are being recorded"
+  end
+  return table.move(self.dependents.reasons, 1, #self.dependents.reasons, #reasons + 1, reasons)
+end
+
+function Monitor.new(queue)
+  local self = setmetatable({ queue = queue, wake = queue.store:listen(), examine_all_ms = 0,
+    changed = {}, problems = {}, stranded = {}, -- by kind
+  }, Monitor)
+  cluster.handle(queue.topic, function(classes) return refuse(queue, classes) end)
+  self.health = health.monitor(function() return check(self) end, { interval_ms = INTERVAL_MS })
+  nodes.on_drain(function() return list_drain_reasons(self) end)
+  return self
+end
+
+function Monitor:run() self.queue.store:loop(self.wake, survey, self) end
+
+return Monitor

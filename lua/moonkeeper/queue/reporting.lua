@@ -1,0 +1,124 @@
+-- How runs appear to programs and operators: as tasks, unless the options of a queue replace these functions.
+local core = require "moonkeeper.core"
+local history = require "moonkeeper.history"
+local json = require "moonkeeper.json"
+local program = require "moonkeeper.job.program"
+
+local NO_KIND = "(none)"
+local STRANDED_MS = 5000
+local RECENT_MS = 3600000 -- time for which a failure or an eviction is reported despite later successes
+local HELP = {
+  tasks_runs_total = "Number of tasks that this node recorded as finished, by outcome.",
+  tasks_failed_total = "Permanently failed tasks.",
+  tasks_last_duration_seconds = "Duration of the last attempt.",
+  tasks_last_success_timestamp_seconds = "Unix time at which the last successful task ended.",
+  tasks_queued = "Number of queued tasks in the cluster, including delayed ones.",
+  tasks_running = "Number of running tasks in the cluster.",
+  tasks_retained_failures = "Number of failed tasks that have not been retried, purged or evicted.",
+  tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause.",
+  tasks_evicted_total = "Number of failed tasks in the cluster that a retention limit has deleted.",
+}
+
+local reporting = {}
+
+local function metric(name, labels)
+  local open = name:find "_total$" and core.metrics.counter or core.metrics.gauge
+  return open(name, labels, { help = HELP[name] })
+end
+
+function reporting.describe(run)
+  if run.id then return "task " .. run.id end
+  return run.kind == NO_KIND and "a queued task" or "a queued task of kind " .. run.kind
+end
+
+function reporting.prepare(run, args)
+  local id = run.id:find "^%x+$" and ("0"):rep(16 - #run.id) .. run.id or run.id
+  id = run.name or id -- A program expects the name of the key from which its task was imported.
+  return { id = id },
+    { TASK_ID = id, TASK_ATTEMPT = tostring(run.attempt),
+      TASK_ARGS = args ~= nil and json.encode(args) or nil }
+end
+
+local counters = { done = {}, failed = {}, canceled = {} } -- by state and kind
+
+function reporting.on_result(run)
+  local by_kind = counters[run.state]
+  if not by_kind or run.outcome == "repeated" then return end
+  by_kind[run.kind] = by_kind[run.kind]
+    or metric("tasks_runs_total", { kind = run.kind, outcome = run.state })
+  by_kind[run.kind]:add()
+  if run.state ~= "failed" then return end
+  metric("tasks_failed_total"):add()
+  local name = "task " .. run.id .. (run.kind == NO_KIND and "" or " of kind " .. run.kind)
+  history.record("run_failed", name .. " failed", { subject = run.kind, severity = "error" })
+  core.log("error", "tasks: task failed",
+    { id = run.id, attempt = run.attempt, err = run.error, code = run.code, signal = run.signal })
+end
+
+local function export(kind)
+  local record, labels = kind.record, { kind = kind.name }
+  metric "tasks_failed_total"
+  if record.duration_ms then metric("tasks_last_duration_seconds", labels):set(record.duration_ms / 1000) end
+  if record.succeeded_ms then
+    metric("tasks_last_success_timestamp_seconds", labels):set(record.succeeded_ms // 1000)
+  end
+  labels.queue = kind.queue
+  local age_ms = not record.pause and record.oldest_ms and core.wall_ms() - record.oldest_ms
+  metric("tasks_oldest_queued_seconds", labels):set(math.max(0, age_ms or 0) / 1000)
+  metric("tasks_queued", labels):set(record.queued)
+  metric("tasks_running", labels):set(record.running)
+  metric("tasks_retained_failures", labels):set(record.failed)
+  metric("tasks_evicted_total", labels):set(record.evicted or 0)
+end
+
+local function is_recent(at_ms) return at_ms and core.cluster_time_ms() - at_ms < RECENT_MS end
+
+function reporting.examine(kind)
+  export(kind)
+  local record, problems = kind.record, {}
+  local which = kind.name == NO_KIND and "without a kind" or "of kind " .. kind.name
+  local function count_tasks(count) return ("%d task%s %s"):format(count, count == 1 and "" or "s", which) end
+  local function command(words, name)
+    name = name or kind.name
+    if not name:find "^[%w_.-]+$" then name = "'" .. name:gsub("'", [['\'']]) .. "'" end
+    return ("moonkeeper tasks %s %s%s"):format(words, name,
+      kind.queue == "tasks" and "" or " --prefix " .. kind.queue)
+  end
+  local function add(key, problem) problems[("%s/%s/%s"):format(key, kind.queue, kind.name)] = problem end
+
+  if kind.stranded then
+    add("stranded", { after_ms = STRANDED_MS,
+      cause = count_tasks(kind.stranded) .. " in the queue cannot run on any online node",
+      remedy = "Start a node with the required label and kind, or use "
+        .. command "cancel --state queued --kind" })
+  end
+  if record.is_removed then return problems end
+  local last = record.failed > 0 and record.last_failed
+  if last and (last.successes == record.counts.ok or is_recent(last.at_ms)) then
+    add("failed", { severity = "warning",
+      cause = ("%s failed, most recently: %s"):format(count_tasks(record.failed),
+        last.error or program.describe_exit(last) or "no reason was recorded"),
+      remedy = ("See %s, and retry or purge the tasks"):format(command "list --state failed --kind") })
+  end
+  if is_recent(record.evicted_ms) and record.failed > 0 then
+    add("evicted", { severity = "warning",
+      cause = ("the retention limit has deleted %s that had failed"):format(count_tasks(record.evicted)),
+      remedy = "Retry or purge the failed tasks, or raise failed_history and failed_history_bytes" })
+  end
+  if kind.is_full then
+    add("full", { severity = "warning",
+      cause = ("the queue is full and rejects submissions: %s queued"):format(count_tasks(record.queued)),
+      remedy = "Add slots, purge tasks, or raise max_queued or the state quota" })
+  end
+  if kind.failing[1] then
+    local streak = record.failing[kind.failing[1]]
+    add("node", { severity = "warning",
+      cause = ("tasks %s keep failing on %s and succeed elsewhere")
+        :format(which, table.concat(kind.failing, ", ")),
+      remedy = ("See %s, and repair the host. It gets only occasional tasks until one succeeds, or until %s")
+        :format(command("logs --attempt " .. streak.attempt, streak.id), command "resume") })
+  end
+  return problems
+end
+
+return reporting
