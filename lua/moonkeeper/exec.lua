@@ -22,7 +22,7 @@ local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
   stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
   stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean",
-  job = "string" }
+  job = "string", on_output = "function", quiet = "boolean" }
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
@@ -95,6 +95,7 @@ local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
   if data then p.offset[stream] = p.offset[stream] + #data end
   if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
+  if data and p.on_output then p.on_output(data) end
   return data, err
 end
 
@@ -147,7 +148,7 @@ local function log_lines(p, stream)
   local unread = ""
   repeat
     local data = retry_while_busy(read, p, stream)
-    unread = unread .. (data or "")
+    if data and not p.is_quiet then unread = unread .. data end
     local from = 1
     while from <= #unread do
       local stop = unread:find("\n", from, true)
@@ -238,7 +239,8 @@ local function start(argv, opts, output)
     handle = handle, pid = pid, program = tostring(argv[1]), job = opts.job, output = output,
     stop_signal = stop_signal, stop_ms = stop_ms,
     exited = task.event(), logged = {}, offset = { stdout = 0, stderr = 0 },
-    unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes,
+    unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes, on_output = opts.on_output,
+    is_quiet = opts.quiet,
   }, Process)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then

@@ -18,7 +18,7 @@ program.FIELDS = {
 }
 
 local spawn_options = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number",
-  should_wait = "function" }
+  should_wait = "function", on_output = "function", quiet = "boolean" }
 local run_options = { timeout_ms = "number", max_output = "number" }
 for name, kind in pairs(spawn_options) do run_options[name] = kind end
 
@@ -39,7 +39,8 @@ local function prepare(spec, opts)
   if stop_ms then core.extend_grace(math.floor(stop_ms)) end
   return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd, user = spec.user, net_admin = false,
     job = spec.name, stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
-    tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output }
+    tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output,
+    on_output = opts.on_output, quiet = opts.quiet }
 end
 
 -- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
@@ -47,6 +48,7 @@ end
 function program.spawn(spec, opts)
   opts = opts or {}
   names.check_options(opts, spawn_options, 2)
+  if spec.missing_secret then return nil, core.error("not_found", spec.missing_secret) end
   local argv, exec_options = prepare(spec, opts)
   return slots.start(function() return exec.spawn(argv, exec_options) end, opts.should_wait)
 end
@@ -56,6 +58,7 @@ end
 function program.run(spec, opts)
   opts = opts or {}
   names.check_options(opts, run_options, 2)
+  if spec.missing_secret then return nil, core.error("not_found", spec.missing_secret) end
   local argv, exec_options = prepare(spec, opts)
   local process, err = slots.start(function() return exec.start_run(argv, exec_options) end, opts.should_wait)
   if not process then return nil, err end

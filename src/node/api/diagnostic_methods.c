@@ -62,6 +62,21 @@ void method_inspect(const struct call *c, struct params *p)
     script_messages_inspect(c->n, c->method->name, c->params, c->caller);
 }
 
+void method_job_output(const struct call *c, struct params *p)
+{
+    enum { PARAMS_BYTES_MAX = 2048 }; /* The app manager decodes them. */
+    (void)params_text(p, MEMBER_NAME_MAX);
+    const struct machine_request q = {.machine = bytes_of_string(AUTH_JOBS_MACHINE),
+                                      .name = bytes_of_string("run"),
+                                      .args = params_raw(p),
+                                      .is_query = true};
+    if (!params_end(p) || c->params.size > PARAMS_BYTES_MAX) {
+        call_reject_params(c, NULL);
+    } else if (call_authorize(c, &q)) {
+        method_inspect(c, p);
+    }
+}
+
 void method_hooks(const struct call *c, struct params *p)
 {
     bool has_member = params_next(p);

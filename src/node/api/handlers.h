@@ -10,6 +10,8 @@
 #include "node/api/params.h"
 
 /* state_methods.c */
+/* Checks the caller's permissions. On failure, replies with an error and returns false. */
+bool call_authorize(const struct call *c, const struct machine_request *q);
 void method_propose(const struct call *c, struct params *p);
 void method_query(const struct call *c, struct params *p);
 void method_range(const struct call *c, struct params *p);
@@ -48,6 +50,7 @@ void method_status(const struct call *c, struct params *p);
 void method_health(const struct call *c, struct params *p);
 void method_whoami(const struct call *c, struct params *p);
 void method_inspect(const struct call *c, struct params *p);
+void method_job_output(const struct call *c, struct params *p);
 void method_hooks(const struct call *c, struct params *p);
 void method_events(const struct call *c, struct params *p);
 

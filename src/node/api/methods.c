@@ -120,6 +120,11 @@ const struct node_method node_methods[] = {
     {"job_commands", "admin", "member id, key prefix, [job name, ...]", "[argv or false, ...]",
      "return the commands of cron jobs as the member runs them, without the values of references",
      method_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
+    {"job_output", "any", "member id, {queue, kind, id, token, offset}",
+     "{offset, data} or {error}",
+     "return the next output of an attempt that the member has kept, at or after a byte offset. "
+     "data is empty at the end. Requires the permission to view the run",
+     method_job_output, 0},
     {"log_level", "admin", "member id, [level]", "the level",
      "return a member's log level, or change it until the node restarts", method_inspect,
      METHOD_DIAGNOSTIC},

@@ -1,0 +1,305 @@
+-- Keeps the output of a queue's attempts in private files on the executing node, and serves it to the RPC
+-- method job_output.
+--
+--   .mk-output/QUEUE/TOKEN-KIND-ID.OFFSET        a part of the output, which starts at this byte offset
+--   .mk-output/QUEUE/TOKEN-KIND-ID.SIZE.failed   empty; the attempt has ended without success
+--
+-- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
+-- which the reader reports. One task performs all writes, so no attempt depends on the disk.
+local core = require "moonkeeper.core"
+local crypto = require "moonkeeper.crypto"
+local names = require "moonkeeper.names"
+local retry_while_busy = require "moonkeeper.retry_while_busy"
+local task = require "moonkeeper.task"
+
+local PART_BYTES = 128 << 10 -- size at which a part is full
+local PARTS_MAX = 32 -- An attempt keeps its first part and the latest ones.
+local FILES_MAX = 8192 -- below the limit of fs.list
+local BACKLOG_BYTES_MAX = 2 << 20 -- output of all attempts that waits for the disk
+local CHUNK_OVERHEAD_BYTES = 512 -- memory for the tables of a chunk
+local MERGE_BYTES = 8 << 10 -- size up to which a waiting chunk absorbs the next
+local PATIENCE_MS = 1000 -- total time for which a full backlog may delay one program
+local HOLD_MS = 1000 -- time for which short output stays in memory, in case it needs no file
+local PROBE_MS = 10000 -- interval for checking whether a disk that has failed works again
+local FAILED = ".failed"
+
+local output = {}
+
+local function digest(text) return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text))) end
+
+-- The name includes the kind, because that is what a reader is authorized for. Names sort by age.
+local function format_name(run) return ("%016x-%s-%s"):format(run.token, digest(run.kind), digest(run.id)) end
+
+function output.topic(queue) return "moonkeeper.output." .. digest(queue) end
+
+-- ---- files ---------------------------------------------------------------------------------------
+
+-- Fields:
+--   parts        by attempt name, the list of its files as { offset, size, suffix }, in order
+--   used_bytes   total size of the files; `count` is their number
+--   backlog      chunks to write, as { name, offset, data, suffix }, from the index `first` to `last`
+--   running      by attempt name, the open logs that have output
+local Store = {}
+Store.__index = Store
+
+function Store:path(name, part) return ("%s/%s.%d%s"):format(self.dir, name, part.offset, part.suffix) end
+
+-- Returns true if the files exceed this fraction of either limit.
+function Store:exceeds(fraction)
+  return self.used_bytes > fraction * self.queue.options.output_bytes or self.count > fraction * FILES_MAX
+end
+
+function Store:add_part(name, part)
+  self.parts[name] = self.parts[name] or {}
+  table.insert(self.parts[name], part)
+  self.used_bytes, self.count = self.used_bytes + part.size, self.count + 1
+end
+
+function Store:remove_part(name, index)
+  local part = table.remove(self.parts[name], index)
+  if not self.parts[name][1] then self.parts[name] = nil end
+  self.used_bytes, self.count = self.used_bytes - part.size, self.count - 1
+  retry_while_busy(core.discard_file, self:path(name, part))
+end
+
+-- Finds the files of earlier generations and processes. Returns an error on failure.
+function Store:load()
+  local files, err = retry_while_busy(core.fs.list, self.dir)
+  if err and err.code ~= "not_found" then return err end
+  for _, file in ipairs(files or {}) do
+    local name, offset, suffix = file:match "^(%x+%-%x+%-%x+)%.(%d+)(.*)$"
+    local info = name and retry_while_busy(core.fs.stat, self.dir .. "/" .. file)
+    if info then self:add_part(name, { offset = tonumber(offset), size = info.size, suffix = suffix }) end
+  end
+  for _, parts in pairs(self.parts) do table.sort(parts, function(a, b) return a.offset < b.offset end) end
+  self.is_loaded = true
+end
+
+-- Frees a tenth of the space by deleting the oldest attempts of the largest groups. The running, failed and
+-- other attempts of each kind form separate groups, so that frequent ones do not displace rare ones.
+function Store:evict()
+  local order, group_bytes, rank = names.sorted_keys(self.parts), {}, {}
+  local min_bytes = self.queue.options.output_bytes // FILES_MAX -- A small file uses up the other limit.
+  for i = #order, 1, -1 do
+    local name = order[i]
+    local parts = self.parts[name]
+    local group = name:match "%-%x+%-" .. (self.running[name] and "running" or parts[#parts].suffix)
+    for _, part in ipairs(parts) do
+      group_bytes[group] = (group_bytes[group] or 0) + math.max(part.size, min_bytes)
+    end
+    rank[name] = group_bytes[group] * #order - i -- The older attempt loses a tie.
+  end
+  table.sort(order, function(a, b) return rank[a] > rank[b] end)
+  for _, name in ipairs(order) do
+    while self.parts[name] and self:exceeds(0.9) do self:remove_part(name, 1) end
+  end
+end
+
+-- Writes a chunk and enforces the limits. Returns an error on failure.
+function Store:save(chunk)
+  local name, parts = chunk.name, self.parts[chunk.name] or {}
+  local part = parts[#parts]
+  local continues = part and part.offset + part.size == chunk.offset and part.suffix == chunk.suffix
+  if not continues or part.size >= PART_BYTES then
+    part = { offset = chunk.offset, size = 0, suffix = chunk.suffix }
+    self:add_part(name, part)
+  end
+  local _, err = retry_while_busy(core.append_file, self:path(name, part), chunk.data)
+  if err then
+    if part.size == 0 then self:remove_part(name, #self.parts[name]) end
+    return err
+  end
+  part.size, self.used_bytes = part.size + #chunk.data, self.used_bytes + #chunk.data
+  if #parts > PARTS_MAX then self:remove_part(name, 2) end
+  if self:exceeds(1) then self:evict() end
+end
+
+-- ---- backlog -------------------------------------------------------------------------------------
+
+-- Reports why output is being lost or, with nil, that it no longer is.
+function Store:set_problem(reason)
+  if (reason ~= nil) == self.has_problem then return end
+  self.has_problem = reason ~= nil
+  if not reason then return core.health.clear(self.problem_key) end
+  core.health.report(self.problem_key, { severity = "warning",
+    cause = "cannot save the output of jobs: " .. reason,
+    remedy = "Check the disk of the data directory. Jobs keep running, but their logs are incomplete" })
+end
+
+-- Returns false if the chunk is dropped.
+function Store:enqueue(chunk, limit_bytes)
+  if self.backlog_bytes >= limit_bytes then
+    self:set_problem "the disk does not keep up"
+    return false
+  end
+  self.last = self.last + 1
+  self.backlog[self.last] = chunk
+  self.backlog_bytes = self.backlog_bytes + #chunk.data + CHUNK_OVERHEAD_BYTES
+  self.has_work:set()
+  return true
+end
+
+-- Returns an error if the disk rejects a write. Without this, a problem would last until the next output.
+function Store:probe()
+  local path = self.dir .. "/probe"
+  local _, err = retry_while_busy(core.append_file, path, "\n")
+  retry_while_busy(core.discard_file, path)
+  return err
+end
+
+-- The files are not examined before they are needed, because the previous generation may still be writing.
+function Store:write_loop()
+  while true do
+    local is_idle = not self.has_work:wait(self.has_problem and PROBE_MS or nil)
+    self.has_work:clear()
+    local err
+    if not self.is_loaded then err = self:load() end
+    if is_idle then err = err or self:probe() end
+    while self.first <= self.last do
+      local chunk = self.backlog[self.first]
+      chunk.is_sealed = true
+      if self.is_loaded then err = self:save(chunk) end
+      self.backlog[self.first], self.first = nil, self.first + 1
+      self.backlog_bytes = self.backlog_bytes - #chunk.data - CHUNK_OVERHEAD_BYTES
+      if self.backlog_bytes < BACKLOG_BYTES_MAX // 2 then self.progress:set() end
+    end
+    self:set_problem(err and err.message)
+    self.progress:set()
+  end
+end
+
+-- ---- reading -------------------------------------------------------------------------------------
+
+local function slice(start, data, offset)
+  offset = math.max(offset, start)
+  return { offset = offset, data = data:sub(offset - start + 1) }
+end
+
+-- Reads one file at a time, so that clients cannot use up the app's requests while the disk hangs.
+function Store:read_part(name, part, offset)
+  if self.is_reading then return nil, core.error("busy", "the disk is busy") end
+  self.is_reading = true
+  local reader = core.spawn_shared(function()
+    local data, err = core.fs.read(self:path(name, part))
+    self.is_reading = false
+    return data and slice(part.offset, data:sub(1, part.size), offset), err
+  end)
+  return reader:join()
+end
+
+-- Returns the first available output at or after request.offset as { offset, data }, or nil and an error.
+function Store:read(request)
+  if not self.is_loaded then
+    self.has_work:set()
+    self.progress:wait_until(function() return self.is_loaded end, PATIENCE_MS)
+    if not self.is_loaded then return nil, core.error("busy", "the disk is busy") end
+  end
+  local name, offset = format_name(request), request.offset
+  local is_known = self.parts[name] ~= nil
+  for _, part in ipairs(self.parts[name] or {}) do
+    if part.offset + part.size > offset then return self:read_part(name, part, offset) end
+    offset = math.max(offset, part.offset) -- An empty file marks the end, even after a gap.
+  end
+  for i = self.first, self.last do
+    local chunk = self.backlog[i]
+    if chunk.name == name then
+      if chunk.offset + #chunk.data > offset then return slice(chunk.offset, chunk.data, offset) end
+      is_known = true
+    end
+  end
+  local log = self.running[name]
+  if log or is_known then return slice(0, log and log.held or "", offset) end
+  return nil, core.error("not_found", "it has been deleted or was never saved")
+end
+
+-- ---- the log of one attempt ----------------------------------------------------------------------
+
+-- Fields:
+--   held   all output so far, until it is clear that it needs a file
+--   size   number of bytes that have been passed to the backlog or dropped
+--   index  position of the latest chunk in the backlog; nil if it was dropped
+local Log = {}
+Log.__index = Log
+
+function Log:append(data, suffix)
+  local store = self.store
+  local latest = self.index and not suffix and store.backlog[self.index]
+  if latest and not latest.is_sealed and #latest.data + #data <= MERGE_BYTES then
+    latest.data, store.backlog_bytes = latest.data .. data, store.backlog_bytes + #data
+  else
+    local chunk = { name = self.name, offset = self.size, data = data, suffix = suffix or "" }
+    -- A program that no longer waits for the disk must leave room for those that do.
+    local is_flooding = self.patience_ms <= 0 and not suffix
+    local limit_bytes = is_flooding and BACKLOG_BYTES_MAX // 4 or BACKLOG_BYTES_MAX
+    self.index = store:enqueue(chunk, limit_bytes) and store.last or nil
+  end
+  self.size = self.size + #data
+end
+
+function Log:release()
+  if self.held and self.held ~= "" then self:append(self.held) end
+  self.held = nil
+end
+
+--- Adds output. May wait briefly, so that a burst loses nothing on a healthy disk.
+function Log:write(data)
+  local store = self.store
+  local needs_file = not self.held or #self.held + #data > self.tail_bytes
+  while needs_file and store.backlog_bytes >= BACKLOG_BYTES_MAX and self.patience_ms > 0 do
+    local start_ms = core.now_ms()
+    store.progress:clear()
+    store.progress:wait(self.patience_ms)
+    self.patience_ms = self.patience_ms - (core.now_ms() - start_ms)
+  end
+  if self.is_closed then return end
+  if not self.name then
+    self.name = format_name(self.run)
+    store.running[self.name] = self
+    self.timer = core.start_daemon(function()
+      core.sleep(HOLD_MS)
+      self:release()
+    end)
+  end
+  if not self.held then return self:append(data) end
+  self.held = self.held .. data
+  if #self.held > self.tail_bytes then self:release() end
+end
+
+--- Ends the log without waiting. Further calls have no effect.
+function Log:close(has_succeeded)
+  if self.is_closed then return end
+  self.is_closed = true
+  if self.name then
+    self.store.running[self.name] = nil
+    self.timer:cancel()
+  end
+  if has_succeeded then return end
+  self.name = self.name or format_name(self.run)
+  self:release()
+  self:append("", FAILED)
+end
+
+--- Returns the log of an attempt, which the caller must close.
+---@param run { kind: string, id: string, token: integer }
+function Store:open(run)
+  return setmetatable({ store = self, run = run, tail_bytes = self.queue.options.tail_bytes, held = "",
+    size = 0, patience_ms = PATIENCE_MS }, Log)
+end
+
+--- Returns the store of a queue, which follows its options output_bytes and tail_bytes.
+function output.start(queue)
+  local self = setmetatable({
+    dir = ".mk-output/" .. digest(queue.name), queue = queue, parts = {}, used_bytes = 0, running = {},
+    backlog = {}, first = 1, last = 0, backlog_bytes = 0, has_work = task.event(), progress = task.event(),
+    problem_key = queue.name .. "/(output)", has_problem = false, count = 0,
+  }, Store)
+  core.spawn_shared(self.write_loop, self)
+  core.handle(output.topic(queue.name), function(request)
+    -- The error of a handler would lose its code and, if the app has secrets, its text.
+    local reply, err = self:read(request)
+    return reply or { error = { code = err.code, message = err.message } }
+  end)
+  return self
+end
+
+return output
