@@ -8,8 +8,29 @@ local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit o
 
 local config = {}
 
+local may_lack_secret = setmetatable({}, { __mode = "k" }) -- tables whose schema has `missing_secret`
+
+-- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
+local function strip_hidden(values)
+  local missing = values[names.MISSING_SETTING] or {}
+  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING] = nil, nil
+  for _, entry in ipairs(missing) do
+    entry.job = values
+    for _, key in ipairs(entry.keys) do entry.job = entry.job[key] end
+  end
+  return missing
+end
+
+-- Marks those jobs after validation, or raises an error if the schema of one has not provided for that.
+local function mark_missing(missing)
+  for _, entry in ipairs(missing) do
+    if not may_lack_secret[entry.job] then error(entry.message, 0) end
+    entry.job.missing_secret = entry.message
+  end
+end
+
 local current = core.config()
-current[names.HIDDEN_SETTING] = nil
+local initially_missing = strip_hidden(current)
 local declared_schema, has_handler
 
 local function lookup(path)
@@ -26,6 +47,7 @@ end
 -- Returns the setting at a dotted path such as "webhook.url", or the default.
 function config.get(path, default)
   if type(path) ~= "string" then error("get(path, default): path must be a string", 2) end
+  mark_missing(initially_missing)
   local value = lookup(path)
   if value ~= nil and value ~= core.null then return value end
   if default == nil then core.mark_setting_missing() end
@@ -128,6 +150,7 @@ local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list
 
 function checks.fields(prefix, values, schema, errors)
   keys_of_schema[schema] = keys_of_schema[schema] or sorted_keys(schema)
+  if schema.missing_secret then may_lack_secret[values] = true end
   local known, suggested = keys_of_schema[schema], {}
   for _, key in ipairs(sorted_keys(values)) do
     if not schema[key] then
@@ -242,6 +265,8 @@ local function validate(values, schema)
   return errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
 end
 
+config.validate = validate
+
 -- Validates the configuration, fills in defaults and returns it. Raises an error with one line per
 -- invalid setting. See mk.ConfigRule in meta/moonkeeper.lua for the rule attributes.
 function config.declare(schema)
@@ -250,6 +275,7 @@ function config.declare(schema)
   problem = validate(current, schema)
   core.mark_config_validated(not problem)
   if problem then error(problem, 0) end
+  mark_missing(initially_missing)
   declared_schema = schema
   return current
 end
@@ -262,9 +288,10 @@ function config.on_change(fn)
   if has_handler then error("an application can call mk.config.on_change or reconcile only once", 2) end
   has_handler = true
   core.on_reconfigure(function(values)
-    values[names.HIDDEN_SETTING] = nil
+    local missing = strip_hidden(values)
     local problem = declared_schema and validate(values, declared_schema)
     if problem then error(problem, 0) end
+    mark_missing(missing)
     if fn(values, current) == false then return false end
     current = values
     return true
@@ -287,6 +314,7 @@ function config.reconcile(setting, actions)
   if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then
     error("reconcile(setting, actions): a setting name and the actions start and stop are required", 2)
   end
+  mark_missing(initially_missing)
   local instances, other_settings = reconciler.new(actions), encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
   config.on_change(function(new, old)

@@ -10,11 +10,9 @@
 -- The bundled scripts and commands require the following modules directly:
 --
 --   job.stored       reading records that may have been edited
---   job.unrecorded   attempts that ended during a shutdown without a quorum
 --   job.drain        whether a draining node can be stopped
 --
--- Each script has its own records and retry policy, because they differ in kind: cron retries a run after a
--- fixed delay, tasks requeues with a growing delay, and worker restarts its program indefinitely.
+-- Work that finishes runs in a queue (moonkeeper.queue). Work that does not is a singleton.
 local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local controls = require "moonkeeper.job.controls"
@@ -52,15 +50,50 @@ local OPTIONAL_FIELDS = {
   timeout_ms = { type = "integer", min = 1 },
   retries = { type = "integer", min = 0, default = 0 },
   lease_ms = { type = "integer", min = 1000, default = 7000 },
+  output_bytes = { type = "integer", min = 1 << 20, default = 128 << 20 },
   stop_ms = { type = "integer", min = 0, default = 5000 },
   finish_ms = { type = "integer", min = 0, default = 30000 },
   history_bytes = { type = "integer", min = 4096, default = 16 << 20 },
+  failed_history = { type = "integer", min = 1, default = 10000 },
+  failed_history_bytes = { type = "integer", min = 4096, default = 8 << 20 },
+  move_after_ms = { type = "integer", min = 0, default = 10000 },
+  rebalance_ms = { type = "integer", min = 100, default = 30000 },
+  retry_ms = { type = "integer", min = 0, default = 1000 },
+  retry_max_ms = { type = "integer", min = 0 },
+  backoff = { type = "string", one_of = { "constant", "exponential" }, default = "exponential" },
+  requeue = { type = "boolean", default = true },
+  exclusive = { type = "boolean", default = false },
+  movable = { type = "boolean", default = false },
+  leader = { type = "string", one_of = { "prefer", "equal", "overflow", "avoid" }, default = "overflow" },
+  priority = { type = "integer", min = -1000, max = 1000, default = 0 },
+  concurrency = { type = "integer", min = 1 },
+  max_queued = { type = "integer", min = 1 },
+  missing_secret = { type = "string" }, -- set by mk.config
 }
 
 local function reject_setting(name) error(("'%s' is not a shared job setting"):format(name), 3) end
 
--- Returns the rule of an optional setting.
-function job.setting(name) return OPTIONAL_FIELDS[name] or reject_setting(name) end
+-- Returns the rule of an optional setting. A second argument, even nil, replaces its default.
+function job.setting(name, ...)
+  local rule = {}
+  for attribute, value in pairs(OPTIONAL_FIELDS[name] or reject_setting(name)) do rule[attribute] = value end
+  if select("#", ...) > 0 then rule.default = ... end
+  return rule
+end
+
+-- The engine is loaded on first use, because most apps do not need it.
+function job.queue(name) return require "moonkeeper.queue"(name) end
+
+-- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
+function job.load_handler(handler, directory)
+  local pattern = directory and directory .. "/?.lua;"
+  if pattern and not package.path:find(pattern, 1, true) then package.path = pattern .. package.path end
+  local module, name = handler:match "^(.+)%.([%a_][%w_]*)$"
+  local ok, loaded = pcall(require, module or handler)
+  local fn = ok and type(loaded) == "table" and loaded[name]
+  if type(fn) == "function" then return fn end
+  return nil, ("cannot load handler %s: %s"):format(handler, ok and "no such function" or tostring(loaded))
+end
 
 -- Returns a schema with the selected shared settings and the script's own, which take precedence.
 function job.fields(own, selected)

@@ -3,6 +3,8 @@ local names = {}
 
 --- A setting that mk.config hides from the script. A test changes it to reconfigure an app of any schema.
 names.HIDDEN_SETTING = "mk.revision"
+--- Another hidden setting, which lists the jobs that lack a referenced value. See apps/references.lua.
+names.MISSING_SETTING = "mk.missing"
 
 -- Returns the Levenshtein distance between two strings.
 local function distance(a, b)

@@ -324,10 +324,22 @@ class Formats(Runner):
 
 
 class Readme(Runner):
-    """Runs the examples in lua/TESTING.md."""
+    """Runs the examples in lua/TESTING.md and lua/reference/queues.md."""
 
     def test_every_example_passes(self):
         self.check(os.path.join("lua", "TESTING.md"), 4)
+
+    def test_the_queue_example_finishes_its_task(self):
+        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md")) as f:
+            app = self.file(re.search(r"(?s)```lua\n(.*?)```", f.read())[1], "images.lua")
+        self.run_text("""local t = require "moonkeeper.test"
+          t.it("resizes", function()
+            local c <close> = t.cluster { scripts = { "APP" } }
+            c:start()
+            c:run_for(2000)
+            local task = t.ok(c:query("mk.jobs", "run", { queue = "images", kind = "resize", key = "photo-17" }))
+            t.eq(task.result, { width = 400, attempt = 1 })
+          end)""".replace("APP", app))
 
     def check(self, page, least):
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", page)) as f:

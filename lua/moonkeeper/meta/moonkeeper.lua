@@ -855,6 +855,8 @@ function mk.singleton(name, fn, opts) end
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 ---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
+---@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. The stream is not read while it waits. It must not raise an error.
+---@field quiet boolean? Passes the output that would be logged only to `on_output` and the tail.
 
 ---@class mk.RunOptions: mk.ExecOptions
 ---@field stdin string? Data for standard input.
@@ -944,6 +946,8 @@ mk.job = {}
 ---@field values table<string, string>? Replacements for `{name}` in `argv`.
 ---@field stop_ms integer? Grace period of a job that does not set `stop_ms`.
 ---@field tail_bytes integer? Amount of output that `process:tail()` returns.
+---@field on_output fun(data: string)? As for `mk.exec.spawn`.
+---@field quiet boolean? As for `mk.exec.spawn`.
 ---@field should_wait (fun(): boolean)? Polled during the wait for a process slot. If it returns false, the call fails with `busy` and has started nothing.
 
 ---@class mk.JobRunOptions: mk.JobSpawnOptions
@@ -959,9 +963,20 @@ mk.job = {}
 function mk.job.fields(own, selected) end
 
 -- Returns the rule of a shared setting that applies to only some kinds of jobs, or to a whole application.
----@param name "timeout_ms"|"retries"|"lease_ms"|"stop_ms"|"finish_ms"|"history_bytes"
+--
+-- With `missing_secret` in its schema, a job needs its
+-- [references](../../conf/guide/apps.md#configuration-and-secrets) only where it may run. A node that lacks
+-- one sets this field to the reason, and `mk.job.spawn` and `mk.job.run` fail with `not_found`.
+---@param name string such as "timeout_ms", "retries" or "finish_ms"
+---@param default any? replaces the rule's default, even if it is an explicit nil
 ---@return mk.ConfigRule
-function mk.job.setting(name) end
+function mk.job.setting(name, default) end
+
+-- Returns the function that a name such as "images.resize" denotes, or nil and a message.
+---@param handler string
+---@param directory string? is added to `package.path`
+---@return function? fn, string? message
+function mk.job.load_handler(handler, directory) end
 
 -- Returns the TTL and the renewal interval of a lease under which a job survives an outage of `lease_ms`.
 ---@param lease_ms integer
@@ -1058,6 +1073,187 @@ function mk.job.watch_controls(kind, fn) end
 ---@param name string
 ---@return string
 function mk.job.control_key(kind, name) end
+
+-- Queues ------------------------------------------------------------------------------------------
+
+---@class mk.Queue
+---@field name string Name of the queue.
+local Queue = {}
+
+-- Returns the queue with this name. The bundled scripts use their `prefix`, such as "tasks".
+---@param name string
+---@return mk.Queue
+function mk.job.queue(name) end
+
+-- Adds, replaces or removes a kind, and makes this node run its tasks. Attempts in progress are not affected.
+-- Make the first call in the main chunk. Only one app may define the kinds of a queue.
+---@param kind string|table<string, table|function|false> a name, or several definitions by name
+---@param definition table|(async fun(args: any, run: table): any, any)|nil a function, or a table with the settings of a [task kind](../../scripts/tasks.md#configuring-tasks), `lease_ms`, and `run` (a function) instead of `handler`
+function Queue:define(kind, definition) end
+
+-- Replaces the options of the queue on this node.
+---@param options mk.QueueOptions
+function Queue:configure(options) end
+
+-- Submits a task. Errors: `not_found` (unknown kind), `invalid`, `quota_exceeded` (the queue is full), and
+-- those of `mk.raft.propose`. With a `key`, the call can be repeated after any error.
+---@async
+---@param kind string
+---@param args any?
+---@param opts mk.SubmitOptions?
+---@return string? id, mk.Error? err, boolean? is_duplicate
+function Queue:submit(kind, args, opts) end
+
+-- Returns a task. Fails with `not_found` if it is no longer retained.
+---@async
+---@param id string
+---@return mk.Run? run, mk.Error? err
+function Queue:get(id) end
+
+-- Returns the task with an idempotency key. Fails with `not_found` if there is none.
+---@async
+---@param kind string
+---@param key string
+---@return mk.Run? run, mk.Error? err
+function Queue:find(kind, key) end
+
+-- Waits until a task has finished, whether or not it has succeeded, and returns it.
+---@async
+---@param id string
+---@param ms number?
+---@return mk.Run? run, mk.Error? err
+function Queue:wait(id, ms) end
+
+-- Cancels a task, without waiting for it to stop. Fails with `conflict` if it is done or has failed.
+---@async
+---@param id string
+---@return true? ok, mk.Error? err
+function Queue:cancel(id) end
+
+-- Queues a finished task again, and resets its retries.
+---@async
+---@param id string
+---@return true? ok, mk.Error? err
+function Queue:retry(id) end
+
+-- Options with the same names as [settings of tasks](../../scripts/tasks.md#configuring-tasks) have their meaning.
+---@class mk.QueueOptions: mk.QueueHooks
+---@field slots integer? Concurrent tasks on this node. Default: 4.
+---@field labels string[]? Additional labels of this node, for `label`.
+---@field stop_ms integer? Grace period of programs.
+---@field finish_ms integer? Time for tasks to finish at a shutdown.
+---@field move_after_ms integer? Time after which an unreachable node's tasks are lost.
+---@field rebalance_ms integer? Interval for moving a task.
+---@field history integer? Retained tasks that have not failed.
+---@field history_bytes integer? Their maximum size.
+---@field failed_history integer? Retained failed tasks of each kind.
+---@field failed_history_bytes integer? Their maximum size for all kinds.
+---@field tail_bytes integer? Output in the record of a task. Default and maximum: 4096.
+---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
+---@field log_output boolean? Also writes the output of programs to the node's log. Default: false.
+
+-- A submission can also override `argv`, `nodes`, `labels`, `label`, `exclusive`, `movable`, `retries` and
+-- `timeout_ms`.
+---@class mk.SubmitOptions
+---@field delay_ms integer? Minimum delay, which does not count time without a leader.
+---@field at_ms integer? Earliest start, by the leader's wall clock.
+---@field key string? Idempotency key. While a task of the kind with this key is retained, its ID is returned instead.
+---@field keep boolean? Retain the task like one with a key, so that a busy queue cannot displace it before `wait`.
+---@field fence (mk.Lead|mk.Lock|mk.Held|integer)? As in `mk.raft.propose`.
+
+---@class mk.Run
+---@field id string ID.
+---@field kind string Kind.
+---@field args any Arguments.
+---@field state "queued"|"running"|"done"|"failed"|"canceled"|"skipped" Only cron skips runs.
+---@field attempt integer Number of attempts so far. The following fields describe the latest one.
+---@field node string? Its node.
+---@field outcome "ok"|"failed"|"timeout"|"interrupted"|"canceled"|"killed"|"skipped"|"missed"|nil How it ended.
+---@field lost boolean? True if its node has failed, so that its effect is unknown.
+---@field result any What the function returned, up to 64 KiB.
+---@field error string? Why it has not succeeded, unless the exit status says so.
+---@field code integer? Exit code of the program.
+---@field signal string? Signal that ended the program.
+---@field output string? End of the program's output.
+---@field submitted_ms integer Time of submission.
+---@field due_ms integer? End of the delay of a queued task.
+---@field started_ms integer? Start of the attempt.
+---@field ended_ms integer? Time at which the task finished.
+
+-- Schedulers --------------------------------------------------------------------------------------
+
+-- Returns true once this node has read the records of the kinds.
+---@return boolean
+function Queue:is_ready() end
+
+-- Returns this node's copy of a kind's record, and the number of its ready runs that no node accepts.
+---@param name string
+---@return mk.Kind? kind, integer? stranded
+function Queue:kind(name) end
+
+-- Calls fn, which must not yield, when the definition or the record of a kind has changed.
+---@param fn fun(name: string)
+function Queue:watch(fn) end
+
+-- Adds runs of a serial kind and stores a cursor, atomically. Fails with `conflict` if the cursor has
+-- changed, or if the kind has been paused or resumed.
+---@async
+---@param kind string
+---@param change mk.QueueAdvance
+---@return mk.Kind? kind, mk.Error? err
+function Queue:advance(kind, change) end
+
+-- Moves each key under a prefix into the queue exactly once. Returns when none is left.
+---@async
+---@param prefix string
+---@param convert async fun(name: string, value: any, is_old: boolean): mk.QueueImport? returns nil to discard a key; `is_old` tells that the key is older than the queue
+---@param opts { follow: boolean? }? `follow` continues with later keys instead of returning
+function Queue:import(prefix, convert, opts) end
+
+---@class mk.Kind
+---@field policy table The replicated part of the definition, including its table `details`.
+---@field queued integer Number of queued runs.
+---@field running integer Number of running runs.
+---@field counts table<string, integer> Number of finished runs by outcome.
+---@field current table? `{ id, node }` of a serial kind's first unfinished run.
+---@field last table? `{ outcome, ended_ms }` of the last finished run.
+---@field failure table? `{ outcome, node, error, is_retrying }` of the last failure since the last success.
+---@field pause table? `{ user, at_ms }` during a pause.
+---@field ended_pause table? `{ user, version }` of the last pause that has ended.
+---@field is_removed boolean? Whether the kind is no longer defined.
+---@field revivals integer? Number of times that it was defined again after a removal.
+---@field cursor any Value from the last `advance`.
+---@field cursor_version integer Its version.
+
+---@class mk.QueueAdvance
+---@field version integer Expected `cursor_version`.
+---@field cursor any New cursor.
+---@field slots mk.QueueSlot[]? Up to 50 runs.
+---@field omitted table<string, integer>? Numbers to add to `counts`.
+---@field forget_after string? Deletes the missed runs with a later `slot`.
+---@field expire boolean? Ends the current run if it has not started by its `expires_ms`.
+---@field fence mk.Lead? As in `mk.raft.propose`.
+
+---@class mk.QueueSlot
+---@field slot string Name of the run, whose ID is KIND/SLOT.
+---@field slot_ms integer Its scheduled time.
+---@field action "start"|"queue"|"skip"|"miss" Only "start" applies `overlap`. The last two only record the run.
+---@field reason string? Why it is skipped.
+---@field expires_ms integer? See `expire`.
+
+-- The bundled scripts use further fields for the records of earlier releases.
+---@class mk.QueueImport
+---@field id string? ID of the new run. It replaces a finished run, and is ignored if an unfinished one has it.
+---@field kind string Its kind.
+---@field submission table? `args`, and the fields of `mk.SubmitOptions`.
+
+-- Options that replace how the runs of a queue appear.
+---@class mk.QueueHooks: mk.Options
+---@field prepare (fun(run: table, args: any): table, table)? Returns the values for `{name}` in `argv`, and the environment.
+---@field describe (fun(run: table): string)? Names a run, or a kind if there is no `id`.
+---@field on_result fun(run: table)? Logs an `outcome` that this node has recorded.
+---@field examine (fun(kind: table): table?)? Exports the metrics of `{ name, record, stranded, failing }`, and returns its problems.
+---@field patience_ms (fun(kind: string): number)? After a shutdown of all nodes, the time to wait for a node that may have a result.
 
 -- HTTP --------------------------------------------------------------------------------------------
 
@@ -1410,6 +1606,11 @@ function mk.config.get(path, default) end
 ---@param schema table<string, mk.ConfigRule>
 ---@return table
 function mk.config.declare(schema) end
+-- Validates any table like `mk.config.declare`, and fills in its defaults. Returns a message if it is invalid.
+---@param values table
+---@param schema table<string, mk.ConfigRule>
+---@return string? message
+function mk.config.validate(values, schema) end
 -- Registers fn to apply a changed configuration while the application keeps running. `new` has been
 -- validated against the declared schema. fn can raise an error to reject the change, or return
 -- false to restart the application. The application is also restarted if fn runs for more than 60 s.

@@ -133,7 +133,10 @@ static void documentation_examples_run(void **state)
     assert_int_equal(glob("lua/reference/*.md", 0, NULL, &pages), 0);
     int count = 0;
     for (size_t i = 0; i < pages.gl_pathc; i++) {
-        count += run_examples_of(pages.gl_pathv[i]);
+        /* A queue needs its state machine, so tests/scenarios/runner.py runs that example. */
+        if (strcmp(pages.gl_pathv[i], "lua/reference/queues.md") != 0) {
+            count += run_examples_of(pages.gl_pathv[i]);
+        }
     }
     globfree(&pages);
     assert_true(count >= 10);

@@ -1,0 +1,71 @@
+-- The HTTP interface of a queue; see scripts/tasks.md. Its requests have the caller's permissions.
+local core = require "moonkeeper.core"
+local http = require "moonkeeper.http"
+local json = require "moonkeeper.json"
+
+local WAIT_MS_MAX = 60000
+local OPTIONS = { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
+local STATUSES = { invalid = 400, rejected = 400, denied = 403, not_found = 404, too_large = 413,
+  quota_exceeded = 507 }
+local INTERNAL_FIELDS = { "queue", "policy", "slot", "user" }
+
+-- Unlike json.encode, this accepts binary output and any result, in the format of `tasks show`.
+local function respond(status, value)
+  local step = core.json.converter(core.msgpack.encode(value), 0, true)
+  local text
+  repeat text = step() until text
+  return { status = status, headers = { ["content-type"] = "application/json" }, body = text .. "\n" }
+end
+
+local function fail(err, status)
+  return respond(status or STATUSES[err.code] or 503, { error = { code = err.code, message = err.message } })
+end
+
+local function reject(format, ...) return fail(core.error("invalid", format:format(...))) end
+
+-- Calls handle(request, wait_ms) for a valid request.
+local function route(method, path, handle)
+  http.route(method, path, function(request)
+    if not request.authenticated then return fail(core.error("denied", "authentication required"), 401) end
+    for name in pairs(request.query) do
+      if name ~= "wait_ms" then return reject "the only query parameter is wait_ms" end
+    end
+    local wait_ms = tonumber((request.query.wait_ms or "0"):match "^%d+$" or "")
+    if not wait_ms or wait_ms > WAIT_MS_MAX then return reject("wait_ms must be 0 to %d", WAIT_MS_MAX) end
+    return handle(request, wait_ms)
+  end, OPTIONS)
+end
+
+local function fetch(queue, id, wait_ms)
+  local run = wait_ms > 0 and queue:wait(id, wait_ms)
+  if run then return run end
+  return queue:get(id)
+end
+
+local function submit(queue, request, wait_ms)
+  local task, err = json.decode(request.body)
+  if type(task) ~= "table" then
+    return reject("the body must be a JSON object%s", err and ": " .. err or "")
+  end
+  for _, name in ipairs(INTERNAL_FIELDS) do
+    if task[name] ~= nil then return reject('cannot submit the task: unknown field "%s"', name) end
+  end
+  if wait_ms > 0 then task.keep = true end
+  local ok, created, failure = pcall(queue.store.propose, queue.store, "submit", task)
+  core.check()
+  if not ok then return reject "the body is too large or is nested too deeply" end
+  if not created then return fail(failure) end
+  -- The task exists even if it cannot be read now.
+  local reply = wait_ms > 0 and fetch(queue, created.id, wait_ms)
+  return respond(created.is_duplicate and 200 or 201, reply or { id = created.id, state = created.state })
+end
+
+return function(queue)
+  if not queue.name:find "^%w[%w_.-]*$" then return end
+  local path = ("/queues/%s"):format(queue.name)
+  route("POST", path, function(request, wait_ms) return submit(queue, request, wait_ms) end)
+  route("GET", path .. "/*id", function(request, wait_ms)
+    local run, err = fetch(queue, request.params.id, wait_ms)
+    return run and respond(200, run) or fail(err)
+  end)
+end
