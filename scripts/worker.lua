@@ -54,6 +54,7 @@ local settings = mk.config.declare {
       sticky = { type = "boolean" },
       lease_ms = mk.job.setting "lease_ms",
       stop_ms = mk.job.setting "stop_ms",
+      missing_secret = mk.job.setting "missing_secret",
       restart_ms = { type = "integer", min = 1, default = 500 },
       restart_max_ms = { type = "integer", min = 1 },
       well_after_ms = { type = "integer", min = 1, default = 10000 },
@@ -74,7 +75,9 @@ local function run(worker, state, attempt)
     return true
   end })
   trials.note_attempt(worker.name)
-  if not process then return { reason = core.public_error("worker " .. worker.name, err) } end
+  if not process then
+    return { reason = worker.missing_secret or core.public_error("worker " .. worker.name, err) }
+  end
   state.owner.process = process
   roster.set_process(attempt, process)
   mk.log.info("worker: started", { worker = worker.name, pid = process.pid, token = state.owner.token })

@@ -1,4 +1,5 @@
 -- Loads and unloads the versions of one deployed app on this node.
+local control_keys = require "moonkeeper.job.control_keys"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local load_problem = require "moonkeeper.apps.load_problem"
@@ -26,12 +27,24 @@ end
 --- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
 function Instance:has_started() return self.has_tried or self.loaded_id or not host.state().deployed_apps end
 
-local function build_spec(version, encoded)
+local function describe_node()
+  local id = core.info().id
+  local args = { key = control_keys.path("node", id .. "/labels") }
+  local item, err = core.request("query", "kv", "get", args, { read = "local" })
+  if err then error(err) end
+  return { id = id, labels = item and type(item.value) == "table" and item.value.labels or nil }
+end
+
+local function build_spec(version, encoded, is_running)
   local bundle = assert(core.msgpack.decode(encoded))
-  local config, secrets = references.resolve(bundle.config, core.fs.read)
+  -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
+  -- If they are running already, a failed reload leaves them and the previous values in place.
+  local is_trial = version.state == "trial"
+  local is_strict = is_trial or is_running
+  local config, secrets = references.resolve(bundle.config, core.fs.read, is_strict and describe_node or nil)
   return {
     kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
-    files = core.msgpack.encode(bundle.files), lint = version.state == "trial",
+    files = core.msgpack.encode(bundle.files), lint = is_trial,
     config = core.msgpack.encode(config), secrets = secrets,
   }
 end
@@ -51,7 +64,8 @@ function Instance:try_load(version, options)
   local encoded = not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
-  local ok, spec = pcall(build_spec, version, encoded)
+  local is_running = self.loaded_id == version.id and self:app() and self:app().state ~= "failed"
+  local ok, spec = pcall(build_spec, version, encoded, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
   local loaded, failure, role = self:replace(spec)

@@ -1,5 +1,9 @@
 -- References in the configuration of a deployed app. Each node replaces { from_file = PATH } and
 -- { from_env = NAME } with a local value, so the value is never written to the Raft log.
+--
+-- A job that is restricted to some nodes may lack a value for its program. The value is then an empty string,
+-- and names.MISSING_SETTING lists { keys = the path of the job, message }. mk.config rejects such a
+-- configuration unless the job's schema has the setting `missing_secret`.
 local names = require "moonkeeper.names"
 
 local FIELDS = {
@@ -7,6 +11,7 @@ local FIELDS = {
 }
 local BOOLEANS = { ["true"] = true, ["false"] = false }
 local CONVERTERS = { string = tostring, number = tonumber, boolean = function(s) return BOOLEANS[s] end }
+local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
 
@@ -23,16 +28,19 @@ local function check_reference(reference, path)
   end
 end
 
--- Replaces each reference below `parent`, in place, with the result of visit(reference, path).
-local function replace(parent, parent_path, visit)
+-- Replaces each reference below `parent`, in place, with the result of visit(reference, path, keys).
+local function replace(parent, parent_path, visit, keys)
+  keys = keys or {}
   for key, value in pairs(parent) do
     local path = ("%s.%s"):format(parent_path, key)
+    table.insert(keys, key)
     if type(value) == "table" and (value.from_file ~= nil or value.from_env ~= nil) then
       check_reference(value, path)
-      parent[key] = visit(value, path)
+      parent[key] = visit(value, path, keys)
     elseif type(value) == "table" then
-      replace(value, path, visit)
+      replace(value, path, visit, keys)
     end
+    table.remove(keys)
   end
   return parent
 end
@@ -43,6 +51,34 @@ local function read_text(reference, path, read_file)
   local text, err = read_file(reference.from_file)
   if not text and err.code ~= "not_found" then raise(path, "cannot read %s", err.message) end
   return text and text:gsub("\r?\n$", "")
+end
+
+-- If the setting at `keys` belongs to the program of a restricted job, returns that job and its keys.
+local function find_restricted_job(config, keys)
+  local job = config
+  for i, key in ipairs(keys) do
+    local is_restricted = job.nodes or job.labels or job.label
+    if is_restricted and PROGRAM_SETTINGS[key] then return job, table.move(keys, 1, i - 1, 1, {}) end
+    job = job[key]
+  end
+end
+
+local function as_table(value) return type(value) == "table" and value or {} end
+
+-- Applies the placement rules to settings that have not been validated yet. A node has the labels of the
+-- cluster and those in the app's setting `nodes`.
+local function may_run(job, config, node)
+  local own = as_table(as_table(config.nodes)[node.id])
+  if own.slots == 0 then return false end
+  local configured = as_table(own.labels)
+  local function has(label)
+    return names.is_one_of(label, as_table(node.labels)) or names.is_one_of(label, configured)
+  end
+  if job.nodes and not names.is_one_of(node.id, as_table(job.nodes)) then return false end
+  for _, label in ipairs(as_table(job.labels)) do
+    if not has(label) then return false end
+  end
+  return not job.label or has(job.label)
 end
 
 --- Returns the number of references in a configuration. Raises an error if a reference is malformed.
@@ -58,15 +94,24 @@ end
 --- Resolves all references in place. On failure, raises an error whose message never includes a resolved
 --- value.
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
+---@param describe_node (fun(): { id: string, labels: string[]? })? If given, a missing value is an error for
+--- every job that may run on this node.
 ---@return table config
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
-function references.resolve(config, read_file)
-  local paths = {}
-  replace(config, "config", function(reference, path)
+function references.resolve(config, read_file, describe_node)
+  local paths, missing, jobs = {}, {}, {}
+  replace(config, "config", function(reference, path, keys)
     local source = reference.from_env and "environment variable " .. reference.from_env
       or "file " .. reference.from_file
     local text = read_text(reference, path, read_file)
-    if not text and reference.default == nil then raise(path, "the %s does not exist", source) end
+    if not text and reference.default == nil then
+      local job, job_keys = find_restricted_job(config, keys)
+      local entry = { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
+      if not job then error(entry.message, 0) end
+      missing[#missing + 1], jobs[entry] = entry, job
+      paths[#paths + 1] = "<" .. path .. ">" -- All nodes must agree on whether the app has secrets.
+      return ""
+    end
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
@@ -74,6 +119,13 @@ function references.resolve(config, read_file)
     paths[#paths + 1] = "<" .. path .. ">"
     return value
   end)
+  -- Placement is examined last, because it can contain references too.
+  table.sort(missing, function(a, b) return a.message < b.message end)
+  local node = missing[1] and describe_node and describe_node()
+  for _, entry in ipairs(missing) do
+    if node and may_run(jobs[entry], config, node) then error(entry.message, 0) end
+  end
+  config[names.MISSING_SETTING] = missing[1] and missing
   table.sort(paths)
   return config, paths[1] and table.concat(paths, ", ")
 end
