@@ -1,126 +1,158 @@
--- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for
--- settings, keys and guarantees, and lua/TUTORIAL.md for a simplified implementation.
+-- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for settings and
+-- guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
--- A slot is a point in time at which a job is scheduled to run. The leader processes slots in order and
--- commits each state change before acting on it:
+-- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an mk.job.queue,
+-- which places, executes, retries and records its runs. This script decides which slots become runs.
 --
---   slot    -> queued        the run is due, or `moonkeeper cron run` has requested it
---   slot    -> skipped       an earlier run has not finished, or the job is paused
---   slot    -> missed        no node could start the run in time, and the policy does not allow a late run
---   queued  -> running       a node has accepted the attempt; see cron.attempt for its phases on that node
---   queued  -> skipped, missed, canceled   the job was paused or removed, or the run is too late or canceled
---   running -> ok, failed, timeout, killed, canceled, interrupted
---   running -> queued        for a retry, or because the node has not started the program after all
---
--- A run is `interrupted` if its lease ends without a result. A late result corrects that; see cron.outcome.
--- Once started, a run has its own lease and remains on the node that started it. All other state is
--- replicated, so any new leader can take over.
---
--- On the leader:
---   cron.scheduler   the set of jobs
---   cron.job         scheduling loop for one job
---   cron.plan        overlap and catch-up policies
+--   cron.scheduler   submits the due slots of each job, on the leader
+--   cron.plan        catch-up policies
 --   cron.clock       steps of the wall clock
---   cron.placement   choice of a node, and waiting for a free slot
---   cron.records     replicated state of a job and its runs
---   cron.outcome     what the end of an attempt means for its run
---   cron.history     limits on the number and size of run records
 --   cron.spans       sets of time intervals
---
--- On every node:
---   cron.executor    the attempts on this node, drain and shutdown
---   cron.attempt     execution of one attempt under a lease
---   cron.results     delivery of results to the leader
---   cron.successors  jobs that no other node can take over
---   cron.controls    the operator's pause and cancel commands
---   cron.monitor     health problems
---   cron.metrics     metrics
---
--- In the client:
---   cron.commands    the `moonkeeper cron` subcommands
+--   cron.delegate    jobs that run as a task of another queue
+--   cron.monitor     health problems, metrics and events, on every node
+--   cron.import      the records of release 0.3, and requests through keys
+--   cron.commands    the `moonkeeper cron` subcommands, which run in the client
+--   cron.view        the records that those subcommands print
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
-local controls = require "cron.controls"
-local executor = require "cron.executor"
+local delegate = require "cron.delegate"
+local import = require "cron.import"
 local monitor = require "cron.monitor"
-local scheduler = require "cron.scheduler"
+local Scheduler = require "cron.scheduler"
 
-local job_fields = mk.job.fields {
+local OUTPUT_BYTES = 1024
+local RETURN_MS = 300000 -- time by which a node may start later than the others
+
+local setting = mk.job.setting
+
+-- The settings that the queue takes as they are.
+local queue_fields = mk.job.fields {
+  argv = { type = "table", min = 1, items = { type = "string" } },
+  timeout_ms = setting "timeout_ms",
+  lease_ms = setting "lease_ms",
+  overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
+  retries = setting "retries",
+  retry_ms = setting "retry_ms",
+  retry_max_ms = setting "retry_max_ms",
+  backoff = setting("backoff", "constant"),
+  requeue = setting("requeue", false),
+  exclusive = setting("exclusive", true),
+  priority = setting "priority",
+  missing_secret = setting "missing_secret",
+  history = { type = "integer", min = 1, max = 10000, default = 100 },
+}
+
+local job_fields = {
   name = { type = "string", required = true, max = 128, format = "name" },
   schedule = { type = "string", required = true, format = "schedule" },
   tz = { type = "string", default = "UTC", format = "time_zone" },
   spread = { type = "boolean", default = false },
-  timeout_ms = mk.job.setting "timeout_ms",
-  lease_ms = mk.job.setting "lease_ms",
-  overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
   missed = { type = "string", one_of = { "run_once", "run_all", "skip" }, default = "run_once" },
   window_ms = { type = "integer", min = 1000, default = 60000 },
-  retries = mk.job.setting "retries",
-  retry_ms = { type = "integer", min = 0, default = 1000 },
-  history = { type = "integer", min = 1, max = 10000, default = 100 },
+  handler = { type = "string" },
+  task = { type = "table", fields = {
+    queue = { type = "string", min = 1, max = 100, default = "tasks" },
+    kind = { type = "string", required = true },
+    args = { type = "table" },
+  } },
 }
+for name, rule in pairs(queue_fields) do job_fields[name] = rule end
+
+local function check_job(job)
+  local count = 0
+  for _ in pairs { job.argv, job.handler, job.task } do count = count + 1 end
+  if count ~= 1 then return "a job must have exactly one of argv, handler and task" end
+  if job.user and not job.argv then return "user requires argv" end
+end
 
 local settings = mk.config.declare {
-  prefix = { type = "string", min = 1, default = "cron" },
-  stop_ms = mk.job.setting "stop_ms",
-  finish_ms = mk.job.setting "finish_ms",
-  history_bytes = mk.job.setting "history_bytes",
+  prefix = { type = "string", min = 1, max = 100, default = "cron" },
+  stop_ms = setting "stop_ms",
+  finish_ms = setting "finish_ms",
+  history_bytes = setting "history_bytes",
+  output_bytes = setting "output_bytes",
   -- A node can run 256 processes. The default leaves some to other apps.
   concurrency = { type = "integer", min = 1, max = 256, default = 224 },
+  handlers_dir = { type = "string" },
   jobs = { type = "table", required = true, unique = "name",
-    items = { type = "table", fields = job_fields } },
+    items = { type = "table", fields = job_fields, check = check_job } },
 }
 
-local configured = {} -- maps each job name to its options
-local current -- scheduler created when this node last became leader
+local queue = mk.job.queue(settings.prefix)
+local configured = {} -- the settings of each job, by name
+local scheduler = Scheduler.new(queue, configured)
 
-local health = monitor.start(settings, configured, function() return current end)
-
--- Reacts to a change that concerns one job or, without a name, all jobs.
-local function notify(name)
-  if current then current:notify(name) end
-  health:notify(name)
+-- The command is not among the details, which are replicated, because its arguments can contain secrets.
+local function translate(job)
+  local definition = { leader = job.spread and "equal" or "prefer", max_queued = job.history,
+    details = { schedule = job.schedule, tz = job.tz, missed = job.missed, window_ms = job.window_ms,
+      nodes = job.nodes, labels = job.labels, spread = job.spread } }
+  for name in pairs(queue_fields) do definition[name] = job[name] end
+  if job.task then definition.run = delegate(queue, job.task) end
+  if job.handler then
+    local fn, err = mk.job.load_handler(job.handler, settings.handlers_dir)
+    definition.run = fn or error(("config: job %s: %s"):format(job.name, err), 0)
+  end
+  return definition
 end
 
-local release_account = {} -- functions by job name
-
--- Adds or changes a job, or removes it if options is nil. A run in progress is not affected.
-local function configure(name, options)
-  if release_account[name] then release_account[name]() end
-  release_account[name] = options and options.user and mk.job.use_account(options) or nil
-  configured[name] = options
-  notify(name)
-  return name
+local function prepare(run)
+  local attempt = tostring(run.attempt)
+  return { job = run.kind, slot = run.slot, attempt = attempt },
+    { CRON_JOB = run.kind, CRON_SLOT = run.slot, CRON_ATTEMPT = attempt }
 end
 
-mk.config.reconcile("jobs", {
-  start = function(options) return configure(options.name, options) end,
-  update = configure,
-  stop = function(name) configure(name, nil) end,
-})
+-- After a shutdown of all nodes, a retry waits for the node that may have saved a success. The limit falls as
+-- the wait grows, so the wait ends halfway to the next slot, which the retry must not displace.
+local function patience_ms(name)
+  local job, now_ms = configured[name], mk.time.wall_ms()
+  if not job or job.retries == 0 then return 0 end
+  local next_ms = mk.cron.parse(job.schedule, { tz = job.tz }):next(now_ms)
+  return math.min(RETURN_MS, (next_ms or math.huge) - now_ms)
+end
+
+-- All jobs are checked before any is changed. A run in progress is not affected.
+local function apply(new)
+  local wanted, definitions = {}, {}
+  for i, job in ipairs(new.jobs) do
+    local is_same = mk.msgpack.encode(configured[job.name] or false) == mk.msgpack.encode(job)
+    wanted[job.name], definitions[job.name] = job, not is_same and translate(job) or nil
+    if i % 100 == 0 then mk.task.checkpoint() end
+  end
+  queue:configure { slots = new.concurrency, stop_ms = new.stop_ms, finish_ms = new.finish_ms,
+    history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, prepare = prepare,
+    output_bytes = new.output_bytes, log_output = true,
+    patience_ms = patience_ms, describe = function(run) return "cron job " .. run.kind end,
+    on_result = monitor.on_result,
+    examine = function(kind) return monitor.examine(kind, configured[kind.name]) end }
+  for name in pairs(configured) do
+    if not wanted[name] then configured[name], definitions[name] = nil, false end
+  end
+  for name in pairs(definitions) do configured[name] = wanted[name] end
+  queue:define(definitions)
+end
+
+apply(settings)
+mk.config.on_change(function(new)
+  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
+  apply(new)
+end)
 
 -- Serves the RPC method job_commands, which the dashboard uses.
 mk.cluster.handle(settings.prefix .. ".commands", function(names)
   local commands = mk.array {}
-  for i, name in ipairs(names) do commands[i] = configured[name] ~= nil and configured[name].argv end
+  for i, name in ipairs(names) do commands[i] = (configured[name] or {}).argv or false end
   return commands
 end)
 
-mk.job.watch_nodes(notify)
-for _, event in ipairs { "node_online", "node_offline", "member_added", "member_removed" } do
-  mk.on(event, function() notify() end, { name = "cron" })
-end
-controls.start(settings.prefix, function(name)
-  executor.apply_cancellation(name)
-  notify(name)
-end)
+queue:watch(function(name) scheduler:notify(name) end)
 clock.start()
-executor.start(settings, configured)
+import.start(queue, configured)
+monitor.watch_scheduler(queue, configured, scheduler)
 
 mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  import.run(queue, configured) -- The imported cursors say which slots have already run.
   mk.log.info("cron: scheduler started", { token = lead.token })
-  current = scheduler.new(lead, settings, configured)
-  mk.task.defer(function() current = nil end)
-  mk.task.scope(current.run, current)
+  scheduler:run(lead)
 end)

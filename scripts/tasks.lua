@@ -1,50 +1,31 @@
--- tasks: a task queue that distributes work to nodes with free slots. See scripts/tasks.md for
--- settings, keys and guarantees.
+-- tasks: a queue of programs and Lua functions that is defined by settings. See scripts/tasks.md.
 --
--- The entire state of a task is stored in the key tasks/task/ID, and every change is a compare-and-swap:
+-- mk.job.queue does the work. This script translates the settings, and has two more parts:
 --
---   queued     -> assigned                           by the controller, which runs on the leader
---   queued     -> failed, canceled                   by the controller, if the task cannot or must not run
---   assigned   -> running                            by the node's runner, before it starts the attempt
---   running    -> done, failed, queued               by the runner, after the attempt
---   assigned or running -> queued, failed, canceled  by the runner, or by the controller if the node is lost
---   assigned or running -> assigned                  by the controller, to balance load
---   done, failed, canceled -> queued                 by `moonkeeper tasks retry`
---
--- Nodes of different releases share these keys during an upgrade, so the transitions must stay compatible.
---
--- On the leader:
---   tasks.controller   assigns tasks, recovers them from lost nodes and trims the history
---   tasks.placement    chooses the node for a task
---
--- On every node:
---   tasks.view         what a node remembers about the keys
---   tasks.queue        counts of the queued tasks and, on the leader, their order, which tasks.heap keeps
---   tasks.offer        advertises this node's slots
---   tasks.runner       runs the tasks assigned to this node, and finishes them at shutdown
---   tasks.attempt      executes one attempt
---   tasks.monitor      health problems, metrics and the drain report
---
--- Used by both:
---   tasks.plan         computes the changes to a record for each transition, including retries
---   tasks.store        reads and writes records in batches
---   tasks.record       validates records
---   tasks.kinds        task kinds and the options that a task can override
---   tasks.tables       table utilities
---
--- In the client:
---   tasks.commands     the `moonkeeper tasks` subcommands
+--   tasks.import     the records of release 0.3, and submissions through keys
+--   tasks.commands   the `moonkeeper tasks` subcommands, which run in the client
 local mk = require "moonkeeper"
-local controller = require "tasks.controller"
-local kinds = require "tasks.kinds"
-local monitor = require "tasks.monitor"
-local Offer = require "tasks.offer"
-local Runner = require "tasks.runner"
-local Store = require "tasks.store"
-local View = require "tasks.view"
+local import = require "tasks.import"
 
-local settings = mk.config.declare {
-  prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
+local setting = mk.job.setting
+
+local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "rebalance_ms", "history",
+  "history_bytes", "failed_history", "failed_history_bytes", "output_bytes" }
+
+local kind_fields = mk.job.fields {
+  argv = { type = "table", min = 1, items = { type = "string" } },
+  handler = { type = "string" },
+  label = { type = "string" },
+  retry_ms = setting("retry_ms", nil),
+  leader = setting("leader", nil),
+}
+for _, name in ipairs { "exclusive", "movable", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms",
+  "priority", "concurrency", "max_queued", "missing_secret" } do
+  kind_fields[name] = setting(name)
+end
+
+local schema = {
+  prefix = { type = "string", min = 1, max = 100, default = "tasks", check = function(prefix)
     -- Anyone who can write these keys can run programs. Nodes use the "tasks" prefix to determine which keys
     -- to protect.
     if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
@@ -54,61 +35,75 @@ local settings = mk.config.declare {
     slots = { type = "integer", min = 0 },
     labels = { type = "table", default = {}, items = { type = "string" } },
   } } },
-  kinds = { type = "table", default = {}, values = { type = "table", fields = mk.job.fields {
-    argv = { type = "table", min = 1, items = { type = "string" } },
-    handler = { type = "string" },
-    label = { type = "string" },
-    exclusive = { type = "boolean", default = false },
-    movable = { type = "boolean", default = false },
-    retries = mk.job.setting "retries",
-    timeout_ms = mk.job.setting "timeout_ms",
-  } } },
+  kinds = { type = "table", default = {}, values = { type = "table", fields = kind_fields } },
   handlers_dir = { type = "string" },
-  retry_ms = { type = "integer", min = 0, default = 1000 },
-  move_after_ms = { type = "integer", min = 0, default = 10000 },
-  rebalance_ms = { type = "integer", min = 100, default = 30000 },
+  retry_ms = setting "retry_ms",
+  leader = setting "leader",
   lock_ms = { type = "integer", min = 500, default = 10000 },
-  stop_ms = mk.job.setting "stop_ms",
-  finish_ms = mk.job.setting "finish_ms",
-  history_bytes = mk.job.setting "history_bytes",
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
 }
-kinds.load(settings)
-for _, kind in pairs(settings.kinds) do mk.job.use_account(kind) end
+for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setting(name) end
 
-local view = View.new(settings)
-local store = Store.new(settings)
-local offer = Offer.new(settings, view)
-local runner = Runner.new(settings, view, store, offer.own)
+local settings = mk.config.declare(schema)
+local queue = mk.job.queue(settings.prefix)
+local definitions = {} -- by kind; false for a removed one
 
-controller.start(settings, view, store)
-monitor.start(settings, view, runner, offer)
+-- Returns the labels in the setting `nodes` as a set and as a sorted list.
+local function collect_labels(nodes)
+  local set, list = {}, mk.array {}
+  for _, node in pairs(nodes) do
+    for _, label in ipairs(node.labels) do set[label] = true end
+  end
+  for label in pairs(set) do list[#list + 1] = label end
+  table.sort(list)
+  return set, list
+end
 
-local nodes_known = mk.task.event()
-mk.job.watch_nodes(function()
-  nodes_known:set()
-  offer:check()
-  view:notify_nodes_changed()
+-- Returns the definition for the settings of a kind. Raises an error if they are invalid.
+local function translate(new, name, kind)
+  local function reject(text) error(("config: kinds.%s%s"):format(name, text), 0) end
+  if not import.is_kind_name(name) then
+    reject ": a name must have 1 to 128 bytes and no control characters"
+  end
+  if (kind.argv == nil) == (kind.handler == nil) then reject " must have either argv or handler" end
+  if kind.handler and kind.user then reject ".user requires argv instead of handler" end
+  local is_label, labels = collect_labels(new.nodes)
+  if kind.label and not is_label[kind.label] then
+    reject((".label: no node has the label '%s'; %s"):format(kind.label,
+      labels[1] and "available: " .. table.concat(labels, ", ") or "no labels are configured"))
+  end
+  local definition = {}
+  for field, value in pairs(kind) do definition[field] = value end
+  if kind.handler then
+    local fn, err = mk.job.load_handler(kind.handler, new.handlers_dir)
+    definition.handler, definition.run = nil, fn or reject(".handler: " .. err)
+  end
+  return definition
+end
+
+-- All kinds are checked before any is changed. Running tasks are not affected.
+local function apply(new)
+  local _, labels = collect_labels(new.nodes)
+  local wanted = { [import.NO_KIND] = { details = { labels = labels } } } -- `tasks submit` checks its label.
+  for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
+  local node = new.nodes[mk.info().id] or {}
+  local options = { slots = node.slots or new.slots, labels = node.labels }
+  for _, name in ipairs(SHARED_WITH_QUEUE) do options[name] = new[name] end
+  queue:configure(options)
+  for _, definition in pairs(wanted) do
+    definition.retry_ms = definition.retry_ms or new.retry_ms
+    definition.leader = definition.leader or new.leader
+    definition.lease_ms = math.max(1000, new.lock_ms * 7 // 10) -- the outage that such a lock would survive
+  end
+  for name in pairs(definitions) do wanted[name] = wanted[name] or false end
+  queue:define(wanted)
+  definitions = wanted
+end
+
+apply(settings)
+mk.config.on_change(function(new)
+  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
+  apply(new)
 end)
 
-mk.task.spawn(function()
-  -- Nothing happens before the view is complete, so no decision is made without these two inputs.
-  nodes_known:wait()
-  runner:load()
-  view:follow {
-    on_task = function(id) runner:check(id) end,
-    on_offer = function(node)
-      if node == mk.info().id then offer:check() end
-    end,
-    on_synced = function()
-      runner:check_all()
-      offer:check()
-    end,
-  }
-end)
-
-mk.on("shutdown", function()
-  runner:close()
-  offer:withdraw() -- Otherwise, the tasks that the runner requeues could be assigned to this node again.
-  runner:finish()
-end, { timeout_ms = Offer.WITHDRAW_MS + runner:finish_limit_ms() })
+import.start(queue, function(kind) return definitions[kind] end)

@@ -47,21 +47,15 @@ end
 
 -- ---- the time of a deployment --------------------------------------------------------------------
 
-local origin -- stamp of the moment at which this app first reached the cluster, with `steady_ms` and `index`
+local origin -- stamp of the moment at which this app first reached the cluster, with `steady_ms`
 
 function clock.start()
   mk.task.spawn(function()
     while not mk.raft.barrier() do mk.task.sleep(RETRY_MS) end
     origin = clock.stamp()
-    origin.steady_ms, origin.index = mk.time.now_ms(), mk.raft.status().commit_index
+    origin.steady_ms = mk.time.now_ms()
   end)
 end
-
--- Returns the time since this app first reached the cluster.
-function clock.connected_ms() return origin and mk.time.now_ms() - origin.steady_ms or 0 end
-
--- Returns true if the log entry was committed before this app first reached the cluster.
-function clock.is_before_connection(index) return not origin or index <= origin.index end
 
 -- Returns the current moment, for use with clock.earliest_ms().
 function clock.stamp()
@@ -77,7 +71,7 @@ end
 -- leaders, so there is a bound only if this app has been running since the term of the stamp.
 local function max_age_ms(stamp)
   if not origin or origin.term > stamp.term then return math.huge end
-  return clock.connected_ms() - (stamp.cluster_ms - origin.cluster_ms)
+  return mk.time.now_ms() - origin.steady_ms - (stamp.cluster_ms - origin.cluster_ms)
 end
 
 -- Returns the time after which a job that was deployed at `stamp` may have slots. A clock that was behind at

@@ -1,14 +1,13 @@
--- The `moonkeeper cron` subcommands. They run in the client process and communicate with the
--- bundled script through its keys (see scripts/cron.md).
+-- The `moonkeeper cron` subcommands. They run in the client process.
 local cli = require "moonkeeper.cli"
-local control = require "moonkeeper.cli.control"
+local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
-local script = require "moonkeeper.cli.script" "cron"
+local Queue = require "moonkeeper.cli.queue"
 local stored = require "moonkeeper.job.stored"
+local view = require "cron.view"
 
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
-local APPLY_MS, POLL_MS = 3000, 20 -- time to wait for the leader to act on a command
-local PREFIX = script.PREFIX_FLAG
+local PREFIX = { "prefix", "PREFIX", "prefix of the script (default: cron)" }
 local STYLES = {
   ok = "good", running = "good", queued = "warn", skipped = "warn", missed = "warn", removed = "dim",
   waiting = "plain", paused = "warn", canceled = "warn",
@@ -18,10 +17,10 @@ local function styled(state) return { state, STYLES[state] or "bad" } end
 
 local function text(value) return type(value) == "string" and value ~= "" and value or "-" end
 
-local function values_of(items)
-  local values = mk.array {}
-  for i, item in ipairs(items) do values[i] = item.value end
-  return values
+local function open(flags) return Queue.open("cron", flags) end
+
+local function format_command(flags, words)
+  return "moonkeeper cron " .. words .. (flags.prefix and " --prefix " .. flags.prefix or "")
 end
 
 -- ---- jobs ----------------------------------------------------------------------------------------
@@ -39,17 +38,22 @@ end
 
 -- A job is listed even if this host cannot parse its schedule, for example because of a missing
 -- time zone.
-local function fetch_jobs(flags, name_prefix)
-  local items, jobs = script.list(flags, "jobs", name_prefix), {}
-  for i, item in ipairs(items) do
-    local job, err = read_job(item.name, item.value)
-    if err then
-      cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(job.name, err))
-      job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
-    end
-    jobs[i] = job
+local function from_kind(name, kind)
+  local job, err = read_job(name, view.job(name, kind))
+  if err then job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC") end
+  if err and not kind.is_removed then
+    cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
   end
-  return jobs, items
+  return job
+end
+
+local function fetch_jobs(flags)
+  local jobs = {}
+  for _, row in ipairs(open(flags):list_kinds()) do
+    local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
+    if not is_gone then jobs[#jobs + 1] = from_kind(row.name, row.kind) end
+  end
+  return jobs
 end
 
 local function load_jobs(path)
@@ -74,19 +78,20 @@ local function find(jobs, name)
     nearest and ('; did you mean "%s"?'):format(nearest) or ""), "moonkeeper cron list")
 end
 
--- Reads all jobs only if that is necessary to suggest another name.
+-- Returns a job and the reply that it was read from. Reads all jobs only in order to suggest another name.
 local function fetch_job(flags, name)
-  local job = fetch_jobs(flags, name)[1]
-  if job and job.name == name then return job end
-  return find(fetch_jobs(flags), name)
+  local queue = open(flags)
+  local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
+  if err and err.code == "not_found" then find(fetch_jobs(flags), name) end
+  return from_kind(name, queue:check(reply, err).kind), reply
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
 
 local function state_of(state)
-  if type(state.running) == "table" then return "running" end
+  if state.running then return "running" end
   if state.removed == true then return "removed" end
-  if stored.count(state.queued) > 0 then return "queued" end
+  if state.queued > 0 then return "queued" end
   return state.paused_by and "paused" or "waiting"
 end
 
@@ -94,10 +99,10 @@ end
 local function describe_state(state)
   local name = state_of(state)
   local cell = styled(name)
-  if name == "running" and type(state.running.node) == "string" then
+  if state.running then
     cell[1] = "running on " .. state.running.node
+    if state.running.is_stopping then cell = { "stopping on " .. state.running.node, "warn" } end
   end
-  if name == "running" and state.is_canceled then cell = { cell[1]:gsub("^running", "stopping"), "warn" } end
   if name == "paused" then
     cell[1] = "paused by " .. text(state.paused_by)
   elseif name ~= "removed" and (state.removed == true or state.paused_by) then
@@ -114,7 +119,7 @@ end
 local function row_of(job)
   local state, last = job.state, stored.table(job.state.last)
   local is_due = state.removed ~= true and not state.paused_by and not job.is_unparsed
-  local next_ms = is_due and job.schedule:next(math.tointeger(state.considered_ms) or 0)
+  local next_ms = is_due and job.schedule:next(state.considered_ms or cli.now_ms())
   job.is_overdue = is_overdue(job, next_ms)
   return {
     job.name, job.spec, job.tz, describe_state(state),
@@ -124,25 +129,14 @@ local function row_of(job)
   }
 end
 
--- Adds the operators' commands to the states, because the leader may not have applied them yet.
-local function apply_controls(jobs, flags)
-  local records = control.try_list(nil, flags.read) or {}
-  for _, job in ipairs(jobs) do
-    local state, name = job.state, script.key(flags, job.name)
-    local pause, cancel = records["cron/" .. name], records["cron-cancel/" .. name]
-    if pause then state.paused_by = pause.state and text(pause.user) end
-    state.is_canceled = cancel and type(state.running) == "table" and state.running.slot == cancel.slot
-  end
-end
-
 local function list_jobs(_, flags)
-  local jobs, items = fetch_jobs(flags)
-  if cli.output == "json" then return cli.print(values_of(items)) end
+  local jobs, states = fetch_jobs(flags), mk.array {}
+  for i, job in ipairs(jobs) do states[i] = job.state end
+  if cli.output == "json" then return cli.print(states) end
   if not jobs[1] then
     cli.fail("not_found", "no jobs found", "moonkeeper apps deploy cron bundled:cron --config FILE, "
       .. "or run moonkeeper dev -c conf/cron.lua")
   end
-  if cli.output == "table" then apply_controls(jobs, flags) end
   cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", row_of)
   if cli.output ~= "table" then return end
   local overdue = {}
@@ -172,10 +166,10 @@ local function describe_duration(run)
 end
 
 -- Prints the output of the last finished attempt if that attempt did not succeed.
-local function print_failure_output(items)
+local function print_failure_output(runs)
   local last = {}
-  for _, item in ipairs(items) do
-    if item.value.node and item.value.state ~= "running" then last = item.value end
+  for _, run in ipairs(runs) do
+    if run.node and run.state ~= "running" then last = run end
   end
   if last.state == "ok" or type(last.output) ~= "string" then return end
   print("\nOutput of the last attempt:")
@@ -184,11 +178,10 @@ end
 
 local function history(args, flags)
   local job = fetch_job(flags, args[1])
-  local items = script.list(flags, "runs/" .. job.name)
-  if cli.output ~= "table" then return cli.print(values_of(items)) end
-  local rows = {}
-  for i, item in ipairs(items) do
-    local run = item.value
+  local runs, rows = open(flags):list("runs", { kind = job.name }), {}
+  for i, run in ipairs(runs) do runs[i] = view.run(run) end
+  if cli.output ~= "table" then return cli.print(runs) end
+  for i, run in ipairs(runs) do
     local started = math.tointeger(run.started_ms)
     rows[i] = {
       job.schedule:text(run.slot_ms), styled(text(run.state)), math.tointeger(run.attempt) or 0,
@@ -198,35 +191,31 @@ local function history(args, flags)
     }
   end
   cli.table("SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT", rows)
-  print_failure_output(items)
+  print_failure_output(runs)
 end
 
-local function run(args, flags)
-  local job = fetch_job(flags, args[1])
-  local prefix = script.key(flags, "requests/" .. job.name .. "/")
-  local created = cli.propose("kv", "create", { prefix = prefix, value = { user = control.identify_user() } })
-  if cli.output ~= "table" then return cli.print(created) end
-  print("run requested; check its status with: moonkeeper cron history " .. job.name)
+-- Returns the run with this slot, or with this time as `cron history` shows it. Without either, returns the
+-- run that started last.
+local function find_run(queue, job, slot)
+  local found = slot and queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
+  if found then return found end
+  for _, run in ipairs(queue:list("runs", { kind = job.name })) do
+    local is_match = not slot or slot == run.id or slot == job.schedule:text(run.slot_ms)
+    if is_match and (not found or (run.started_ms or 0) >= (found.started_ms or 0)) then found = run end
+  end
+  return found
 end
 
--- ---- pause, resume, cancel -----------------------------------------------------------------------
-
-local function describe_job(flags, name)
-  if script.prefix(flags) == "cron" then return "cron job " .. name end
-  return ("cron job %s (prefix %s)"):format(name, flags.prefix)
-end
-
--- Writes a control record, and waits until is_applied(value of the key) shows that the leader has acted.
--- Returns that value.
-local function command_leader(kind, name, record, key, is_applied)
-  control.set(kind, name, record)
-  local item = control.wait(APPLY_MS, POLL_MS, function()
-    local item = cli.query("kv", "get", { key = key })
-    if type(item.value) ~= "table" or is_applied(item.value) then return item end
-  end)
-  if item then return item.value end
-  cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet; the leader may be "
-    .. "handing over, or may not run the cron script", "moonkeeper status")
+local function show_logs(args, flags)
+  local queue, job, reply = open(flags), fetch_job(flags, args[1])
+  local slot, current = args[2], reply.kind.current
+  if flags.follow and current and not slot then slot = current.id:match "/(.*)" end
+  local run = find_run(queue, job, slot)
+  if not run then
+    cli.fail("not_found", ("%s has no %s"):format(job.name, slot and "run " .. slot or "runs"),
+      format_command(flags, "history " .. job.name))
+  end
+  logs.show(queue, run, flags)
 end
 
 local function confirm(message, record)
@@ -234,69 +223,71 @@ local function confirm(message, record)
   cli.print(record)
 end
 
+-- The slot has the time of the cluster, from which this host's clock may differ.
+local function run(args, flags)
+  local queue, job, reply = open(flags), fetch_job(flags, args[1])
+  local slot = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
+  local created = queue:command("submit", { kind = job.name, slot = slot })
+  local see_history = format_command(flags, "history " .. job.name)
+  slot = created.id:match "/(.*)"
+  if created.state == "skipped" then
+    cli.fail("conflict", ("the run of %s was skipped: an earlier run has not finished"):format(job.name),
+      see_history)
+  elseif not flags.wait then
+    return confirm("run requested; check its status with: " .. see_history,
+      { slot = slot, state = created.state })
+  end
+  local record = view.run(queue:wait(created.id, job.name))
+  if record.state == "ok" then
+    return confirm(("the run %s succeeded on %s"):format(slot, record.node), record)
+  end
+  if cli.output == "json" then cli.print(record) end
+  cli.fail("rejected",
+    ("the run %s did not succeed (%s): %s"):format(slot, record.state, describe_exit(record)),
+    format_command(flags, ("logs %s %s"):format(job.name, slot)))
+end
+
+-- ---- pause, resume, cancel, purge ----------------------------------------------------------------
+
 local function pause(args, flags)
   local job = fetch_job(flags, args[1])
-  if job.state.removed == true then
+  if job.state.removed then
     cli.fail("not_found", ("cannot pause %s: the job has been removed"):format(job.name))
   end
   local message = job.name .. " is paused"
   if job.state.running then
-    message = ("%s; to stop the run in progress, use: moonkeeper cron cancel %s"):format(message, job.name)
+    message = ("%s; to stop the run in progress, use: %s"):format(message,
+      format_command(flags, "cancel " .. job.name))
   end
-  local subject = describe_job(flags, job.name)
-  local record = { state = "paused", action = "paused the " .. subject, subject = subject,
-    undo = script.format_command(flags, "cron resume " .. job.name) }
-  command_leader("cron", script.key(flags, job.name), record, script.key(flags, "jobs/" .. job.name),
-    function(state) return state.paused_by end)
-  confirm(message, record)
+  confirm(message, { state = "paused", changed = open(flags):command("pause", { kind = job.name }).changed })
 end
 
--- A pause can outlive its job, and must still be possible to lift.
 local function resume(args, flags)
-  local name = args[1]
-  local record = control.get("cron", script.key(flags, name))
-  if not record or not record.state then
-    fetch_job(flags, name)
-    return confirm(name .. " is not paused", record or {})
-  end
-  record = { action = "resumed the " .. describe_job(flags, name) }
-  command_leader("cron", script.key(flags, name), record, script.key(flags, "jobs/" .. name),
-    function(state) return not state.paused_by or state.removed end)
-  confirm(name .. " is resumed", record)
-end
-
--- Returns the record of the running run or else of the oldest queued one.
-local function find_current_run(items)
-  local queued
-  for _, item in ipairs(items) do
-    if item.value.state == "running" then return item end
-    if item.value.state == "queued" then queued = queued or item end
-  end
-  return queued
+  local job = fetch_job(flags, args[1])
+  local changed = open(flags):command("resume", { kind = job.name }).changed
+  confirm(job.name .. (changed and " is resumed" or " is not paused"), { changed = changed })
 end
 
 -- The command names the run, so that it cannot hit a later one if this run ends in the meantime.
 local function cancel(args, flags)
-  local job = fetch_job(flags, args[1])
-  local item = find_current_run(script.list(flags, "runs/" .. job.name))
-  if not item then
+  local job, reply = fetch_job(flags, args[1])
+  local current = reply.kind.current
+  if not current then
     cli.fail("not_found", ("cannot cancel a run of %s: none is running or queued"):format(job.name),
-      "moonkeeper cron history " .. job.name)
+      format_command(flags, "history " .. job.name))
   end
-  local slot = text(item.value.slot)
+  local slot, canceled = current.id:match "/(.*)", open(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
-  if item.value.state == "running" then
-    message = ("stopping the run %s on %s"):format(slot, text(item.value.node))
+  if canceled.state == "running" then message = ("stopping the run %s on %s"):format(slot, canceled.node) end
+  confirm(message, { slot = slot })
+end
+
+local function purge(args, flags)
+  local job, count = fetch_job(flags, args[1]), 0
+  for _, state in ipairs { "done", "failed", "canceled", "skipped" } do
+    count = count + open(flags):command("purge", { kind = job.name, state = state }).count
   end
-  local action = ("canceled the run %s of the %s"):format(slot, describe_job(flags, job.name))
-  local record = { slot = slot, action = action }
-  local result = command_leader("cron-cancel", script.key(flags, job.name), record, item.key,
-    function(value) return value.canceled_by or value.ended_ms end)
-  if type(result) == "table" and not result.canceled_by then
-    cli.fail("conflict",
-      ("cannot cancel the run %s: it has just ended as %s"):format(slot, text(result.state)))
-  end
-  confirm(message, record)
+  confirm("deleted " .. cli.plural(count, "run"), { count = count })
 end
 
 -- ---- simulate ------------------------------------------------------------------------------------
@@ -352,7 +343,7 @@ local function simulate(args, flags)
 end
 
 return {
-  synopsis = "cron list|history|run|pause|resume|cancel|simulate ...",
+  synopsis = "cron ACTION ...",
   about = "Manage the jobs of the bundled cron script.",
   {
     name = "list", run = list_jobs,
@@ -367,10 +358,18 @@ return {
     flags = { PREFIX, cli.READ_FLAG },
   },
   {
+    name = "logs", arguments = "JOB [SLOT]", min = 1, max = 2, run = show_logs,
+    summary = "print the output of a run",
+    about = "Print the output of the latest run of a job, or of a SLOT that `cron history` lists. The output "
+      .. "is read from the node that ran the program.",
+    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
+  },
+  {
     name = "run", arguments = "JOB", min = 1, run = run,
     summary = "run a job immediately",
-    about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies.",
-    flags = { PREFIX },
+    about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies. "
+      .. "Exits with status 6 if the run is skipped.",
+    flags = { { "wait", false, "wait for the run, and fail unless it succeeds" }, PREFIX },
   },
   {
     name = "pause", arguments = "JOB", min = 1, run = pause,
@@ -390,6 +389,12 @@ return {
     summary = "stop the current run of a job",
     about = "Stop the run in progress on whichever node it runs, or else drop the oldest queued run. The run "
       .. "is not retried. Later slots are not affected.",
+    flags = { PREFIX },
+  },
+  {
+    name = "purge", arguments = "JOB", min = 1, run = purge,
+    summary = "delete the history of a job",
+    about = "Delete the finished runs of a job. A removed job is then no longer listed.",
     flags = { PREFIX },
   },
   {

@@ -1,83 +1,158 @@
--- Reports health problems and metrics for cron jobs. Every node computes them from the replicated state, so
--- they remain available after a leader change and when the leader is not running this script. A job is
--- examined again only when something about it has changed.
+-- The health problems, metrics and events of cron jobs. Every node derives the first two from the replicated
+-- records, so they remain available after a leader change and when the leader is not running this script.
 local mk = require "moonkeeper"
-local attempt = require "cron.attempt"
-local controls = require "cron.controls"
-local follow = require "moonkeeper.kv.follow"
-local metrics = require "cron.metrics"
-local placement = require "cron.placement"
-local stored = require "moonkeeper.job.stored"
 
 local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
-local STARVED_MS = 10000 -- time for which a lack of process slots is reported
-local JOBS_PER_CHECKPOINT = 100
+
+local OUTCOMES = { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
+local IS_ERROR = { failed = true, timeout = true }
+local DROP_REASONS = {
+  skipped = "an earlier run had not finished", missed = "no node could start it in time",
+}
+local HELP = {
+  cron_runs_total = "Number of finished runs in the cluster, by outcome.",
+  cron_last_success_timestamp_seconds = "Unix time at which the last successful run ended, or 0.",
+  cron_last_duration_seconds = "Duration of the last attempt.",
+  cron_running = "Whether the job is running.",
+}
+
+local monitor = {}
+
+local function describe_exit(run)
+  return run.error or mk.job.describe_exit(run) or "ended without an exit status"
+end
+
+-- ---- events and metrics --------------------------------------------------------------------------
+
+function monitor.on_result(run)
+  local job, outcome = run.kind, run.outcome
+  local function record(event, severity, format, ...)
+    mk.history.record(event, format:format(...), { subject = job, severity = severity })
+  end
+  local level = (outcome == "ok" or outcome == "canceled") and "info" or "warn"
+  mk.log[level]("cron: " .. outcome, { job = job, slot = run.slot, attempt = run.attempt, code = run.code,
+    signal = run.signal, err = run.error })
+  if outcome == "canceled" then
+    record("run_canceled", "info", "the run %s of job %s was %s", run.slot, job, run.error)
+  elseif outcome == "repeated" then
+    record("run_repeated", "warning",
+      "job %s repeated its run of %s, which had succeeded on a node that reported too late", job, run.slot)
+  elseif DROP_REASONS[outcome] then
+    record("run_skipped", "warning", "job %s %s its run of %s: %s", job, outcome, run.slot,
+      DROP_REASONS[outcome])
+  elseif outcome ~= "ok" then
+    record("run_failed", IS_ERROR[outcome] and "error" or "warning", "job %s did not succeed on %s: %s", job,
+      run.node, describe_exit(run))
+  end
+end
+
+-- Series outlive a restart of the app, so they must be opened before they can be removed.
+local function export(name, record, is_obsolete)
+  local function set(metric, value, outcome)
+    local open = outcome and mk.metrics.counter or mk.metrics.gauge
+    local series = open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
+    if is_obsolete then series:remove() else series:set(value) end
+  end
+  set("cron_last_success_timestamp_seconds", (record.succeeded_ms or 0) // 1000)
+  set("cron_last_duration_seconds", (record.duration_ms or 0) / 1000)
+  set("cron_running", record.running)
+  for _, outcome in ipairs(OUTCOMES) do
+    local count = record.counts[outcome] or 0
+    if outcome == "interrupted" then count = count + (record.retracted or 0) end
+    -- Rare outcomes are exported only after they first occur, because the number of time series is limited.
+    if count > 0 or outcome == "ok" or outcome == "failed" then set("cron_runs_total", count, outcome) end
+  end
+end
 
 -- ---- problems of one job -------------------------------------------------------------------------
 
-local function describe_failure(name, failure)
-  if type(failure) ~= "table" then return nil end
-  local is_final = (failure.state == "failed" or failure.state == "timeout") and not failure.is_retrying
+local function command(kind, action)
+  local text = ("moonkeeper cron %s %s"):format(action, kind.name)
+  return kind.queue == "cron" and text or text .. " --prefix " .. kind.queue
+end
+
+local function describe_failure(kind)
+  local failure = kind.record.failure
+  if not failure then return nil end
+  local is_final = IS_ERROR[failure.outcome] and not failure.is_retrying
   return {
     severity = is_final and "error" or "warning",
     cause = ("job %s did not succeed on %s (%s): %s")
-      :format(name, failure.node, failure.state, failure.reason),
-    remedy = ("See moonkeeper cron history %s. To try again, use moonkeeper cron run %s. If a deployment "
-      .. "caused the failure, run moonkeeper apps rollback %s"):format(name, name, mk.info().app),
+      :format(kind.name, failure.node, failure.outcome, describe_exit(failure)),
+    remedy = ("See %s. To try again, use %s. If a deployment caused the failure, run moonkeeper apps "
+      .. "rollback %s"):format(command(kind, "history"), command(kind, "run"), mk.info().app),
   }
 end
 
--- A slot that was skipped for any other cause than an overlap has a reason.
-local function has_skipped_overlap(state)
-  local last = stored.table(state.last)
-  return last.state == "skipped" and not last.reason
-end
-
-local function describe_waiting(name, state)
-  if stored.count(state.queued) == 0 or not has_skipped_overlap(state) then return nil end
-  return {
-    severity = "warning", after_ms = WAITING_MS,
-    cause = ("job %s is behind schedule because its next run is waiting for a retry, a free slot or the "
-      .. "lease of an earlier run"):format(name),
-    remedy = "See moonkeeper cron history " .. name,
+local function describe_failing_nodes(kind)
+  return kind.failing[1] and {
+    severity = "warning",
+    cause = ("job %s keeps failing on %s and succeeds elsewhere")
+      :format(kind.name, table.concat(kind.failing, ", ")),
+    remedy = "Repair the host. It gets only occasional runs until one succeeds, or until "
+      .. command(kind, "resume"),
   }
 end
 
 -- A hung run is not recorded as a failure, but it prevents all later runs from starting.
-local function describe_overrun(name, state)
-  if type(state.running) ~= "table" then return describe_waiting(name, state) end
-  local expected_waiting = state.overlap == "kill" and 1 or 0
-  if not has_skipped_overlap(state) and stored.count(state.queued) <= expected_waiting then return nil end
+local function describe_overrun(kind)
+  local record, current = kind.record, kind.record.current
+  if not current then return nil end
+  -- A slot that was skipped for any other cause than an overlap has a reason.
+  local has_skipped = record.last and record.last.outcome == "skipped" and not record.last.reason
+  if not current.node then
+    return has_skipped and {
+      severity = "warning", after_ms = WAITING_MS, remedy = "See " .. command(kind, "history"),
+      cause = ("job %s is behind schedule because its next run is waiting for a retry or a free slot")
+        :format(kind.name),
+    } or nil
+  end
+  local expected_waiting = record.policy.overlap == "kill" and 1 or 0
+  if not has_skipped and record.queued <= expected_waiting then return nil end
   return {
     severity = "warning",
     cause = ("job %s is behind schedule because its run %s is still in progress on %s")
-      :format(name, state.running.slot, state.running.node),
-    remedy = ("If the run hangs, use moonkeeper cron cancel %s, and set timeout_ms to limit later runs")
-      :format(name),
+      :format(kind.name, current.slot, current.node),
+    remedy = ("If the run hangs, use %s, and set timeout_ms to limit later runs")
+      :format(command(kind, "cancel")),
   }
 end
 
 -- An absence of the job's nodes is an error only once it holds up a run.
-local function describe_placement(options, state, members)
-  if placement.has_node(options, members) then return nil end
-  local problem = {
-    after_ms = UNSCHEDULED_MS,
-    cause = ("job %s has no eligible node: no member matches its nodes and labels"):format(options.name),
-    remedy = "Change the job's nodes or labels, or label a node",
-  }
-  if options.user then
-    problem.cause = ("%s and allows the account %s"):format(problem.cause, options.user)
-    problem.remedy = "Allow the account on a host, or change the job's nodes or labels"
+local function describe_placement(kind, job)
+  local cause, remedy, severity = "no member matches its nodes and labels",
+    "Change the job's nodes or labels, or label a node", "error"
+  if job.user then
+    cause = ("%s and allows the account %s"):format(cause, job.user)
+    remedy = "Allow the account on a host, or change the job's nodes or labels"
   end
-  for _, member in ipairs(members) do
-    if mk.job.allows(options, member.id) then
-      problem.severity = stored.count(state.queued) > 0 and "error" or "warning"
-      problem.cause = ("job %s has no eligible node: its nodes are offline or draining"):format(options.name)
-      problem.remedy = "Start or undrain one of the nodes, or pause the job"
+  for _, member in ipairs(kind.members) do
+    if member.online and mk.job.is_eligible(job, member.id) then
+      if not kind.stranded then return nil end
+      cause, remedy, severity = "none of its nodes accepts the run",
+        "Check that the nodes are healthy and run this app with the same jobs", "error"
+      break
+    elseif mk.job.allows(job, member.id) then
+      cause = "its nodes are offline or draining"
+      remedy = "Start or undrain one of the nodes, or pause the job"
+      severity = kind.record.queued > 0 and "error" or "warning"
     end
   end
-  return problem
+  return { after_ms = UNSCHEDULED_MS, severity = severity, remedy = remedy,
+    cause = ("job %s has no eligible node: %s"):format(job.name, cause) }
 end
+
+-- Updates the metrics of a job and returns its problems. `job` is nil if this node has no such job.
+function monitor.examine(kind, job)
+  local name, record = kind.name, kind.record
+  export(name, record, not job and record.running == 0)
+  if not job or record.pause then return nil end
+  return { [name] = describe_failure(kind), [name .. "/overrun"] = describe_overrun(kind),
+    [name .. "/placement"] = describe_placement(kind, job),
+    [name .. "/nodes"] = describe_failing_nodes(kind) }
+end
+
+-- ---- the leader's scheduler ----------------------------------------------------------------------
 
 local function describe_unscheduled(name, leader, reason)
   return {
@@ -89,104 +164,29 @@ local function describe_unscheduled(name, leader, reason)
   }
 end
 
-local function describe_starvation()
-  if mk.time.now_ms() - attempt.starved_ms > STARVED_MS then return nil end
-  return {
-    severity = "warning", after_ms = 0, -- The monitor checks every second whether the problem has ended.
-    cause = "runs cannot start on this node because it has reached its limit of 256 processes",
-    remedy = "Reduce the number of processes of other applications, or this application's concurrency",
-  }
-end
-
--- ---- probing the leader --------------------------------------------------------------------------
-
--- Returns { failing }, which maps the name of each job that cannot make progress to the reason.
-local function answer_probe(scheduler)
-  if not scheduler or not scheduler:is_active() then return nil end
-  return { failing = scheduler.failing }
-end
-
--- Returns the reasons of the failing jobs by name, or nil if the leader is not scheduling any job.
-local function probe(leader, topic)
-  -- A leader of release 0.3 answers in another format unless there is a request.
-  local reply = mk.cluster.call(leader, topic, { only_failing = true }, PROBE_MS)
-  return reply and reply.failing
-end
-
--- ---- the monitor ---------------------------------------------------------------------------------
-
-local Monitor = {}
-Monitor.__index = Monitor
-
--- Updates the metrics of a job and the problems that follow from its key.
-function Monitor:examine(name, members)
-  local options, state = self.configured[name], stored.table(self.states[name])
-  -- Series outlive a restart of the app, and must be opened before they can be removed.
-  metrics.export(name, state)
-  if not options and not state.running then metrics.remove(name) end
-  local is_expected = options and not controls.paused_by(name) -- whether the job is expected to work
-  self.problems[name] = is_expected and describe_failure(name, state.failure) or nil
-  self.problems[name .. "/overrun"] = is_expected and describe_overrun(name, state) or nil
-  self.problems[name .. "/placement"] = is_expected and describe_placement(options, state, members) or nil
-  self.is_unknown[name] = is_expected and (not self.states[name] or state.removed) or nil
-end
-
-function Monitor:examine_changed()
-  local changed, members, count = self.changed, mk.cluster.members(), 0
-  self.changed = {}
-  -- The member list can change after the event that announces it, so all jobs are examined periodically.
-  if mk.time.now_ms() >= self.examine_all_ms then
-    self.examine_all_ms = mk.time.now_ms() + INTERVAL_MS
-    for name in pairs(self.configured) do changed[name] = true end
-  end
-  for name in pairs(changed) do
-    self:examine(name, members)
-    count = count + 1
-    if count % JOBS_PER_CHECKPOINT == 0 then mk.task.checkpoint() end
-  end
-end
-
-function Monitor:check()
-  local leader = mk.raft.status().leader_id
-  if not leader or not self.is_synced then return nil end
-  local failing = probe(leader, self.topic)
-  self:examine_changed()
-  local problems = {}
-  for key, problem in pairs(self.problems) do problems[key] = problem end
-  problems["(processes)"] = describe_starvation()
-  for _, names in ipairs(failing and { self.is_unknown, failing } or { self.configured }) do
-    for name in pairs(names) do
-      if self.configured[name] and not controls.paused_by(name) then
+-- Reports the jobs that the leader does not schedule.
+function monitor.watch_scheduler(queue, configured, scheduler)
+  local topic = queue.name .. ".scheduler"
+  mk.cluster.handle(topic, function()
+    -- Nodes of release 0.3 ask too. The queue itself reports that it waits for them.
+    if not queue:is_ready() then return { failing = {} } end
+    return { failing = scheduler:list_failing() }
+  end)
+  local health = mk.health.monitor(function()
+    local leader, problems = mk.raft.status().leader_id, {}
+    if not leader or not queue:is_ready() then return nil end
+    local failing = (mk.cluster.call(leader, topic, {}, PROBE_MS) or {}).failing
+    for name in pairs(configured) do
+      local record = queue:kind(name) or { is_removed = true }
+      local is_scheduled = failing and not failing[name] and not record.is_removed
+      if not is_scheduled and not record.pause then
         problems[name .. "/scheduler"] = describe_unscheduled(name, leader, failing and failing[name])
       end
     end
-  end
-  return problems
+    return problems
+  end, { interval_ms = INTERVAL_MS })
+  queue:watch(function() health:wake() end)
+  mk.on("leader_elected", function() health:wake() end, { name = "cron" })
 end
 
--- Schedules the examination of one job or, without a name, of all jobs.
-function Monitor:notify(name)
-  if name then self.changed[name] = true else self.examine_all_ms = 0 end
-  self.health:wake()
-end
-
--- Returns the monitor of the configured jobs. get_scheduler() returns this node's scheduler or nil.
-local function start(settings, configured, get_scheduler)
-  local self = setmetatable({
-    configured = configured, topic = settings.prefix .. ".scheduler", examine_all_ms = 0,
-    states = {}, -- values of the job keys, by name
-    changed = {}, -- set of the jobs to examine
-    problems = {}, -- by key
-    is_unknown = {}, -- set of the jobs that no leader has stored
-  }, Monitor)
-  mk.cluster.handle(self.topic, function() return answer_probe(get_scheduler()) end)
-  self.health = mk.health.monitor(function() return self:check() end, { interval_ms = INTERVAL_MS })
-  mk.on("leader_elected", function() self:notify() end, { name = "cron" })
-  mk.task.spawn(follow, settings.prefix .. "/jobs/", function(name, state)
-    if name then self.states[name] = state else self.is_synced = true end
-    self:notify(name)
-  end)
-  return self
-end
-
-return { start = start }
+return monitor

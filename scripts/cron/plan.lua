@@ -1,5 +1,6 @@
 -- Scheduling policy. These functions do not read clocks or keys and have no side effects.
 local mk = require "moonkeeper"
+local spans = require "cron.spans"
 
 local CATCH_UP_MAX_MS = 366 * 24 * 3600 * 1000 -- maximum catch-up period
 
@@ -21,42 +22,35 @@ function plan.due(schedule, after_ms, now_ms, limit)
     after_ms = slots[omitted] or after_ms }
 end
 
--- Returns "queued" or "skipped" for an on-time slot, and whether to kill the current run. `now` is
--- { is_running, queued = count, queued_max = count }.
-function plan.on_time(options, now)
-  if not now.is_running and now.queued == 0 then return "queued" end
-  local can_queue = options.overlap ~= "skip" and now.queued < now.queued_max
-  return can_queue and "queued" or "skipped", now.is_running and options.overlap == "kill"
+function plan.format_slot(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+
+-- Returns the action for a late slot. With run_once, only the latest missed slot runs.
+local function choose_late_action(options, is_last)
+  if options.missed == "run_all" or options.missed == "run_once" and is_last then return "queue" end
+  return "miss"
 end
 
--- Returns the state of a late slot. With run_once, only the latest missed slot runs.
-local function late_state(options, is_last)
-  local missed = options.missed
-  return (missed == "run_all" or missed == "run_once" and is_last) and "queued" or "missed"
-end
-
--- Decides the state of each slot from plan.due(). `now` also has the fields `ms`, `is_paused` and
--- `is_known = function(slot_ms)`. Returns:
---   1. A list of { slot_ms, after_ms, state }, oldest first. There is no slot between after_ms and slot_ms.
---   2. Whether to kill the current run.
+-- Returns an mk.QueueSlot for each slot from plan.due() that has not been processed, oldest first. There is
+-- no other slot between its additional field after_ms and slot_ms. `now` is { ms, pause, processed }.
 function plan.decide(options, due, now)
-  local slots = due.slots
-  local decided, must_kill, state = {}, false, nil
-  for i, slot_ms in ipairs(slots) do
-    if not now.is_known(slot_ms) then
-      if now.is_paused then
-        state = "skipped"
+  local decided, action = {}, nil
+  for i, slot_ms in ipairs(due.slots) do
+    if not spans.has(now.processed, slot_ms) then
+      local slot = { slot = plan.format_slot(slot_ms), slot_ms = slot_ms,
+        after_ms = due.slots[i - 1] or due.after_ms }
+      if now.pause then
+        action, slot.reason = "skip", "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > options.window_ms then
-        state = late_state(options, i == #slots)
-      elseif state ~= "queued" then -- Once a slot is queued, later slots queue behind it.
-        local kill
-        state, kill = plan.on_time(options, now)
-        must_kill = must_kill or kill
+        action = choose_late_action(options, i == #due.slots)
+      elseif action ~= "queue" then -- Once a late slot is queued, later slots queue behind it.
+        action = "start"
+        if options.missed == "skip" then slot.expires_ms = slot_ms + options.window_ms end
       end
-      decided[#decided + 1] = { slot_ms = slot_ms, after_ms = slots[i - 1] or due.after_ms, state = state }
+      slot.action = action
+      decided[#decided + 1] = slot
     end
   end
-  return decided, must_kill
+  return decided
 end
 
 return plan

@@ -1,104 +1,191 @@
--- Manages the jobs on the leader. Routes changes to each job, and holds what the jobs share.
+-- Submits the due slots of each job, on the leader. The runs and the job's cursor change in one command,
+-- which fails if another leader or a pause has come first. The cursor has these fields:
+--
+--   schedule, tz, revivals   what it applies to; see mk.Kind for the last one
+--   deployed                 clock.stamp() of the moment at which that schedule was first seen
+--   considered_ms, next_ms   time up to which slots have been decided, and the first slot after it
+--   processed                spans whose slots must not be decided again, even after a clock step
+--   pause_version            version of the last ended pause whose slots have been skipped
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
-local controls = require "cron.controls"
-local history = require "cron.history"
-local job = require "cron.job"
-local placement = require "cron.placement"
+local plan = require "cron.plan"
+local spans = require "cron.spans"
 
-local KINDS = { "requests", "results", "active" } -- keys that others write: PREFIX/KIND/JOB[/...]
-local POLL_MS = 10000 -- interval for checking the wall clock and the size of the history
-local UPDATES_MAX = 128 -- jobs that read or write their records at the same time
+local RETRY_MS = 1000
+local POLL_MS = 10000 -- interval for checking the wall clock
+local AHEAD_MS = 60000 -- A larger discrepancy of the clock is reported.
+local SLOTS_MAX = 50 -- per command
+local COMMANDS_MAX = 128 -- Thousands of jobs can be due at once, and would exhaust the pending requests.
+
+local encode = mk.msgpack.encode
+
+-- ---- one job -------------------------------------------------------------------------------------
+
+-- Returns a copy of the stored cursor that applies to the job's current schedule.
+local function load_cursor(record, options)
+  local cursor = mk.msgpack.decode(encode(record.cursor or { processed = mk.array {} }))
+  local is_same = cursor.schedule == options.schedule and cursor.tz == options.tz
+  if not is_same or cursor.revivals ~= record.revivals then
+    cursor.schedule, cursor.tz, cursor.revivals = options.schedule, options.tz, record.revivals
+    cursor.deployed = clock.stamp() -- A new schedule does not apply retroactively.
+    cursor.considered_ms = cursor.deployed.wall_ms
+  end
+  return cursor
+end
+
+local function is_before_deployment(cursor, now_ms)
+  return cursor.deployed ~= nil and cursor.deployed.wall_ms > now_ms + AHEAD_MS
+end
+
+-- Moves the cursor after a step of the clock, but never to a time before the deployment. Release 0.2 did not
+-- record that time.
+local function follow_clock(change, options, now_ms)
+  local cursor, earliest_ms = change.cursor, math.mininteger
+  if cursor.deployed then
+    earliest_ms = clock.earliest_ms(cursor.deployed, now_ms, options.window_ms, cursor.processed[1] ~= nil)
+  end
+  local position_ms = math.max(now_ms, earliest_ms)
+  if cursor.considered_ms - position_ms > AHEAD_MS then
+    mk.log.warn("cron: clock moved backward; resuming from the current time", { job = options.name,
+      clock = plan.format_slot(position_ms), before = plan.format_slot(cursor.considered_ms) })
+  end
+  -- Slots that were marked as missed while the clock was ahead may now be in the future.
+  if position_ms < cursor.considered_ms then change.forget_after = plan.format_slot(position_ms) end
+  cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
+end
+
+-- Returns the pause within which the due slots may have fallen, even if no leader has seen it, or nil.
+local function find_pause(record, cursor)
+  local ended = record.ended_pause
+  if not record.pause and ended and ended.version ~= cursor.pause_version then return ended end
+  return record.pause
+end
+
+local Job = {}
+Job.__index = Job
+
+function Job:commit(change, record)
+  local scheduler = self.scheduler
+  change.version, change.fence = record.cursor_version, scheduler.lead
+  change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
+  scheduler.commands:send(true)
+  local _ <close> = setmetatable({}, { __close = function() scheduler.commands:recv() end })
+  return assert(scheduler.queue:advance(self.name, change))
+end
+
+-- A job that forbids late runs waits for a node only as long as its window.
+function Job:is_expired(options, stranded)
+  if not stranded or options.missed ~= "skip" then
+    self.stranded_ms = nil
+    return nil
+  end
+  self.stranded_ms = self.stranded_ms or mk.time.now_ms()
+  return mk.time.now_ms() - self.stranded_ms > options.window_ms or nil
+end
+
+-- Records a decision for each slot that has become due, and returns the cursor.
+function Job:advance(options, record, stranded)
+  local now_ms, cursor = mk.time.wall_ms(), load_cursor(record, options)
+  local change, pause = { cursor = cursor, slots = {} }, find_pause(record, cursor)
+  -- This is the remedy for a deployment by a clock that was ahead.
+  if pause and is_before_deployment(cursor, now_ms) then cursor.deployed = clock.stamp() end
+  follow_clock(change, options, now_ms)
+  local due = plan.due(self.schedule, cursor.considered_ms, now_ms, options.history)
+  if due.omitted > 0 then
+    mk.log.warn("cron: missed slots exceed the history limit",
+      { job = self.name, slots = due.omitted, limit = options.history })
+    change.omitted = { [pause and "skipped" or "missed"] = due.omitted }
+  end
+  local now = { ms = now_ms, pause = pause, processed = cursor.processed }
+  for _, slot in ipairs(plan.decide(options, due, now)) do
+    if #change.slots == SLOTS_MAX then
+      record, change = self:commit(change, record), { cursor = cursor, slots = {} }
+    end
+    change.slots[#change.slots + 1], cursor.considered_ms = slot, slot.slot_ms
+    if slot.action ~= "miss" then spans.add(cursor.processed, slot.after_ms, slot.slot_ms) end
+  end
+  cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
+  cursor.pause_version = record.ended_pause and record.ended_pause.version
+  local expires_ms = record.current and record.current.expires_ms
+  change.expire = self:is_expired(options, stranded) and now_ms > (expires_ms or math.huge) or nil
+  if change.expire or encode(cursor) ~= encode(record.cursor or false) then self:commit(change, record) end
+  return cursor
+end
+
+-- Returns the delay until the next step, or nil, and the reason why the job cannot make progress, or nil.
+function Job:step()
+  local scheduler = self.scheduler
+  local options, record, stranded = scheduler.configured[self.name], scheduler.queue:kind(self.name)
+  if not options or not record or record.is_removed then return nil end
+  if not scheduler.clock:is_trusted() then return nil end
+  if options ~= self.options then
+    self.schedule, self.options = mk.cron.parse(options.schedule, { tz = options.tz }), options
+  end
+  local cursor = self:advance(options, record, stranded)
+  if is_before_deployment(cursor, mk.time.wall_ms()) then
+    return AHEAD_MS, ("the clock shows a time before the job's deployment at %s; correct the clock or, if it "
+      .. "was wrong then, pause and resume the job"):format(plan.format_slot(cursor.deployed.wall_ms))
+  end
+  local wait_ms = (self.schedule:next(cursor.considered_ms) or math.huge) - mk.time.wall_ms()
+  if options.missed == "skip" and record.queued > 0 then wait_ms = math.min(wait_ms, RETRY_MS) end
+  return math.max(0, wait_ms)
+end
+
+function Job:run()
+  while true do
+    self.wake:clear()
+    local ok, wait_ms, obstacle = pcall(self.step, self)
+    if not ok then
+      mk.task.checkpoint() -- Raises an error if this task was canceled.
+      local is_conflict = type(wait_ms) ~= "string" and wait_ms.code == "conflict"
+      wait_ms, obstacle = RETRY_MS, tostring(wait_ms)
+      if not is_conflict then
+        mk.log.warn("cron: retrying after error", { job = self.name, err = obstacle })
+      end
+    end
+    self.scheduler.failing[self.name] = obstacle
+    self.wake:wait(wait_ms)
+  end
+end
+
+-- ---- all jobs ------------------------------------------------------------------------------------
 
 local Scheduler = {}
 Scheduler.__index = Scheduler
 
--- Returns the job with this name, starting its loop if necessary.
-function Scheduler:job(name)
-  if not self.jobs[name] then
-    local instance = job.new(self, name)
-    self.jobs[name] = instance
-    self.lead:spawn(instance.run_loop, instance)
-  end
-  return self.jobs[name]
+-- `configured` maps the names of the jobs to their current settings.
+function Scheduler.new(queue, configured)
+  return setmetatable({ queue = queue, configured = configured, jobs = {}, added = mk.task.event() },
+    Scheduler)
 end
 
--- Wakes one job or, without a name, all jobs. `kind` tells which of its keys have changed. May be called from
--- any task.
-function Scheduler:notify(name, kind) self.notices:send { name = name, kind = kind } end
-
-function Scheduler:watch(kind, listed)
-  local prefix = ("%s/%s/"):format(self.settings.prefix, kind)
-  for ev in mk.kv.watch(prefix, { initial = true }) do
-    if ev.type == "synced" then
-      if listed then listed:set() else self:notify(nil, kind) end -- A gap can hide any deletion.
-      listed = nil
-    elseif ev.type == "set" or ev.type == "delete" and kind == "active" then
-      self:notify(ev.key:match("[^/]*", #prefix + 1), kind)
-    end
-  end
+-- Must be called when the settings or the record of a job have changed.
+function Scheduler:notify(name)
+  if self.jobs[name] then self.jobs[name].wake:set() else self.added:set() end
 end
 
--- A job reads its keys only when it is notified, so the watches must be complete before any job starts.
-function Scheduler:start_watches()
-  for _, kind in ipairs(KINDS) do
-    local listed = mk.task.event()
-    mk.task.spawn(self.watch, self, kind, listed)
-    listed:wait()
-  end
-  controls.wait_synced()
+-- Returns the reason why each failing job cannot make progress, or nil if the scheduler is not running.
+function Scheduler:list_failing()
+  if self.lead and self.lead:valid() and not self.lead:is_lost() then return self.failing end
 end
 
--- A removed job may have runs to finish, and its records count toward the limit on their size.
-function Scheduler:adopt_stored_jobs()
-  for _, item in ipairs(assert(mk.kv.list(self.settings.prefix .. "/jobs/"))) do
-    if type(item.value) == "table" then self:job(item.key:match "[^/]*$") end
-  end
-end
-
--- Jobs sleep until their next slot. This loop detects what should wake them earlier without any event.
-function Scheduler:poll()
-  while true do
-    mk.task.sleep(POLL_MS)
-    self.clock:detect_step()
-    if self.budget.used_bytes > self.budget.limit_bytes then
-      for _, instance in pairs(self.jobs) do
-        if instance.history:is_over_budget() then instance:notify() end
+-- Runs until this node loses leadership.
+function Scheduler:run(lead)
+  self.lead, self.jobs, self.failing, self.commands = lead, {}, {}, mk.task.channel(COMMANDS_MAX)
+  mk.task.defer(function() self.lead, self.jobs = nil, {} end)
+  self.clock = clock.reader(function()
+    for _, job in pairs(self.jobs) do job.wake:set() end
+  end)
+  lead:every(POLL_MS, function() self.clock:detect_step() end)
+  repeat
+    self.added:clear()
+    for name in pairs(self.configured) do
+      if not self.jobs[name] then
+        self.jobs[name] = setmetatable({ scheduler = self, name = name, wake = mk.task.event() }, Job)
+        lead:spawn(Job.run, self.jobs[name])
       end
     end
-  end
+  until not self.added:wait()
 end
 
-function Scheduler:is_active() return self.lead:valid() and not self.lead:is_lost() end
-
--- Runs until this node loses leadership or a watch fails.
-function Scheduler:run()
-  self:start_watches()
-  for name in pairs(self.configured) do self:job(name) end
-  self:adopt_stored_jobs()
-  mk.task.spawn(self.poll, self)
-  while true do
-    local notice = self.notices:recv()
-    for _, instance in pairs(notice.name and { self:job(notice.name) } or self.jobs) do
-      instance:notify(notice.kind)
-    end
-  end
-end
-
--- `configured` maps the names of the jobs to their current options.
-local function new(lead, settings, configured)
-  local self = setmetatable({
-    lead = lead, settings = settings, configured = configured, jobs = {},
-    notices = mk.task.channel(math.maxinteger),
-    updates = mk.task.channel(UPDATES_MAX), -- has one element for each job that is updating its records
-    placement = placement.new(settings.concurrency),
-    budget = history.budget(settings.history_bytes),
-    failing = {}, -- the reason why a job cannot make progress, by name
-  }, Scheduler)
-  self.clock = clock.reader(function()
-    for _, instance in pairs(self.jobs) do instance:notify() end
-  end)
-  return self
-end
-
-return { new = new }
+return Scheduler

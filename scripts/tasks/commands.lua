@@ -1,77 +1,94 @@
--- The `moonkeeper tasks` subcommands. They run in the client process and communicate with the
--- bundled script through its keys (see scripts/tasks.md).
+-- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.job.queue.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
+local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
-local kinds = require "tasks.kinds"
-local record = require "tasks.record"
-local script = require "moonkeeper.cli.script" "tasks"
-local stored = require "moonkeeper.job.stored"
-local tables = require "tasks.tables"
+local Queue = require "moonkeeper.cli.queue"
 
-local ID_DIGITS, ATTEMPTS = 16, 20
-local APPLY_MS, POLL_MS = 10000, 50
-local RETRIES_MAX = 999999999
-local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
+local NO_KIND, ID_DIGITS, RETRIES_MAX = "(none)", 16, 999999999
+local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
-local PREFIX = script.PREFIX_FLAG
+local PREFIX = { "prefix", "PREFIX", "prefix of the script, or name of an app's queue (default: tasks)" }
+local KIND = { "kind", "KIND", "only tasks of this kind" }
+local STATE = { "state", "STATE", "only tasks in this state" }
 
-local function key_of(id, flags)
-  if not id:match "^[0-9a-f]+$" or #id > ID_DIGITS then
-    cli.usage_error(('invalid task ID "%s"; see moonkeeper tasks list'):format(id))
+local function open(flags) return Queue.open("tasks", flags) end
+
+-- Programs receive the ID with leading zeros.
+local function read_id(text) return #text == ID_DIGITS and text:match "^0*(%x+)$" or text end
+
+local function read_state(flags)
+  for _, state in ipairs(STATES) do
+    if flags.state == state then return state end
   end
-  return script.key(flags, "task/" .. ("0"):rep(ID_DIGITS - #id) .. id)
+  if not flags.state then return nil end
+  local nearest = cli.nearest(flags.state, STATES)
+  cli.usage_error(('invalid --state "%s": use queued, running, done, failed or canceled%s')
+    :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
 end
 
-local function fetch(id, flags)
-  local task = cli.query("kv", "get", { key = key_of(id, flags) })
-  if not task.version then
-    cli.fail("not_found", "no such task: " .. id, "moonkeeper tasks list")
-  end
+local function to_record(task)
+  if task.kind == NO_KIND then task.kind = nil end
   return task
+end
+
+-- Returns the task's error message, falling back to its exit status.
+local function describe_error(task)
+  if task.error then return task.error end
+  if task.signal then return "terminated by signal " .. task.signal end
+  return (task.code or 0) ~= 0 and "exit code " .. task.code or ""
 end
 
 -- ---- submit --------------------------------------------------------------------------------------
 
--- Fails with a suggestion unless the name is in the set.
-local function check_known(known, message, name)
-  if known[name] then return end
-  local names = tables.sorted_keys(known)
+local function fail_unknown(message, name, names)
   local nearest = cli.nearest(name, names)
-  cli.fail("not_found", ('%s "%s"; %s'):format(message, name,
-    nearest and ('did you mean "%s"?'):format(nearest)
-    or names[1] and "available: " .. table.concat(names, ", ") or "none are configured"))
+  local hint = names[1] and "available: " .. table.concat(names, ", ") or "none are configured"
+  if nearest then hint = ('did you mean "%s"?'):format(nearest) end
+  cli.fail("not_found", ('%s "%s"; %s'):format(message, name, hint))
 end
 
--- Fails unless some node can run the task, and chooses the field for its label.
-local function resolve_placement(task, flags)
-  local offers = script.list(flags, "node")
-  if not offers[1] then
-    cli.fail("not_found", "no node is running the tasks script",
-      'add { script = "bundled:tasks" } to apps, or run moonkeeper dev -c conf/tasks.lua')
+local function suggest_kind(queue, name)
+  if not queue:request("query", "kinds", {}) then return end
+  local names = {}
+  for _, row in ipairs(queue:list_kinds()) do
+    if row.name ~= NO_KIND and not row.kind.is_removed then names[#names + 1] = row.name end
   end
-  local offered_kinds, labels = {}, {}
-  for _, offer in ipairs(offers) do
-    tables.set_of(stored.table(offer.value.kinds), offered_kinds)
-    tables.set_of(stored.table(offer.value.labels), labels)
-  end
-  if task.kind then check_known(offered_kinds, "unknown kind", task.kind) end
-  for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
-  if task.label and not labels[task.label] then
-    for _, value in pairs(control.list "node") do tables.set_of(stored.table(value.labels), labels) end
-    check_known(labels, "no node has the label", task.label)
-    task.label, task.labels = nil, { task.label } -- The task must wait if an operator removes the label.
-  end
+  fail_unknown("unknown kind", name, names)
 end
 
-local function submit(args, flags, is_command)
+-- A label comes from the settings of the script or from `moonkeeper labels`.
+local function check_label(queue, label)
+  local reply, known, names = queue:request("query", "kind", { kind = NO_KIND }), {}, {}
+  if not reply then return end
+  local sources = control.list "node"
+  sources[1] = reply.kind.policy.details
+  for _, source in pairs(sources) do
+    for _, name in ipairs(type(source.labels) == "table" and source.labels or {}) do
+      known[tostring(name)] = true
+    end
+  end
+  for name in pairs(known) do names[#names + 1] = name end
+  table.sort(names)
+  if not known[label] then fail_unknown("no node has the label", label, names) end
+end
+
+local function read_duration(flags, name)
+  if not flags[name] then return nil end
+  return cli.duration(flags[name])
+    or cli.usage_error(('--%s must be a duration such as 30s or 5m, got "%s"'):format(name, flags[name]))
+end
+
+local function read_task(args, flags, is_command)
   if not is_command and #args > 1 then
     cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
-  local task = {
-    state = "queued", attempt = 0, label = flags.label, exclusive = flags.exclusive, movable = flags.movable,
-    kind = not is_command and args[1] or nil, argv = is_command and args or nil,
-  }
+  if flags.delay and flags.at then cli.usage_error "use either --delay or --at" end
+  local task = { label = flags.label, exclusive = flags.exclusive, movable = flags.movable, key = flags.key,
+    keep = flags.wait, timeout_ms = read_duration(flags, "run-timeout"),
+    delay_ms = read_duration(flags, "delay") }
+  if is_command then task.argv = args else task.kind = args[1] end
+  if flags.at then task.at_ms = cli.schedule("@daily", "local"):parse(flags.at) end
   if flags.nodes then
     task.nodes = {}
     for node in flags.nodes:gmatch "[^,]+" do task.nodes[#task.nodes + 1] = node end
@@ -81,136 +98,135 @@ local function submit(args, flags, is_command)
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
       or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
   end
-  local limit = flags["run-timeout"]
-  if limit then
-    task.timeout_ms = cli.duration(limit)
-      or cli.usage_error(('--run-timeout must be a duration such as 30s or 5m, got "%s"'):format(limit))
-  end
   if flags.args then
     local value, err = cli.json(flags.args)
     if err then cli.usage_error("--args: " .. err) end
     task.args = value
   end
-  resolve_placement(task, flags)
-  local created = cli.propose("kv", "create", { prefix = script.key(flags, "task/"), value = task })
-  if cli.output == "json" then return cli.print(created) end
-  print(record.short_id(created.key:match "[^/]*$"))
+  return task
 end
 
--- ---- list ----------------------------------------------------------------------------------------
-
--- Returns the task's error message, falling back to its exit status.
-local function describe_error(task)
-  if type(task.error) == "string" then return task.error end
-  if task.state == "done" then return "" end
-  if type(task.signal) == "string" then return "terminated by signal " .. task.signal end
-  return math.type(task.code) == "integer" and task.code ~= 0 and "exit code " .. task.code or ""
+-- Applications must be able to submit during an upgrade. Release 0.3 would ignore the newer options.
+local function try_submit_key(queue, task)
+  for _, name in ipairs { "delay_ms", "at_ms", "key", "keep" } do
+    if task[name] then return nil end
+  end
+  task.state, task.queue = "queued", nil
+  local created = cli.propose("kv", "create", { prefix = queue.name .. "/task/", value = task })
+  return { id = read_id(created.key:match "[^/]*$"), state = "queued" }
 end
 
-local function text(value) return type(value) == "string" and value or "" end
+local function wait_for(queue, id, kind)
+  local task = to_record(queue:wait(id, kind))
+  if cli.output == "json" then cli.print(task) end
+  if task.state == "done" then return end
+  cli.fail("rejected", ("task %s did not succeed: %s"):format(id, describe_error(task)),
+    ("moonkeeper tasks logs %s%s"):format(id, queue.name == "tasks" and "" or " --prefix " .. queue.name))
+end
+
+local function submit(args, flags, is_command)
+  local queue, task = open(flags), read_task(args, flags, is_command)
+  for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
+  if task.label then check_label(queue, task.label) end
+  local created, err = queue:request("propose", "submit", task)
+  if Queue.is_upgrading(err) then created = try_submit_key(queue, task) end
+  if not created then
+    if task.kind and err.code == "not_found" then suggest_kind(queue, task.kind) end
+    queue:check(nil, err)
+  end
+  if cli.output ~= "json" then print(created.id) end
+  if flags.wait then return wait_for(queue, created.id, task.kind) end
+  -- Release 0.3 printed the ID only as a part of this key.
+  created.key = ("%s/task/%s%s"):format(queue.name, ("0"):rep(ID_DIGITS - #created.id), created.id)
+  if cli.output == "json" then cli.print(created) end
+end
+
+-- ---- list, show, wait ----------------------------------------------------------------------------
 
 local function to_row(task)
-  local work = (text(task.kind) .. " " .. stored.words(task.argv)):match "^ ?(.-) ?$"
-  return { task.id, { text(task.state), STYLES[task.state] }, text(task.node), stored.count(task.attempt),
-    work:sub(1, 60), { describe_error(task), "dim" } }
+  local work = ((task.kind or "") .. " " .. table.concat(task.argv or {}, " ")):match "^ ?(.-) ?$"
+  local state = task.due_ms and os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000) or task.state
+  return { task.id, { state, STYLES[task.state] }, task.node or "", task.attempt, work:sub(1, 60),
+    { describe_error(task):match "[^\n]*", "dim" } }
 end
 
 local function list_tasks(_, flags)
-  if flags.state and not tables.set_of(STATES)[flags.state] then
-    local nearest = cli.nearest(flags.state, STATES)
-    cli.usage_error(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s')
-      :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
-  end
   local tasks = mk.array {}
-  for _, item in ipairs(script.list(flags, "task")) do
-    item.value.id = record.short_id(item.name)
-    if not flags.state or item.value.state == flags.state then tasks[#tasks + 1] = item.value end
+  -- Tasks no longer have the state "assigned".
+  if flags.state ~= "assigned" then
+    tasks = open(flags):list("runs", { kind = flags.kind, state = read_state(flags) })
   end
+  table.sort(tasks, function(a, b) return a.sequence < b.sequence end)
+  for _, task in ipairs(tasks) do to_record(task) end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
 end
 
--- ---- show, cancel, retry -------------------------------------------------------------------------
+-- A user with the permission `submit` can read a task only by naming its kind.
+local function identify(queue, text) return read_id(text), queue:query("kind_of", { id = read_id(text) }) end
 
-local function show(args, flags) cli.print(fetch(args[1], flags).value) end
+local function show(args, flags)
+  local queue = open(flags)
+  local id, kind = identify(queue, args[1])
+  cli.print(to_record(queue:query("run", { id = id, kind = kind })))
+end
 
--- Updates a task with compare-and-swap, retrying on conflicts. Returns its previous state. If the user may
--- not write the record, calls on_denied(id, flags) or exits.
-local function update_task(id, flags, invalid_states, new_value, on_denied)
-  for _ = 1, ATTEMPTS do
-    local task = fetch(id, flags)
-    local state = task.value.state
-    if invalid_states[state] then
-      cli.fail("conflict", ("task %s %s already %s"):format(id, state == "failed" and "has" or "is", state))
+local function show_logs(args, flags)
+  local queue = open(flags)
+  local id, kind = identify(queue, args[1])
+  logs.show(queue, queue:query("run", { id = id, kind = kind }), flags)
+end
+
+local function wait(args, flags) wait_for(open(flags), identify(open(flags), args[1])) end
+
+-- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
+
+local function report(reply, message)
+  if cli.output == "json" then cli.print(reply) elseif cli.output == "table" then print(message) end
+end
+
+-- Returns a subcommand that applies to one task or to a selection. `done` describes its effect.
+local function operation(command, done, default_state)
+  return function(args, flags)
+    local is_selection = (flags.kind or flags.state) ~= nil
+    if (args[1] ~= nil) == is_selection then
+      cli.usage_error "expected either a task ID, or --kind or --state"
     end
-    local args = { key = key_of(id, flags), value = new_value(task.value), if_version = task.version }
-    local _, err = cli.request_machine("propose", "kv", "set", args)
-    if err and err.code == "denied" and on_denied then
-      on_denied(id, flags)
-      return state
-    elseif not err or err.code ~= "conflict" then
-      cli.check(true, err)
-      return state
+    if args[1] then
+      local reply = open(flags):command(command, { id = read_id(args[1]) })
+      return report(reply, reply.state == "running" and "stopping" or done)
     end
-  end
-  cli.fail("conflict", "cannot update task " .. id .. ": too many concurrent changes")
-end
-
-local function report(words)
-  if cli.output == "table" then print(words) end
-end
-
--- Asks the leader to mark the task; see tasks.cancellations.
-local function request_cancellation(id, flags)
-  local name = script.key(flags, key_of(id, flags):match "[^/]*$")
-  control.set("task-cancel", name, { action = "canceled the task " .. id })
-  local function is_done() return not control.get("task-cancel", name) or nil end
-  if not control.wait(APPLY_MS, POLL_MS, is_done) then
-    cli.fail("timeout", "the command is recorded, but no leader has confirmed it yet", "moonkeeper status")
+    local reply = open(flags):command(command,
+      { kind = flags.kind, state = read_state(flags) or default_state })
+    report(reply, done .. " " .. cli.plural(reply.count, "task"))
   end
 end
 
-local function cancel(args, flags)
-  local state = update_task(args[1], flags, { done = true, failed = true }, function(task)
-    task.cancel = true
-    return task
-  end, request_cancellation)
-  report((state == "assigned" or state == "running") and "stopping" or "canceled")
-end
-
--- Returns the task as originally submitted, keeping only the attempt counter from earlier runs.
-local function as_submitted(task)
-  local fresh = { state = "queued" }
-  local function keep(name)
-    if task[name] ~= mk.null then fresh[name] = task[name] end
+local function switch(command, state)
+  return function(args, flags)
+    report(open(flags):command(command, { kind = args[1] }), ("%s is %s"):format(args[1], state))
   end
-  for _, name in ipairs(kinds.OPTIONS) do keep(name) end
-  keep "kind"
-  keep "args"
-  keep "attempt"
-  return fresh
-end
-
-local function retry(args, flags)
-  update_task(args[1], flags, { queued = true, assigned = true, running = true }, as_submitted)
-  report "queued"
 end
 
 return {
-  synopsis = "tasks submit|list|show|cancel|retry ...",
-  about = "Manage the task queue of the bundled tasks script.",
+  synopsis = "tasks ACTION ...",
+  about = "Manage the task queue of the bundled tasks script, or the queue of an app.",
   {
     name = "submit", arguments = "KIND", min = 1, max = 4096, run = submit,
     summary = "submit a task",
     synopsis = "tasks submit KIND | tasks submit -- COMMAND [ARG...]",
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
     flags = {
+      { "args", "JSON", "arguments for the handler, or TASK_ARGS for a program" },
+      { "wait", false, "wait for the task, and fail unless it succeeds" },
+      { "delay", "TIME", "start no earlier than after this duration" },
+      { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
+      { "key", "KEY", "idempotency key: reuse the task of this kind that has it" },
       { "label", "LABEL", "run only on nodes with this label" },
       { "nodes", "ID,...", "run only on these nodes" },
-      { "exclusive", false, "hold a lock so that attempts never overlap" },
+      { "exclusive", false, "run under a lease, so that attempts never overlap" },
       { "movable", false, "allow restarting the task on another node to balance load" },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
-      { "args", "JSON", "arguments for the handler, or TASK_ARGS for a program" },
       PREFIX,
     },
   },
@@ -218,7 +234,7 @@ return {
     name = "list", run = list_tasks,
     summary = "list tasks",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
-    flags = { { "state", "STATE", "list only tasks in this state" }, PREFIX, cli.READ_FLAG },
+    flags = { KIND, STATE, PREFIX, cli.READ_FLAG },
   },
   {
     name = "show", arguments = "ID", min = 1, run = show,
@@ -227,15 +243,46 @@ return {
     flags = { PREFIX },
   },
   {
-    name = "cancel", arguments = "ID", min = 1, run = cancel,
-    summary = "cancel a queued or running task",
-    about = "Cancel a queued or running task. Exits with status 6 if the task has already finished.",
+    name = "logs", arguments = "ID", min = 1, run = show_logs,
+    summary = "print the output of a task",
+    about = "Print the output of a task's program, which is read from the node that ran it.",
+    flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
+  },
+  {
+    name = "wait", arguments = "ID", min = 1, run = wait,
+    summary = "wait for a task to finish",
+    about = "Wait until a task has finished, and fail unless it has succeeded.",
     flags = { PREFIX },
   },
   {
-    name = "retry", arguments = "ID", min = 1, run = retry,
-    summary = "requeue a finished task",
-    about = "Requeue a finished task and reset its retries. Exits with status 6 if it has not finished.",
+    name = "cancel", arguments = "[ID]", max = 1, run = operation("cancel", "canceled"),
+    summary = "cancel queued or running tasks",
+    about = "Cancel one task or all selected ones. Exits with status 6 if the task ID has already finished.",
+    flags = { KIND, STATE, PREFIX },
+  },
+  {
+    name = "retry", arguments = "[ID]", max = 1, run = operation("retry", "queued", "failed"),
+    summary = "requeue finished tasks",
+    about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
+      .. "Exits with status 6 if the task ID has not finished.",
+    flags = { KIND, STATE, PREFIX },
+  },
+  {
+    name = "purge", arguments = "[ID]", max = 1, run = operation("purge", "deleted", "failed"),
+    summary = "delete tasks that are not running",
+    about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
+    flags = { KIND, STATE, PREFIX },
+  },
+  {
+    name = "pause", arguments = "KIND", min = 1, run = switch("pause", "paused"),
+    summary = "stop starting the tasks of a kind",
+    about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
+    flags = { PREFIX },
+  },
+  {
+    name = "resume", arguments = "KIND", min = 1, run = switch("resume", "resumed"),
+    summary = "start the tasks of a kind again",
+    about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
     flags = { PREFIX },
   },
 }

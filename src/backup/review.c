@@ -6,12 +6,13 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-/* A paged "list" query and the function that receives its items. */
+/* A paged query and the function that receives its items. */
 struct listing {
-    const char *machine;
+    const char *machine, *query;
     const char *field;  /* Field of the reply that contains the items. */
     const char *prefix; /* NULL if the query has no prefix argument. */
     void (*visit)(struct bytes item, struct restore_review *out);
+    bool has_all; /* Pass the argument all = true. */
 };
 
 static struct bytes get_string(struct bytes map, const char *key)
@@ -26,7 +27,12 @@ static enum err visit_page(struct machines *machines, const struct listing *list
                            struct buffer *after, struct restore_review *out, struct errmsg *errmsg)
 {
     struct buffer page = {0}, args = {0};
-    write_map(&args, (after->size > 0 ? 1U : 0U) + (listing->prefix != NULL ? 1U : 0U));
+    write_map(&args, (after->size > 0 ? 1U : 0U) + (listing->prefix != NULL ? 1U : 0U) +
+                         (listing->has_all ? 1U : 0U));
+    if (listing->has_all) {
+        write_text(&args, "all");
+        write_bool(&args, true);
+    }
     if (after->size > 0) {
         write_text(&args, "after");
         buffer_add_bytes(&args, buffer_bytes(after));
@@ -35,7 +41,7 @@ static enum err visit_page(struct machines *machines, const struct listing *list
         write_text_field(&args, "prefix", listing->prefix);
     }
     const struct machine_query query = {.machine = bytes_of_string(listing->machine),
-                                        .name = bytes_of_string("list"),
+                                        .name = bytes_of_string(listing->query),
                                         .args = buffer_bytes(&args)};
     enum err err = machines_query(machines, &query, &page, errmsg);
     struct bytes items = view_get(buffer_bytes(&page), listing->field);
@@ -43,7 +49,7 @@ static enum err visit_page(struct machines *machines, const struct listing *list
         listing->visit(view_at(items, i), out);
     }
     buffer_clear(after);
-    if (get_string(buffer_bytes(&page), "next").size > 0) {
+    if (!view_is_nil(view_get(buffer_bytes(&page), "next"))) {
         buffer_add_bytes(after, view_get(buffer_bytes(&page), "next"));
     }
     buffer_close(&page);
@@ -77,7 +83,16 @@ static void visit_user(struct bytes user, struct restore_review *out)
     add_name(&out->users, get_string(user, "name"));
 }
 
-/* The keys and records of cron and tasks are documented in scripts/cron.md and tasks.md. */
+static void visit_kind(struct bytes kind, struct restore_review *out)
+{
+    if (!view_bool(kind, "is_serial")) {
+        out->tasks_count += view_u64(kind, "queued") + view_u64(kind, "running");
+    } else if (!view_bool(kind, "is_removed")) {
+        add_name(&out->jobs, get_string(kind, "kind"));
+    }
+}
+
+/* Until release 0.3, jobs and tasks were keys; see import.lua in scripts/cron and scripts/tasks. */
 static void visit_job(struct bytes item, struct restore_review *out)
 {
     struct bytes job = view_get(item, "value"), name = get_string(job, "name");
@@ -88,8 +103,10 @@ static void visit_job(struct bytes item, struct restore_review *out)
 
 static void visit_task(struct bytes item, struct restore_review *out)
 {
-    struct bytes state = get_string(view_get(item, "value"), "state");
-    if (state.size > 0 && !bytes_is(state, "done") && !bytes_is(state, "failed") &&
+    struct bytes task = view_get(item, "value"), state = get_string(task, "state");
+    bool is_task =
+        state.size > 0 || get_string(task, "kind").size > 0 || !view_is_nil(view_get(task, "argv"));
+    if (is_task && !bytes_is(state, "done") && !bytes_is(state, "failed") &&
         !bytes_is(state, "canceled")) {
         out->tasks_count++;
     }
@@ -102,7 +119,7 @@ static enum err visit_jobs(struct machines *machines, struct bytes prefix,
     struct buffer keys = {0};
     buffer_add_bytes(&keys, prefix);
     buffer_add_format(&keys, "jobs/");
-    const struct listing jobs = {"kv", "items", buffer_text(&keys), visit_job};
+    const struct listing jobs = {"kv", "list", "items", buffer_text(&keys), visit_job, false};
     enum err err = visit_all(machines, &jobs, out, errmsg);
     buffer_close(&keys);
     return err;
@@ -126,11 +143,15 @@ static enum err visit_all_jobs(struct machines *machines, struct restore_review 
 enum err restore_review_build(struct state *state, struct restore_review *out,
                               struct errmsg *errmsg)
 {
-    static const struct listing users = {AUTH_USERS_MACHINE, "users", NULL, visit_user};
-    static const struct listing tasks = {"kv", "items", "tasks", visit_task};
+    static const struct listing users = {AUTH_USERS_MACHINE, "list", "users", NULL,
+                                         visit_user,         false};
+    static const struct listing tasks = {"kv", "list", "items", "tasks", visit_task, false};
+    static const struct listing kinds = {AUTH_JOBS_MACHINE, "summary", "kinds", NULL,
+                                         visit_kind,        true};
     struct machines *machines = machines_new(&(struct machines_options){.state = state}, errmsg);
     enum err err = machines != NULL ? machines_reload(machines, errmsg) : ERR_INVALID;
     err = err == ERR_OK ? visit_all(machines, &users, out, errmsg) : err;
+    err = err == ERR_OK ? visit_all(machines, &kinds, out, errmsg) : err;
     err = err == ERR_OK ? visit_all_jobs(machines, out, errmsg) : err;
     err = err == ERR_OK ? visit_all(machines, &tasks, out, errmsg) : err;
     machines_free(machines);

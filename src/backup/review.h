@@ -12,7 +12,7 @@ struct restore_review {
     /* Comma-separated names of the users whose tokens the restore makes valid again. */
     struct buffer users;
     struct buffer jobs;   /* Comma-separated names of the cron jobs. */
-    uint64_t tasks_count; /* Number of unfinished tasks of the bundled tasks script. */
+    uint64_t tasks_count; /* Number of unfinished tasks in all queues. */
 };
 
 /* Fills in a zeroed review. Errors: INVALID, or any error from machines_query(). */

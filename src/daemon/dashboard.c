@@ -66,6 +66,10 @@ static const struct permitted_read {
     {.method = "job_commands"},
     {"query", "kv", "get"},
     {"query", "kv", "list"},
+    {"query", AUTH_JOBS_MACHINE, "summary"},
+    {"query", AUTH_JOBS_MACHINE, "kinds"},
+    {"query", AUTH_JOBS_MACHINE, "kind"},
+    {"query", AUTH_JOBS_MACHINE, "runs"},
     {"query", AUTH_APPS_MACHINE, "list"},
     {"query", AUTH_APPS_MACHINE, "history"},
 };

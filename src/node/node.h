@@ -30,6 +30,7 @@
 #include "wire/membership.h"
 
 struct coverage;
+struct machines;
 struct node;
 struct problems;
 struct script_host;
@@ -310,6 +311,8 @@ bool node_has_lease(const struct node *n);
 const char *node_name(const struct node *n);
 const struct raft *node_raft(const struct node *n);
 const struct state *node_state(const struct node *n);
+/* For queries by the simulator's invariant checks. */
+struct machines *node_machines(struct node *n);
 raft_index node_last_applied(const struct node *n);
 struct raft_pos node_last_pos(const struct node *n); /* Last log entry. */
 const struct membership *node_members(const struct node *n);

@@ -20,6 +20,7 @@ from ui_command import serve_ui  # noqa: E402
 TIMEOUT = 60
 APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "report", schedule = "@yearly", argv = { "sh", "-c", "echo '<b>no database</b>'; exit 3" } } } } },
+  { script = "bundled:tasks", config = { kinds = { mail = { argv = { "sh", "-c", "exit $TASK_ARGS" } } } } },
   { script = "bundled:worker", config = { workers = { { name = "indexer", argv = { "sleep", "600" } } } } }"""
 SHOP = """local mk = require "moonkeeper"
 mk.singleton("vip", function() end)
@@ -196,10 +197,32 @@ class Dashboard(unittest.TestCase):
 
         self.log_in(users(self.node, "add", "viewer", "--observe"))
         self.visit("work")
-        self.expect("Cron jobs", "Not permitted: .*read cron/jobs/")
+        self.expect("Cron jobs", "Not permitted: .*read cron/")
         self.expect("Singletons", "vip shop running n1")
         self.visit("app", name="shop")
         self.expect("Log", "Not permitted: .*admin")
+
+    def test_tasks(self):
+        self.start(1)
+        self.visit("work")
+        self.expect("Tasks", "mail – 0 0 – 0 0 0 0")
+        for code in "0", "7":
+            self.cli("tasks", "submit", "mail", "--args", code)
+        self.expect("Tasks", "mail exit code 7 0 0 – 0 1 1 0")
+        self.cli("tasks", "pause", "mail")
+        client = rpc(self.node, self.token)
+        self.addCleanup(client.close)
+        for _ in range(27):
+            client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "kind": "mail"}, timeout=TIMEOUT)
+        self.expect("Tasks", r"mail paused by operator exit code 7 27 0 [\d.]+ m?s 0 1 1 0")
+        self.assert_fits_a_phone()
+        self.activate("main a", "27")
+        self.activate("main a", "Next page")
+        self.expect("Tasks", r"Attempt (\w+ mail queued [^a-z]* 0 ){2}Cancel a task")
+        self.visit("tasks", kind="mail", state="failed")
+        self.expect("Tasks", r"(\w+) mail failed n1 .* exit code 7 .* moonkeeper tasks retry \1")
+        self.visit("overview")
+        self.expect("Set by operators", "tasks/mail paused operator")
 
     def test_many_cron_jobs(self):
         self.start(1)
@@ -217,6 +240,8 @@ class Dashboard(unittest.TestCase):
         self.cli("cron", "run", "j1102", "--prefix", "many")
         self.cli("cron", "pause", "j1100", "--prefix", "many")
         self.expect("Cron jobs", r"1 running 1 paused")
+        self.cli("cron", "run", "j1101", "--prefix", "many")  # A removed job is listed only if it has runs.
+        self.cli("cron", "cancel", "j1101", "--prefix", "many")
         deploy(1100)
         self.expect("Removed cron jobs", "j1102 running n1 .* j1101 removed")
         self.expect("Cron jobs", r"1100 in total.* j0001 sh -c 'sleep 600' '<file /.* spread; nodes n1")
@@ -245,7 +270,7 @@ class Dashboard(unittest.TestCase):
         self.addCleanup(client.close)
         odd = {"toString": 1, "state": {"toString": 1}, "last": 7, "counts": "x", "argv": [{}], "output": ["<i>"],
                "succeeded_ms": 1e300, "schedule": {"toString": 1}}
-        records = {"cron/jobs/odd": odd, "cron/jobs/number": 5, "worker/workers/odd": odd, "tasks/task/01": odd}
+        records = {"worker/workers/odd": odd, "tasks/task/01": odd}
         records.update({f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)})
         records.update({f"many/{i:03}": i for i in range(250)})
         records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
@@ -253,8 +278,10 @@ class Dashboard(unittest.TestCase):
             client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value}, timeout=TIMEOUT)
 
         self.visit("work")
-        self.expect("Tasks", "toString")
+        self.expect("Workers", "odd removed .*'{}'")
         self.expect("Locks", re.escape(r"\xff holder"))
+        self.activate("main a", "(none)")
+        self.expect("Tasks", "01 .* failed .* invalid task")
         self.visit("job", name="--endpoints=attacker")
         self.expect("Runs", "moonkeeper cron run -- '--endpoints=attacker'")
         self.visit("key", key="zero\0byte")

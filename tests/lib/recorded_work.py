@@ -8,6 +8,7 @@ import fcntl
 import pathlib
 import time
 
+from msgpack_rpc import RpcError
 from retrying_client import RetryingClient
 
 DIRECTORY = "/srv/work"
@@ -59,15 +60,35 @@ class Work:
         options = {"id": f"{prefix}{time.monotonic_ns()}"}
         return self.call("propose", "kv", "create", {"prefix": prefix, "value": value}, options)["key"].removeprefix(prefix)
 
-    def records(self, prefix):
-        """Returns the values under a prefix by the rest of their keys."""
-        records, position = {}, {}
+    def list_all(self, machine, query, field, **args):
+        """Yields the elements of all pages, or none if the job engine or the queue does not exist yet."""
         while True:
-            page = self.call("query", "kv", "list", {"prefix": prefix, **position})
-            records.update((item["key"].removeprefix(prefix), item["value"]) for item in page["items"])
+            try:
+                page = self.call("query", machine, query, args)
+            except RpcError as error:
+                if error.code == "not_found":
+                    return
+                raise
+            yield from page[field]
             if not page.get("next"):
-                return records
-            position = {"after": page["next"]}
+                return
+            args["after"] = page["next"]
+
+    def keys(self, prefix):
+        return {item["key"].removeprefix(prefix): item["value"] for item in self.list_all("kv", "list", "items", prefix=prefix)}
+
+    # Release 0.3 keeps the records in keys. Those are read first, so that an import in progress hides none.
+
+    def task_records(self):
+        records = self.keys("tasks/task/")
+        return records | {task["id"].zfill(16): task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
+
+    def run_records(self, job):
+        records = self.keys(f"cron/runs/{job}/")
+        for run in self.list_all("mk.jobs", "runs", "runs", queue="cron", kind=job):
+            state = run["state"] if run["state"] in ("queued", "running") else run["outcome"]
+            records[run["slot"]] = {**run, "state": state, "reason": run.get("error", "")}
+        return records
 
     def submit_task(self, kind, **options):
         task = self.create("tasks/task/", {"state": "queued", "kind": kind, **options})
@@ -89,9 +110,9 @@ class Work:
     @contextlib.contextmanager
     def interrupting(self, host):
         """Permits the repetition of the tasks that a host runs during the block."""
-        finished = {task for task, record in self.records("tasks/task/").items() if "ended_ms" in record}
+        finished = {task for task, record in self.task_records().items() if "ended_ms" in record}
         yield
-        self.interruptible.update((task, host.name) for task in self.records("tasks/task/") if task not in finished)
+        self.interruptible.update((task, host.name) for task in self.task_records() if task not in finished)
 
     def attempts(self, event, name=None):
         """Returns the attempts that have recorded "start", "overlap" or "end", in that event's order."""
@@ -101,11 +122,11 @@ class Work:
 
     def is_idle(self, jobs):
         """Returns true if all tasks and all requested runs have finished."""
-        records = [*self.records("tasks/task/").values()]
-        if self.records("cron/requests/"):
+        records = [*self.task_records().values()]
+        if self.keys("cron/requests/"):
             return False
         for job in jobs:
-            records += self.records(f"cron/runs/{job}/").values()
+            records += self.run_records(job).values()
         return all("ended_ms" in record for record in records)
 
     def check_exclusion(self):
@@ -117,10 +138,10 @@ class Work:
 
     def check_tasks(self, kinds):
         """Checks that every task has succeeded, and that only an interruption has repeated one."""
-        records, ends = self.records("tasks/task/"), set(self.attempts("end"))
+        records, ends = self.task_records(), set(self.attempts("end"))
         assert sorted(records) == sorted(self.tasks), f"lost or unknown tasks: {set(records) ^ set(self.tasks)}"
         for task, record in records.items():
-            assert record["state"] == "done" and "failures" not in record, f"task {task}: {record}"
+            assert record["state"] == "done" and not record.get("failures"), f"task {task}: {record}"
             assert Attempt(record["kind"], task, record["attempt"], record["node"]) in ends, f"task {task} did not end"
         for attempt in self.attempts("start"):
             if attempt.name in kinds and attempt.number != records[attempt.id]["attempt"]:
@@ -128,7 +149,7 @@ class Work:
 
     def check_runs(self, job, has_retries):
         """Checks that every run of a job is recorded with its true result. Returns the records by slot."""
-        starts, records = self.attempts("start", job), self.records(f"cron/runs/{job}/")
+        starts, records = self.attempts("start", job), self.run_records(job)
         ends = self.attempts("end", job)
         assert sum("+" in slot for slot in records) == self.requests[job], f"a request for {job} was lost or repeated"
         for attempt in starts:

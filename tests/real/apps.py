@@ -144,7 +144,7 @@ class Apps(unittest.TestCase):
         jobs = self.write("jobs.lua",
                           f'return {{ jobs = {{ {{ name = "j", schedule = "@daily", argv = {{ "true", {secret} }} }} }} }}')
         self.cli("apps", "deploy", "cron", "bundled:cron", "--config", jobs, "--trial", "0")
-        wait_until(lambda: "@daily" in self.cli("kv", "list", "cron/jobs/", "-o", "json").stdout, TIMEOUT, "the job")
+        wait_until(lambda: "@daily" in self.cli("cron", "list", "-o", "json").stdout, TIMEOUT, "the job")
         self.write("app/init.lua", """local mk = require "moonkeeper"
             local function fail()
               -- An earlier failure could roll the deployment back, even with a trial of zero.
@@ -177,8 +177,8 @@ class Apps(unittest.TestCase):
             self.cli("apps", "deploy", name, "bundled:" + name, "--config", path, "--trial", "0")
         self.cli("tasks", "submit", "k")
         self.cli("cron", "run", "j")
-        for name in "cron", "worker", "tasks":
-            wait_until(lambda n=name: "apps logs " + n in self.cli("kv", "list", "", "-o", "json").stdout, TIMEOUT,
+        for name, listing in ("cron", "cron history j"), ("worker", "kv list worker/"), ("tasks", "tasks list"):
+            wait_until(lambda n=name, c=listing: "apps logs " + n in self.cli(*c.split(), "-o", "json").stdout, TIMEOUT,
                        "the error of " + name)
             self.assertIn("swordfish", self.cli("apps", "logs", name).stdout)
         log = b"".join(path.read_bytes() for path in pathlib.Path(self.node.data, "wal").iterdir())

@@ -42,7 +42,7 @@ class Audit(unittest.TestCase):
         wait_until(lambda: message in self.messages(), TIMEOUT, message)
 
     def test_the_node_replaces_the_user_and_time_of_a_record(self):
-        key = "mk.control/cron/forged/"
+        key = "mk.control/worker/forged/"
         self.propose("set", key=key + "set", value=FORGED)
         self.propose("create", prefix=key, value=FORGED)
         self.client.call("propose", "kv", "set", {b"value": {b"user": "other"}, b"key": key.encode() + b"binary"})
@@ -70,25 +70,25 @@ class Audit(unittest.TestCase):
         def logged():
             return [(line["state"], line["action"]) for line in node_log.lines(self.node, "administrative request")
                     if line.get("subject") == key]
-        key = "mk.control/cron/logged"
+        key = "mk.control/worker/logged"
         self.propose("set", key=key, value={"state": "paused", "action": "paused\nit"})
         self.propose("set", key=key, value={"action": "resumed it"})
         wait_until(lambda: len(logged()) == 2, TIMEOUT, "the log")
         self.assertEqual(logged(), [("paused", "paused?it"), ("", "resumed it")])
 
     def test_a_user_cannot_displace_the_records_of_another(self):
-        self.cli(self.boss, "kv", "put", "mk.control/cron/kept", "1")
-        self.expect_event("boss requested kv set mk.control/cron/kept")
+        self.cli(self.boss, "kv", "put", "mk.control/worker/kept", "1")
+        self.expect_event("boss requested kv set mk.control/worker/kept")
         for batch in range(10):
-            keys = [f"mk.control/cron/{batch}/{i}".ljust(150, "x") for i in range(60)]
+            keys = [f"mk.control/worker/{batch}/{i}".ljust(150, "x") for i in range(60)]
             for sent in [self.client.send("propose", "kv", "delete", {"key": key}) for key in keys]:
                 self.client.wait(sent, TIMEOUT)
             self.expect_event("oncall requested kv delete " + keys[-1])
-        self.assertNotIn("mk.control/cron/0/0", str(self.messages()))
-        self.assertIn("boss requested kv set mk.control/cron/kept", self.messages())
+        self.assertNotIn("mk.control/worker/0/0", str(self.messages()))
+        self.assertIn("boss requested kv set mk.control/worker/kept", self.messages())
 
     def test_a_long_key_cannot_hide_another_from_the_record(self):
-        ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("cron/" + "a" * 300, "node/n9/drain")]
+        ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("worker/" + "a" * 300, "node/n9/drain")]
         self.assertRaisesRegex(RpcError, "cannot audit", self.propose, "txn", ops=ops)
         self.propose("txn", ops=ops[:1])
 
@@ -109,15 +109,23 @@ class Audit(unittest.TestCase):
                                for line in node_log.lines(self.node, "administrative request")), TIMEOUT, "the log")
 
     def test_an_operator_controls_work_but_cannot_add_any(self):
-        for key in ("cron/jobs/yearly", "tasks/node/n1"):
-            wait_until(lambda: "value" in self.client.call("query", "kv", "get", {"key": key}), TIMEOUT, key)
+        for queue in "cron", "tasks":
+            wait_until(lambda: moonkeeper("query", "mk.jobs", "kinds", f'{{"queue": "{queue}"}}',
+                                          env={"MOONKEEPER_TOKEN": self.oncall}).returncode == 0, TIMEOUT, queue)
         wait_until(lambda: re.search("web +running", self.cli(self.oncall, "workers", "list")), TIMEOUT, "the worker")
         task = self.cli(self.boss, "tasks", "submit", "--", "sleep", "600").strip()
         for command in ("cron pause yearly", "cron resume yearly", "workers restart web", "singletons list",
                         "workers stop web", f"tasks cancel {task}"):
             self.cli(self.oncall, *command.split())
         wait_until(lambda: "canceled" in self.cli(self.oncall, "tasks", "list"), TIMEOUT, "the task to end")
-        self.expect_event(f"oncall canceled the task {task}")
+        self.expect_event(f"oncall canceled the run {task} in the queue tasks")
+        self.expect_event("oncall paused yearly in the queue cron")
+        moonkeeper("cron", "run", "yearly", env={"MOONKEEPER_DATA_DIR": self.node.data, "SUDO_USER": "ann"})
+        self.expect_event("ann (local) requested a run of yearly in the queue cron")
+        kinds = {event["kind"] for event in self.client.call("events")["events"]
+                 if event.get("subject") == "cron/yearly"}
+        self.assertEqual(kinds, {"operator_command", "run_requested"})
+        self.assertNotRegex(str(self.messages()), "requested mk.jobs|boss requested a run")
         self.assertIn("too few voters", self.cli(self.oncall, "drain", "n1", "--deadline", "0", code=1))
         self.cli(self.oncall, "undrain", "n1")
         for command in ("tasks submit -- id", f"tasks retry {task}", "labels add n1 ssd", "cron run yearly"):
@@ -130,10 +138,10 @@ class Audit(unittest.TestCase):
         self.assertRegex(self.cli(self.boss, "users", "limit", "oncall"), "oncall +0 +5000")
 
     def test_status_suggests_no_command_that_an_operator_has_planted(self):
-        for i, undo in enumerate(("tasks submit planted", "undrain n1;planted", "cron resume a --prefix b")):
-            self.propose("set", key=f"mk.control/cron/undo/{i}", value={"state": "paused", "undo": undo})
+        for i, undo in enumerate(("tasks submit planted", "undrain n1;planted", "workers start a --prefix b")):
+            self.propose("set", key=f"mk.control/worker/undo/{i}", value={"state": "paused", "undo": undo})
         output = self.cli(self.boss, "status")
-        self.assertIn("moonkeeper cron resume a --prefix b", output)
+        self.assertIn("moonkeeper workers start a --prefix b", output)
         self.assertNotIn("planted", output)
 
 

@@ -317,22 +317,27 @@ class Restore(unittest.TestCase):
             jobs = ", ".join(f'{{ name = "{name}", schedule = "@yearly", argv = {{ "true" }} }}' for name in names)
             return f'{{ name = "{prefix}", script = "bundled:cron", config = {{ prefix = "{prefix}", jobs = {{ {jobs} }} }} }},'
 
-        def deploy(apps, key, field):
+        def deploy(apps, prefix, text):
             self.cluster.set_apps(apps)
             self.run_ok("reload", "--all", "-e", self.at(self.leader))
-            wait_until(lambda: field in moonkeeper("kv", "get", key, "-e", self.at(self.leader)).stdout, 20, key)
+            wait_until(lambda: text in moonkeeper("cron", "list", "--prefix", prefix, "-e", self.at(self.leader)).stdout, 20, text)
 
-        deploy(cron("cron", "invoices", "retired"), "cron/jobs/retired", "schedule")
-        deploy(cron("cron", "invoices"), "cron/jobs/retired", "removed")
-        deploy(cron("cron", "invoices") + cron("billing", "reminders"), "billing/jobs/reminders", "schedule")
-        for i in range(150):  # more than one page
-            self.put(f"tasks/task/{i}", {"kind": "mail", "state": ("queued", "running", "done")[i % 3]})
+        deploy(cron("cron", "invoices", "retired"), "cron", "retired")
+        self.run_ok("cron", "run", "retired", "--wait", "-e", self.at(self.leader))
+        kinds = ", ".join(f'k{i} = {{ argv = {{ "true" }} }}' for i in range(100))  # more than one page
+        apps = cron("cron", "invoices") + f'{{ script = "bundled:tasks", config = {{ kinds = {{ {kinds} }} }} }},'
+        deploy(apps, "cron", "removed")
+        deploy(apps + cron("dunning", "reminders"), "dunning", "reminders")
+        wait_until(lambda: moonkeeper("tasks", "submit", "k99", "--wait", "-e", self.at(self.leader)).returncode == 0, 20, "a task")
+        self.run_ok("tasks", "submit", "k99", "--delay", "1h", "-e", self.at(self.leader))
+        for i in range(150):  # No app imports these keys.
+            self.put(f"tasks2/task/{i}", {"kind": "mail", "state": ("queued", "running", "done")[i % 3]})
         self.run_ok("backup", self.file, "-e", self.at(self.leader))
         self.lose(self.cluster.nodes)
         self.bootstrap_from(self.cluster.nodes[0])
         output = self.run_ok("restore", self.file, "-c", self.leader.config)
         self.assertIn("cron jobs that may repeat runs made after the backup: invoices, reminders\n", output)
-        self.assertIn("unfinished tasks that may run again: 100\n", output)
+        self.assertIn("unfinished tasks that may run again: 101\n", output)
         self.assertIn("moonkeeper certificates", output)
 
     def test_recover_from_last_survivor(self):

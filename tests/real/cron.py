@@ -30,12 +30,12 @@ def is_alive(pid):
 
 
 class Cron(unittest.TestCase):
-    def start(self, jobs, **options):
+    def start(self, jobs, other_apps="", **options):
         self.cluster = Cluster(BINARY, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         self.out = os.path.join(self.cluster.directory, "out")
         listed = ", ".join(jobs(self.out))
-        self.cluster.set_apps(f'{{ script = "bundled:cron", config = {{ jobs = {{ {listed} }} }} }}')
+        self.cluster.set_apps(f'{{ script = "bundled:cron", config = {{ jobs = {{ {listed} }} }} }}, {other_apps}')
         self.cluster.__enter__()
         return self.cluster.wait_settled()
 
@@ -44,8 +44,16 @@ class Cron(unittest.TestCase):
 
     def listed(self, node, name):
         """Returns the job's replicated state, or None if it is not registered yet."""
-        done = moonkeeper("kv", "get", f"cron/jobs/{name}", "-o", "json", "-e", f"127.0.0.1:{node.client}")
-        return json.loads(done.stdout)["value"] if done.returncode == 0 else None
+        jobs = json.loads(self.cron(node, "list", "-o", "json").stdout or "[]")
+        return next((job for job in jobs if job["name"] == name and "considered_ms" in job), None)
+
+    def define(self, node, name, **cursor):
+        """Adds a job to the queue "other", which has no scheduler."""
+        limits = {"history": 1, "history_bytes": 1, "failed_history": 1, "failed_history_bytes": 1}
+        for command, args in (("define", {"limits": limits, "kinds": {name: {"policy": {"overlap": "skip"}}}}),
+                              ("advance", {"kind": name, "version": 0, "cursor": cursor})):
+            done = moonkeeper("propose", "mk.jobs", command, json.dumps({"queue": "other", **args}), "-e", node.address())
+            self.assertEqual(done.returncode, 0, done.stderr)
 
     def history(self, node, name):
         done = self.cron(node, "history", name, "-o", "json")
@@ -55,15 +63,21 @@ class Cron(unittest.TestCase):
         return [line.split() for line in complete_lines(self.out)]
 
     def test_interrupted_run_is_retried_only_if_configured(self):
-        old = self.start(lambda out: [job("once", out), job("again", out, "retries = 1")])
+        old = self.start(lambda out: [job("once", out, "labels = { 'a' }"), job("again", out, "labels = { 'a' }, retries = 1")])
+
+        def label(node):
+            done = moonkeeper("labels", "add", node.name, "a", "-e", old.address())
+            self.assertEqual(done.returncode, 0, done.stderr)
+        label(old)
         wait_until(lambda: self.listed(old, "again") and self.listed(old, "once"), 10, "the jobs")
         for name in ("once", "again"):
             done = self.cron(old, "run", name)
             self.assertEqual(done.returncode, 0, done.stderr)
         first = wait_until(lambda: len(self.starts()) == 2 and self.starts(), 10, "two runs")
         self.assertTrue(all(is_alive(pid) for _, _, pid in first))
-        old.kill()
         others = [x for x in self.cluster.nodes if x is not old]
+        label(others[0])
+        old.kill()
         new = self.cluster.wait_leader(among=others)
         again = wait_until(lambda: [x for x in self.starts() if x[:2] == ["again", "2"]], 10, "a retry")
         self.assertFalse(any(is_alive(pid) for _, _, pid in first))
@@ -96,7 +110,7 @@ class Cron(unittest.TestCase):
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
 
     def test_records_can_be_read_without_a_quorum(self):
-        node = self.start(lambda out: [job("nightly", out)], n=2, election_ms=SHORT_ELECTION_MS)
+        node = self.start(lambda out: [job("nightly", out)], '{ script = "bundled:tasks" }', n=2, election_ms=SHORT_ELECTION_MS)
         wait_until(lambda: self.listed(node, "nightly"), 20, "the job")
         wait_until(lambda: self.cron(node, "run", "nightly").returncode == 0, 20, "the request")
         wait_until(lambda: self.history(node, "nightly"), 20, "the run")
@@ -104,6 +118,7 @@ class Cron(unittest.TestCase):
         for i in range(1, 6):  # The listing has more than one page.
             put = ("kv", "put", f"tasks/task/{i:016x}", task, "--json", "-e", node.address())
             wait_until(lambda: moonkeeper(*put).returncode == 0, 20, "the task")
+        wait_until(lambda: moonkeeper("tasks", "show", "5", "-e", node.address()).returncode == 0, 20, "the import")
         next(x for x in self.cluster.nodes if x is not node).kill(guardian=True)
         wait_until(lambda: "no_quorum" in str(node.status()), 20, "the loss of quorum")
 
@@ -117,13 +132,15 @@ class Cron(unittest.TestCase):
 
     def test_missed_run_is_logged(self):
         node = self.start(lambda out: [job("nightly", out, "missed = 'skip'")], n=1)
-        state = wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
-        state["considered_ms"] -= 366 * 24 * 3600 * 1000  # Simulate a year of downtime.
-        done = moonkeeper("kv", "put", "cron/jobs/nightly", json.dumps(state), "--json", "-e",
-                          f"127.0.0.1:{node.client}")
+        wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
+        args = {"queue": "cron", "kind": "nightly"}
+        kind = json.loads(moonkeeper("query", "mk.jobs", "kind", json.dumps(args), "-o", "json", "-e", node.address()).stdout)["kind"]
+        # Simulate a year of downtime.
+        cursor = {**kind["cursor"], "considered_ms": kind["cursor"]["considered_ms"] - 366 * 24 * 3600 * 1000}
+        del cursor["deployed"]
+        done = moonkeeper("propose", "mk.jobs", "advance", "-e", node.address(),
+                          json.dumps({**args, "version": kind["cursor_version"], "cursor": cursor}))
         self.assertEqual(done.returncode, 0, done.stderr)
-        node.kill()
-        node.start()
         wait_until(lambda: self.history(node, "nightly"), 10, "the slot")
 
         def log():
@@ -135,21 +152,19 @@ class Cron(unittest.TestCase):
     def test_unknown_time_zone_does_not_hide_other_jobs(self):
         node = self.start(lambda out: [job("nightly", out)], n=1)
         wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
-        lost = '{"schedule":"@daily","tz":"Lost/Island","considered_ms":1,"counts":{}}'
-        done = moonkeeper("kv", "put", "cron/jobs/lost", lost, "--json", "-e", f"127.0.0.1:{node.client}")
-        self.assertEqual(done.returncode, 0, done.stderr)
-        done = self.cron(node, "list")
+        self.define(node, "lost", schedule="@daily", tz="Lost/Island", considered_ms=1)
+        self.define(node, "nightly", schedule="@yearly", tz="UTC")
+        done = self.cron(node, "list", "--prefix", "other")
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertRegex(done.stdout, r"lost +@daily +Lost/Island +waiting +- +-")
         self.assertRegex(done.stdout, r"nightly +@yearly +UTC +waiting +\d+-01-01 00:00")
         self.assertIn("job lost: time zone 'Lost/Island'", done.stderr)
-        self.assertEqual(self.cron(node, "run", "nightly").returncode, 0)
-        names = [value.get("name") for value in json.loads(self.cron(node, "list", "-o", "json").stdout)]
-        self.assertEqual(names, [None, "nightly"])
+        self.assertEqual(self.cron(node, "run", "nightly", "--prefix", "other").returncode, 0)
+        names = [value["name"] for value in json.loads(self.cron(node, "list", "--prefix", "other", "-o", "json").stdout)]
+        self.assertEqual(names, ["lost", "nightly"])
         self.assertNotIn("is overdue", done.stderr)
-        moonkeeper("kv", "put", "cron/jobs/orphan", lost.replace("Lost/Island", "UTC"), "--json", "-e",
-                   f"127.0.0.1:{node.client}")
-        self.assertIn("orphan is overdue", self.cron(node, "list").stderr)
+        self.define(node, "orphan", schedule="@daily", tz="UTC", considered_ms=1)
+        self.assertIn("orphan is overdue", self.cron(node, "list", "--prefix", "other").stderr)
 
     def test_a_configuration_is_simulated_without_a_cluster(self):
         root = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")

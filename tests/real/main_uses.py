@@ -142,15 +142,13 @@ class BundledScripts(DeploymentTest):
     def test_cron_run_is_retried_on_another_node_after_a_crash(self):
         self.deploy("cron", "{ jobs = { { name = 'a', schedule = '@yearly', retries = 1, retry_ms = 0, ARGV } } }",
                     then="exec sleep 600")
-        wait_until(lambda: self.cli("kv", "list", "cron/jobs/", "-o", "simple"), TIMEOUT, "the job to be stored")
         self.cli("cron", "run", "a")
-        self.assertEqual(self.wait_starts(1), [self.leader.name])
-        self.leader.kill()
-        self.assertIn(self.wait_starts(2)[1], [node.name for node in self.followers])
+        [first] = [node for node in (self.leader, *self.followers) if [node.name] == self.wait_starts(1)]
+        first.kill()
+        self.assertNotEqual(self.wait_starts(2)[1], first.name)
 
     def test_task_runs_once_and_reports_its_node(self):
         self.deploy("tasks", "{ kinds = { a = { ARGV } } }", then="true")
-        wait_until(lambda: self.cli("kv", "list", "tasks/node/", "-o", "simple"), TIMEOUT, "a node to register")
         task = self.cli("tasks", "submit", "a").strip()
 
         def show():

@@ -76,7 +76,7 @@ class Maintenance(unittest.TestCase):
     def test_the_upgrade_procedure_interrupts_nothing(self):
         self.moonkeeper("cron", "run", "long")
         poll(lambda: self.count()["cron start"] and self.count()["worker start"], "the programs to start")
-        job = json.loads(self.moonkeeper("kv", "get", "cron/jobs/long", "-o", "json"))["value"]
+        job = json.loads(self.moonkeeper("cron", "list", "-o", "json"))[0]
         order = sorted(self.hosts.nodes, key=lambda host: host.name != job["running"]["node"])
         with ArpProber(self.hosts, [ADDRESS]) as arp:
             wait_until(lambda: arp.responders(ADDRESS), SECONDS, "the address to be assigned")

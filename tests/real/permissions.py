@@ -578,6 +578,15 @@ class LocalUsers(unittest.TestCase):
         connection.request("PUT", f"/kv/{key}", "x")
         return {200: 0, 403: 1}.get(connection.getresponse().status, 2)
 
+    def test_other_local_users_cannot_submit_tasks(self):
+        app = '{ script = "bundled:tasks", config = { kinds = { a = { argv = { "true" } } } } }'
+        with Cluster(BINARY, n=1, apps=app) as cluster:
+            def post(body):
+                return cluster.nodes[0].http_request("POST", "/queues/tasks", body)[0]
+            for body in '{"kind": "a"}', '{"argv": ["true"]}':
+                wait_until(lambda body=body: post(body) == 201, 20, "a submission by root")
+                self.assertEqual(as_nobody(lambda body=body: int(post(body) == 403)), 1)
+
     def test_other_local_users_cannot_run_programs(self):
         with Cluster(BINARY, n=1) as cluster:
             self.node = cluster.wait_leader()

@@ -6,6 +6,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import node_log  # noqa: E402
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
@@ -29,7 +30,7 @@ class Quota(unittest.TestCase):
         self.cluster.set_apps(CRON)
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()
-        wait_until(lambda: "jobs/jobs/j" in self.cli("kv", "list", "jobs/"), 20, "cron to start")
+        wait_until(lambda: node_log.lines(self.node, "cron: scheduler started"), 20, "cron to start")
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests the `moonkeeper tasks` subcommands: validation, listing, retry and cancellation."""
+"""Tests the `moonkeeper tasks` subcommands and the HTTP endpoint of the queue."""
 import json
 import os
 import sys
@@ -8,46 +8,25 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from secured import request, secured_cluster, users  # noqa: E402
 
 FIRST, LISTED = 0xf0000000, 700  # more than one page of unused IDs
 
-# Keeps modifying every running task to provoke version conflicts. The pause grows with the time that
-# a write takes, because no retry can succeed if the next write is always queued before it.
-UPDATER = """
-local mk = require "moonkeeper"
-mk.task.spawn(function()
-  while true do
-    local write_ms = 0
-    for _, item in ipairs(mk.kv.list("tasks/task/") or {}) do
-      if item.value.state == "running" and not item.value.cancel then
-        local start_ms = mk.time.now_ms()
-        item.value.noise = (item.value.noise or 0) + 1
-        mk.kv.set(item.key, item.value, { if_version = item.version })
-        write_ms = mk.time.now_ms() - start_ms
-      end
-    end
-    mk.task.sleep(2 + 2 * write_ms)
-  end
-end)
-"""
+
+def wait_for_kind(node, kind):
+    query = ("query", "mk.jobs", "kind", json.dumps({"queue": "tasks", "kind": kind}))
+    wait_until(lambda: moonkeeper(*query, env={"MOONKEEPER_DATA_DIR": node.data}).returncode == 0, 20, "the kind")
 
 
 class Tasks(unittest.TestCase):
-    def start(self, more="", **options):
+    def start(self, **options):
         self.cluster = Cluster(BINARY, n=1, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        script = os.path.join(self.cluster.directory, "updater.lua")
-        with open(script, "w") as f:
-            f.write(UPDATER)
         self.cluster.set_apps("{ script = 'bundled:tasks', config = { nodes = { n1 = { labels = { 'gpu' } } }, "
-                              "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } } } } }, "
-                              + more.format(script=script))
+                              "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } } } } }")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
-        wait_until(lambda: json.loads(self.kv("list", "tasks/node/", "-o", "json").stdout)["items"], 10, "the node to register")
-
-    def kv(self, subcommand, *args):
-        return moonkeeper("kv", subcommand, "-e", f"127.0.0.1:{self.node.client}", *args)
+        wait_for_kind(self.node, "nap")
 
     def tasks(self, subcommand, *args):
         return moonkeeper("tasks", subcommand, "-e", f"127.0.0.1:{self.node.client}", *args)
@@ -67,6 +46,20 @@ class Tasks(unittest.TestCase):
             done = self.tasks("submit", *args)
             self.assertEqual(done.returncode, 1)
             self.assertIn(message, done.stderr)
+
+    def test_status_reports_tasks_whose_app_was_removed(self):
+        def cli(*args):
+            return moonkeeper(*args, env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout
+
+        with Cluster(BINARY, n=1) as cluster:
+            self.node, warning = cluster.wait_leader(), 'the queue "tasks" has waiting work'
+            cli("apps", "deploy", "tasks", "bundled:tasks", "--trial", "0")
+            wait_for_kind(self.node, "(none)")
+            tasks = [self.submit("--", "sleep", "600") for _ in range(5)]  # one more than the slots
+            wait_until(lambda: self.state(tasks[0]) == "running", 10, "a task to start")
+            self.assertNotIn(warning, cli("status"))
+            cli("apps", "remove", "tasks")
+            wait_until(lambda: warning in cli("status"), 10, "the warning")
 
     def test_list_shows_the_failure_reason(self):
         self.start()
@@ -88,7 +81,7 @@ class Tasks(unittest.TestCase):
         for attempt in (1, 2):
             wait_until(lambda: self.show(task).get("state") == "failed", 20, "the task to fail")
             self.assertEqual(self.show(task)["attempt"], attempt)
-            self.assertIn("n1 crashed while running the task", self.tasks("list").stdout)
+            self.assertIn("the outcome is unknown: n1 crashed", self.tasks("list").stdout)
             write_pid()
             if attempt == 1:
                 done = self.tasks("retry", task)
@@ -96,7 +89,7 @@ class Tasks(unittest.TestCase):
         nap = self.submit("nap")
         done = self.tasks("retry", nap)
         self.assertEqual(done.returncode, 6)
-        self.assertRegex(done.stderr, f"task {nap} is already (queued|assigned|running)")
+        self.assertRegex(done.stderr, f"cannot retry {nap}: its state is (queued|running)")
 
     def show(self, task):
         done = self.tasks("show", task, "-o", "json")
@@ -111,18 +104,45 @@ class Tasks(unittest.TestCase):
                               json.dumps({"ops": ops[i:i + 100]}))
             self.assertEqual(done.returncode, 0, done.stderr)
         self.submit("nap")
+        wait_until(lambda: self.show(f"{FIRST + LISTED - 1:x}"), 20, "the import")
         listed = json.loads(self.tasks("list", "-o", "json", "--state", "done").stdout)
         self.assertEqual([task["id"] for task in listed], [f"{FIRST + i:x}" for i in range(LISTED)])
         self.assertEqual({task["kind"] for task in listed}, {"nap"})
 
-    def test_cancel_despite_concurrent_updates(self):
-        self.start("{{ name = 'updater', script = '{script}' }}")
-        for task in [self.submit("--label", "gpu", "nap") for _ in range(10)]:
+    def test_cancel_stops_running_tasks(self):
+        self.start()
+        for task in [self.submit("--label", "gpu", "nap") for _ in range(3)]:
             wait_until(lambda: self.state(task) == "running", 10, "the task to start")
             done = self.tasks("cancel", task)
             self.assertEqual(done.returncode, 0, done.stderr)
             wait_until(lambda: self.state(task) == "canceled", 10, "the task to finish")
             self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
+
+    def test_http_client_is_confined_to_its_kind(self):
+        app = """{ script = "bundled:tasks", config = { kinds = {
+            mail = { argv = { "printenv", "TASK_ARGS" } }, other = { argv = { "true" } } } } }"""
+        node = self.enterContext(secured_cluster(apps=app, n=1)).nodes[0]
+        wait_for_kind(node, "mail")
+        mailer, other = (users(node, "add", kind, "--submit", kind) for kind in ("mail", "other"))
+
+        def send(token, path="", **task):
+            status, body = request(node, "POST" if task else "GET", "/queues/tasks" + path,
+                                   json.dumps(task) if task else None, token)
+            return status, json.loads(body)
+        status, task = send(mailer, "?wait_ms=15000", kind="mail", args={"order": 17}, key="17")
+        self.assertEqual((status, task["state"], task["output"]), (201, "done", '{"order":17}\n'))
+        path = "/" + task["id"]
+        self.assertEqual(send(mailer, path), (200, task))
+        self.assertEqual(send(mailer, kind="mail", key="17"), (200, {"id": task["id"], "state": "done"}))
+        for token in None, "wrong":
+            self.assertEqual((send(token, kind="mail")[0], send(token, path)[0]), (401, 401))
+        for fields in {"argv": ["id"]}, {"nodes": ["n1"]}, {"retries": 9}, {"kind": "other"}, {"kind": "(none)"}:
+            self.assertEqual(send(mailer, **{"kind": "mail", **fields})[0], 403, fields)
+        for fields in {"user": "root"}, {"queue": "cron"}, {"delay_ms": "soon"}:
+            self.assertEqual(send(mailer, kind="mail", **fields)[0], 400, fields)
+        for query in "", "?wait_ms=15000":
+            self.assertEqual(send(other, path + query)[0], 403)
+            self.assertEqual(send(mailer, "/ffffff" + query)[0], 404)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
 # Each file is a backup of the cluster that Upgrade.setUp() creates, written by a release that is no longer built.
+# It also has a cron job with one run, a finished task, and a queued task that only the node n4 can run.
 BACKUPS = pathlib.Path(__file__).resolve().with_name("backups")
 
 COUNTER = """
@@ -79,38 +80,51 @@ class Jobs:
         self.deploy("tasks", "slots = 2, history = 10000, kinds = { work = { argv = { 'sh', '-c', "
                              f"'echo $TASK_ID $TASK_ATTEMPT >> {self.task_starts}; sleep $TASK_ARGS' }} }} }}")
         self.deploy("cron", "jobs = { { name = 'job', schedule = '@yearly', argv = { 'sh', '-c', "
-                            f"'echo run >> {self.cron_starts}' }} }} }}")
+                            f"'echo run >> {self.cron_starts}' }}, overlap = 'queue' }}, "
+                            "{ name = 'paused', schedule = '@yearly', argv = { 'true' } } }")
+        wait_until(lambda: "paused" in cli("cron", "list", "-o", "json"), TIMEOUT, "the jobs")
+        cli("cron", "pause", "paused")
 
     def deploy(self, script, config):
         path = pathlib.Path(self.hosts.directory, script + ".lua")
         path.write_text(f"return {{ {config} }}")
         self.cli("apps", "deploy", script, "bundled:" + script, "--config", str(path), "--trial", "0")
 
-    def submit(self, count, seconds):
+    def submit(self, count, seconds, **options):
         for _ in range(count):
-            task = {"prefix": "tasks/task/", "value": {"state": "queued", "kind": "work", "args": seconds}}
+            task = {"prefix": "tasks/task/", "value": {"state": "queued", "kind": "work", "args": seconds, **options}}
             self.tasks.append(self.client.call("propose", "kv", "create", task, {"id": f"t{len(self.tasks)}"})["key"])
+
+    def request_run(self):
+        self.client.call("propose", "kv", "create", {"prefix": "cron/requests/job/", "value": True}, {"id": f"r{self.runs}"})
+        self.runs += 1
+
+    def old_keys(self):
+        return [item for prefix in ("tasks/task/", "cron/", "mk.control/cron")
+                for item in json.loads(self.cli("kv", "list", prefix, "-o", "json"))["items"]]
 
     def records(self):
         return json.loads(self.cli("tasks", "list", "-o", "json"))
 
-    def wait_for_tasks(self):
-        wait_until(lambda: all("ended_ms" in task for task in self.records()), TIMEOUT, "the tasks to finish")
-
     def history(self):
         return [run["state"] for run in json.loads(self.cli("cron", "history", "job", "-o", "json"))]
 
-    def run_under(self, leader):
-        """Changes the leader while tasks are queued and running, and waits for those and for a cron run."""
-        self.submit(20, 0.01)
-        self.cli("transfer", leader.name)
-        self.cli("cron", "run", "job")
-        self.runs += 1
-        wait_until(lambda: self.history() == ["ok"] * self.runs, TIMEOUT, "the cron run")
-        self.wait_for_tasks()
+    def wait(self):
+        wait_until(lambda: self.history() == ["ok"] * self.runs, TIMEOUT, "the cron runs")
+        wait_until(lambda: all("ended_ms" in task for task in self.records()), TIMEOUT, "the tasks to finish")
+
+    def add_work(self):
+        self.submit(6, 0.01)
+        self.request_run()
 
     def verify(self, test):
-        """Checks that every task and run has started once and succeeded."""
+        """Checks after an upgrade that every task and run has started once and succeeded."""
+        self.hosts.binary = BINARY
+        wait_until(lambda: not self.old_keys(), TIMEOUT, "the import")
+        self.wait()
+        jobs = json.loads(self.cli("cron", "list", "-o", "json"))
+        test.assertEqual([(job["name"], "paused_by" in job, job["counts"].get("ok", 0)) for job in jobs],
+                         [("job", False, self.runs), ("paused", True, 0)])
         test.assertEqual([(task["state"], task.get("failures")) for task in self.records()], [("done", None)] * len(self.tasks))
         starts = self.task_starts.read_text().splitlines()
         test.assertCountEqual(["tasks/task/" + line.split()[0] for line in starts], self.tasks)
@@ -142,19 +156,28 @@ class ShopTest(unittest.TestCase):
     def assert_restores(self, backup, host):
         self.first = host
         self.cli("init", "--address", host.host, "--name", host.name)
-        self.cli("restore", backup)
+        review = self.cli("restore", backup)
         host.start()
         wait_until(lambda: host.moonkeeper("kv", "get", "in_log").returncode == 0, TIMEOUT, "the restored node")
         self.assert_data_is_intact_and_work_runs()
         self.assertIn("reader", self.cli("users", "list"))
         self.assert_cluster_version(current_cluster_version())
+        return review
 
 
 class OldBackups(ShopTest):
     def test_backup_from_0_2_0_can_be_restored(self):
         hosts = Hosts(BINARY)
         self.addCleanup(lambda: hosts.__exit__(*failure(self)))
-        self.assert_restores(str(BACKUPS / "0.2.0.backup"), hosts.nodes[0])
+        review = self.assert_restores(str(BACKUPS / "0.2.0.backup"), hosts.add())
+        self.assertRegex(review, r"(?s)the backup: job\n.*may run again: 1\n")
+
+        def read(*command):
+            return json.loads(self.first.moonkeeper(*command, "-o", "json").stdout or "[]")
+        wait_until(lambda: [(task["state"], task["attempt"], task.get("node") == "n4") for task in read("tasks", "list")]
+                   == [("done", 1, False), ("done", 1, True)], TIMEOUT, "the imported tasks")
+        wait_until(lambda: any(run["state"] == "ok" for run in read("cron", "history", "job")), TIMEOUT, "the imported run")
+        self.assertEqual([(job["schedule"], job["counts"]["ok"]) for job in read("cron", "list")], [("@yearly", 1)])
 
 
 @suite("long")
@@ -209,20 +232,57 @@ class Upgrade(ShopTest):
         self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)
         self.assertLess(writer.longest, 4, "a write waited for an election timeout")
 
-    def test_jobs_are_neither_lost_nor_repeated_with_a_leader_of_either_release(self):
-        jobs, nodes = Jobs(self.hosts, self.cli), self.hosts.nodes
+    def start_jobs(self):
+        jobs = Jobs(self.hosts, self.cli)
         self.addCleanup(jobs.client.close)
-        jobs.run_under(nodes[1])
-        for host in nodes:
-            jobs.submit(12, 0.3)
-            self.cli("drain", host.name)
-            self.assertEqual(host.stop(), 0)
-            host.start(binary=BINARY)
-            self.hosts.wait_settled(TIMEOUT)
-            self.cli("undrain", host.name)
-            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
-            for leader in nodes[0], nodes[-1]:
-                jobs.run_under(leader)
+        jobs.add_work()
+        jobs.wait()
+        return jobs
+
+    def install(self, host, binary, drain=True):
+        if drain:
+            self.cli("drain", host.name, "--deadline", "50s")
+        self.assertEqual(host.stop(), 0)
+        host.start(binary=binary)
+        self.hosts.wait_settled(TIMEOUT)
+        self.cli("undrain", host.name)
+
+    def test_jobs_wait_for_the_last_node_and_are_neither_lost_nor_repeated(self):
+        jobs, (first, second, last) = self.start_jobs(), self.hosts.nodes
+        jobs.submit(12, 0.3)
+        self.install(first, BINARY)
+        jobs.add_work()  # The old nodes keep working while one of them leads.
+        self.cli("transfer", last.name)
+        jobs.wait()
+
+        self.cli("transfer", first.name)
+        jobs.add_work()
+        jobs.tasks.append(json.loads(checked(first.run([BINARY, "tasks", "submit", "work", "--args", "0", "-o", "json"])))["key"])
+        before = jobs.old_keys(), jobs.task_starts.read_text(), jobs.cron_starts.read_text()
+        wait_until(lambda: f"Upgrade or remove {second.name}, {last.name}" in first.moonkeeper("status").stdout,
+                   TIMEOUT, "the explanation")
+        self.assertIn("until all members run release 0.4", first.run([BINARY, "cron", "list"]).stderr)
+        self.assert_data_is_intact_and_work_runs()
+        self.assertEqual((jobs.old_keys(), jobs.task_starts.read_text(), jobs.cron_starts.read_text()), before)
+
+        self.install(first, self.released)
+        self.cli("transfer", first.name)
+        jobs.wait()
+        for host in first, second, last:
+            self.install(host, BINARY)
+        jobs.add_work()
+        jobs.verify(self)
+
+    def test_last_node_can_be_upgraded_with_queued_work(self):
+        jobs, (first, second, last) = self.start_jobs(), self.hosts.nodes
+        self.install(first, BINARY)
+        self.cli("transfer", first.name)
+        jobs.add_work()
+        self.install(second, BINARY)
+        # The guide says to continue when this is the only reason to wait.
+        only_reason = "after 3s:\n  no other node is eligible for 6 tasks in the queue\n  try:"
+        wait_until(lambda: only_reason in last.moonkeeper("drain", last.name, "--deadline", "3s").stderr, TIMEOUT, "the drain")
+        self.install(last, BINARY, drain=False)
         jobs.verify(self)
 
     def test_both_releases_apply_the_same_limit_to_transactions(self):
@@ -242,12 +302,15 @@ class Upgrade(ShopTest):
             self.assertIn("instruction limit", result.stderr, host.name)
 
     def test_backup_from_release_can_be_restored(self):
-        backup = os.path.join(self.hosts.directory, "cluster.backup")
+        jobs, backup = self.start_jobs(), os.path.join(self.hosts.directory, "cluster.backup")
+        restored = self.hosts.add()
+        jobs.submit(3, 0, nodes=[restored.name])
         self.cli("backup", backup)
-        for host in self.hosts.nodes:
+        for host in self.hosts.others(restored):
             self.assertEqual(host.stop(), 0)
         self.hosts.binary = BINARY
-        self.assert_restores(backup, self.hosts.add())
+        self.assertRegex(self.assert_restores(backup, restored), r"(?s)the backup: job, paused\n.*may run again: 3\n")
+        jobs.verify(self)
 
 
 if __name__ == "__main__":

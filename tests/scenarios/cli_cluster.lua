@@ -120,8 +120,8 @@ n2 follower
 n3 unreachable
 exit 3
 $ status --output=json
-print: {cluster=c leader=null nodes={{cluster=c id=n4 members={} problems={} role=learner}}
-    operator_states={}}
+print: {cluster=c leader=null nodes={{cluster=c id=n4 members={} problems={} role=learner}} operator_states={}
+    task_kinds={}}
 exit 3
 $ status
 error (unreachable): no reply to status

@@ -349,24 +349,20 @@ t.describe("event history", function()
     t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
   end)
 
-  t.it("lists who has requested and canceled a cron run, which is not a failure", function()
+  -- tests/real/audit.py covers the events for the commands themselves, which need a client.
+  t.it("lists who has canceled a cron run, which is not a failure", function()
     local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, overlap = "queue" } }
     local c <close>, leader = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", {})
-    for _ = 1, 2 do
-      t.ok(c:propose("kv", "create", { prefix = "cron/requests/a/", value = { user = "ann" } }))
-    end
-    t.eq(wait_for(c, leader, { kind = "run_requested" }).message, "ann requested a run of the job a")
-    c:run_for(100)
+    for _ = 1, 2 do cron.request(c, "a") end
+    c:run_for(500)
     local runs = cron.runs(c, "a")
     for i = 2, 1, -1 do -- The second run is queued.
-      local run = runs[i]
-      t.eq(run.requested_by, "ann")
-      local order = { slot = run.slot, user = "bob" }
-      t.ok(c:propose("kv", "set", { key = "mk.control/cron-cancel/cron/a", value = order }))
-      local message = ("the run %s of job a was canceled by bob"):format(run.slot)
-      wait_for(c, leader, { kind = "run_canceled", message = message })
+      t.eq(runs[i].requested_by, "ann")
+      t.ok(cron.command(c, "cancel", { id = runs[i].raw.id }))
     end
+    local message = ("the run %s of job a was canceled by ann"):format(runs[1].slot)
+    wait_for(c, leader, { kind = "run_canceled", message = message })
     t.eq({ find(leader, { kind = "run_failed" }), find(leader, { kind = "run_skipped" }) }, { {}, {} })
   end)
 

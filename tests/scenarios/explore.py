@@ -307,13 +307,6 @@ class KnownBugs(unittest.TestCase):
         self.assertEqual(result.stdout.count("none failed"), len(self.list_bugs()))
 
 
-class BundledScripts(unittest.TestCase):
-    def test_known_defects_are_found(self):
-        output = run(os.path.join(HERE, "bugs", "bundled.lua")).stdout
-        self.assertIn("failed tasks: got", output)
-        self.assertEqual(output.count("explored "), 1, output)
-
-
 class Recipes(ScriptTest):
     def test_recipes_survive_faults(self):
         with open(os.path.join(HERE, "..", "..", "lua", "RECIPES.md")) as page:

@@ -6,8 +6,9 @@ here=$(dirname "$0")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # Skip the slow cron scenarios. explore/cron.lua covers the same script. A search writes no trace.
-set -- "$here/explore/cron.lua" --schedule '{fault="power_loss", kind="program", point="effect"},
-    {fault="pause", kind="write", nth=20, for_ms=20000}, {fault="partition", kind="write", nth=40}'
+set -- "$here/explore/cron.lua" --filter-out "despite any one fault" \
+    --schedule '{fault="power_loss", kind="program", point="effect"},
+    {fault="pause", kind="write", nth=5, for_ms=20000}, {fault="partition", kind="write", nth=10}'
 for file in "$here"/*.lua; do
     [ "${file##*/}" = script_cron.lua ] || set -- "$@" "$file"
 done

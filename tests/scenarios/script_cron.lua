@@ -232,27 +232,26 @@ t.describe("cron, when a run fails,", function()
     t.match(cron.runs(c, "a")[1].err, "a string without NUL bytes")
   end, { modes = SIM, timeout_ms = DAY })
 
-  for _, how in ipairs { "crash", "isolate", "pause", "stop" } do
-    t.it("marks the run as interrupted when its node is lost: " .. how, function(mode)
-      local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
-        { name = "again", schedule = "1 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
-      c:program("job", { run_ms = 5 * MINUTE })
-      c:program("again", { run_ms = 5 * MINUTE })
-      cron.set_clocks(c, "2024-01-01 11:50")
-      c:start()
-      c:run_until(function() return #c:programs "again" == 1 end, HOUR)
-      c[how](c, c:programs("again")[1].node)
-      c:run_for(20 * MINUTE)
-      local run = cron.runs(c, "once")[1]
-      t.eq({ run.state, run.attempt }, { "interrupted", 1 })
-      t.eq(#c:programs "job", 1)
-      run = cron.runs(c, "again")[1]
-      t.eq({ run.state, run.attempt, run.retry_after }, { "ok", 2, "interrupted" })
-      t.ne(c:programs("again")[2].node, c:programs("again")[1].node)
-      t.ge(#c:check_no_overlap { program = "again" }, 2)
-      if how == "pause" then c:resume(c:programs("again")[1].node) end
-    end, { modes = SIM, seeds = 3, timeout_ms = DAY })
-  end
+  -- job_faults.lua covers the other ways to lose a node.
+  t.it("marks the run as interrupted when its node is suspended beyond its lease", function(mode)
+    local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
+      { name = "again", schedule = "1 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
+    c:program("job", { run_ms = 5 * MINUTE })
+    c:program("again", { run_ms = 5 * MINUTE })
+    cron.set_clocks(c, "2024-01-01 11:50")
+    c:start()
+    c:run_until(function() return #c:programs "again" == 1 end, HOUR)
+    c:pause(c:programs("again")[1].node)
+    c:run_for(20 * MINUTE)
+    local run = cron.runs(c, "once")[1]
+    t.eq({ run.state, run.attempt }, { "interrupted", 1 })
+    t.eq(#c:programs "job", 1)
+    run = cron.runs(c, "again")[1]
+    t.eq({ run.state, run.attempt, run.retry_after }, { "ok", 2, "interrupted" })
+    t.ne(c:programs("again")[2].node, c:programs("again")[1].node)
+    t.ge(#c:check_no_overlap { program = "again" }, 2)
+    c:resume(c:programs("again")[1].node)
+  end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 end)
 
 t.it("cron counts attempts interrupted by the loss of their lease", function(mode)
@@ -290,7 +289,7 @@ t.it("cron does not count attempts ended by a shutdown, and reruns only jobs wit
   end
   c:run_for(10 * MINUTE)
   local run = cron.runs(c, "again")[1]
-  t.eq({ run.state, run.attempt, run.refunded }, { "ok", 4, 3 })
+  t.eq({ run.state, run.attempt, run.raw.failures }, { "ok", 4, nil })
   t.eq({ cron.runs(c, "once")[1].state, #c:programs "job" }, { "interrupted", 1 })
 end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
@@ -348,37 +347,6 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     t.eq({ run.state, run.attempt, run.retry_after }, { "ok", 2, "failed" })
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
-
-  t.it("malformed job and run records are ignored", function(mode)
-    local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
-    c:program("job", { run_ms = 1000 })
-    cron.set_clocks(c, "2024-01-01 12:05")
-    c:start()
-    local leader = c:wait_leader(10 * MINUTE)
-    t.ok(leader:eval [[ return mk.kv.txn {
-      { op = "set", key = "cron/jobs/a", value = { schedule = "0 * * * *", tz = "UTC" } },
-      { op = "set", key = "cron/runs/a/odd", value = 7 },
-      { op = "set", key = "cron/runs/a/queued", value = { state = "queued" } },
-    } ]])
-    c:run_for(80 * MINUTE)
-    t.eq(cron.state(c, "a").counts, { ok = 1 }) -- the 13:00 slot
-    t.eq(#c:programs "job", 1)
-  end, { modes = SIM, timeout_ms = DAY })
-
-  t.it("a concurrent manual change to the job record is preserved", function(mode)
-    local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
-    c:program("job", { run_ms = 1000 })
-    cron.set_clocks(c, "2024-01-01 11:50")
-    c:start()
-    local leader = c:wait_leader(10 * MINUTE)
-    c:run_for(MINUTE)
-    t.ok(leader:eval [[ local state = mk.kv.get "cron/jobs/a"
-      state.counts.ok = 41
-      return mk.kv.set("cron/jobs/a", state) ]])
-    c:run_for(20 * MINUTE)
-    t.eq(cron.state(c, "a").counts, { ok = 42 })
-    t.eq(cron.states(c, "a"), { "12:00 ok" })
-  end, { modes = SIM, timeout_ms = DAY })
 end)
 
 t.describe("cron and clocks", function()
@@ -411,7 +379,7 @@ t.describe("cron and clocks", function()
     c:run_for(40 * MINUTE)
     cron.set_clocks(c, "2024-01-01 13:30")
     cron.settle(c, "a", 2)
-    local crash = c:inject { fault = "crash", kind = "write", subject = "cron/runs/a/", point = "effect",
+    local crash = c:inject { fault = "crash", kind = "write", call = "mk.jobs.advance", point = "effect",
       for_ms = 5 * MINUTE }
     c:set_wall(leader.id, cron.time "2024-01-01 12:40")
     crash:wait(5 * MINUTE)
@@ -469,7 +437,7 @@ t.describe("cron and clocks", function()
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
   t.it("after many clock changes, no slot has run twice and the job record stays bounded", function(mode)
-    local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
+    local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } }, { n = 1 })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2023-12-31 23:55")
     c:start()
@@ -499,11 +467,11 @@ t.describe("cron and clocks", function()
           c:set_wall(leader.id, wall_ms + c:now_ms() - now_ms // 1)
           c:run_for(MINUTE)
           local before = #c:programs "job"
-          c:run_for(20 * MINUTE)
-          t.ge(#c:programs "job" - before, 19)
+          c:run_for(8 * MINUTE)
+          t.ge(#c:programs "job" - before, 7)
           c:transfer(leader.id % 3 + 1)
-          c:run_for(20 * MINUTE)
-          t.ge(#c:programs "job" - before, 38)
+          c:run_for(8 * MINUTE)
+          t.ge(#c:programs "job" - before, 15)
           cron.check_starts(c, 0)
         end, { modes = SIM, seeds = 2, timeout_ms = DAY })
     end
@@ -519,8 +487,8 @@ t.describe("cron and clocks", function()
     for i = 1, 2 do c:set_wall((first + i - 1) % 3 + 1, cron.time("2024-01-01 12:00") + i * 5 * 365 * DAY) end
     for _ = 1, 6 do
       local before = #c:programs "job"
-      c:run_for(20 * MINUTE)
-      t.ge(#c:programs "job" - before, 15)
+      c:run_for(10 * MINUTE)
+      t.ge(#c:programs "job" - before, 8)
       c:transfer(c:wait_leader(10 * MINUTE).id % 3 + 1)
     end
     cron.check_starts(c, 0)
@@ -588,30 +556,13 @@ t.describe("cron and clocks", function()
     t.eq(cron.states(c, "a"), { "12:00 ok" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("deleting a job's key does not repeat slots that have a run record", function(mode)
-    local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all" } })
-    c:program("job", { run_ms = 1000 })
-    cron.set_clocks(c, "2024-01-01 12:05")
-    c:start()
-    c:run_for(20 * MINUTE)
-    cron.set_clocks(c, "2024-01-01 13:01")
-    c:run_for(MINUTE)
-    cron.set_clocks(c, "2024-01-01 12:25")
-    local leader = c:wait_leader()
-    t.ok(leader:eval 'return mk.kv.delete "cron/jobs/a"')
-    c:transfer(leader.id % 3 + 1)
-    c:run_for(50 * MINUTE)
-    t.eq(#c:programs "job", 7) -- 12:10 ... 13:00, 13:10
-    cron.check_starts(c, 0)
-  end, { modes = SIM, seeds = 3, timeout_ms = DAY })
-
   t.it("a daily job runs once on each daylight saving transition", function(mode)
     local jobs = { { name = "a", schedule = "30 2 * * *", tz = "Europe/Berlin" },
       { name = "b", schedule = "30 * * * *", tz = "Europe/Berlin" } }
     for _, job in ipairs(jobs) do job.argv = { "job", "{slot}", "{attempt}" } end
     local nights = { ["2024-03-30 23:50"] = { "01:00 ok" }, ["2024-10-26 22:50"] = { "00:30 ok" } }
     for began, states in pairs(nights) do
-      local c <close> = cron.cluster(mode, jobs)
+      local c <close> = cron.cluster(mode, jobs, { n = 1 })
       c:program("job", { run_ms = 1000 })
       cron.set_clocks(c, began)
       c:start()
@@ -641,7 +592,8 @@ t.describe("cron configuration", function()
       "config: unknown key 'jobs%[2%]%.schedul'; did you mean 'schedule'%?")
     t.match(failure(mode, { { name = "a", schedule = "0 0 31 2 *", argv = { "x" } } }), "config: jobs%[1%]%."
       .. "schedule: cron expression '0 0 31 2 %*': day of month: '31' never occurs in month '2'")
-    t.match(failure(mode, { { name = "a", schedule = "@daily" } }), "config: jobs%[1%]%.argv is missing")
+    t.match(failure(mode, { { name = "a", schedule = "@daily" } }),
+      "config: jobs%[1%]: a job must have exactly one of argv, handler and task")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = {} } }),
       "config: jobs%[1%]%.argv must have at least 1")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, overlap = "skp" } }),
@@ -656,7 +608,7 @@ t.describe("cron configuration", function()
       "config: jobs%[1%]%.name: name must contain only letters")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("malformed records of removed jobs do not block other jobs", function(mode)
+  t.it("malformed records of release 0.3 do not block other jobs", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 10 })
     cron.set_clocks(c, "2024-01-01 12:05")
@@ -664,6 +616,8 @@ t.describe("cron configuration", function()
     local leader = c:wait_leader(10 * MINUTE)
     t.ok(leader:eval [[ assert(mk.kv.set("cron/jobs/number", 1))
       assert(mk.kv.set("cron/jobs/empty", {}))
+      assert(mk.kv.set("cron/runs/a/odd", 7))
+      assert(mk.kv.set("cron/runs/a/queued", { state = "queued" }))
       return mk.kv.set("cron/jobs/gone", { schedule = "@daily", tz = "Lost/Island", argv = { "job" },
         history = 10, considered_ms = 1, counts = {} }) ]])
     c:transfer(leader.id % 3 + 1)
@@ -672,35 +626,5 @@ t.describe("cron configuration", function()
     local before = #c:programs "job"
     c:run_for(10 * MINUTE)
     t.eq(#c:programs "job", before + 10)
-  end, { modes = SIM, timeout_ms = DAY })
-
-  t.it("a changed schedule applies only to future slots, and a removed job keeps its history", function(mode)
-    local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
-    c:program("job", { run_ms = 10 })
-    cron.set_clocks(c, "2024-01-01 12:05")
-    c:start()
-    local leader = c:wait_leader(10 * MINUTE)
-    c:run_for(1000) -- Let the script load its state.
-    local old = [[local slot = mk.time.wall_ms() - 10 * 3600 * 1000
-      local function set(name, schedule)
-        assert(mk.kv.set("cron/jobs/" .. name, { schedule = schedule, tz = "UTC", argv = { "job" },
-          overlap = "skip", missed = "run_all", window_ms = 1000, history = 10, considered_ms = slot,
-          counts = {} }))
-        assert(mk.kv.set("cron/runs/" .. name .. "/x", { slot = "x", slot_ms = slot, state = "running",
-          attempt = 1 }))
-        assert(mk.kv.set("cron/runs/" .. name .. "/y", { slot = "y", slot_ms = slot, state = "queued",
-          attempt = 0 }))
-      end
-      set("a", "* * * * *") set("gone", "* * * * *")
-      return true]]
-    t.ok(leader:eval(old))
-    c:transfer(leader.id % 3 + 1)
-    c:run_until(function() return (cron.state(c, "gone") or {}).removed end, HOUR)
-    c:run_for(5 * MINUTE)
-    t.eq({ cron.state(c, "gone").counts, cron.state(c, "a").schedule },
-      { { interrupted = 1, skipped = 1 }, "@yearly" })
-    local runs = c:programs "job"
-    t.eq(#runs, 1) -- the run queued under the old schedule
-    t.eq(cron.state(c, "a").counts, { interrupted = 1, ok = 1 })
   end, { modes = SIM, timeout_ms = DAY })
 end)

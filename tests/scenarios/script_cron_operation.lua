@@ -7,6 +7,7 @@ t.requires "sim"
 
 local MINUTE = cron.MINUTE
 local OPTIONS = { timeout_ms = cron.HOUR }
+local RESTART = "unused" -- a value of handlers_dir, because a change of that setting restarts the app
 
 -- Returns a job that runs the program of the same name, by default only on request.
 local function job(name, options)
@@ -37,7 +38,7 @@ local function reconfigure(c, config)
 end
 
 local function request(c, name)
-  t.ok(c:propose("kv", "create", { prefix = "cron/requests/" .. name .. "/", value = true }))
+  cron.request(c, name)
   c:run_for(500)
 end
 
@@ -47,6 +48,14 @@ local function control(c, name, record)
   c:run_for(500)
 end
 
+local function command(c, name, args)
+  t.ok(cron.command(c, name, args))
+  c:run_for(500)
+end
+
+local function pause(c, name) command(c, "pause", { kind = name }) end
+local function resume(c, name) command(c, "resume", { kind = name }) end
+local function cancel(c, name) command(c, "cancel", { id = cron.runs(c, name)[1].raw.id }) end
 local function label(c, id, ...) control(c, ("node/n%d/labels"):format(id), { labels = { ... } }) end
 local function drain(c, id) control(c, ("node/n%d/drain"):format(id), { state = "draining" }) end
 local function drain_reasons(c, id) return c:node(id):status().apps[1].drain.reasons end
@@ -147,7 +156,7 @@ t.describe("placement", function()
       t.ok(reload(c, id, { jobs = { job "other" } }))
     end
     request(c, "a")
-    t.match(problems(c, leader, 7000)["a/scheduler"].cause, "n%d cannot start it: the job is not in the")
+    t.match(problems(c, leader, 7000)["a/placement"].cause, "none of its nodes accepts the run")
     t.ok(reload(c, first, { jobs = { job("a", { labels = { "other" } }) } }))
     c:run_for(2000)
     t.ok(reload(c, second, { jobs = { job "a" } }))
@@ -163,7 +172,7 @@ t.describe("placement", function()
     use_up_processes(c, follower)
     request(c, "a")
     t.eq({ cron.runs(c, "a")[1].state, #c:programs "a" }, { "running", 0 })
-    t.match(problems(c, follower, 4000)["(processes)"].cause, "limit of 256 processes")
+    t.match(problems(c, follower, 4000)["cron/(processes)"].cause, "limit of 256 processes")
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].attempt }, { "queued", 0 })
     label(c, other, "db")
     t.eq(problems(c, follower, 15000), {})
@@ -196,33 +205,6 @@ t.describe("placement", function()
     c:run_for(5000)
     t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 missed" }, {} })
   end, OPTIONS)
-
-  t.it("a node refuses offers beyond its concurrency", function()
-    local config = { concurrency = 1, jobs = { job("a", { labels = { "db" } }), job "b" } }
-    local c <close>, leader, follower = start(config, { a = { run_ms = 3000 } })
-    local source = "mk.cluster.call(..., 'cron.offer', { job = 'b', slot = '1', attempt = 1 })"
-    label(c, follower, "db")
-    request(c, "a")
-    t.eq(t.ok(c:node(leader):eval(source, "n" .. follower)), { refusal = "the node has no free slot" })
-  end, OPTIONS)
-
-  t.it("an accepted offer that is never claimed starts nothing and ends", function()
-    local c <close>, _, follower = start({ jobs = { job "a" } }, { a = {} })
-    local source = "mk.cluster.call(mk.info().id, 'cron.offer', { job = 'a', slot = '1', attempt = 1 })"
-    t.ok(t.ok(c:node(follower):eval(source)).lease)
-    drain(c, follower)
-    t.eq(drain_reasons(c, follower), { "cron job a is running" })
-    c:run_for(11000)
-    t.eq({ drain_reasons(c, follower), c:programs "a" }, { {}, {} })
-  end, OPTIONS)
-
-  t.it("rejects an offer or a result for a key that is not the script's", function()
-    local c <close> = start({ jobs = { job "a" } }, {}, 1)
-    local function call(...) return c:node(1):eval("mk.cluster.call('n1', ...)", ...) end
-    t.eq(call("cron.offer", { job = "a", slot = "; rm", attempt = 1 }), { refusal = "the offer is invalid" })
-    call("cron.result", { key = "other", result = 1 })
-    t.eq(c:query("kv", "get", { key = "other" }).value, nil)
-  end, OPTIONS)
 end)
 
 t.describe("maintenance", function()
@@ -233,7 +215,7 @@ t.describe("maintenance", function()
     request(c, "a")
     drain(c, leader)
     t.eq(drain_reasons(c, leader), { "cron job a is running", "cron job pinned has no other eligible node" })
-    control(c, "cron/cron/pinned", { state = "paused" })
+    pause(c, "pinned")
     c:run_for(5000)
     request(c, "a")
     t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
@@ -260,7 +242,7 @@ t.describe("maintenance", function()
     label(c, first, "db")
     request(c, "a")
     label(c, second, "db")
-    local restart = mk.task.spawn(reload, c, first, { jobs = jobs, concurrency = 9 })
+    local restart = mk.task.spawn(c.reload, c, first, { force = true })
     c:run_for(500)
     t.match(tostring(select(2, c:drain(first, 2000))), "app cron is stopping for a restart or removal$")
     t.ok(c:drain(first))
@@ -287,7 +269,7 @@ t.describe("maintenance", function()
     local c <close>, leader = start({ finish_ms = 20000, jobs = { job "short", job "stuck", slow } },
       { short = { run_ms = 15000 }, stuck = {}, slow = { stop_ms = 40000 } })
     for _, name in ipairs { "short", "stuck", "slow" } do request(c, name) end
-    local lease = cron.runs(c, "slow")[1].lease
+    local lease = cron.runs(c, "slow")[1].raw.lease
     t.lt(t.ok(c:node(leader):eval("mk.lease.get(...)", lease)).ttl_ms, 20000)
     local stop_ms = c:now_ms()
     c:stop(leader)
@@ -319,12 +301,12 @@ t.describe("maintenance", function()
       stop_all(c, 3000)
       c:start()
       c:run_until(function()
-        t.eq(c:leader() and cron.runs(c, "a")[1].lost_lease, nil)
+        t.eq(c:leader() and cron.runs(c, "a")[1].raw.lost, nil)
         return #c:programs "a" == attempt
       end, MINUTE, "the next attempt")
       t.match(cron.state(c, "a").failure.reason, "was shut down$")
     end
-    t.eq(cron.runs(c, "a")[1].refunded, 2)
+    t.eq(cron.runs(c, "a")[1].raw.failures, nil)
   end, OPTIONS)
 
   for retries = 0, 1 do
@@ -336,7 +318,7 @@ t.describe("maintenance", function()
         if id ~= last then c:start(id) end
       end
       c:run_for(30000)
-      t.ok(cron.state(c, "a").failure)
+      t.eq(cron.runs(c, "a")[1].state, retries == 0 and "interrupted" or "running")
       c:start(last)
       t.eq(problems(c, last, MINUTE), {})
       local run, state = cron.runs(c, "a")[1], cron.state(c, "a")
@@ -362,15 +344,18 @@ t.describe("maintenance", function()
     t.eq(#c:programs "a", 2)
   end, OPTIONS)
 
+  -- The other nodes wait for a saved result for about 40 s, which is half of the time to this job's slot.
+  local function impatient_job() return job("a", { retries = 1, schedule = "1 12 * * *" }) end
+
   t.it("a late success corrects a run whose retry a pause has dropped", function()
-    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 4000 } })
+    local c <close> = start({ jobs = { impatient_job() } }, { a = { run_ms = 4000 } })
     request(c, "a")
-    control(c, "cron/cron/a", { state = "paused" })
+    pause(c, "a")
     local last = stop_all(c, 0)
     for id = 1, 3 do
       if id ~= last then c:start(id) end
     end
-    c:run_for(30000)
+    c:run_for(40000)
     t.eq(cron.runs(c, "a")[1].state, "skipped")
     c:start(last)
     c:run_for(5000)
@@ -407,7 +392,7 @@ t.describe("maintenance", function()
   end, OPTIONS)
 
   t.it("a node that returns late from a shutdown of all nodes corrects the record", function()
-    local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = { run_ms = 100, code = 1 } })
+    local c <close> = start({ jobs = { impatient_job() } }, { a = { run_ms = 100, code = 1 } })
     request(c, "a")
     c:program("a", {})
     c:run_for(2000)
@@ -415,7 +400,7 @@ t.describe("maintenance", function()
     for id = 1, 3 do
       if id ~= last then c:start(id) end
     end
-    c:run_for(30000)
+    c:run_for(40000)
     t.match(cron.runs(c, "a")[1].reason, "^the outcome is unknown")
     c:program("a", { run_ms = 100, code = 1 })
     for _ = 1, 2 do
@@ -424,7 +409,7 @@ t.describe("maintenance", function()
       c:crash(last)
     end
     local run = cron.runs(c, "a")[1]
-    t.eq({ run.state, run.attempt, run.refunded, #c:programs "a" }, { "failed", 3, 1, 3 })
+    t.eq({ run.state, run.attempt, run.raw.failures, #c:programs "a" }, { "failed", 3, 2, 3 })
     t.eq(cron.state(c, "a").counts, { failed = 1, interrupted = 0 })
   end, OPTIONS)
 end)
@@ -434,14 +419,14 @@ t.describe("operator commands", function()
     local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue" }) }
     local c <close> = start({ jobs = jobs }, { a = { run_ms = 70000 } }, 1)
     c:run_for(75000)
-    control(c, "cron/cron/a", { state = "paused" })
+    pause(c, "a")
     t.eq(cron.states(c, "a"), { "12:00 running", "12:01 skipped" })
     t.eq({ problems(c, 1), cron.state(c, "a").paused_by }, { {}, "ann" })
     c:run_for(MINUTE)
     -- The job is resumed while no leader is running the script.
     t.ok(c:reload(1, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
     c:run_for(MINUTE)
-    control(c, "cron/cron/a", {})
+    resume(c, "a")
     t.ok(reload(c, 1, { jobs = jobs }))
     c:run_for(MINUTE)
     t.eq(cron.states(c, "a"),
@@ -455,19 +440,17 @@ t.describe("operator commands", function()
     local c <close> = start({ jobs = jobs }, { a = { run_ms = 100, code = 1 } }, 1)
     request(c, "a")
     t.ok(c:reload(1, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
-    control(c, "cron/cron/a", { state = "paused" })
+    pause(c, "a")
     c:run_for(90000)
-    control(c, "cron/cron/a", {})
+    resume(c, "a")
     reconfigure(c, { jobs = jobs })
     t.eq(cron.states(c, "a"), { "11:59 skipped", "12:00 skipped", "12:01 skipped" })
     t.eq({ cron.state(c, "a").paused_by, #c:programs "a" }, { nil, 1 })
   end, OPTIONS)
 
-  t.it("a paused job runs on request, and a pause for another prefix does not apply", function()
+  t.it("a paused job runs on request, and the pause does not apply to other jobs", function()
     local c <close> = start({ jobs = { job "a", job "b" } }, { a = { run_ms = 100 } }, 1)
-    control(c, "cron/cron/a", { state = "paused" })
-    control(c, "cron/cron/sub/b", { state = "paused" })
-    control(c, "cron/corn/b", { state = "paused" })
+    pause(c, "a")
     request(c, "a")
     t.eq({ cron.state(c, "a").counts, cron.state(c, "b").paused_by }, { { ok = 1 } })
   end, OPTIONS)
@@ -476,11 +459,10 @@ t.describe("operator commands", function()
     local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", labels = { "db" } }) } },
       { a = {} })
     label(c, follower, "db")
-    c:wait_action { kind = "message", subject = "cron.offer", point = "before" }
-    control(c, "cron/cron/a", { state = "paused" })
+    c:wait_action { kind = "write", call = "mk.jobs.exchange", point = "before" }
+    pause(c, "a")
     c:run_for(15000)
     t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 skipped" }, {} })
-    t.eq(t.ok(c:query("kv", "list", { prefix = "cron/results/" })).items, {})
   end, OPTIONS)
 
   t.it("cancel stops a hung run on another node without a retry, and records the user", function()
@@ -488,13 +470,13 @@ t.describe("operator commands", function()
       { a = { ignores_stop = true } })
     request(c, "a")
     t.ok(c:transfer(follower))
-    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    cancel(c, "a")
     t.eq(problems(c, leader, 8000), {})
     local run = cron.runs(c, "a")[1]
     t.eq({ run.state, run.canceled_by, run.reason, run.signal },
       { "canceled", "ann", "canceled by ann", "KILL" })
     request(c, "a")
-    t.eq({ cron.runs(c, "a")[2].state, cron.runs(c, "a")[2].kill, #c:programs "a" }, { "running", nil, 2 })
+    t.eq({ cron.runs(c, "a")[2].state, #c:programs "a" }, { "running", 2 })
   end, OPTIONS)
 
   t.it("cancel stops a run while the leader has no scheduler", function()
@@ -503,9 +485,8 @@ t.describe("operator commands", function()
     label(c, follower, "db")
     request(c, "a")
     t.ok(c:reload(leader, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
-    control(c, "cron-cancel/cron/a", { slot = "other" })
     t.eq(c:programs("a")[1].ended_ms, nil)
-    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    cancel(c, "a")
     t.ok(c:programs("a")[1].ended_ms)
     reconfigure(c, config)
     local run = cron.runs(c, "a")[1]
@@ -516,21 +497,18 @@ t.describe("operator commands", function()
     local jobs = { job("a", { schedule = "@hourly" }), job("b", { schedule = "@hourly" }) }
     local c <close> = start({ jobs = jobs }, { a = {}, b = {} }, 1)
     c:run_for(11000)
-    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "b")[1].slot })
+    cancel(c, "a")
     t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 canceled" }, { "12:00 running" } })
   end, OPTIONS)
 
   t.it("pause applies to a job whose time of deployment is unknown, as in release 0.2", function()
-    local c <close> = start({ jobs = { job("a", { schedule = "@hourly" }) } }, { a = {} }, 1)
-    local state = cron.state(c, "a")
-    state.deployed = nil
-    t.ok(c:propose("kv", "set", { key = "cron/jobs/a", value = state }))
-    c:stop(1)
-    c:start(1)
-    c:wait_leader()
-    control(c, "cron/cron/a", { state = "paused" })
+    local c <close> = start({ jobs = {} }, { a = {} }, 1)
+    t.ok(c:propose("kv", "set", { key = "cron/jobs/a",
+      value = { schedule = "@hourly", tz = "UTC", considered_ms = cron.time "2024-01-01 11:00" } }))
+    reconfigure(c, { jobs = { job("a", { schedule = "@hourly" }) }, handlers_dir = RESTART })
+    pause(c, "a")
     c:run_for(11000)
-    t.eq({ cron.states(c, "a"), cron.state(c, "a").deployed }, { { "12:00 skipped" } })
+    t.eq(cron.states(c, "a"), { "12:00 skipped" })
   end, OPTIONS)
 
   t.it("cancel ends a run that is waiting for a retry, and clears its problem", function()
@@ -538,7 +516,7 @@ t.describe("operator commands", function()
       { a = { run_ms = 100, code = 1 } }, 1)
     request(c, "a")
     t.ok(problems(c, 1).a)
-    control(c, "cron-cancel/cron/a", { slot = cron.runs(c, "a")[1].slot })
+    cancel(c, "a")
     t.eq({ problems(c, 1, 6000), cron.state(c, "a").counts, #c:programs "a" }, { {}, { canceled = 1 }, 1 })
   end, OPTIONS)
 end)
@@ -546,35 +524,38 @@ end)
 t.it("a job deployed by a clock that was ahead is reported until it is paused and resumed", function()
   local c <close> = start({ jobs = { job("a", { schedule = "@hourly" }) } }, { a = { run_ms = 100 } }, 1)
   c:set_wall(nil, cron.time "2020-01-01 11:59")
-  t.match(problems(c, 1, 2 * MINUTE)["a/scheduler"].cause, "deployment at 2024%-01%-01 11:59")
-  control(c, "cron/cron/a", { state = "paused" })
-  control(c, "cron/cron/a", {})
+  t.match(problems(c, 1, 2 * MINUTE)["a/scheduler"].cause, "deployment at 2024%-01%-01T11:59")
+  pause(c, "a")
+  resume(c, "a")
   t.eq({ problems(c, 1), c:programs "a" }, { {}, {} })
   t.eq(cron.state(c, "a").next_ms, cron.time "2020-01-01 13:00")
 end, OPTIONS)
 
 t.it("a failure is no longer a problem when the job is paused, changed or removed", function()
   local c <close> = start({ jobs = { job "a" } }, { a = { run_ms = 100, code = 1 } }, 1)
-  local function has_problem(jobs, stop_ms)
-    reconfigure(c, { jobs = jobs, stop_ms = stop_ms })
+  local function has_problem(jobs, handlers_dir)
+    reconfigure(c, { jobs = jobs, handlers_dir = handlers_dir })
     return problems(c, 1).a ~= nil
   end
   request(c, "a")
   t.eq(has_problem { job("a", { history = 7 }) }, true, "a change that cannot be the remedy")
-  t.eq(has_problem({ job "a" }, 4000), true, "a restart")
-  control(c, "cron/cron/a", { state = "paused" })
+  t.eq(has_problem({ job "a" }, RESTART), true, "a restart")
+  pause(c, "a")
   t.eq(problems(c, 1), {})
-  control(c, "cron/cron/a", {})
+  resume(c, "a")
   t.ok(problems(c, 1).a)
-  t.eq(has_problem({ job("a", { cwd = "/srv" }) }, 4000), false, "a change")
+  t.eq(has_problem({ job("a", { cwd = "/srv" }) }, RESTART), false, "a change")
   request(c, "a")
   t.eq(has_problem { job "a" }, false, "a change with a restart")
   reconfigure(c, { jobs = { job("a", { env = { SECRET = "1" } }) } })
   request(c, "a")
-  local stored = cron.state(c, "a").failure.command
+  local function policy()
+    return t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = "a" })).kind.policy
+  end
+  local stored = policy()
   t.eq(has_problem { job("a", { env = { SECRET = "2" } }) }, false, "a change of a variable")
   request(c, "a")
-  t.eq(cron.state(c, "a").failure.command, stored, "the record does not depend on a secret")
+  t.eq(policy(), stored, "the record does not depend on a secret")
   request(c, "a")
   t.eq({ has_problem { job "b" }, has_problem { job "a" } }, { false, false }, "a removal")
 end, OPTIONS)
@@ -583,8 +564,19 @@ t.it("a job that is removed by a restart of the app loses its metrics", function
   local c <close> = start({ jobs = { job "a" } }, { a = {} }, 1)
   request(c, "a")
   t.eq(c:node(1):metrics()['moonkeeper_script_cron_running{app="cron",name="a"}'], 1)
-  reconfigure(c, { jobs = {}, stop_ms = 1 })
+  reconfigure(c, { jobs = {}, handlers_dir = RESTART })
   t.eq(c:node(1):metrics(), {})
+end, OPTIONS)
+
+t.it("a changed schedule applies only to future slots, and a removed job keeps its history", function()
+  local c <close> = start({ jobs = { job("a", { overlap = "queue" }), job("gone", { overlap = "queue" }) } },
+    { a = { run_ms = 20000 }, gone = { run_ms = 20000 } }, 1)
+  for _, name in ipairs { "a", "a", "gone", "gone" } do request(c, name) end
+  c:run_for(12000)
+  reconfigure(c, { jobs = { job("a", { schedule = "* * * * *", overlap = "queue", missed = "run_all" }) } })
+  c:run_for(MINUTE)
+  t.eq(cron.states(c, "a"), { "11:59 ok", "11:59 ok", "12:01 running" })
+  t.eq({ cron.states(c, "gone"), cron.state(c, "gone").removed }, { { "11:59 ok", "11:59 skipped" }, true })
 end, OPTIONS)
 
 t.describe("scale", function()
@@ -604,7 +596,7 @@ t.describe("scale", function()
     c:run_for(10000)
     local order = {}
     for i, run in ipairs(c:programs "a") do order[i] = run.arguments end
-    t.eq(order, { "j1", "j6", "j3", "j5", "j2", "j1" })
+    t.eq(order, { "j1", "j6", "j3", "j1", "j5", "j2" }, "the oldest run that can start")
     t.eq({ cron.runs(c, "j2")[1].state, cron.runs(c, "j2")[1].attempt }, { "ok", 1 })
     -- A new leader counts the runs that its predecessor has started.
     local node = { "n" .. c:wait_leader().id }
@@ -620,7 +612,7 @@ t.describe("scale", function()
 
   t.it("history_bytes takes records only from jobs above their share, including removed ones", function()
     local function count(c, name) return #cron.runs(c, name) end
-    local config = { history_bytes = 20000, jobs = { job "a", job "b", job "c" } }
+    local config = { history_bytes = 24000, jobs = { job "a", job "b", job "c" } }
     local loud = { run_ms = 10, stdout = ("x"):rep(1000) }
     local c <close> = start(config, { a = loud, b = loud, c = loud }, 1)
     request(c, "c")
@@ -640,13 +632,14 @@ t.describe("scale", function()
 
   t.it("a change that does not concern a job causes no write", function()
     local c <close> = start({ jobs = { job "a" } }, {}, 1)
-    local write = cron.state(c, "a").write
+    local function read() return t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = "a" })).kind end
+    local before = read()
     label(c, 1, "db")
     reconfigure(c, { jobs = { job "a", job "b" } })
-    t.eq(cron.state(c, "a").write, write)
+    t.eq(read(), before)
   end, OPTIONS)
 
-  t.it("a history of several pages is trimmed, and its queued runs start", function()
+  t.it("an imported history of several pages is trimmed, and its queued runs start", function()
     local c <close> = start({ jobs = {} }, { a = { run_ms = 10 } }, 1)
     t.ok(c:node(1):eval [[return mk.task.map({ 1, 2, 3 }, 3, function(page)
       for i = 100 * page, 100 * page + 99 do
@@ -654,9 +647,18 @@ t.describe("scale", function()
           state = i == 399 and "queued" or "skipped", ended_ms = i < 399 and i or nil }))
       end
     end)]])
-    reconfigure(c, { jobs = { job("a", { history = 120 }) } })
+    reconfigure(c, { jobs = { job("a", { history = 120 }) }, handlers_dir = RESTART })
     local runs = cron.runs(c, "a")
     t.eq({ #runs, runs[1].slot, runs[120].state }, { 120, "280", "ok" })
+  end, OPTIONS)
+
+  t.it("a backlog that needs several commands has each slot once", function()
+    local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", history = 200 }) }
+    local c <close> = start({ jobs = jobs }, { a = { run_ms = 10 } }, 1)
+    c:run_for(11000)
+    cron.set_clocks(c, "2024-01-01 14:00")
+    c:run_for(20000)
+    t.eq({ cron.state(c, "a").counts, #c:check_at_most_once { program = "a" } }, { { ok = 121 }, 121 })
   end, OPTIONS)
 
   t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for", function()

@@ -3,6 +3,7 @@
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 local singleton = require "lib.singleton"
+local tasks = require "lib.tasks"
 
 t.requires "sim" -- for c:program()
 
@@ -87,9 +88,7 @@ t.describe("a cron run", function()
     return options
   end
 
-  local function request(c, name)
-    t.ok(c:propose("kv", "create", { prefix = "cron/requests/" .. name .. "/", value = true }))
-  end
+  local request = cron.request
 
   local outcomes = { skip = { "ok", "skipped" }, queue = { "ok", "ok" }, kill = { "killed", "ok" } }
   for overlap, expected in pairs(outcomes) do
@@ -154,14 +153,12 @@ t.describe("a cron run", function()
   end, OPTIONS)
 
   t.it("that cannot start is reported when later runs are skipped", function()
-    local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
-    -- simulate a key left behind by a failed host
-    t.ok(c:propose("kv", "set", { key = "cron/active/a", value = 1 }))
-    c:run_for(1000)
+    local c <close> = start("cron", { concurrency = 1, jobs = { job "a", job "b" } },
+      { a = { run_ms = 100 }, b = { run_ms = 8000 } })
+    request(c, "b")
     request(c, "a")
     request(c, "a")
     wait_problem(c, 1, "cron/a/overrun", "job a is behind schedule because its next run is waiting")
-    t.ok(c:propose("kv", "delete", { key = "cron/active/a" }))
     wait_resolved(c, 1, "cron/a/overrun")
   end, OPTIONS)
 
@@ -377,9 +374,10 @@ t.describe("a task", function()
   local config = { nodes = { n3 = { labels = { "gpu" } } }, kinds = { a = { argv = { "a" } } } }
 
   local function submit(c, task)
-    task.state, task.kind = "queued", "a"
-    local key = t.ok(c:propose("kv", "create", { prefix = "tasks/task/", value = task })).key
-    return function() return t.ok(c:query("kv", "get", { key = key })).value end
+    tasks.wait_workers(c)
+    task.kind = "a"
+    local id = tasks.submit(c, task)
+    return function() return tasks.get(c, id) end
   end
 
   t.it("survives node pauses and leadership transfers", function()
@@ -396,28 +394,29 @@ t.describe("a task", function()
     c:run_for(2000)
     t.ok(c:transfer(1))
     c:disk(3, "stall", { ms = 20000 })
-    local tasks = { submit(c, {}), submit(c, {}), submit(c, { label = "gpu" }) }
+    local all = { submit(c, {}), submit(c, {}), submit(c, { label = "gpu" }) }
     c:run_for(12000)
-    t.eq({ tasks[1]().state, tasks[2]().state, tasks[3]().state }, { "done", "done", "queued" })
+    t.eq({ all[1]().state, all[2]().state, all[3]().state }, { "done", "done", "queued" })
     c:run_for(12000)
-    t.eq({ tasks[3]().state, #c:programs "a" }, { "done", 3 })
+    t.eq({ all[3]().state, #c:programs "a" }, { "done", 3 })
   end, OPTIONS)
 
   t.it("that fails or cannot be assigned is reported", function()
     local c <close> = start("tasks", config,
       { a = { run_ms = 10, code = 2, stdout = ("x"):rep(5000) .. "end" } })
     local task = submit(c, {})
-    wait_problem(c, 1, "tasks/failed/a", "exited with code 2")
+    wait_problem(c, 1, "tasks/failed/tasks/a", "exited with code 2")
     t.match(task().output, "^%.%.%.x+end$")
     c:program("a", { run_ms = 10 })
-    submit(c, {})
-    wait_resolved(c, 1, "tasks/failed/a")
+    t.ok(tasks.command(c, "retry", { id = task().id }))
+    c:run_for(1000)
+    wait_resolved(c, 1, "tasks/failed/tasks/a")
     t.gt(metric(c, 1, 'tasks_last_success_timestamp_seconds{app="tasks",kind="a"}'), 0)
     c:stop(3)
     submit(c, { label = "gpu" })
-    wait_problem(c, 1, "tasks/stranded", "1 task in the queue")
+    wait_problem(c, 1, "tasks/stranded/tasks/a", "1 task of kind a in the queue")
     unload_leader(c)
-    wait_problem(c, 3 - c:wait_leader().id, "tasks/controller", "is not assigning tasks")
+    tasks.wait(c, tasks.submit(c, { kind = "a" }), "done") -- The leader has no role in running tasks.
   end, OPTIONS)
 end)
 

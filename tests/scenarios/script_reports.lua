@@ -123,23 +123,25 @@ config: jobs[1].tz: invalid time zone name '../x'; expected a name such as Europ
 >>   retry_ms = 5000 }
 >> start { prefix = "own", jobs = { job } }
 >> wait(64)
+>> function record(name) return (c:query("mk.jobs", "kind", { queue = "own", kind = name }) or {}).kind end
 60s run: j j 1
 info: cron: scheduler started {}
 warn: cron: failed {attempt=1 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_last_duration_seconds{name="j"} 2
 problem app/j warning: application "app": job j did not succeed on n1 (failed): exited with code 3. See
-    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
-    run moonkeeper apps rollback app
-> wait(10) fields(get "own/jobs/j", "counts queued next_ms")
-{counts={failed=1} next_ms=1700000160000 queued=0}
+    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
+    deployment caused the failure, run moonkeeper apps rollback app
+> wait(10) fields(record "j", "counts queued") show(record "j".cursor.next_ms)
+{counts={failed=1} queued=0}
+1700000160000
 3s run: j j 2
 warn: cron: failed {attempt=2 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
 metric cron_runs_total{name="j",outcome="failed"} 1
 problem app/j error: application "app": job j did not succeed on n1 (failed): exited with code 3. See
-    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
-    run moonkeeper apps rollback app
+    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
+    deployment caused the failure, run moonkeeper apps rollback app
 > c:program("j", { run_ms = 70000 }) wait(110)
 46s run: j j 1
 warn: cron: skipped {attempt=0 job=j slot=2023-11-14T22:17:00Z}
@@ -147,8 +149,8 @@ history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an e
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="skipped"} 1
 problem app/j/overrun warning: application "app": job j is behind schedule because its run
-    2023-11-14T22:16:00Z is still in progress on n1. If the run hangs, use moonkeeper cron cancel j, and set
-    timeout_ms to limit later runs
+    2023-11-14T22:16:00Z is still in progress on n1. If the run hangs, use moonkeeper cron cancel j --prefix
+    own, and set timeout_ms to limit later runs
 > wait(10)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -160,14 +162,15 @@ problem app/j/overrun is gone
 > job.overlap, job.retries = "kill", 0 start { prefix = "own", jobs = { job } } wait(110)
 46s run: j j 1
 106s run: j j 1
+info: stopping process because its owner finished {program=j}
 warn: cron: killed {attempt=1 err=the next run was due job=j signal=TERM slot=2023-11-14T22:18:00Z}
 history: run_failed warning job j did not succeed on n1: the next run was due
 metric cron_last_duration_seconds{name="j"} 60
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="killed"} 1
 problem app/j warning: application "app": job j did not succeed on n1 (killed): the next run was due. See
-    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
-    run moonkeeper apps rollback app
+    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
+    deployment caused the failure, run moonkeeper apps rollback app
 > job.timeout_ms, job.schedule = 3000, "@yearly" start { prefix = "own", jobs = { job } } wait(70)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:19:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -177,27 +180,30 @@ metric cron_runs_total{name="j",outcome="ok"} 2
 problem app/j is gone
 > set("own/requests/j/a b", true) wait(5)
 0s run: j j 1
+info: stopping process because its owner finished {program=j}
 warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM
     slot=2023-11-14T22:20:14Z+a_b}
 history: run_failed error job j did not succeed on n1: exceeded the time limit of 3000 ms
 metric cron_last_duration_seconds{name="j"} 3
 metric cron_runs_total{name="j",outcome="timeout"} 1
 problem app/j error: application "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000
-    ms. See moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the
-    failure, run moonkeeper apps rollback app
+    ms. See moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
+    deployment caused the failure, run moonkeeper apps rollback app
 > job.argv = { "missing" } start { prefix = "own", jobs = { job } } set("own/requests/j/c", true) wait(1)
 warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
     (c:program("missing", { ... })) job=j slot=2023-11-14T22:20:19Z+c}
 history: run_failed error job j did not succeed on n1: not_found: cannot run missing: the scenario has no such
     program (c:program("missing", { ... }))
+metric cron_last_duration_seconds{name="j"} 0
 metric cron_runs_total{name="j",outcome="failed"} 2
 problem app/j error: application "app": job j did not succeed on n1 (failed): not_found: cannot run missing:
-    the scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j. To try
-    again, use moonkeeper cron run j. If a deployment caused the failure, run moonkeeper apps rollback app
-> set("own/requests/unknown/a", true) wait(1) show(get "own/requests/unknown/a", get "own/jobs/unknown")
+    the scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j --prefix
+    own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused the failure, run
+    moonkeeper apps rollback app
+> set("own/requests/unknown/a", true) wait(1) show(get "own/requests/unknown/a", record "unknown")
 nil nil
 warn: cron: run requested for unknown job {job=unknown}
-> start { prefix = "own", jobs = {} } wait(1) show(get "own/jobs/j".removed)
+> start { prefix = "own", jobs = {} } wait(1) show(record "j".is_removed)
 true
 metric cron_last_duration_seconds{name="j"} is gone
 metric cron_last_success_timestamp_seconds{name="j"} is gone
@@ -215,14 +221,15 @@ observe("bundled:cron", "cron reports clock changes and invalid records", [=[
 >> set("cron/runs/j/edited", { slot = "a;b", state = "queued", slot_ms = 1, attempt = 0 })
 >> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } }
 >> wait(1)
+warn: cron: ignoring invalid run record {run=j/edited}
 info: cron: scheduler started {}
-warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
 > c:set_wall(nil, 1700000040000 + 46 * 60000) wait(11)
 9s run: j 2023-11-14T23:00:00Z
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T23:00:00Z}
 metric cron_last_success_timestamp_seconds{name="j"} 2769
 metric cron_runs_total{name="j",outcome="ok"} 1
-> c:set_wall(nil, 1700000040000 + 5 * 3600000) wait(11) show(get "cron/jobs/j".counts)
+> c:set_wall(nil, 1700000040000 + 5 * 3600000) wait(11)
+>> show(c:query("mk.jobs", "kind", { queue = "cron", kind = "j" }).kind.counts)
 {missed=3 ok=2}
 8s run: j 2023-11-15T03:00:00Z
 warn: cron: missed slots exceed the history limit {job=j limit=2 slots=2}
@@ -236,7 +243,6 @@ metric cron_runs_total{name="j",outcome="ok"} 2
 warn: cron: clock moved backward {seconds=18011}
 warn: cron: clock moved backward; resuming from the current time {before=2023-11-15T03:00:00Z
     clock=2023-11-14T22:14:06Z job=j}
-warn: cron: ignoring invalid run record {key=cron/runs/j/edited}
 > c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
 warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1}
 > c:set_wall(nil, 1700000040000 + 2 * 3600000) wait(11)
@@ -314,15 +320,13 @@ observe("bundled:tasks", "tasks reports results, invalid records and stranded ta
 >>   kinds = { ok = { argv = { "ok", "{id}" } }, bad = { argv = { "bad" }, retries = 2 },
 >>   sum = { handler = "tasks_handlers.sum" } } }
 >> wait(0.3)
->> show(get "tasks/node/n1")
+>> function record(id) return c:query("mk.jobs", "run", { queue = "tasks", id = id }) end
 >> function submit(id, task, seconds)
 >>   task.state = "queued"
 >>   set("tasks/task/" .. id, task)
 >>   wait(seconds or 0.1)
->>   fields(get("tasks/task/" .. id), "state attempt failures code signal error output result")
+>>   fields(record(id), "state attempt failures code signal error output result")
 >> end
-{kinds={bad ok sum} labels={} lookahead=12 slots=4}
-info: tasks: controller started {}
 > submit("01", { kind = "ok" }, 3)
 {attempt=1 code=0 output=out err state=done}
 0s run: ok 01
@@ -330,90 +334,91 @@ metric tasks_last_duration_seconds{kind="ok"} 1
 metric tasks_last_success_timestamp_seconds{kind="ok"} 1
 metric tasks_runs_total{kind="ok",outcome="done"} 1
 > submit("02", { kind = "bad" }, 6)
-{attempt=3 code=3 failures=3 output="" state=failed}
+{attempt=3 code=3 failures=3 state=failed}
 0s run: bad ""
 1s run: bad ""
 3s run: bad ""
 error: tasks: task failed {attempt=3 code=3 id=02}
-history: run_failed error task 2 of kind bad failed
+history: run_failed error task 02 of kind bad failed
 metric tasks_failed_total 1
+metric tasks_retained_failures{kind="bad",queue="tasks"} 1
 metric tasks_runs_total{kind="bad",outcome="failed"} 1
-problem app/failed/bad warning: application "app": the last task of kind bad failed: exited with code 3. See
-    moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+problem app/failed/tasks/bad warning: application "app": 1 task of kind bad failed, most recently: exited with
+    code 3. See moonkeeper tasks list --state failed --kind bad, and retry or purge the tasks
 > submit("03", { kind = "ok", timeout_ms = 100 }, 3)
-{attempt=1 error=timeout_ms exceeded failures=1 output=out err signal=TERM state=failed}
+{attempt=1 error=exceeded the time limit of 100 ms failures=1 output=out err signal=TERM state=failed}
 0s run: ok 03
-error: tasks: task failed {attempt=1 err=timeout_ms exceeded id=03 signal=TERM}
-history: run_failed error task 3 of kind ok failed
+info: stopping process because its owner finished {program=ok}
+error: tasks: task failed {attempt=1 err=exceeded the time limit of 100 ms id=03 signal=TERM}
+history: run_failed error task 03 of kind ok failed
 metric tasks_failed_total 2
 metric tasks_last_duration_seconds{kind="ok"} 0
+metric tasks_retained_failures{kind="ok",queue="tasks"} 1
 metric tasks_runs_total{kind="ok",outcome="failed"} 1
-problem app/failed/ok warning: application "app": the last task of kind ok failed: timeout_ms exceeded. See
-    moonkeeper tasks list --state failed, and retry the tasks or delete their keys
+problem app/failed/tasks/ok warning: application "app": 1 task of kind ok failed, most recently: exceeded the
+    time limit of 100 ms. See moonkeeper tasks list --state failed --kind ok, and retry or purge the tasks
 > submit("04", { argv = { "missing" } }, 2)
 {attempt=1 error=not_found: cannot run missing: the scenario has no such program (c:program("missing", { ...
     })) failures=1 state=failed}
 error: tasks: task failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
     (c:program("missing", { ... })) id=04}
-history: run_failed error task 4 failed
+history: run_failed error task 04 failed
 metric tasks_failed_total 3
+metric tasks_retained_failures{kind="(none)",queue="tasks"} 1
 metric tasks_runs_total{kind="(none)",outcome="failed"} 1
-problem app/failed/(none) warning: application "app": the last task without a kind failed: not_found: cannot
-    run missing: the scenario has no such program (c:program("missing", { ... })). See moonkeeper tasks list
-    --state failed, and retry the tasks or delete their keys
+problem app/failed/tasks/(none) warning: application "app": 1 task without a kind failed, most recently:
+    not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... })). See
+    moonkeeper tasks list --state failed --kind '(none)', and retry or purge the tasks
 > submit("05", { kind = "other" })
 >> submit("06", {})
 >> submit("07", { argv = {} })
 >> submit("08", { argv = { 1 } })
 >> submit("09", { kind = "ok", retries = "1" })
->> submit("10", { kind = "ok", label = "ssd" })
 >> set("tasks/task/11", 7)
 >> wait(3)
->> show(get "tasks/task/11".error, get "tasks/task/08", get "tasks/task/09".state)
-{attempt=0 error=unknown kind 'other'; available: bad, ok, sum state=failed}
-{attempt=0 error=task has neither a kind nor argv state=failed}
+>> show(record "11".error)
+{attempt=0 error=invalid task: unknown kind 'other' state=failed}
+{attempt=0 error=invalid task: task has neither a kind nor argv state=failed}
 {attempt=0 error=invalid task: argv must be a list of strings state=failed}
 {attempt=0 error=invalid task: argv must be a list of strings state=failed}
-{attempt=0 error=invalid task: retries must be of type integer state=failed}
-{attempt=0 error=no node has the label 'ssd'; available: gpu state=failed}
-invalid task: record must be a table nil failed
-error: tasks: task failed {attempt=0 err=unknown kind 'other'; available: bad, ok, sum id=05}
-error: tasks: task failed {attempt=0 err=task has neither a kind nor argv id=06}
+{attempt=0 error=invalid task: retries must be an integer from 0 to 140737488355328 state=failed}
+invalid task: record must be a table
+error: tasks: task failed {attempt=0 err=invalid task: unknown kind 'other' id=05}
+error: tasks: task failed {attempt=0 err=invalid task: task has neither a kind nor argv id=06}
 error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=07}
 error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=08}
-error: tasks: task failed {attempt=0 err=invalid task: retries must be of type integer id=09}
-error: tasks: task failed {attempt=0 err=no node has the label 'ssd'; available: gpu id=10}
+error: tasks: task failed {attempt=0 err=invalid task: retries must be an integer from 0 to 140737488355328
+    id=09}
 error: tasks: task failed {attempt=0 err=invalid task: record must be a table id=11}
-history: run_failed error task 5 failed
-history: run_failed error task 6 failed
-history: run_failed error task 7 failed
-history: run_failed error task 8 failed
-history: run_failed error task 9 of kind ok failed
-history: run_failed error task 10 of kind ok failed
+history: run_failed error task 05 failed
+history: run_failed error task 06 failed
+history: run_failed error task 07 failed
+history: run_failed error task 08 failed
+history: run_failed error task 09 of kind ok failed
 history: run_failed error task 11 failed
-metric tasks_failed_total 10
+metric tasks_failed_total 9
+metric tasks_retained_failures{kind="(none)",queue="tasks"} 6
+metric tasks_retained_failures{kind="ok",queue="tasks"} 2
 metric tasks_runs_total{kind="(none)",outcome="failed"} 6
-metric tasks_runs_total{kind="ok",outcome="failed"} 3
-problem app/failed/(none) warning: application "app": the last task without a kind failed: invalid task:
-    record must be a table. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
-problem app/failed/ok warning: application "app": the last task of kind ok failed: no node has the label
-    'ssd'; available: gpu. See moonkeeper tasks list --state failed, and retry the tasks or delete their keys
-problem app/failed/bad is gone
+metric tasks_runs_total{kind="ok",outcome="failed"} 2
+problem app/failed/tasks/(none) warning: application "app": 6 tasks without a kind failed, most recently:
+    invalid task: record must be a table. See moonkeeper tasks list --state failed --kind '(none)', and retry
+    or purge the tasks
+problem app/failed/tasks/ok warning: application "app": 2 tasks of kind ok failed, most recently: invalid
+    task: retries must be an integer from 0 to 140737488355328. See moonkeeper tasks list --state failed
+    --kind ok, and retry or purge the tasks
 > submit("12", { kind = "ok", label = "gpu" }, 9)
-{state=queued}
-problem app/stranded error: application "app": 1 task in the queue cannot run on any online node. Start a node
-    with the required label and kind. See moonkeeper tasks list --state queued
-> submit("12", { kind = "ok", label = "gpu", cancel = true }, 3)
+{attempt=0 state=queued}
+metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 8
+metric tasks_queued{kind="ok",queue="tasks"} 1
+problem app/stranded/tasks/ok error: application "app": 1 task of kind ok in the queue cannot run on any
+    online node. Start a node with the required label and kind, or use moonkeeper tasks cancel --state queued
+    --kind ok
+> submit("12", { kind = "ok", label = "gpu", cancel = true }, 4)
 {attempt=0 state=canceled}
-metric tasks_runs_total{kind="ok",outcome="canceled"} 1
-problem app/stranded is gone
-> set("tasks/node/n1", { slots = 1, labels = 7 })
->> set("tasks/other/a", 1)
->> wait(0.1)
->> show(get "tasks/node/n1".slots)
-4
-> delete "tasks/node/n1" wait(0.1) show(get "tasks/node/n1".slots)
-4
+metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 0
+metric tasks_queued{kind="ok",queue="tasks"} 0
+problem app/stranded/tasks/ok is gone
 ]=])
 
 observe("bundled:notify", "notify rejects invalid settings", [=[

@@ -1,6 +1,5 @@
 -- Guarantees of the bundled tasks script. See explore/tasks.lua for tests under faults.
 local t = require "moonkeeper.test"
-local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 
 t.describe("tasks", function()
@@ -8,12 +7,12 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode)
     local leader = tasks.start(c)
     local good, bad = {}, tasks.submit(c, { argv = { "fails" } })
-    for i = 1, 10 do good[i] = tasks.submit(c, { argv = { "works", "{id}" } }) end
+    for i = 1, 7 do good[i] = tasks.submit(c, { argv = { "works", "{id}" } }) end
     for _, id in ipairs(good) do tasks.wait(c, id, "done") end
     local failed = tasks.wait(c, bad, "failed")
     t.eq({ failed.code, failed.output, failed.attempt }, { 3, "oh\n", 1 })
     local runs = c:programs("works")
-    t.eq(#runs, 10)
+    t.eq(#runs, 7)
     for _, run in ipairs(runs) do t.ne(run.node, leader.id, "followers are preferred") end
   end, { seeds = 4, modes = { "sim" } })
 
@@ -25,7 +24,7 @@ t.describe("tasks", function()
     local ids = {}
     for i = 1, 20 do ids[i] = tasks.submit(c, { argv = { "verbose" }, exclusive = true }) end
     t.ok(c:propose("mk.quota", "set", { bytes = 65536 }))
-    t.err("quota_exceeded", c:propose("kv", "create", { prefix = "tasks/task/", value = {} }))
+    t.err("quota_exceeded", tasks.command(c, "submit", { argv = { "verbose" } }))
     for _, id in ipairs(ids) do tasks.wait(c, id, "done") end
     t.match(tasks.wait(c, ids[20], "done").error, "quota is exhausted")
   end, { seeds = 2, modes = { "sim" } })
@@ -33,14 +32,14 @@ t.describe("tasks", function()
   t.it("are spread evenly across nodes and wait for a free slot", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2 })
     tasks.start(c)
-    for _ = 1, 6 do tasks.submit(c, { argv = { "works" } }) end
-    c:run_until(function() return #c:programs("works") == 4 end, 5000, "two on each follower")
+    for _ = 1, 8 do tasks.submit(c, { argv = { "works" } }) end
+    c:run_until(function() return #c:programs("works") == 6 end, 5000, "two on each node")
     c:run_for(300)
-    t.eq(#c:programs("works"), 4)
+    t.eq(#c:programs("works"), 6)
     local by_node = {}
     for _, run in ipairs(c:programs("works")) do by_node[run.node] = (by_node[run.node] or 0) + 1 end
     for _, count in pairs(by_node) do t.eq(count, 2) end
-    c:run_until(function() return tasks.count(c, "done") == 6 end, 10000, "all are done")
+    c:run_until(function() return tasks.count(c, "done") == 8 end, 10000, "all are done")
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("run on a node with the required label, even if that node is the leader", function(mode)
@@ -53,10 +52,7 @@ t.describe("tasks", function()
       tasks.wait(c, tasks.submit(c, { argv = { "works" }, label = "gpu" }), "done")
       t.eq(c:programs("works")[before + 1].node, 2)
     end
-    local value = tasks.wait(c, tasks.submit(c, { argv = { "works" }, label = "gppu" }), "failed")
-    t.match(value.error, "no node has the label 'gppu'; available: gpu")
-    value = tasks.wait(c, tasks.submit(c, { kind = "paint" }), "failed")
-    t.match(value.error, "unknown kind 'paint'; available: flaky, greet, hasty, .*, sum$")
+    t.err("not_found", tasks.command(c, "submit", { kind = "paint" }))
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("fail without blocking other tasks if their records are malformed", function(mode)
@@ -69,7 +65,7 @@ t.describe("tasks", function()
       { { state = "assigned", node = "n2", attempt = 1, argv = { "works", 5 } },
         "argv must be a list of strings" },
       { { state = "running", node = 5, attempt = 1.5, argv = { "works" }, retries = "many" },
-        "must be of type" },
+        "retries must be an integer" },
     }
     for i, record in ipairs(malformed) do
       t.ok(c:propose("kv", "set", { key = "tasks/task/odd" .. i, value = record[1] }))
@@ -78,7 +74,7 @@ t.describe("tasks", function()
     for i, record in ipairs(malformed) do t.match(tasks.wait(c, "odd" .. i, "failed").error, record[2]) end
     local short = t.ok(c:propose("kv", "create",
       { prefix = "tasks/task/", value = { state = "queued", argv = { "works" } } }))
-    tasks.wait(c, short.key:match "[^/]*$", "done")
+    tasks.wait(c, short.key:match "/0*(%x+)$", "done")
     t.eq(#c:events { name = "error" }, 0)
     t.eq(#c:programs("works"), 1)
   end, { seeds = 3, modes = { "sim" } })
@@ -97,9 +93,9 @@ t.describe("tasks", function()
     tasks.start(c)
     local large = tasks.submit(c, { kind = "result", args = { bytes = 65536 } })
     t.match(tasks.wait(c, large, "failed").error, "result exceeds 65536 bytes")
-    for depth = 20, 25 do
+    for depth = 19, 25 do
       local id = tasks.submit(c, { kind = "result", args = { depth = depth } })
-      if depth == 20 then
+      if depth == 19 then
         tasks.wait(c, id, "done")
       else
         t.match(tasks.wait(c, id, "failed").error, "nested too deeply")
@@ -114,7 +110,7 @@ t.describe("tasks", function()
     t.eq({ value.attempt, value.failures }, { 3, 3 })
     t.eq(#c:programs("fails"), 3)
     local timed_out = tasks.wait(c, tasks.submit(c, { argv = { "hangs" }, timeout_ms = 500 }), "failed")
-    t.match(timed_out.error, "timeout_ms exceeded")
+    t.match(timed_out.error, "exceeded the time limit of 500 ms")
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("are retried only after the failed handler's processes have exited", function(mode)
@@ -154,17 +150,17 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode, { slots = 1 })
     tasks.start(c)
     local ids = {}
-    for i = 1, 4 do ids[i] = tasks.submit(c, { argv = { "hangs" }, exclusive = i % 2 == 0 }) end
-    c:run_until(function() return #c:programs("hangs") == 2 end, 5000, "two run, two wait")
-    for i = 4, 1, -1 do tasks.cancel(c, ids[i]) end
-    for i = 1, 4 do tasks.wait(c, ids[i], "canceled") end
+    for i = 1, 5 do ids[i] = tasks.submit(c, { argv = { "hangs" }, exclusive = i % 2 == 0 }) end
+    c:run_until(function() return #c:programs("hangs") == 3 end, 5000, "three run, two wait")
+    for i = 5, 1, -1 do tasks.cancel(c, ids[i]) end
+    for i = 1, 5 do tasks.wait(c, ids[i], "canceled") end
     for _, run in ipairs(c:programs("hangs")) do t.ok(run.ended_ms, "the process was stopped") end
   end, { seeds = 3, modes = { "sim" } })
 
   -- Starts a task, stops its node with stop_node, and checks that another node reruns it. Returns
   -- both runs.
-  local function run_elsewhere(c, exclusive, retries, stop_node)
-    local id = tasks.submit(c, { argv = { "slow" }, exclusive = exclusive, retries = retries })
+  local function run_elsewhere(c, exclusive, stop_node)
+    local id = tasks.submit(c, { argv = { "slow" }, exclusive = exclusive })
     local before = #c:programs("slow")
     c:run_until(function() return #c:programs("slow") == before + 1 end, 5000, "the task starts")
     local run = c:programs("slow")[before + 1]
@@ -182,21 +178,13 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode, { move_after_ms = 60000, lock_ms = 60000, finish_ms = 0 })
     tasks.start(c)
     for round = 1, 2 do
-      local first, again = run_elsewhere(c, round == 2, 0, function(id)
+      local first, again = run_elsewhere(c, round == 2, function(id)
         t.ok(c:node(id):eval "return mk.raft.snapshot()")
         c:stop(id)
       end)
       t.le(again.started_ms - first.ended_ms, 1000)
-      t.eq(t.ok(c:query("kv", "get", { key = "tasks/node/n" .. first.node })).value.slots, 4,
+      t.eq(t.ok(tasks.query(c, "poll", { limit = 0 })).workers["n" .. first.node].slots, 4,
         "the restarted node advertises its slots despite the stale snapshot")
-    end
-  end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
-
-  t.it("move to another node after a crash", function(mode)
-    local c <close> = tasks.cluster(mode)
-    tasks.start(c)
-    for round = 1, 2 do
-      run_elsewhere(c, round == 2, 1, function(id) c:crash(id) end)
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
@@ -219,38 +207,17 @@ t.describe("tasks", function()
           return tasks.get(c, id).state == "failed"
         end, 60000, "the task fails")
         t.eq(#c:programs("hangs") - before, 1 + retries)
-        t.match(tasks.get(c, id).error,
-          how.auto_restart and "crashed while running the task" or "was lost while running the task")
+        t.match(tasks.get(c, id).error, "^the outcome is unknown: n%d crashed")
       end
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 600000 })
 
-  t.it("do not use up an attempt on reload or graceful shutdown", function(mode)
-    local c <close> = tasks.cluster(mode)
-    tasks.start(c)
-    local id = tasks.submit(c, { argv = { "slow" } })
-    c:run_until(function() return #tasks.running(c, "slow") == 1 end, 5000)
-    local config = { finish_ms = 0, kinds = { other = { argv = { "works" } } } }
-    for node = 1, 3 do t.ok(c:reload(node, { scripts = { "bundled:tasks" }, config = config })) end
-    c:run_until(function() return #c:programs("slow") == 2 end, 5000, "the task restarts")
-    c:run_for(200)
-    local stops = {}
-    for node = 1, 3 do stops[node] = mk.task.spawn(function() c:stop(node) end) end
-    for node = 1, 3 do stops[node]:join() end
-    c:start()
-    t.eq(tasks.wait(c, id, "done", 30000).failures, nil)
-  end, { seeds = 5, modes = { "sim" }, timeout_ms = 200000 })
-
-  t.it("fail when their record exceeds the command size limit", function(mode)
+  t.it("finish even if their arguments nearly reach the command size limit", function(mode)
     local c <close> = tasks.cluster(mode, {}, { limits = { proposal_bytes = 1 << 20 } })
     tasks.start(c)
-    local by_result = tasks.submit(c, { kind = "repeated", args = ("x"):rep(1000000) })
-    local by_args = tasks.submit(c, { argv = { "works" }, args = ("x"):rep((1 << 20) - 160) })
-    for _, id in ipairs { by_result, by_args } do
-      local value = tasks.wait(c, id, "failed")
-      t.match(value.error, "exceeds the command size limit")
-      t.eq(value.args, nil)
-    end
+    local id = tasks.submit(c, { kind = "repeated", args = ("x"):rep((1 << 20) - 160) })
+    c:run_for(500)
+    t.eq(#tasks.wait(c, id, "done").result, 60000)
   end, { seeds = 2, modes = { "sim" } })
 
   t.it("are rebalanced once when a node rejoins, provided that they are movable", function(mode)
@@ -276,7 +243,7 @@ t.describe("tasks", function()
   t.it("are trimmed from the history when their records exceed history_bytes", function(mode)
     local c <close> = tasks.cluster(mode, { history_bytes = 35000 })
     tasks.start(c)
-    tasks.submit_many(c, 1, 10, { kind = "result", args = { bytes = 10000 } })
+    tasks.submit_copies(c, 10, { kind = "result", args = { bytes = 10000 } })
     c:run_for(1000)
     t.eq({ tasks.count(c), tasks.count(c, "done") }, { 3, 3 })
   end, { modes = { "sim" } })

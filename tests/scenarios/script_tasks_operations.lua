@@ -27,7 +27,7 @@ local function find_problem(c, subject)
 end
 
 local function drain_reasons(c, id)
-  c:run_for(500)
+  c:run_for(1500) -- The queued tasks are examined once per second.
   return t.ok(c:node(id):status()).apps[1].drain.reasons
 end
 
@@ -43,16 +43,16 @@ t.describe("placement", function()
     t.eq({ node_of { labels = { "gpu", "ssd" } }, node_of { label = "ssd" } }, { "n3", "n3" })
     t.eq({ node_of { nodes = { "n1" } }, node_of { nodes = { "n1", "n3" } } }, { "n1", "n3" })
     local waiting = tasks.submit(c, { argv = { "greets" }, nodes = { "n2" }, labels = { "ssd" } })
-    t.match(find_problem(c, "stranded"), "1 task in the queue cannot run")
+    t.match(find_problem(c, "stranded/tasks/(none)"), "1 task without a kind in the queue cannot run")
     t.ok(c:set_labels(2, { "ssd" }))
     t.eq(tasks.wait(c, waiting, "done", 100).node, "n2")
-    t.eq(find_problem(c, "stranded"), nil)
+    t.eq(find_problem(c, "stranded/tasks/(none)"), nil)
   end, OPTIONS)
 
   t.it("lets tasks wait while their label moves to another node", function()
     local c <close> = start { slots = 1 }
     t.ok(c:set_labels(2, { "gpu" }))
-    local ids = tasks.submit_many(c, 1, 2, { argv = { "works" }, label = "gpu" })
+    local ids = tasks.submit_copies(c, 2, { argv = { "works" }, label = "gpu" })
     wait_running(c, "works", 1)
     t.ok(c:set_labels(2, {}))
     c:run_for(1000)
@@ -60,23 +60,16 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, ids[2], "done").node, "n3")
   end)
 
-  t.it("is checked again by the node", function()
-    local c <close> = start()
-    t.ok(c:propose("kv", "set", { key = "tasks/task/a",
-      value = { state = "assigned", node = "n2", attempt = 1, kind = "greet", nodes = { "n3" } } }))
-    t.eq(tasks.wait(c, "a", "done").node, "n3")
-  end)
-
-  t.it("avoids the nodes whose own settings refuse a task, and retries them slowly", function()
+  t.it("avoids the nodes whose own settings refuse a task, without writing repeatedly", function()
     local function app(nodes)
       return { scripts = { "bundled:tasks" }, config = { kinds = { k = { argv = { "p" }, nodes = nodes } } } }
     end
     local c <close> = start(nil, { n = 4 })
     c:program("p", { run_ms = 10 })
-    for id = 1, 4 do t.ok(c:reload(id, app(id > 1 and { "n4" } or nil))) end
+    for id = 1, 4 do t.ok(c:reload(id, app { id > 1 and "n4" or "n2" })) end
     c:run_for(1000)
     local value = tasks.wait(c, tasks.submit(c, { kind = "k" }), "done")
-    t.eq({ value.node, value.attempt, value.refused_by }, { "n4", 1, nil })
+    t.eq({ value.node, value.attempt }, { "n4", 1 })
     t.ok(c:reload(4, app { "n1" }))
     local index = c:node(1):status().commit_index
     tasks.submit(c, { kind = "k" })
@@ -87,23 +80,13 @@ t.describe("placement", function()
   t.it("passes over a node that no longer runs the script, and a drain does not count on it", function()
     local c <close> = start { slots = 1 }
     t.ok(c:reload(3, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
-    local ids = tasks.submit_many(c, 1, 2, { argv = { "works" }, nodes = { "n2", "n3" } })
+    local ids = tasks.submit_copies(c, 2, { argv = { "works" }, nodes = { "n2", "n3" } })
     t.eq(tasks.wait(c, ids[2], "done").node, "n2")
     t.ok(tasks.start_drain(c, 2))
     local id = tasks.submit(c, { argv = { "works" }, nodes = { "n2", "n3" } })
-    t.eq(drain_reasons(c, 2), { "no other node is eligible for 1 task in the queue" })
+    t.eq(drain_reasons(c, 2), { "a queued task has no other eligible node" })
     t.ok(c:reload(3, { scripts = { "bundled:tasks" }, config = {} }))
     t.eq(tasks.wait(c, id, "done").node, "n3")
-  end)
-
-  t.it("follows changes to a queued task", function()
-    local c <close> = start { slots = 1, nodes = { n3 = { slots = 0 } } }
-    local ids = tasks.submit_many(c, 1, 4, { argv = { "works" } })
-    wait_running(c, "works", 1)
-    tasks.submit_many(c, 2, 1, { argv = { "works" }, nodes = { "n3" } })
-    tasks.submit_many(c, 3, 1, { argv = { "works" }, not_before_ms = math.maxinteger })
-    tasks.wait(c, ids[4], "done")
-    t.eq({ tasks.get(c, ids[2]).assigned_ms, tasks.get(c, ids[3]).assigned_ms }, {})
   end)
 
   t.it("uses the leader if no other node offers slots", function()
@@ -117,7 +100,7 @@ t.describe("placement", function()
     for id = 2, 32, 2 do t.ok(c:set_labels(id, { "even" })) end
     for id = 4, 32, 4 do t.ok(tasks.start_drain(c, id)) end
     for id = 2, 32, 4 do expected[id] = 2 end
-    tasks.submit_many(c, 1, 16, { argv = { "works" }, labels = { "even" } })
+    tasks.submit_copies(c, 16, { argv = { "works" }, labels = { "even" } })
     c:run_for(1500)
     local counts = {}
     for _, run in ipairs(c:programs "works") do counts[run.node] = (counts[run.node] or 0) + 1 end
@@ -133,31 +116,16 @@ t.describe("a draining node", function()
     t.ok(tasks.start_drain(c, 2))
     local pinned = tasks.submit(c, { argv = { "works" }, nodes = { "n2" } })
     tasks.submit(c, { argv = { "works" }, labels = { "not on n2 either" } })
-    tasks.submit_many(c, 1, 9, { argv = { "hangs" } })
-    local stranded = "no other node is eligible for 1 task in the queue"
-    t.eq(drain_reasons(c, 2), { stranded, ("task %x is running"):format(tonumber(running, 16)) })
+    tasks.submit_copies(c, 9, { argv = { "hangs" } })
+    local stranded = "a queued task has no other eligible node"
+    t.eq(drain_reasons(c, 2), { ("task %s is running"):format(running), stranded })
     t.eq(tasks.wait(c, running, "done").attempt, 1)
     t.eq(drain_reasons(c, 2), { stranded })
-    t.eq(#c:programs(), 1 + 4, "only n3 has started tasks")
-    t.eq(t.ok(c:query("kv", "get", { key = "tasks/node/n2" })).value.slots, 0)
+    t.eq(#c:programs(), 1 + 8, "only n1 and n3 have started tasks")
+    t.eq(t.ok(tasks.query(c, "poll", { limit = 0 })).workers.n2.slots, 0)
     t.ok(c:undrain(2))
     t.eq(tasks.wait(c, pinned, "done").attempt, 1)
   end, OPTIONS)
-
-  t.it("returns a task that was waiting for its lock", function()
-    local c <close> = start()
-    t.ok(c:node(1):eval [[
-      return mk.task.spawn(mk.lock.with, "tasks/0000000100000001",
-        function() mk.task.sleep(1000) end) and true
-    ]])
-    c:run_for(100)
-    local id = tasks.submit_many(c, 1, 1, { kind = "greet", exclusive = true })[1]
-    t.eq(tasks.wait(c, id, "assigned").node, "n2")
-    c:run_for(100)
-    t.ok(c:drain(2))
-    local value = tasks.wait(c, id, "done")
-    t.eq({ value.node, value.attempt }, { "n3", 1 })
-  end)
 
   t.it("returns a task that was waiting for a process slot", function()
     local c <close> = start()
@@ -176,14 +144,16 @@ t.describe("a draining node", function()
     t.eq({ value.node, value.failures }, { "n3", nil })
   end)
 
-  t.it("returns a task that was assigned just before the drain", function()
+  t.it("returns a task that it has claimed just after the drain", function()
     local c <close> = start()
-    t.ok(tasks.start_drain(c, 2))
-    t.eq(drain_reasons(c, 2), {})
-    t.ok(c:propose("kv", "set", { key = "tasks/task/a",
-      value = { state = "assigned", node = "n2", attempt = 1, kind = "greet" } }))
-    local value = tasks.wait(c, "a", "done")
-    t.eq({ value.node, value.attempt }, { "n3", 1 })
+    c:run_for(500)
+    local submission = mk.task.spawn(tasks.submit, c, { kind = "greet" })
+    local node = c:wait_action { kind = "write", call = "mk.jobs.exchange", point = "before" }.node
+    c:pause(node)
+    t.ok(tasks.start_drain(c, node))
+    c:resume(node)
+    t.eq(tasks.wait(c, submission:join(), "done").attempt, 1)
+    t.ne(c:programs()[1].node, node)
   end)
 end)
 
@@ -243,55 +213,34 @@ t.it("a planned stop honors a long stop_ms", function()
   end
 end, { timeout_ms = 300000 })
 
-t.it("a task that is reassigned to its node while the previous attempt stops runs again", function()
-  local c <close> = start()
-  local id = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
-  wait_running(c, "hangs", 1)
-  local value = tasks.get(c, id)
-  value.state, value.attempt = "assigned", 2
-  t.ok(c:propose("kv", "set", { key = "tasks/task/" .. id, value = value }))
-  t.eq(tasks.wait(c, id, "running").attempt, 2)
-  c:run_for(100)
-  t.le(c:programs()[1].ended_ms, c:programs()[2].started_ms)
-end)
-
-t.it("deleting the key of a running task stops it, and frees its slot at once", function()
-  local c <close> = start { slots = 1 }
-  local id = tasks.submit(c, { kind = "patient" })
-  wait_running(c, "stubborn", 1)
-  t.ok(c:propose("kv", "delete", { key = "tasks/task/" .. id }))
-  tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done", 500)
-  c:run_for(20000)
-  t.eq(tasks.running(c, "stubborn"), {})
-end)
-
-t.it("an exclusive attempt that loses its lock counts as failed", function()
+t.it("an exclusive attempt that loses its lease counts as failed", function()
   local c <close> = start { lock_ms = 1000, move_after_ms = 60000 }
   local id = tasks.submit(c, { argv = { "hangs" }, exclusive = true })
   local node = wait_running(c, "hangs", 1).node
   c:isolate(node)
   wait_running(c, "hangs", 0)
   c:heal()
-  t.eq(tasks.wait(c, id, "failed", 20000).lost, true)
+  local task = tasks.wait(c, id, "failed", 20000)
+  t.eq({ task.outcome, task.failures }, { "interrupted", 1 })
 end)
 
 t.it("the problem of a failed task clears when its kind is removed", function()
   local c <close> = start()
   tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed")
-  t.match(find_problem(c, "failed/flaky"), "exited with code 3")
-  t.ok(c:reload(2, { scripts = { "bundled:tasks" }, config = { slots = 1 } }))
-  t.eq({ find_problem(c, "failed/flaky"), find_problem(c, "failed/(none)") }, {})
+  t.match(find_problem(c, "failed/tasks/flaky"), "exited with code 3")
+  for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { slots = 1 } })) end
+  t.eq({ find_problem(c, "failed/tasks/flaky"), find_problem(c, "failed/tasks/(none)") }, {})
 end)
 
 t.describe("a long queue", function()
   t.it("of blocked tasks delays no others, even after a leader change, and is not kept in memory", function()
     local c <close> = start({}, { limits = { script_memory_bytes = 8 << 20 } })
-    local args = ("x"):rep(4000) -- 10 MB in total
-    tasks.submit_many(c, 1, 1250, { kind = "sum", args = args, labels = { "missing" } })
-    tasks.submit_many(c, 2000, 1250, { kind = "sum", args = args, not_before_ms = math.maxinteger })
+    local args = ("x"):rep(20000) -- 10 MB in total
+    tasks.submit_copies(c, 250, { kind = "sum", args = args, labels = { "missing" } })
+    tasks.submit_copies(c, 250, { kind = "sum", args = args, delay_ms = 3600000 })
     t.ok(c:transfer(2))
-    tasks.wait(c, tasks.submit_many(c, 4000, 1, { kind = "sum", args = { 1 } })[1], "done", 300)
-    t.match(find_problem(c, "stranded"), "^[^%d]*1250 tasks")
+    tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1 } }), "done", 300)
+    t.match(find_problem(c, "stranded/tasks/sum"), "^[^%d]*250 tasks")
   end)
 
   t.it("with more placements than one step examines is processed without waiting", function()
@@ -305,57 +254,30 @@ t.describe("a long queue", function()
       end
       t.ok(c:propose("kv", "txn", { ops = ops }))
     end
+    tasks.wait(c, "6.99", "queued")
     for _, name in ipairs { "1.1", "6.1" } do
       t.ok(c:set_labels(2, { name }))
       tasks.wait(c, name, "done", 100)
     end
   end)
 
-  t.it("is read again after a burst of changes that the watch cannot hold", function()
-    local c <close> = start()
-    local deleted = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
-    wait_running(c, "hangs", 1)
-    tasks.submit_many(c, 1, 10, { kind = "greet", labels = { "missing" } })
-    t.ok(c:node(1):eval([[
-      local value, batches = { state = "queued", kind = "greet", labels = { "missing" } }, {}
-      for batch = 1, 60 do
-        batches[batch] = { batch == 1 and { op = "delete", key = "tasks/task/" .. ... } or nil }
-        for i = 1, 100 do
-          table.insert(batches[batch], { op = "set", key = "tasks/task/z" .. 100 * batch + i, value = value })
-        end
-      end
-      return mk.task.map(batches, 60, function(ops) return assert(mk.kv.txn(ops)) end) and true
-    ]], deleted))
-    wait_running(c, "hangs", 0)
-    t.match(find_problem(c, "stranded"), " 6010 tasks")
-  end)
-
-  t.it("of empty tasks needs fewer log entries than tasks", function()
+  t.it("of empty tasks is run with fewer log entries than tasks", function()
     local c <close> = start { slots = 16 }
+    t.ok(tasks.command(c, "pause", { kind = "sum" }))
+    tasks.submit_copies(c, 500, { kind = "sum", args = {} })
     local first_index = c:node(1):commit_index()
-    tasks.submit_many(c, 1, 500, { kind = "sum", args = {} })
+    t.ok(tasks.command(c, "resume", { kind = "sum" }))
     c:run_for(1000)
     t.eq(tasks.count(c, "done"), 500)
     t.lt(c:node(1):commit_index() - first_index, 250)
   end)
 
-  t.it("of short tasks is assigned in advance, but runs within the slots", function()
-    local c <close> = start { slots = 4, nodes = { n3 = { slots = 0 } } }
-    tasks.submit_many(c, 1, 60, { kind = "greet" })
-    c:run_until(function() return tasks.count(c, "assigned") > 4 end, 1000, "tasks are assigned in advance")
+  t.it("of short tasks runs within the slots", function()
+    local c <close> = start { slots = 4, leader = "avoid", nodes = { n3 = { slots = 0 } } }
+    tasks.submit_copies(c, 60, { kind = "greet" })
     c:run_for(1000)
     local runs = c:programs()
     t.eq({ tasks.count(c, "done"), #runs }, { 60, 60 })
     for i = 5, #runs do t.ge(runs[i].started_ms, runs[i - 4].ended_ms) end
-  end, OPTIONS)
-
-  t.it("gets back the tasks that were assigned in advance if the slots stay busy", function()
-    local c <close> = start { slots = 1, nodes = { n3 = { slots = 0 } } }
-    tasks.submit_many(c, 1, 10, { kind = "greet" })
-    tasks.submit_many(c, 11, 1, { argv = { "slow" } })
-    local last = tasks.submit_many(c, 12, 1, { kind = "greet" })[1]
-    tasks.wait(c, last, "assigned")
-    tasks.wait(c, last, "queued", 1500)
-    t.eq(tasks.wait(c, last, "done").attempt, 1)
   end, OPTIONS)
 end)

@@ -64,6 +64,14 @@ class Unit(HostsTest):
         self.assertRegex(self.host.journal("--priority=info..info"), r'(?m)^ts=.* msg="marker \." .*job=nightly')
         self.assertNotIn("level=info", self.host.journal("--priority=notice"))
 
+    def test_programs_are_supervised_by_the_packaged_helper(self):
+        self.deploy("tasks", "bundled:tasks", "return {}")
+        task = self.host.sh("moonkeeper tasks submit -- sleep 612")
+        self.addCleanup(self.host.sh, f"moonkeeper tasks cancel {task}")
+        self.host.eventually("pgrep -fx 'sleep 612'")
+        executable = self.host.sh("readlink /proc/$(($(ps -o ppid= $(pgrep -fx 'sleep 612'))))/exe")
+        self.assertRegex(executable, "^/usr/libexec/moonkeeper/")
+
     def test_configuration_error_is_logged_as_an_error(self):
         self.host.run("""cp /etc/moonkeeper/node.lua /opt; echo 'mistake' >>/etc/moonkeeper/node.lua
             systemctl restart moonkeeper""")

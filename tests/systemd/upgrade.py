@@ -25,6 +25,8 @@ DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
 # Small segments let the log be compacted early. The long timeout keeps a slow machine from changing the leader.
 SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0 }, limits = { segment_bytes = 65536 }, "
             "election_ms = { 3000, 4000 },")
+# The errors with which new and old nodes report that work waits for the last upgrade.
+WAITING = re.compile("starts no runs|in the queue cannot run on any online node")
 JOBS = {"minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_all"',
         "frequent": 'schedule = "0 0 29 2 *"', "once": 'schedule = "0 0 29 2 *"',
         "retried": 'schedule = "0 0 29 2 *", retries = 1'}
@@ -122,6 +124,7 @@ class Upgrade(HostsTest):
     def test_upgrade(self):
         first, second, last = self.hosts.nodes
         self.activities, self.start_time = [], time.monotonic()
+        self.upgraded, self.interrupted_tasks = set(), []
         self.start_work()
         self.back_up()
         self.upgrade(first)
@@ -130,10 +133,10 @@ class Upgrade(HostsTest):
         self.use_commands(old=second, new=first)
         self.downgrade(first)
         self.upgrade(first)
+        self.control_work()
         self.work_while_unpacked(second)
         self.upgrade(second)
         self.work_under_each_leader()
-        self.control_work()
         self.upgrade(last)
         self.wait_for_cluster_version()
         self.reboot()
@@ -172,13 +175,26 @@ class Upgrade(HostsTest):
     def wait_healthy(self, host):
         """Waits as the guide instructs after an installation."""
         self.hosts.wait_settled(SECONDS)
-        self.wait(lambda: (status := host.run("moonkeeper status")).returncode == 0 and "unhealthy" not in status.stdout,
-                  f"a healthy status on {host.name}")
+
+        def is_healthy():
+            status = host.run("moonkeeper status")
+            if "unhealthy" in status.stdout:
+                return False
+            errors = [problem["cause"] for node in self.hosts.nodes for problem in node.status()["problems"]
+                      if problem["severity"] != "warning"]
+            return status.returncode == 0 or self.is_mixed() and errors and all(map(WAITING.search, errors))
+        self.wait(is_healthy, f"a healthy status on {host.name}")
+
+    def is_mixed(self):
+        return 0 < len(self.upgraded) < len(self.hosts.nodes)
 
     def wait_for_progress(self):
+        are_jobs_waiting = self.is_mixed() and self.hosts.wait_settled(SECONDS) in self.upgraded
+        programs = () if are_jobs_waiting else ("frequent", "short", "exclusive")
+
         def measure():
             return {**{activity.name: activity.count for activity in self.activities if activity.is_alive()},
-                    **{name: len(self.work.attempts("end", name)) for name in ("frequent", "short", "exclusive")}}
+                    **{name: len(self.work.attempts("end", name)) for name in programs}}
         for name, count in measure().items():
             self.wait(lambda name=name, count=count: measure().get(name, 0) > count, f"progress of {name}")
         for name in WORKERS:
@@ -198,11 +214,16 @@ class Upgrade(HostsTest):
         submit()
         return self.wait(lambda: self.work.attempts("start", name)[count:], f"{name} to start")[0]
 
-    def finished_record(self, prefix, attempt):
+    def finished_record(self, attempt):
         def read():
-            record = self.work.records(prefix)[attempt.id]
+            record = (self.work.run_records(attempt.name) if attempt.name in JOBS else self.work.task_records())[attempt.id]
             return "ended_ms" in record and record
         return self.wait(read, f"the record of {attempt}")
+
+    def assert_repeated(self, attempt, state):
+        record = self.finished_record(attempt)
+        self.assertEqual(record["state"], state)
+        self.assertGreater(record["attempt"], attempt.number)
 
     def lead(self, host):
         self.wait(lambda: host.succeeds(f"moonkeeper transfer {host.name}"), f"{host.name} to lead")
@@ -251,15 +272,14 @@ class Upgrade(HostsTest):
             sticky = self.wait(lambda: self.worker("sticky"), "the sticky worker")
             with work.interrupting(host):
                 host.sh("cd /opt/new; apt install --yes ./moonkeeper_*.deb", timeout=SECONDS)
+            self.upgraded.add(host)
             self.wait_healthy(host)
         self.assertTrue(runs_package(host, "new"))
         self.assertEqual(host.sh("cat /etc/moonkeeper/node.lua"), config)
-        record = self.finished_record("cron/runs/once/", once)
+        record = self.finished_record(once)
         self.assertEqual((record["state"], record["reason"]), ("interrupted", f"{host.name} was shut down"))
-        for prefix, attempt, state in ("cron/runs/retried/", retried, "ok"), ("tasks/task/", task, "done"):
-            record = self.finished_record(prefix, attempt)
-            self.assertEqual(record["state"], state)
-            self.assertGreater(record["attempt"], attempt.number)
+        self.assert_repeated(retried, "ok")
+        self.interrupted_tasks.append(task)  # It needs this host, which starts no task during the upgrade.
         self.wait_for_progress()
         if sticky.node != host.name:
             self.assertEqual(self.worker("sticky"), sticky)
@@ -268,9 +288,11 @@ class Upgrade(HostsTest):
         self.announce(f"downgrade {host.name}")
         self.lead(host)
         host.sh("cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS)
+        self.upgraded.remove(host)
         self.wait_healthy(host)
         self.assertTrue(runs_package(host, "old"))
         self.lead(host)
+        self.assert_repeated(self.interrupted_tasks.pop(), "done")
         self.wait_for_progress()
 
     def work_while_unpacked(self, host):
@@ -304,14 +326,18 @@ class Upgrade(HostsTest):
             self.lead(server)
             moonkeeper = f"MOONKEEPER_TOKEN={self.token} MOONKEEPER_ENDPOINTS={server.host}:{CLIENT} moonkeeper"
             client.write("/opt/etcd.lua", f"return {{ progress_interval_ms = {5000 + self.journal.count} }}")
+            self.assertIn(f"vip/{VIP}", client.run(f"{moonkeeper} status").stdout)  # It can report WAITING.
             for command, expected in (
-                    ("status", f"vip/{VIP}"), ("members", server.name), ("events", "leader"), ("users list", "operator"),
+                    ("members", server.name), ("events", "leader"), ("users list", "operator"),
                     ("kv get written/before", "backup"), ("machines list", "journal"), ("apps list", "worker"),
                     ("apps logs cron", "cron: ok"), ("cron list", "minutely"), ("cron history once", "interrupted"),
                     ("tasks list", "done"), ("lock mixed -- echo held", "held"), ("backup /opt/mixed.backup", ""),
                     ("workers list", "sticky"), ("singletons list", "sticky"),
                     ("apps deploy etcd bundled:etcd --config /opt/etcd.lua --trial 1s", "")):
-                self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
+                if client is new and command.startswith(("cron", "tasks")):
+                    self.assertIn("until all members run", client.run(f"{moonkeeper} {command}").stderr)
+                else:
+                    self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
 
     def work_under_each_leader(self):
         self.announce("work under each leader")
@@ -332,10 +358,12 @@ class Upgrade(HostsTest):
         sh("moonkeeper workers stop sticky")
         self.assertFalse(self.worker("sticky"))
         self.begin("sticky", lambda: sh("moonkeeper workers start sticky"))
-        sh("moonkeeper cron pause minutely")
+        old = self.hosts.nodes[-1]
+        self.lead(old)
+        old.sh("moonkeeper cron pause minutely")
         self.wait(lambda: any("paused" in record.get("reason", "") for record in
-                              self.work.records("cron/runs/minutely/").values()), "a slot of the paused job")
-        sh("moonkeeper cron resume minutely")
+                              self.work.run_records("minutely").values()), "a slot of the paused job")
+        old.sh("moonkeeper cron resume minutely")
 
     # ---- The new release
 
@@ -359,6 +387,8 @@ class Upgrade(HostsTest):
         self.stop(*(activity for activity in self.activities if activity is not self.address))
         self.wait(lambda: self.work.is_idle(JOBS), "the remaining work")
         journal.check(self.hosts, [self.journal.writer])
+        for task in self.interrupted_tasks:
+            self.assert_repeated(task, "done")
         self.work.check_tasks(KINDS)
         runs = {job: self.work.check_runs(job, has_retries="retries" in fields) for job, fields in JOBS.items()}
         slots = sorted(record["slot_ms"] for record in runs["minutely"].values())

@@ -4,6 +4,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local problems = require "moonkeeper.cli.problems"
+local Queue = require "moonkeeper.cli.queue"
 local singletons = require "moonkeeper.cli.singletons"
 local survey = require "moonkeeper.cli.survey"
 local mk = require "moonkeeper"
@@ -16,7 +17,7 @@ local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 local UNDO_COMMANDS = {
   ["undrain"] = true, ["cron resume"] = true, ["workers start"] = true, ["services start"] = true,
-  ["witness remove"] = true, ["services manage"] = true,
+  ["witness remove"] = true, ["services manage"] = true, ["tasks resume"] = true,
 }
 
 -- ---- collection ----------------------------------------------------------------------------------
@@ -91,11 +92,56 @@ local function get_undo(record)
   return UNDO_COMMANDS[verb] and record.undo
 end
 
+-- Returns the pause of a cron job or task kind in the form of a control record.
+local function describe_pause(kind)
+  local script, noun = "tasks", "task kind "
+  if kind.is_serial then script, noun = "cron", "cron job " end
+  local record = { state = "paused", subject = noun .. kind.kind, user = kind.pause.user,
+    at_ms = kind.pause.at_ms, undo = ("%s resume %s"):format(script, kind.kind) }
+  if kind.queue ~= script then
+    record.subject = ("%s (prefix %s)"):format(record.subject, kind.queue)
+    record.undo = record.undo .. " --prefix " .. kind.queue
+  end
+  return record
+end
+
+local function list_task_kinds(kinds)
+  local list = mk.array {}
+  for _, kind in ipairs(kinds) do list[#list + 1] = not kind.is_serial and kind or nil end
+  return list
+end
+
+local function print_task_kinds(kinds)
+  if #kinds == 0 then return end
+  cli.printf ""
+  cli.print_list(kinds, "TASK KIND|QUEUE|>QUEUED|>DELAYED|>OLDEST|>RUNNING|>FAILED|>EVICTED", function(kind)
+    return { kind.kind, kind.queue, kind.queued, kind.delayed,
+      kind.oldest_age_ms and format_uptime(kind.oldest_age_ms) or NONE, kind.running,
+      { kind.failed, kind.failed > 0 and "warn" or "plain" }, kind.evicted }
+  end)
+end
+
+-- The problems of a queue are reported by its app, which cannot report its own absence.
+local function print_unattended_queues(cluster, kinds)
+  local is_reachable, previous = {}, nil
+  for _, status in ipairs(cluster.statuses) do is_reachable[status.id] = true end
+  for _, kind in ipairs(kinds) do
+    local is_unattended = kind.workers and not kind.pause
+    for _, node in ipairs(kind.workers or {}) do is_unattended = is_unattended and not is_reachable[node] end
+    if is_unattended and kind.queue ~= previous then
+      previous = kind.queue
+      cli.alert("warn", 'the queue "%s" has waiting work, but no reachable node runs it', kind.queue)
+      cli.printf "  Deploy its app, start or undrain a node, or cancel the work"
+    end
+  end
+end
+
 -- Returns the states that operators have set, sorted by subject. The read is local, so that it works without
 -- a quorum. The list is empty for a user who may not read the records.
-local function list_operator_states()
-  local states = mk.array {}
-  for name, record in pairs(control.try_list(nil, "local") or {}) do
+local function list_operator_states(kinds)
+  local states, records = mk.array {}, control.try_list(nil, "local") or {}
+  for i, kind in ipairs(kinds) do records[i] = kind.pause and describe_pause(kind) end
+  for name, record in pairs(records) do
     if record.state then
       states[#states + 1] = { subject = tostring(record.subject or name), state = tostring(record.state),
         user = tostring(record.user), at_ms = math.tointeger(record.at_ms), undo = get_undo(record) }
@@ -105,8 +151,8 @@ local function list_operator_states()
   return states
 end
 
-local function print_operator_states()
-  local states = list_operator_states()
+local function print_operator_states(kinds)
+  local states = list_operator_states(kinds)
   if #states == 0 then return end
   cli.printf ""
   cli.print_list(states, "SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT", function(entry)
@@ -146,22 +192,25 @@ function printers.table(cluster)
     if cluster.leader and node.status == cluster.leader then print_leader_work(node) end
   end
   print_singletons(cluster.statuses)
-  print_operator_states()
+  local kinds = Queue.summarize()
+  print_task_kinds(list_task_kinds(kinds))
+  print_operator_states(kinds)
   cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
     #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
   problems.print(cluster.statuses)
+  print_unattended_queues(cluster, kinds)
   inventory.print_differences(cluster)
   inventory.print_anonymous_errors(cluster)
 end
 
 function printers.json(cluster)
-  local nodes = {}
+  local nodes, kinds = {}, Queue.summarize()
   for i, node in ipairs(cluster.nodes) do
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
   end
   local leader = cluster.leader and cluster.leader.id or mk.null
   cli.print { cluster = cluster.contacted.cluster, leader = leader, nodes = nodes,
-    operator_states = list_operator_states() }
+    operator_states = list_operator_states(kinds), task_kinds = list_task_kinds(kinds) }
 end
 
 function printers.simple(cluster)

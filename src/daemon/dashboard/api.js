@@ -3,6 +3,7 @@
 const TIMEOUT_MS = 8000;
 const PAGE_KEYS = 1000;
 const PAGES_MAX = 100;
+const JOBS_CLUSTER_VERSION = 3;
 const SESSION_ITEM = "moonkeeper-session";
 
 /** A failed request. `code` is an error code of the RPC API, or "offline" if nothing replied. */
@@ -62,23 +63,31 @@ export const query = (machine, name, args) => call("query", machine, name, args,
 /** Returns { items, next } for the first keys with a prefix. */
 export const list = (prefix, options) => query("kv", "list", { prefix, limit: PAGE_KEYS, ...options });
 
-/** Returns all records with a prefix. */
-export async function listAll(prefix, options) {
-  const items = [];
-  let page = {};
+/** Queries the job engine. The result is empty if the engine, the queue or the kind does not exist. */
+export const queryJobs = (name, args) =>
+  query("mk.jobs", name, args).catch((error) => (error.code === "not_found" ? {} : Promise.reject(error)));
+
+/** Returns the kinds or runs of all pages of a query to the job engine. */
+export async function listJobs(name, args = {}) {
+  const rows = [];
+  let page = { next: args.after };
   for (let pages = 0; pages === 0 || page.next; pages++) {
     if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
-    page = await list(prefix, { ...options, after: page.next });
-    items.push(...page.items);
+    page = await queryJobs(name, { ...args, after: page.next });
+    rows.push(...(page.kinds ?? page.runs ?? []));
   }
-  return items;
+  return rows;
 }
 
-/** Returns { items, total } for the last `count` keys with a prefix, last key first. */
-export async function listLast(prefix, count) {
-  const all = await listAll(prefix, { keys_only: true });
-  const page = await list(prefix, { after: all.at(-count - 1)?.key, limit: count });
-  return { items: page.items.reverse(), total: all.length };
+/** Returns { name, kind, oldest_ms } by name for the kinds of a queue that are defined or have runs. */
+export async function listKinds(queue, { contacted }) {
+  if (contacted.cluster_version < JOBS_CLUSTER_VERSION) {
+    throw new ApiError("busy", "queues are unavailable until all members run release 0.4");
+  }
+  // A kind that changes during the listing appears again.
+  const rows = new Map((await listJobs("kinds", { queue })).map((row) => [row.name, row]));
+  return [...rows.keys()].sort().map((name) => rows.get(name))
+    .filter(({ kind }) => !kind.is_removed || kind.queued + kind.running + kind.finished > 0);
 }
 
 let history = { events: [] };

@@ -1,7 +1,7 @@
 // Cron jobs: their panels in the Work tab, and the view of one job.
-import { attempt, call, failed, listAll, listLast, query } from "./api.js";
+import { attempt, call, failed, listJobs, listKinds, queryJobs } from "./api.js";
 import { h, svg, toText } from "./dom.js";
-import { commandLine, confirmState, describeResult, fieldsOf, prefixFlag, prefixOf } from "./records.js";
+import { commandLine, confirmState, describeResult, prefixFlag, prefixOf } from "./records.js";
 import {
   badge, block, command, form, formatDuration, formatTime, heading, keyed, link, mono, muted, note, nowrap,
   operands, panel, table, tiles, time, toneOf, unlessFailed,
@@ -18,6 +18,13 @@ const SELECTIONS = new Map(Object.entries({
   paused: (job) => job.paused_by,
 }));
 
+// These correspond to scripts/cron/view.lua.
+const toJob = (kind) => ({
+  ...kind.cursor, ...kind.policy.details, ...kind,
+  running: kind.current?.node && kind.current, removed: kind.is_removed, paused_by: kind.pause?.user,
+});
+const toRun = (run) => (["queued", "running"].includes(run.state) ? run : { ...run, state: run.outcome });
+
 const countFailures = (job) =>
   ["failed", "timeout", "killed", "interrupted"].map((state) => job.counts?.[state])
     .filter(Number.isFinite).reduce((a, b) => a + b, 0);
@@ -30,7 +37,7 @@ function stateOfJob(job, cluster) {
   return job.paused_by ? "paused" : "waiting";
 }
 
-const nextSlotOf = (job) => (job.paused_by ? undefined : job.next_ms);
+const nextSlotOf = (job) => (job.paused_by || job.removed ? undefined : job.next_ms);
 const describePause = (job) => job.paused_by && `paused by ${toText(job.paused_by)}`;
 
 function describePlacement({ nodes, labels, spread }) {
@@ -61,9 +68,9 @@ function pageOf(entries, number) {
 
 /** Resolves to the data for jobPanels(). */
 export async function loadJobs(params, cluster) {
-  const prefix = `${prefixOf(params, "cron")}/jobs/`;
+  const kinds = await listKinds(prefixOf(params, "cron"), cluster);
   const search = (params.search ?? "").toLowerCase();
-  const all = (await listAll(prefix)).map((item) => ({ name: item.key.slice(prefix.length), job: fieldsOf(item) }));
+  const all = kinds.map(({ name, kind }) => ({ name, job: toJob(kind) }));
   const found = all.filter(({ name }) => name.toLowerCase().includes(search));
   const configured = found.filter(({ job }) => !job.removed);
   const isSelected = SELECTIONS.get(params.show) ?? (() => true);
@@ -111,7 +118,7 @@ function commonCells({ name, job }, cluster, params, line) {
     ],
     nowrap(badge(state), " ", job.running?.node, " ",
       job.paused_by && muted(state === "paused" ? `by ${toText(job.paused_by)}` : describePause(job))),
-    job.last && nowrap(badge(job.last.state), " ", formatTime(job.last.ended_ms)),
+    job.last && nowrap(badge(job.last.outcome), " ", formatTime(job.last.ended_ms)),
   ];
 }
 
@@ -146,6 +153,17 @@ export function jobPanels(jobs, cluster, params) {
 
 // ---- one cron job --------------------------------------------------------------------------------
 
+// Runs can be listed only from the oldest one, so a refresh starts where the displayed runs began.
+let position = {};
+
+// Resolves to the last runs of a job, latest first.
+async function loadRuns(queue, kind) {
+  const after = position.queue === queue && position.kind === kind ? position.after : undefined;
+  const runs = await listJobs("runs", { queue, kind, after });
+  position = runs.length < RUNS_SHOWN ? {} : { queue, kind, after: runs.at(-RUNS_SHOWN - 1)?.id ?? after };
+  return runs.slice(-RUNS_SHOWN).reverse().map(toRun);
+}
+
 // Draws one bar per run, oldest first.
 function durationChart(runs) {
   const durationOf = (run) => (Number.isFinite(run.duration_ms) ? run.duration_ms : 0);
@@ -161,25 +179,23 @@ function durationChart(runs) {
     svg("svg", { role: "img", "aria-label": "Duration of the runs in the table below" }, bars));
 }
 
-function runList({ items }) {
-  const runs = items.map(fieldsOf);
+function runList(runs) {
   return [
     runs.length > 0 && durationChart(runs),
-    table("Slot|State|Node|Started|Result and output|>Attempt|>Duration", runs.map((run, i) => keyed(items[i].key, [
+    table("Slot|State|Node|Started|Result and output|>Attempt|>Duration", runs.map((run) => keyed(run.id, [
       time(run.slot_ms), badge(run.state), run.node, time(run.started_ms), describeResult(run), run.attempt,
       formatDuration(run.duration_ms),
     ])), "The job has not run yet."),
   ];
 }
 
-function jobSummary(item, cluster) {
-  if (!item.version) return note("There is no such job.");
-  const job = fieldsOf(item);
+function jobSummary(job, cluster) {
+  if (!job.policy) return note("There is no such job.");
   const details = [job.running?.node, job.running && job.removed && "removed", describePause(job)];
   return tiles(
     ["State", stateOfJob(job, cluster), details.filter(Boolean).map(toText).join(" · ")],
     ["Next run", formatTime(nextSlotOf(job)), [job.schedule, " · ", job.tz]],
-    ["Last run", job.last?.state, formatTime(job.last?.ended_ms), toneOf(job.last?.state)],
+    ["Last run", job.last?.outcome, formatTime(job.last?.ended_ms), toneOf(job.last?.outcome)],
     ["Succeeded", job.counts?.ok ?? 0,
       [`${countFailures(job)} failed`, job.succeeded_ms && ` · last success ${formatTime(job.succeeded_ms)}`]]);
 }
@@ -196,7 +212,7 @@ function runPanel(job, runs, params) {
   return panel("Runs", unlessFailed(runs, runList), {
     aside: !job.removed && suggest("Run now", "run"),
     commands: [
-      (job.running || job.queued) && suggest("Cancel the run", "cancel"),
+      (job.running || job.queued > 0) && suggest("Cancel the run", "cancel"),
       !job.removed && (job.paused_by ? suggest("Resume", "resume") : suggest("Pause", "pause")),
     ],
   });
@@ -205,14 +221,15 @@ function runPanel(job, runs, params) {
 export const job = {
   tab: "Work",
   load: (params, cluster) => Promise.all([
-    attempt(query("kv", "get", { key: `${prefixOf(params, "cron")}/jobs/${params.name}` })),
-    attempt(listLast(`${prefixOf(params, "cron")}/runs/${params.name}/`, RUNS_SHOWN)),
+    attempt(queryJobs("kind", { queue: prefixOf(params, "cron"), kind: params.name })
+      .then(({ kind }) => (kind ? toJob(kind) : {}))),
+    attempt(loadRuns(prefixOf(params, "cron"), params.name ?? "")),
     loadCommands([params.name ?? ""], params, cluster),
   ]),
   render: ([item, runs, commands], cluster, params) => [
     heading(link("Work", "work", { cron: params.cron }), params.name),
     unlessFailed(item, () => jobSummary(item, cluster)),
-    item.version && !fieldsOf(item).removed ? commandPanel(fieldsOf(item), commands) : null,
-    runPanel(fieldsOf(item), runs, params),
+    item.policy && !item.removed ? commandPanel(item, commands) : null,
+    runPanel(item, runs, params),
   ],
 };

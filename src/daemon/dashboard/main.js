@@ -9,13 +9,14 @@ import { h, patch } from "./dom.js";
 import { events } from "./events.js";
 import { key, keys } from "./keys.js";
 import { overview } from "./overview.js";
+import { tasks } from "./tasks.js";
 import { badge, formatTime, hrefOf, muted, note } from "./widgets.js";
 import { work } from "./work.js";
 
 const REFRESH_MS = 2000;
 const DELAYED_MS = 3500; // After this time, the header shows the age of the data instead of "live".
 const STALE_MS = 7000; // Data is stale after this time even if no request has failed yet.
-const VIEWS = new Map(Object.entries({ overview, work, job, apps, app, keys, key, events }));
+const VIEWS = new Map(Object.entries({ overview, work, job, tasks, apps, app, keys, key, events }));
 const TABS = ["Overview", "Work", "Apps", "Keys", "Events"];
 
 const element = (id) => document.getElementById(id);

@@ -1,5 +1,5 @@
 // The overview: health, nodes and recent history.
-import { attempt, failed, list, listEvents } from "./api.js";
+import { attempt, failed, list, listEvents, listJobs } from "./api.js";
 import { timelineChart } from "./chart.js";
 import { h } from "./dom.js";
 import { eventTable } from "./events.js";
@@ -56,11 +56,14 @@ function problemList(groups) {
   return [shown, hidden > 0 && note(`There are ${hidden} more. To list them, run moonkeeper status.`)];
 }
 
-// Lists draining nodes, paused jobs and the like. The panel is absent if the user may not read the records.
-function operatorPanel(controls) {
+// Lists draining nodes, paused jobs and the like. Omits the records that the user may not read.
+function operatorPanel(controls, kinds) {
   const items = failed(controls) ? [] : controls.items.filter((item) => item.value?.state);
   const rows = items.map(({ key, value }) =>
     [value.subject ?? key.slice(CONTROL_PREFIX.length), badge(value.state), value.user, time(value.at_ms)]);
+  for (const { queue, kind, pause } of failed(kinds) ? [] : kinds) {
+    if (pause) rows.push([`${queue}/${kind}`, badge("paused"), pause.user, time(pause.at_ms)]);
+  }
   return (rows.length > 0 || controls.next) && panel("Set by operators", [
     table("Subject|State|User|Since", rows),
     controls.next && note("There may be more. To list them, run moonkeeper status."),
@@ -93,15 +96,15 @@ function rangeSelector(selected) {
 
 export const overview = {
   tab: "Overview",
-  load: () => Promise.all([listEvents(), list(CONTROL_PREFIX)].map(attempt)),
-  render([history, controls], cluster, params) {
+  load: () => Promise.all([listEvents(), list(CONTROL_PREFIX), listJobs("summary")].map(attempt)),
+  render([history, controls, kinds], cluster, params) {
     const groups = groupProblems(cluster);
     const range = RANGES.has(params.range) ? params.range : "1h";
     return [
       h("h1", { class: "hidden" }, "Overview"),
       summary(cluster, groups),
       h("div", {}, groups.length > 0 && panel("Problems", problemList(groups))),
-      h("div", {}, operatorPanel(controls)),
+      h("div", {}, operatorPanel(controls, kinds)),
       panel("Timeline", unlessFailed(history, (events) => timelineChart(events, cluster, RANGES.get(range))),
         { aside: rangeSelector(range) }),
       nodePanel(cluster),

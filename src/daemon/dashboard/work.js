@@ -1,14 +1,13 @@
 // The Work tab: cron jobs, workers, tasks, singletons, locks and subscriptions.
-import { attempt, list, listLast } from "./api.js";
+import { attempt, list, listKinds } from "./api.js";
 import { jobPanels, loadJobs } from "./cron.js";
 import { h, toText } from "./dom.js";
-import { commandLine, confirmState, describeResult, fieldsOf, prefixFlag, prefixOf } from "./records.js";
+import { commandLine, confirmState, describeResult, fieldsOf, prefixOf } from "./records.js";
+import { kindPanel } from "./tasks.js";
 import {
-  badge, command, form, formatBytes, formatDuration, heading, keyed, link, mono, muted, note, operands,
-  panel, table, time, unlessFailed,
+  badge, form, formatBytes, formatDuration, heading, link, mono, note, panel, table, time, unlessFailed,
 } from "./widgets.js";
 
-const TASKS_SHOWN = 25;
 const SCRIPTS = ["cron", "worker", "tasks"];
 
 // Shows one page of records.
@@ -51,26 +50,6 @@ function workerPanel(result, cluster, params) {
   };
   const columns = "Worker|State|Node|Placement|Command|Updated|Last exit|>PID|>Exits";
   return panel("Workers", recordTable(result, columns, (items) => items.map(toRow), "There are no workers."));
-}
-
-function taskPanel(result, cluster, params) {
-  const idOf = (item) => item.key.replace(/^.*\/0*(?=.)/s, "");
-  const toRow = (item) => {
-    const task = fieldsOf(item);
-    return keyed(item.key, [
-      mono(idOf(item)), task.kind ?? mono(commandLine(task.argv)),
-      badge(confirmState(task.state, task.node, cluster)), task.node,
-      time(task.ended_ms), describeResult(task), task.attempt,
-    ]);
-  };
-  const open = result.items?.find((item) => ["queued", "assigned", "running"].includes(fieldsOf(item).state));
-  return panel("Tasks", recordTable(result, "ID|Task|State|Node|Ended|Result|>Attempt",
-    (items) => items.map(toRow), "There are no tasks."), {
-    aside: result.total > TASKS_SHOWN && muted(`latest ${TASKS_SHOWN} of ${result.total}`),
-    commands: [
-      open && command("Cancel a task", "tasks", "cancel", ...prefixFlag(params, "tasks"), ...operands(idOf(open))),
-    ],
-  });
 }
 
 function singletonPanel(cluster) {
@@ -116,14 +95,14 @@ export const work = {
   load: (params, cluster) => Promise.all([
     loadJobs(params, cluster),
     list(`${prefixOf(params, "worker")}/workers/`),
-    listLast(`${prefixOf(params, "tasks")}/task/`, TASKS_SHOWN),
+    listKinds(prefixOf(params, "tasks"), cluster),
     list("lock/"),
   ].map(attempt)),
-  render: ([jobs, workers, tasks, locks], cluster, params) => [
+  render: ([jobs, workers, kinds, locks], cluster, params) => [
     heading("Work"),
     jobPanels(jobs, cluster, params),
     workerPanel(workers, cluster, params),
-    taskPanel(tasks, cluster, params),
+    kindPanel(kinds, params),
     singletonPanel(cluster),
     panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows, "No locks are held.")),
     subscriptionPanel(cluster),

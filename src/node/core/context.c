@@ -143,6 +143,11 @@ const struct state *node_state(const struct node *n)
     return n->state;
 }
 
+struct machines *node_machines(struct node *n)
+{
+    return n->machines;
+}
+
 raft_index node_last_applied(const struct node *n)
 {
     return n->apply.last_applied;

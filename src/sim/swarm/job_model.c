@@ -6,17 +6,19 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "machine/machine.h"
 #include "sim/sim_programs.h"
 #include "wire/view.h"
+#include "wire/writer.h"
 
 const char *const JOB_WORKER_NAMES[JOB_WORKERS] = {JOB_LEADER_WORKER, JOB_STICKY_WORKER};
 static const char *const APP_NAMES[JOB_APPS] = {[JOB_APP_TASKS] = "tasks", [JOB_APP_CRON] = "cron"};
 
-/* A committed write of one key. */
+/* A committed write of one key or run. */
 struct write {
     uint32_t host;
     raft_index index;
-    const char *name; /* the key without the prefix of its kind */
+    const char *name; /* the key without the prefix of its kind, or the name of a record */
     const char *state;
     struct bytes value;
 };
@@ -236,23 +238,17 @@ void job_model_poll(struct job_model *m)
 
 /* ---- records of the scripts ------------------------------------------------------------------ */
 
-/* A submitted task needs no state. */
 static bool is_open_state(const char *state)
 {
-    return state[0] == 0 || is_text(state, "queued") || is_text(state, "assigned") ||
-           is_text(state, "running");
+    return is_text(state, "queued") || is_text(state, "running");
 }
 
-static void on_task(struct job_model *m, const struct write *w)
+static void check_task(struct job_model *m, const struct write *w, const struct job_record *task)
 {
-    struct job_record *task = get_record(m, w->name);
     char kind[JOB_TEXT_MAX];
     view_text(w->value, "kind", kind, sizeof kind);
-    bool was_finished = task->is_task && !task->is_open;
-    task->is_task = true;
-    task->is_open = is_open_state(w->state);
-    task->claims += is_text(w->state, "running");
-    m->tasks_finished += !task->is_open;
+    m->tasks_finished += task->is_open && !is_open_state(w->state);
+    bool was_finished = !task->is_open && !task->is_lost; /* or was never submitted */
     /* A task may fail only after its last attempt, which an exclusive task never reaches. */
     bool may_fail = !is_text(kind, JOB_EXCLUSIVE_TASK) && task->claims > JOB_RETRIES;
     if (was_finished || (is_text(w->state, "done") && !has_succeeded(m, task)) ||
@@ -263,18 +259,14 @@ static void on_task(struct job_model *m, const struct write *w)
     }
 }
 
-static void check_claim(struct job_model *m, const struct write *w)
+static void check_claim(struct job_model *m, const struct write *w, const struct job_record *run)
 {
-    bool is_requested = strchr(w->name, '+') != NULL;
-    bool is_exempt = is_requested && view_bool(w->value, "ignores_pause");
-    if (skip_prefix(w->name, JOB_FLAKY_CRON "/") == NULL || is_exempt) {
-        return;
-    }
-    if (m->is_paused) {
+    bool is_exempt = strchr(w->name, '+') != NULL && run->created > m->pause;
+    if (m->pause != 0 && !is_exempt) {
         safety_fail(cluster_safety(m->cluster), w->host, "a paused job starts no run",
                     "%s was claimed in entry %" PRIu64, w->name, w->index);
     }
-    m->has_run_unpaused = true;
+    m->has_run_unpaused = m->pause == 0;
 }
 
 /* Returns the request for the run JOB/TIME+ID, or NULL. */
@@ -320,23 +312,19 @@ static void check_request(struct job_model *m, const struct write *w, const stru
     request->run = run;
 }
 
-static void on_cron_run(struct job_model *m, const struct write *w)
+static void check_cron_run(struct job_model *m, const struct write *w, const struct job_record *run)
 {
-    struct job_record *run = get_record(m, w->name);
     bool is_hung = skip_prefix(w->name, JOB_HUNG_CRON "/") != NULL;
     if (strchr(w->name, '+') != NULL) {
         check_request(m, w, run);
     }
     bool has_ended = run->is_open && !is_open_state(w->state);
-    run->is_open = is_open_state(w->state);
-    /* A running record is also written to stop its attempt, or because of an earlier one. */
-    if (is_text(w->state, "running") && view_u64(w->value, "lease") != run->lease) {
-        check_claim(m, w);
-        run->lease = view_u64(w->value, "lease");
-        run->claims++;
-        m->hung = is_hung ? run : m->hung;
+    if (is_text(w->state, "running") && is_hung) {
+        m->hung = run;
+    } else if (is_text(w->state, "running")) {
+        check_claim(m, w, run);
     }
-    m->runs_paused += m->is_paused && !is_hung && has_ended && is_text(w->state, "skipped");
+    m->runs_paused += m->pause != 0 && !is_hung && has_ended && is_text(w->state, "skipped");
     if (!is_hung || !has_ended) {
         return;
     }
@@ -345,6 +333,55 @@ static void on_cron_run(struct job_model *m, const struct write *w)
         safety_fail(cluster_safety(m->cluster), w->host, "only a cancel ends a hung run",
                     "%s has become %s", run->name, w->state);
     }
+}
+
+/* Checks a run if it has a new state or attempt. The checks see the previous record. */
+static void observe_run(struct job_model *m, uint32_t host, struct bytes value)
+{
+    char name[JOB_TEXT_MAX], state[JOB_TEXT_MAX];
+    bool is_task = strchr(view_text(value, "id", name, sizeof name), '/') == NULL;
+    if (is_task) {
+        snprintf(name, sizeof name, "%016llx", strtoull(name, NULL, 16));
+    }
+    const struct write w = {.host = host,
+                            .index = m->applied,
+                            .name = name,
+                            .state = view_text(value, "state", state, sizeof state),
+                            .value = value};
+    struct job_record *run = get_record(m, name);
+    bool is_claim = is_text(state, "running") && view_u64(value, "token") != run->token;
+    if (run->created == 0) {
+        run->created = m->applied;
+    }
+    if (is_claim || !is_text(state, run->state)) {
+        (is_task ? check_task : check_cron_run)(m, &w, run);
+    }
+    snprintf(run->state, sizeof run->state, "%s", state);
+    run->is_open = is_open_state(state);
+    run->is_lost = view_bool(value, "lost");
+    run->token = view_u64(value, "token");
+    run->claims += is_claim;
+}
+
+static void observe_queue(struct job_model *m, uint32_t host, const char *queue)
+{
+    struct buffer args = {0}, page = {0};
+    write_map(&args, 1);
+    write_text_field(&args, "queue", queue);
+    const struct machine_query query = {.machine = bytes_of_string(AUTH_JOBS_MACHINE),
+                                        .name = bytes_of_string("runs"),
+                                        .args = buffer_bytes(&args)};
+    struct node *node = sim_process_node(cluster_host(m->cluster, host));
+    struct errmsg errmsg;
+    enum err err = machines_query(node_machines(node), &query, &page, &errmsg);
+    ASSERT(err == ERR_OK);
+    ASSERT(view_get(buffer_bytes(&page), "next").size == 0);
+    struct bytes runs = view_get(buffer_bytes(&page), "runs");
+    for (uint32_t i = 0; i < view_count(runs); i++) {
+        observe_run(m, host, view_at(runs, i));
+    }
+    buffer_close(&page);
+    buffer_close(&args);
 }
 
 /* `moonkeeper workers` relies on the owner to stop the process before it confirms an order. */
@@ -372,10 +409,9 @@ static void on_order(struct job_model *m, const struct write *w)
     worker->is_stopped = is_text(w->state, "stopped");
 }
 
-static void on_pause(struct job_model *m, const struct write *w)
+static void on_task(struct job_model *m, const struct write *w)
 {
-    m->is_paused = is_text(w->state, "paused");
-    m->has_run_unpaused &= !m->is_paused;
+    get_record(m, w->name)->is_open = true;
 }
 
 static void on_request(struct job_model *m, const struct write *w)
@@ -385,13 +421,33 @@ static void on_request(struct job_model *m, const struct write *w)
     snprintf(request->name, sizeof request->name, "%s", w->name);
 }
 
-static void on_cancel(struct job_model *m, const struct write *w)
+static void on_job_command(struct job_model *m, uint32_t host, struct bytes command)
 {
-    char slot[JOB_TEXT_MAX], name[2 * JOB_TEXT_MAX];
-    snprintf(name, sizeof name, "%s/%s", w->name, view_text(w->value, "slot", slot, sizeof slot));
-    struct job_record *run = get_record(m, name);
-    run->is_canceled = true;
-    m->canceled = run;
+    char verb[JOB_TEXT_MAX], queue[JOB_TEXT_MAX], kind[JOB_TEXT_MAX / 2], name[JOB_TEXT_MAX];
+    struct bytes args = view_at(command, 1);
+    view_as_text(view_at(command, 0), verb, sizeof verb);
+    view_text(args, "queue", queue, sizeof queue);
+    view_text(args, "kind", kind, sizeof kind);
+    if (is_text(verb, "submit") && is_text(queue, APP_NAMES[JOB_APP_TASKS])) {
+        snprintf(name, sizeof name, "%016" PRIx64, m->applied);
+        on_task(m, &(struct write){.name = name});
+    } else if (is_text(verb, "submit")) {
+        snprintf(name, sizeof name, "%s/%016" PRIx64, kind, m->applied);
+        on_request(m, &(struct write){.name = name});
+    } else if (is_text(verb, "cancel")) {
+        struct job_record *run = get_record(m, view_text(args, "id", name, sizeof name));
+        run->is_canceled = true;
+        m->canceled = run;
+    } else if (is_text(verb, "pause") && m->pause == 0) {
+        m->pause = m->applied;
+        m->has_run_unpaused = false;
+    } else if (is_text(verb, "resume")) {
+        m->pause = 0;
+    }
+    /* Only "wake" has no queue, and it starts no attempt. */
+    if (queue[0] != 0) {
+        observe_queue(m, host, queue);
+    }
 }
 
 static void on_drain(struct job_model *m, const struct write *w)
@@ -409,13 +465,8 @@ static const struct {
     const char *prefix;
     void (*apply)(struct job_model *m, const struct write *w);
 } KEYS[] = {
-    {"tasks/task/", on_task},
-    {"cron/runs/", on_cron_run},
-    {"cron/requests/", on_request},
-    {"worker/workers/", on_worker},
-    {"mk.control/worker/worker/", on_order},
-    {"mk.control/cron/cron/", on_pause},
-    {"mk.control/cron-cancel/cron/", on_cancel},
+    {"tasks/task/", on_task},        {"cron/requests/", on_request},
+    {"worker/workers/", on_worker},  {"mk.control/worker/worker/", on_order},
     {"mk.control/node/n", on_drain},
 };
 
@@ -448,12 +499,18 @@ void job_model_on_applied(void *ctx, uint32_t host, struct raft_pos pos, const s
     m->applied = pos.index;
     /* No node has acted on this entry yet, so it must not excuse a program that has started. */
     check_runs(m);
-    if (entry->kind != ENTRY_COMMAND || outcome != ERR_OK || duplicate ||
-        !bytes_is(entry->machine, "kv")) {
+    if (entry->kind != ENTRY_COMMAND || outcome != ERR_OK || duplicate) {
         return;
     }
     struct entry_origin origin;
-    struct bytes args = view_at(entry_command(entry->payload, &origin), 1);
+    struct bytes command = entry_command(entry->payload, &origin);
+    if (bytes_is(entry->machine, AUTH_JOBS_MACHINE)) {
+        on_job_command(m, host, command);
+    }
+    if (!bytes_is(entry->machine, "kv")) {
+        return;
+    }
+    struct bytes args = view_at(command, 1);
     struct bytes ops = view_get(args, "ops");
     observe(m, host, pos.index, args);
     for (uint32_t i = 0; i < view_count(ops); i++) {

@@ -1,8 +1,8 @@
 /* Checks the guarantees of the cron, worker and tasks scripts in the operations mode.
  *
- * The model follows the committed writes to the scripts' keys and to the control records, and
- * compares them with the programs that really ran. The argument of a cron or task program is the
- * end of its record's key, and the program of a worker has the worker's name. */
+ * The model follows the committed commands, reads the runs from the job engine after each entry,
+ * and compares both with the programs that really ran. The argument of a cron or task program is
+ * the ID of its run, and the program of a worker has the worker's name. */
 #ifndef MK_SIM_SWARM_JOB_MODEL_H
 #define MK_SIM_SWARM_JOB_MODEL_H
 
@@ -26,20 +26,22 @@ extern const char *const JOB_WORKER_NAMES[JOB_WORKERS];
 
 /* A task, or a run of a cron job. */
 struct job_record {
-    char name[JOB_TEXT_MAX]; /* task ID, or JOB/SLOT */
-    bool is_task;
-    bool is_open;       /* queued, assigned or running */
-    bool is_canceled;   /* named by a committed cancel command */
-    uint64_t lease;     /* of the latest attempt of a cron run */
-    uint32_t claims;    /* committed attempts */
-    uint32_t starts;    /* programs that were started */
-    uint32_t shutdowns; /* programs that ran during a graceful shutdown of their node */
+    char name[JOB_TEXT_MAX];  /* task ID, or JOB/SLOT */
+    char state[JOB_TEXT_MAX]; /* empty until the run is in its queue */
+    raft_index created;       /* entry that added the run to its queue */
+    bool is_open;             /* submitted, queued or running */
+    bool is_lost;             /* a late result may still replace the outcome */
+    bool is_canceled;         /* named by a committed cancel command */
+    uint64_t token;           /* of the latest attempt */
+    uint32_t claims;          /* committed attempts */
+    uint32_t starts;          /* programs that were started */
+    uint32_t shutdowns;       /* programs that ran during a graceful shutdown of their node */
 };
 
 /* A committed `cron run` command. */
 struct job_request {
     char name[JOB_TEXT_MAX];      /* JOB/ID */
-    const struct job_record *run; /* NULL until the leader has handled the request */
+    const struct job_record *run; /* NULL until the request is in the queue */
 };
 
 struct job_node {
@@ -66,8 +68,8 @@ struct job_model {
     const struct job_record *hung;     /* latest run of that job to be claimed, or NULL */
     const struct job_record *canceled; /* subject of the latest cancel command, or NULL */
     struct job_worker workers[JOB_WORKERS];
-    bool is_paused;
-    bool has_run_unpaused; /* since the last pause, a run that obeys pauses has been claimed */
+    raft_index pause;      /* command that began the current pause of the flaky job, or 0 */
+    bool has_run_unpaused; /* a run has been claimed since the last pause ended */
     struct job_node nodes[SIM_NET_HOSTS_MAX];
     uint64_t tasks_finished, runs_canceled, runs_paused, orders_confirmed, apps_drained;
 };

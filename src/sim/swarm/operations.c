@@ -120,6 +120,12 @@ static void define_programs(struct run *r)
     for (size_t i = 0; i < sizeof programs / sizeof programs[0]; i++) {
         sim_programs_define(cluster_programs(r->cluster), &programs[i]);
     }
+    /* Exclusive tasks must succeed even if one host fails them faster than the others run them. */
+    if (rng_chance(&r->rng, 0.3)) {
+        const struct sim_program broken = {JOB_EXCLUSIVE_TASK, .host = 0, .run = {.max_us = MS},
+                                           .code = 1};
+        sim_programs_define(cluster_programs(r->cluster), &broken);
+    }
 }
 
 /* ---- the operator ---------------------------------------------------------------------------- */
@@ -140,8 +146,35 @@ struct field {
     const char *name, *text;
 };
 
-/* Proposes a write of a record with one field through a random node. As in the subcommands, a key
- * that ends with a slash is a prefix under which a new key is created. */
+/* Proposes a command through a random node. */
+static void propose_take(struct run *r, struct buffer *params, const char *label,
+                         struct field field)
+{
+    uint32_t host = pick(r, cluster_nodes(r->cluster));
+    cluster_note(r->cluster, host, "operator: %s %s=%s", label, field.name, field.text);
+    sim_process_call(cluster_host(r->cluster, host), bytes_of_string("propose"),
+                     buffer_bytes(params), ignore_reply, NULL);
+    buffer_close(params);
+}
+
+static void command_queue(struct run *r, enum job_app app, const char *command, struct field field)
+{
+    bool has_slot = app == JOB_APP_CRON && strcmp(command, "submit") == 0;
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_text(&params, AUTH_JOBS_MACHINE);
+    write_text(&params, command);
+    write_map(&params, has_slot ? 3 : 2);
+    write_text_field(&params, "queue", app == JOB_APP_CRON ? "cron" : "tasks");
+    write_text_field(&params, field.name, field.text);
+    if (has_slot) {
+        write_text_field(&params, "slot", "now");
+    }
+    propose_take(r, &params, command, field);
+}
+
+/* Writes a record with one field. A key that ends with a slash is a prefix under which a new
+ * key is created. */
 __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct field field,
                                                           const char *key_format, ...)
 {
@@ -160,11 +193,7 @@ __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct 
     write_text(&params, "value");
     write_map(&params, 1);
     write_text_field(&params, field.name, field.text);
-    uint32_t host = pick(r, cluster_nodes(r->cluster));
-    cluster_note(r->cluster, host, "operator: %s %s=%s", key, field.name, field.text);
-    sim_process_call(cluster_host(r->cluster, host), bytes_of_string("propose"),
-                     buffer_bytes(&params), ignore_reply, NULL);
-    buffer_close(&params);
+    propose_take(r, &params, key, field);
 }
 
 /* A control record without a state lifts the previous one. */
@@ -177,15 +206,23 @@ static void submit_tasks(struct run *r)
 {
     static const char *const kinds[] = {JOB_SHORT_TASK, JOB_FAILING_TASK, JOB_EXCLUSIVE_TASK};
     uint32_t kind = pick(r, 3);
-    /* A burst of short tasks is assigned before slots are free. */
+    /* A burst of short tasks exceeds the free slots. The keys exercise the import. */
     for (uint32_t count = kind == 0 ? 1 + pick(r, 8) : 1; count > 0; count--) {
-        set_key(r, (struct field){"kind", kinds[kind]}, "tasks/task/");
+        if (rng_chance(&r->rng, 0.5)) {
+            command_queue(r, JOB_APP_TASKS, "submit", (struct field){"kind", kinds[kind]});
+        } else {
+            set_key(r, (struct field){"kind", kinds[kind]}, "tasks/task/");
+        }
     }
 }
 
 static void request_run_of(struct run *r, const char *job)
 {
-    set_key(r, (struct field){"user", "operator"}, "cron/requests/%s/", job);
+    if (rng_chance(&r->rng, 0.5)) {
+        command_queue(r, JOB_APP_CRON, "submit", (struct field){"kind", job});
+    } else {
+        set_key(r, (struct field){"user", "operator"}, "cron/requests/%s/", job);
+    }
 }
 
 static void request_run(struct run *r)
@@ -195,19 +232,19 @@ static void request_run(struct run *r)
 
 static void set_paused(struct run *r, bool is_paused)
 {
-    set_key(r, make_control("paused", is_paused), "mk.control/cron/cron/" JOB_FLAKY_CRON);
+    command_queue(r, JOB_APP_CRON, is_paused ? "pause" : "resume",
+                  (struct field){"kind", JOB_FLAKY_CRON});
 }
 
 static void pause_or_resume(struct run *r)
 {
-    set_paused(r, !r->model.is_paused);
+    set_paused(r, r->model.pause == 0);
 }
 
 static void cancel_run(struct run *r)
 {
     if (r->model.hung != NULL) {
-        const char *slot = strchr(r->model.hung->name, '/') + 1;
-        set_key(r, (struct field){"slot", slot}, "mk.control/cron-cancel/cron/" JOB_HUNG_CRON);
+        command_queue(r, JOB_APP_CRON, "cancel", (struct field){"id", r->model.hung->name});
     }
 }
 
@@ -298,15 +335,14 @@ static bool finish_work(struct run *r, struct buffer *obstacle)
     return is_done;
 }
 
-/* Resumes the flaky job and lets it run. A request that the leader handles before it has seen the
- * resume proves nothing, so it is repeated. */
+/* Resumes the flaky job and lets it run. */
 static bool resume_job(struct run *r, struct buffer *obstacle)
 {
     bool is_idle = finish_work(r, obstacle);
     if (r->model.has_run_unpaused) {
         return is_idle;
     }
-    if (r->model.is_paused) {
+    if (r->model.pause != 0) {
         set_paused(r, false);
     } else if (is_idle && !r->awaits_slot) {
         request_run_of(r, JOB_FLAKY_CRON);

@@ -3,12 +3,20 @@
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
+local tasks = require "lib.tasks"
 
 -- Checks that the run records cover consecutive slots and match the processes that were started. An attempt
 -- that cannot start has no process, so the tests exclude that fault. Any other can make a program fail.
 local function check_runs(c, name, runs, retries, policy)
   local starts, refunded = {}, {} -- refunded: attempts not counted because of a shutdown
-  for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
+  for _, run in ipairs(runs) do
+    refunded[run.slot] = 0
+    for _, earlier in ipairs(retries > 0 and run.raw.earlier or {}) do
+      if earlier.outcome == "interrupted" then refunded[run.slot] = refunded[run.slot] + 1 end
+    end
+    refunded[run.slot] = math.min(refunded[run.slot], run.attempt - (run.raw.failures or 0))
+    t.le(run.raw.failures or 0, retries + 1, run.slot)
+  end
   local has_failed = {}
   c:check_at_most_once { program = name }
   for _, run in ipairs(c:check_no_overlap { program = name }) do
@@ -84,11 +92,11 @@ t.describe("bundled:cron", function()
     c:wait_leader()
     c:run_for(1000) -- A job has no slots until a leader has stored it.
 
-    -- Returns the version of the record. A run's fencing token is the version of its claim.
-    local function command(key, record)
+    local function persist(request, ...)
       while true do
-        local done = c:propose("kv", "set", { key = "mk.control/" .. key, value = record })
-        if done then return done.version end
+        local reply, err = request(c, ...)
+        if reply then return reply end
+        t.ne(err.code, "conflict", err.message)
         c:run_for(100)
       end
     end
@@ -98,21 +106,27 @@ t.describe("bundled:cron", function()
       if not report or report.version ~= version then return false end
       return not table.concat(report.reasons):find "is running"
     end
+    -- Versions and fencing tokens are log indexes.
+    local function read_paused()
+      return persist(c.query, "mk.jobs", "kind", { queue = "cron", kind = "paused" }).kind
+    end
     local paused_version, drained_ms
     local operator = mk.task.spawn(function()
       -- The commands are committed while the leader starts the runs of 12:01.
       c:run_for(slot_ms - c:now_ms() + math.random(0, 30))
-      paused_version = command("cron/cron/paused", { state = "paused" })
-      local version = command("node/n1/drain", { state = "draining" })
+      persist(cron.command, "pause", { kind = "paused" })
+      paused_version = read_paused().cursor_version
+      local version = persist(tasks.start_drain, 1).version
       while not is_drained(version) do c:run_for(200) end
       drained_ms = c:now_ms()
       c:run_for(10000)
-      command("cron-cancel/cron/hung", { slot = "2024-01-01T12:01:00Z", user = "ann" })
+      persist(cron.command, "cancel", { id = "hung/2024-01-01T12:01:00Z" })
     end)
     c:explore { for_ms = 80000, runs = 160, exclude = { "start_error", "drain" } }
     operator:join()
     c:run_for(30000)
-    local resumed_version = command("cron/cron/paused", {})
+    persist(cron.command, "resume", { kind = "paused" })
+    local resumed_version = read_paused().ended_pause.version
     local runs = {}
     c:run_until(function()
       c:run_for(1000)
@@ -134,4 +148,16 @@ t.describe("bundled:cron", function()
       t.ok(run.name ~= "paused" or claim < paused_version or claim > resumed_version, "a claim while paused")
     end
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3 * cron.HOUR })
+
+  t.it("completes a run with one retry despite any one fault, including a broken host", function(mode)
+    local jobs = { { name = "a", schedule = "@hourly", retries = 1, lease_ms = 10000 } }
+    local c <close> = cron.cluster(mode, jobs, { heartbeat_ms = 300, election_ms = { 1000, 1200 } })
+    c:program("job", { run_ms = 500 })
+    c:set_wall(nil, cron.time "2024-01-01 11:59" + 55000)
+    c:start()
+    c:run_until(function() return (cron.state(c, "a") or {}).next_ms end, 4000, "the job is scheduled")
+    c:explore { for_ms = 10000, max_faults = 1, runs = 96 }
+    cron.settle(c, "a", 1, 2 * cron.MINUTE)
+    t.eq(cron.states(c, "a"), { "12:00 ok" })
+  end, { modes = { "sim" }, timeout_ms = cron.HOUR })
 end)

@@ -4,7 +4,7 @@ local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 local wait_healthy = require "lib.wait_healthy"
 
-local function task_id(run) return run.arguments end
+local function task_id(run) return run.arguments:match "^0*(.*)" end
 
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
@@ -16,14 +16,11 @@ t.describe("tasks", function()
     local client = mk.task.spawn(function()
       for number = 1, 12 do
         local exclusive = number % 3 > 0
-        local value = { state = "queued", attempt = 0, argv = { "works", "{id}" }, exclusive = exclusive,
-          retries = 1000, movable = number % 4 == 0 }
+        local value = { argv = { "works", "{id}" }, exclusive = exclusive, retries = 1000,
+          movable = number % 4 == 0, key = "task " .. number }
         local created
-        repeat
-          created = c:propose("kv", "create", { prefix = "tasks/task/", value = value },
-            { id = "task " .. number })
-        until created
-        submitted[created.key:match "[^/]*$"] = exclusive
+        repeat created = tasks.command(c, "submit", value) until created
+        submitted[created.id] = exclusive
         c:run_for(math.random(2000))
       end
     end)
@@ -39,11 +36,10 @@ t.describe("tasks", function()
     client:join()
     operator:join()
     c:run_until(function()
-      for _, item in ipairs(tasks.all(c)) do
-        if item.value.state ~= "done" then return false end
-      end
-      return true
+      c:run_for(200)
+      return tasks.count(c, "done") == 12
     end, 120000, "all are done")
+    t.eq(tasks.count(c), 12)
     local ids = {}
     for id in pairs(submitted) do
       ids[#ids + 1] = id
@@ -53,12 +49,14 @@ t.describe("tasks", function()
       where = function(run) return run.code == 0 end }
     c:check_no_overlap { program = "works", key = task_id,
       where = function(run) return submitted[task_id(run)] end }
+    -- A host that was broken is reported until a task succeeds there, or until this command.
+    t.ok(tasks.command(c, "resume", { kind = "(none)" }))
     wait_healthy(c, 60000)
     t.ok(c:drain(3))
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 600000 })
 
   -- The faults exclude those whose interrupted attempts do not count. The runs of "greets" are short
-  -- enough for tasks to be assigned before a slot is free.
+  -- enough for results and claims to share a command.
   t.it("start at most 1 + retries times, and always reach a final state", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2, lock_ms = 2000 })
     tasks.start(c)
@@ -78,5 +76,17 @@ t.describe("tasks", function()
       t.ge(retries[task_id(run)], 0, "the retries that remain for another start")
       retries[task_id(run)] = retries[task_id(run)] - 1
     end
+  end, { modes = { "sim" }, timeout_ms = 600000 })
+
+  t.it("with three retries survive any one fault, including a broken host", function(mode)
+    local c <close> = tasks.cluster(mode)
+    tasks.start(c)
+    tasks.submit_copies(c, 20, { argv = { "works" }, retries = 3 })
+    c:explore { for_ms = 3000, max_faults = 1, runs = 96 }
+    c:run_until(function()
+      c:run_for(500)
+      return tasks.count(c, "done") + tasks.count(c, "failed") == 20
+    end, 60000, "all have ended")
+    t.eq(tasks.count(c, "failed"), 0, "failed tasks")
   end, { modes = { "sim" }, timeout_ms = 600000 })
 end)

@@ -1,5 +1,7 @@
 -- Helpers for cron tests: cluster setup, run records and checks on the processes that were started.
 local t = require "moonkeeper.test"
+package.path = package.path .. ";scripts/?.lua"
+local view = require "cron.view"
 
 local cron = { MINUTE = 60 * 1000, HOUR = 3600 * 1000, DAY = 24 * 3600 * 1000 }
 
@@ -30,21 +32,47 @@ end
 -- Sets the wall clock of every node. May be called before the cluster starts.
 function cron.set_clocks(c, text) c:set_wall(nil, cron.time(text)) end
 
-local function read(c, source, ...)
-  local leader = c:wait_leader(10 * cron.MINUTE)
-  return t.ok(leader:eval(source, ...))
+-- Sends a query about the queue "cron". Returns nil if the queue or the job does not exist yet.
+local function query(c, name, args)
+  args.queue = "cron"
+  local source = [[
+    local result, err = mk.raft.query("mk.jobs", ...)
+    return assert(result or err.code == "not_found", err)]]
+  local result = t.ok(c:wait_leader(10 * cron.MINUTE):eval(source, name, args))
+  return result ~= true and result or nil
 end
 
--- Returns the run records of a job, oldest first.
+-- Sends the command of an operator named ann.
+function cron.command(c, name, args)
+  args.queue, args.user = "cron", "ann"
+  return c:propose("mk.jobs", name, args)
+end
+
+-- Requests a run, like `moonkeeper cron run`.
+function cron.request(c, job)
+  local reply = c:run_until(function() return query(c, "kind", { kind = job }) end, 10000, "the job exists")
+  local slot = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
+  t.ok(cron.command(c, "submit", { kind = job, slot = slot }))
+end
+
+-- Returns the run records of a job as `moonkeeper cron history` prints them, each with its mk.Run as `raw`.
 function cron.runs(c, job)
-  local runs = {}
-  for _, item in ipairs(read(c, "return mk.kv.list(...)", "cron/runs/" .. job .. "/")) do
-    runs[#runs + 1] = item.value
-  end
+  local runs, page = {}, {}
+  repeat
+    page = query(c, "runs", { kind = job, after = page.next }) or { runs = {} }
+    for _, run in ipairs(page.runs) do
+      runs[#runs + 1] = view.run(run)
+      runs[#runs].raw = run
+    end
+  until not page.next
   return runs
 end
 
-function cron.state(c, job) return read(c, "return (mk.kv.get(...))", "cron/jobs/" .. job) end
+-- Returns the record of a job as `moonkeeper cron list` prints it.
+function cron.state(c, job)
+  local reply = query(c, "kind", { kind = job })
+  return reply and view.job(job, reply.kind)
+end
 
 -- Returns the time and state of each run, such as { "22:20 ok", ... }.
 function cron.states(c, job)
@@ -56,6 +84,7 @@ end
 -- Waits until the job has at least `count` records and none is queued or running.
 function cron.settle(c, job, count, ms)
   c:run_until(function()
+    c:run_for(100) -- Frequent queries would dominate the run time.
     local runs = cron.runs(c, job)
     for _, run in ipairs(runs) do
       if run.state == "running" or run.state == "queued" then return false end

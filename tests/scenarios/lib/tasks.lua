@@ -1,4 +1,5 @@
 -- Cluster setup and client operations for tests of the bundled tasks script.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 local tasks = {}
@@ -30,33 +31,44 @@ function tasks.cluster(mode, config, o)
   return c
 end
 
--- Starts the cluster and waits until every node has advertised its slots. Returns the leader.
+function tasks.query(c, name, args)
+  args.queue = "tasks"
+  return c:query("mk.jobs", name, args)
+end
+
+function tasks.command(c, name, args)
+  args.queue = "tasks"
+  return c:propose("mk.jobs", name, args)
+end
+
+-- Waits until `count` nodes, by default all, have joined the queue.
+function tasks.wait_workers(c, count)
+  c:run_until(function()
+    local joined = 0
+    for _ in pairs((tasks.query(c, "poll", { limit = 0 }) or {}).workers or {}) do joined = joined + 1 end
+    return joined >= (count or c.n)
+  end, 10000, "the nodes advertise their slots")
+end
+
+-- Starts the cluster and returns the leader.
 function tasks.start(c)
   c:start()
   local leader = c:wait_leader()
-  c:run_until(function()
-    return #t.ok(c:query("kv", "list", { prefix = "tasks/node/" })).items == c.n
-  end, 5000, "every node advertises its slots")
+  tasks.wait_workers(c)
   return leader
 end
 
 -- Submits a task and returns its ID.
-function tasks.submit(c, value)
-  value.state, value.attempt = "queued", 0
-  local created = t.ok(c:propose("kv", "create", { prefix = "tasks/task/", value = value }))
-  return created.key:match "[^/]*$"
-end
+function tasks.submit(c, task) return t.ok(tasks.command(c, "submit", task)).id end
 
-function tasks.get(c, id)
-  local found = t.ok(c:query("kv", "get", { key = "tasks/task/" .. id }))
-  return found.value, found.version
-end
+function tasks.get(c, id) return t.ok(tasks.query(c, "run", { id = id })) end
 
 function tasks.wait(c, id, state, ms)
   local value
   local function has_state()
-    value = tasks.get(c, id)
-    return value.state == state
+    value = tasks.query(c, "run", { id = id }) or {} -- A key may not have been imported yet.
+    if value.state == state then return true end
+    c:run_for(20) -- Frequent queries would dominate the run time.
   end
   if not pcall(c.run_until, c, has_state, ms or 10000) then
     t.fail(("task %s is not %s, but %s on %s after %s attempts: %s, code %s, signal %s, %s"):format(id, state,
@@ -65,25 +77,29 @@ function tasks.wait(c, id, state, ms)
   return value
 end
 
-function tasks.cancel(c, id)
-  local value, version = tasks.get(c, id)
-  value.cancel = true
-  t.ok(c:propose("kv", "set", { key = "tasks/task/" .. id, value = value, if_version = version }))
+function tasks.cancel(c, id) t.ok(tasks.command(c, "cancel", { id = id })) end
+
+-- Returns the tasks in a state, or all tasks, oldest first.
+function tasks.all(c, state)
+  local all, page = {}, {}
+  repeat
+    page = t.ok(tasks.query(c, "runs", { state = state, after = page.next }))
+    table.move(page.runs, 1, #page.runs, #all + 1, all)
+  until not page.next
+  table.sort(all, function(a, b) return a.sequence < b.sequence end)
+  return all
 end
 
-function tasks.all(c)
-  return t.ok(c:query("kv", "list", { prefix = "tasks/task/", limit = 1000 })).items
+function tasks.count(c, state) return #tasks.all(c, state) end
+
+-- Submits `count` equal tasks concurrently, and returns their IDs.
+function tasks.submit_copies(c, count, task)
+  local copies = {}
+  for i = 1, count do copies[i] = task end
+  return t.ok(mk.task.map(copies, 50, function(copy) return tasks.submit(c, copy) end))
 end
 
-function tasks.count(c, state)
-  local count = 0
-  for _, item in ipairs(tasks.all(c)) do
-    count = count + ((not state or item.value.state == state) and 1 or 0)
-  end
-  return count
-end
-
--- Writes `count` tasks with the same record and consecutive IDs, which follow those of earlier calls with a
+-- Writes `count` keys with the same record and consecutive IDs, which follow those of earlier calls with a
 -- lower `first`. Returns the IDs.
 function tasks.submit_many(c, first, count, value)
   local ids, ops = {}, {}

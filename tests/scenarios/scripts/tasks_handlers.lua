@@ -29,4 +29,6 @@ function handlers.hasty()
   return nil, "oh"
 end
 
+function handlers.slot(_, run) return run.slot end
+
 return handlers

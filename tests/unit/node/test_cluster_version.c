@@ -4,6 +4,7 @@
 
 #include "node/node_internal.h"
 #include "sim/process/internal.h"
+#include "wire/problem.h"
 
 static struct node *node_of(struct cluster *c, uint32_t host)
 {
@@ -254,6 +255,44 @@ static void restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv(void
     rig_end(c);
 }
 
+/* Returns the number of problems with this severity that concern the wait of the queues. */
+static uint32_t count_upgrade_problems(struct cluster *c, enum severity severity)
+{
+    struct problems problems = {0};
+    uint32_t count = 0;
+    node_check_health(node_of(c, 0), &problems);
+    for (uint32_t i = 0; i < problems.count; i++) {
+        count += problems.at[i].severity == severity &&
+                 strstr(problems.at[i].cause, "starts no runs") != NULL;
+    }
+    problems_close(&problems);
+    return count;
+}
+
+static void long_wait_of_a_queue_for_an_upgrade_is_an_error(void **ctx)
+{
+    (void)ctx;
+    static const struct script_app app = {
+        .name = "shop",
+        .path = "shop.lua",
+        .source = "require('moonkeeper').job.queue('shop'):define { mail = { run = print } }",
+    };
+    struct cluster_options o = cluster_defaults(7);
+    o.nodes = 1;
+    o.max_cluster_version = 2;
+    o.scripts = &app;
+    o.scripts_count = 1;
+    struct cluster *c = rig_start_with(&o);
+    assert_true(cluster_run(c, UINT64_C(280) * SECOND));
+    assert_int_equal(count_upgrade_problems(c, SEVERITY_WARNING), 1);
+    assert_true(cluster_run(c, UINT64_C(60) * SECOND));
+    assert_int_equal(count_upgrade_problems(c, SEVERITY_ERROR), 1);
+    node_of(c, 0)->options.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    assert_true(cluster_run(c, UINT64_C(5) * SECOND));
+    assert_int_equal(count_upgrade_problems(c, SEVERITY_ERROR), 0);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -266,6 +305,7 @@ int main(void)
         cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
         cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),
         cmocka_unit_test(restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv),
+        cmocka_unit_test(long_wait_of_a_queue_for_an_upgrade_is_an_error),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

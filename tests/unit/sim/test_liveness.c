@@ -13,7 +13,7 @@
  * several are tried until one violates the given rule. */
 static void check_failure(uint64_t condition, const char *settings, const char *rule)
 {
-    enum { SEEDS_MAX = 4 };
+    enum { SEEDS_MAX = 12 };
     for (uint64_t i = 0; i < SEEDS_MAX; i++) {
         const struct swarm_options options = {.seed = condition + i * SWARM_LIVENESS_CONDITIONS};
         struct swarm_result result;

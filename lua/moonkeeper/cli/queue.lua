@@ -1,0 +1,109 @@
+-- What `moonkeeper cron`, `moonkeeper tasks` and `moonkeeper status` need from the mk.jobs state machine.
+local cli = require "moonkeeper.cli"
+local control = require "moonkeeper.cli.control"
+local mk = require "moonkeeper"
+
+local MACHINE, CLUSTER_VERSION, RETRY_MS = "mk.jobs", 3, 250
+
+local Queue = {}
+Queue.__index = Queue
+
+--- `flags` are those of a subcommand of the bundled script with this name.
+function Queue.open(script, flags)
+  return setmetatable({ script = script, name = flags.prefix or script, read = flags.read }, Queue)
+end
+
+--- Returns true if the error means that the queues wait for the end of an upgrade.
+function Queue.is_upgrading(err)
+  if not err or err.code ~= "not_found" then return false end
+  local status = cli.request "status"
+  return status ~= nil and (status.cluster_version or 0) < CLUSTER_VERSION
+end
+
+--- Returns the result of a "query" or "propose" request, or nil and an error.
+function Queue:request(method, name, args, options)
+  args.queue = self.name
+  local result, err = cli.request_machine(method, MACHINE, name, args, options)
+  return result and cli.decode(result), err
+end
+
+local function is_missing(err)
+  return err ~= nil and (err.reason == "unknown_machine" or err.reason == "unknown_queue")
+end
+
+--- Returns the result, or explains the error and exits.
+function Queue:check(result, err)
+  if Queue.is_upgrading(err) then
+    cli.fail("busy", ("%s is unavailable until all members run release 0.4"):format(self.script),
+      "finish the upgrade, or use this command on a host that has not been upgraded")
+  elseif is_missing(err) then
+    cli.fail("not_found", ('no app has defined the queue "%s"'):format(self.name),
+      (("moonkeeper apps deploy NAME bundled:NAME --config FILE, or run moonkeeper dev -c conf/NAME.lua")
+        :gsub("NAME", self.script)))
+  end
+  return cli.check(result, err)
+end
+
+function Queue:query(name, args)
+  return self:check(self:request("query", name, args, { read = self.read }))
+end
+
+--- Sends an operator's command. One that selects many runs is repeated, and `count` is their total.
+function Queue:command(name, args)
+  local count, reply = 0
+  args.user = control.identify_user()
+  repeat
+    reply = self:check(self:request("propose", name, args))
+    count, args.after = count + (reply.count or 0), reply.next
+  until not reply.next
+  reply.count, reply.notices = count, nil
+  return reply
+end
+
+--- Returns all results of the query "runs" or "kinds". A queue that does not exist has none.
+function Queue:list(name, args)
+  local all = mk.array {}
+  repeat
+    local page, err = self:request("query", name, args, { read = self.read })
+    if is_missing(err) and not Queue.is_upgrading(err) then return all end
+    self:check(page, err)
+    table.move(page[name], 1, #page[name], #all + 1, all)
+    args.after = page.next
+  until not page.next
+  return all
+end
+
+--- Returns { name, kind, oldest_ms } for each kind, sorted by name.
+function Queue:list_kinds()
+  local by_name, rows = {}, {}
+  -- A kind that changes during the listing appears again.
+  for _, row in ipairs(self:list("kinds", {})) do by_name[row.name] = row end
+  for _, row in pairs(by_name) do rows[#rows + 1] = row end
+  table.sort(rows, function(a, b) return a.name < b.name end)
+  return rows
+end
+
+--- Waits until a run has finished, through any outage of the cluster, and returns it.
+function Queue:wait(id, kind)
+  while true do
+    local run, err = self:request("query", "run", { id = id, kind = kind, finished = true },
+      { changed_from = 1 })
+    if run and run.id then return run end
+    if err and (err.code == "not_found" or err.code == "denied") then self:check(nil, err) end
+    if not err or err.code ~= "timeout" then cli.sleep(RETRY_MS) end
+  end
+end
+
+--- Returns the rows of the query "summary". The read is local, so that it works without a quorum.
+function Queue.summarize()
+  local rows, after = mk.array {}, nil
+  repeat
+    local page = cli.request_machine("query", MACHINE, "summary", { after = after }, { read = "local" })
+    page = page and cli.decode(page) or { kinds = {} }
+    table.move(page.kinds, 1, #page.kinds, #rows + 1, rows)
+    after = page.next
+  until not after
+  return rows
+end
+
+return Queue

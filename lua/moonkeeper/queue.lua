@@ -1,0 +1,261 @@
+-- mk.job.queue: replicated queues of programs and Lua functions. See queue/README.md for the design.
+local add_routes = require "moonkeeper.queue.routes"
+local config = require "moonkeeper.config"
+local core = require "moonkeeper.core"
+local fence = require "moonkeeper.fence"
+local health = require "moonkeeper.health"
+local import = require "moonkeeper.queue.import"
+local job = require "moonkeeper.job"
+local Kinds = require "moonkeeper.queue.kinds"
+local Monitor = require "moonkeeper.queue.monitor"
+local names = require "moonkeeper.names"
+local output = require "moonkeeper.queue.output"
+local Recovery = require "moonkeeper.queue.recovery"
+local reporting = require "moonkeeper.queue.reporting"
+local Runner = require "moonkeeper.queue.runner"
+local Store = require "moonkeeper.queue.store"
+local task = require "moonkeeper.task"
+
+local NO_KIND = "(none)"
+local QUEUE_BYTES_MAX, KIND_BYTES_MAX = 100, 128
+local START_MS = 10000 -- time for which a submission or a deployment waits for the app's queue to exist
+local WAIT_MS = 5000 -- duration of one blocking query
+
+local function with_settings(schema, shared)
+  for name in shared:gmatch "%S+" do schema[name] = job.setting(name) end
+  return schema
+end
+
+local OPTIONS = with_settings({
+  slots = { type = "integer", min = 0, default = 4 },
+  labels = { type = "table", items = { type = "string" } },
+  history = { type = "integer", min = 0, default = 1000 },
+  tail_bytes = { type = "integer", min = 1, max = 4096, default = 4096 },
+  log_output = { type = "boolean", default = false },
+  output_bytes = job.setting "output_bytes",
+  patience_ms = { type = "function" },
+}, "stop_ms finish_ms move_after_ms rebalance_ms history_bytes failed_history failed_history_bytes")
+for name, fn in pairs(reporting) do OPTIONS[name] = { type = "function", default = fn } end
+
+local DEFINITION = job.fields(with_settings({
+  argv = { type = "table", min = 1, items = { type = "string" } },
+  run = { type = "function" },
+  label = { type = "string" },
+  overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
+  history = { type = "integer", min = 1 },
+  details = { type = "table" },
+}, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms movable leader priority "
+  .. "concurrency max_queued missing_secret"))
+
+local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", key = "string", keep = "boolean",
+  argv = "table", nodes = "table", labels = "table", label = "string", exclusive = "boolean",
+  movable = "boolean", retries = "number", timeout_ms = "number", fence = true }
+
+local Queue = {}
+Queue.__index = Queue
+Queue.__name = "queue"
+
+local function copy(t)
+  local new = {}
+  for name, value in pairs(t or {}) do new[name] = value end
+  return new
+end
+
+-- Returns a copy with the defaults filled in.
+local function validate(what, values, schema)
+  values = copy(values)
+  local err = config.validate(values, schema)
+  if err then core.usage_error(("%s: %s"):format(what, (err:gsub("config: ", "")))) end
+  return values
+end
+
+local function check_name(what, name, bytes_max)
+  if type(name) == "string" and #name <= bytes_max and name:find "^%C+$" then return end
+  core.usage_error(("the name of a %s must have 1 to %d bytes and no control characters")
+    :format(what, bytes_max))
+end
+
+-- ---- running ---------------------------------------------------------------------------------------
+
+-- A submission must work as soon as the deployment has succeeded.
+local function delay_acceptance(self)
+  if self.store.upgrade_since_ms or self.kinds.published.is_set and self.runner.version then return nil end
+  self.accept_ms = self.accept_ms or core.now_ms() + START_MS
+  if core.now_ms() < self.accept_ms then return ("the queue %s is starting"):format(self.name) end
+end
+
+local function start(self)
+  if self.runner then return end
+  add_routes(self)
+  self.output = output.start(self)
+  self.runner = Runner.new(self)
+  self.monitor = Monitor.new(self)
+  local function on_nodes_changed()
+    self.runner:notify()
+    self.monitor:notify()
+    self.kinds.wake:set()
+  end
+  health.on_trial_end(function() return delay_acceptance(self) end)
+  job.watch_nodes(on_nodes_changed)
+  for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
+    core.on(event, on_nodes_changed, { name = self.topic })
+  end
+  for _, event in ipairs { "node_online", "node_offline" } do
+    core.on(event, function(ev)
+      self.runner.placement.offline[ev.id] = event == "node_offline"
+      on_nodes_changed()
+    end, { name = self.topic, replay = true })
+  end
+  self:watch(function(name) self.monitor:notify(name) end)
+  for _, part in ipairs { self.store, self.kinds, self.runner, self.monitor, Recovery.new(self) } do
+    task.spawn(part.run, part)
+  end
+end
+
+function Queue:configure(options)
+  self.options = validate("queue " .. self.name, options, OPTIONS)
+  if not self.runner then return end
+  self.kinds.wake:set()
+  self.runner:notify()
+end
+
+local function read_definition(kind, definition)
+  if type(definition) == "function" then definition = { run = definition } end
+  definition = validate("kind " .. kind, definition, DEFINITION)
+  if kind ~= NO_KIND and (definition.run == nil) == (definition.argv == nil) then
+    core.usage_error(("kind %s must have either run or argv"):format(kind))
+  elseif definition.run and definition.user then
+    core.usage_error(("kind %s: user requires argv"):format(kind))
+  end
+  definition.name, definition.policy = kind, Kinds.policy_of(definition)
+  return definition
+end
+
+-- The kinds take effect together, because a kind that is missing for a moment would count as removed.
+function Queue:define(kinds, definition)
+  if type(kinds) ~= "table" then kinds = { [kinds or ""] = definition or false } end
+  local definitions = {}
+  for kind, given in pairs(kinds) do
+    check_name("kind", kind, KIND_BYTES_MAX)
+    definitions[kind] = given and read_definition(kind, given)
+    core.reset_budget()
+  end
+  start(self)
+  self.accept_ms = nil
+  for kind, validated in pairs(definitions) do self.kinds:define(kind, validated or nil) end
+  self.runner:notify()
+end
+
+-- ---- submitting ----------------------------------------------------------------------------------
+
+function Queue:submit(kind, args, opts)
+  names.check_options(opts, SUBMIT_OPTIONS, 2)
+  local request = copy(opts)
+  local proposal = fence.resolve { fence = request.fence }
+  request.kind, request.args, request.fence = kind, args, nil
+  local until_ms = core.now_ms() + START_MS
+  local reply, err = self.store:propose("submit", request, proposal)
+  -- The kinds of an app that has just started, or that has yet to reach the leader, may not be replicated.
+  local definition = not core.runs_as_user() and self.kinds.definitions[kind]
+  while err and err.code == "not_found" do
+    if not definition or core.now_ms() >= until_ms then break end
+    if request.policy then task.sleep(Store.RETRY_MS) end
+    request.policy = definition.policy
+    reply, err = self.store:propose("submit", request, proposal)
+  end
+  if not reply then return nil, err end
+  return reply.id, nil, reply.is_duplicate
+end
+
+-- A user with the permission `submit` can read a run only by naming its kind, which is added to `args`.
+local function query_run(self, args, opts)
+  if not args.kind and core.runs_as_user() then
+    local kind, err = self.store:query("kind_of", { id = args.id })
+    if not kind then return nil, err end
+    args.kind = kind
+  end
+  return self.store:query("run", args, opts)
+end
+
+local function identify(id)
+  if type(id) ~= "string" then core.usage_error("the ID of a run must be a string, got " .. type(id)) end
+  id = #id == 16 and id:match "^0*(%x+)$" or id -- Programs receive the ID with leading zeros.
+  return { id = id }
+end
+
+function Queue:get(id) return query_run(self, identify(id)) end
+
+function Queue:find(kind, key) return self.store:query("run", { kind = kind, key = key }) end
+
+function Queue:wait(id, ms)
+  local until_ms, args = core.until_ms(ms) or math.huge, identify(id)
+  args.finished = true
+  local run, err = query_run(self, args)
+  while not run or not run.id do
+    if err and (err.code == "not_found" or err.code == "denied") then return nil, err end
+    if err and Store.is_permanent(err) then return nil, err end
+    local has_failed = err and err.code ~= "timeout"
+    if has_failed or core.is_node_stopping() then task.sleep(Store.RETRY_MS) end -- The query did not block.
+    local left_ms = math.min(until_ms - core.now_ms(), WAIT_MS)
+    if left_ms <= 0 then return nil, core.error("timeout", "timed out waiting for the run to finish") end
+    run, err = query_run(self, args, { changed_from = 1, timeout_ms = left_ms })
+  end
+  return run
+end
+
+function Queue:cancel(id)
+  local reply, err = self.store:propose("cancel", identify(id))
+  return reply and true, err
+end
+
+function Queue:retry(id)
+  local reply, err = self.store:propose("retry", identify(id))
+  return reply and true, err
+end
+
+-- ---- producers -----------------------------------------------------------------------------------
+
+function Queue:is_ready() return self.kinds.is_synced == true end
+
+function Queue:watch(fn) table.insert(self.kinds.listeners, fn) end
+
+function Queue:kind(name)
+  if not self.runner then return nil end
+  return self.kinds.records[name], self.monitor.stranded[name]
+end
+
+function Queue:advance(kind, change)
+  local args = copy(change)
+  args.kind, args.fence = kind, nil
+  local reply, err = self.store:propose("advance", args, fence.resolve { fence = change.fence })
+  if not reply then return nil, err end
+  self.kinds:update(kind, reply.kind)
+  return reply.kind
+end
+
+function Queue:import(prefix, convert, opts)
+  names.check_options(opts, { follow = "boolean" }, 2)
+  import(self, prefix, function(...)
+    local item = convert(...)
+    if not item then return nil end
+    if not self.kinds.records[item.kind] then
+      item.policy = Kinds.policy_of(validate("kind " .. item.kind, item.definition, DEFINITION))
+    end
+    item.definition = nil
+    return item
+  end, opts and opts.follow)
+end
+
+local queues = {} -- by name
+
+return function(name)
+  check_name("queue", name, QUEUE_BYTES_MAX)
+  if not queues[name] then
+    local self = setmetatable({ name = name, topic = name .. ".queue",
+      options = validate(name, {}, OPTIONS) }, Queue)
+    self.store = Store.new(name, function(notice) self.options.on_result(notice) end)
+    self.kinds = Kinds.new(self)
+    queues[name] = self
+  end
+  return queues[name]
+end

@@ -1,0 +1,48 @@
+-- The function of a job with the setting `task`, which submits a task and ends with it.
+--
+-- The task outlives the attempt if that attempt's node fails. Its idempotency key is therefore stored first,
+-- under PREFIX/delegated/JOB, so that a retry continues with the task and a later run stops it.
+local mk = require "moonkeeper"
+
+-- Returns the key for a run, once no task of an earlier run is left. The key is random, because any user who
+-- may submit the kind could otherwise occupy it in advance.
+local function reserve_key(target, marker, current)
+  local previous, read_err = mk.kv.get(marker)
+  if previous == nil and read_err then error(read_err, 0) end
+  if previous and previous.run == current.run then return previous.key end
+  if previous then
+    local task, err = target:find(previous.kind, previous.key)
+    if err and err.code ~= "not_found" then error(err, 0) end
+    if task and not task.ended_ms then
+      target:cancel(task.id)
+      assert(target:wait(task.id))
+    end
+  end
+  current.key = mk.hex.encode(mk.crypto.random_bytes(16))
+  assert(mk.kv.set(marker, current, { reserve = true }))
+  return current.key
+end
+
+-- Repeats the task of an earlier attempt, unless it has succeeded or is still at work.
+local function revive(target, id)
+  local task = assert(target:get(id))
+  if task.cancel then task = assert(target:wait(id)) end
+  if task.ended_ms and task.state ~= "done" then assert(target:retry(id)) end
+end
+
+return function(queue, settings)
+  local target = mk.job.queue(settings.queue)
+  return function(_, run)
+    local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
+    local key = reserve_key(target, marker, { kind = settings.kind, run = run.id })
+    local id, err, is_duplicate = target:submit(settings.kind, settings.args, { key = key })
+    if not id then return nil, err end
+    mk.task.defer(function()
+      if not finished then target:cancel(id) end
+    end)
+    if is_duplicate then revive(target, id) end
+    finished = assert(target:wait(id))
+    if finished.state == "done" then return finished.result end
+    return nil, ("task %s did not succeed: %s"):format(id, finished.error or mk.job.describe_exit(finished))
+  end
+end
