@@ -1,0 +1,17 @@
+-- An app with its own queue, whose functions misbehave in various ways.
+local mk = require "moonkeeper"
+
+local queue = mk.job.queue "images"
+queue:configure { slots = 8 }
+queue:define("double", function(args, run) return { value = 2 * args.value, attempt = run.attempt } end)
+queue:define {
+  raises = { exclusive = true, leader = "prefer", run = function() error("no luck", 0) end },
+  child_raises = { exclusive = true, leader = "prefer", run = function()
+    mk.task.spawn(error, "the child had no luck", 0)
+    mk.task.sleep(60000)
+  end },
+  sleeps = { exclusive = true, leader = "prefer", run = function(ms) mk.task.sleep(ms) end },
+}
+
+-- The first node of a rollout submits before the leader has the app.
+mk.task.spawn(function() assert(queue:submit("double", { value = 1 }, { key = "first" })) end)
