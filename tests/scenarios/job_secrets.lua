@@ -1,0 +1,109 @@
+-- A job needs the values of its references only on the nodes where it may run.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local MISSING = "env.PASSWORD: the file /secret does not exist"
+
+local function write_secret(c, id) t.ok(c:node(id):eval "return mk.fs.write('/secret', 'sesame')") end
+
+-- Only n2 has the secret and the label "db".
+local function start()
+  local c = t.cluster { n = 3 }
+  c:program("dump", {})
+  c:start()
+  c:wait_leader()
+  write_secret(c, 2)
+  c:set_labels(2, { "db" })
+  return c
+end
+
+local function deploy(c, script, placement, nodes)
+  local job = { argv = { "dump" }, env = { PASSWORD = { from_file = "/secret" } } }
+  for name, value in pairs(placement) do job[name] = value end
+  local config = { kinds = { a = job }, nodes = nodes }
+  if script == "cron" then
+    config, job.name, job.schedule = { jobs = { job } }, "a", "* * * * *"
+  elseif script == "worker" then
+    config, job.name, job.fails_trial = { workers = { job } }, "a", false
+  end
+  return c:deploy(script, "bundled:" .. script, { config = config, trial_ms = 500 })
+end
+
+local function expect_rejection(version, err)
+  t.eq(version, nil)
+  t.match(err.message, MISSING)
+end
+
+local function is_reported(c, id)
+  for _, problem in ipairs(c:node(id):status().problems) do
+    if problem.cause:find(MISSING) then return true end
+  end
+  return false
+end
+
+for _, script in ipairs { "cron", "tasks", "worker" } do
+  t.it(script .. " is deployed only if every eligible node has the secret", function()
+    local c <close> = start()
+    expect_rejection(deploy(c, script, {}))
+    t.ok(deploy(c, script, { nodes = { "n2" } }))
+    t.ok(deploy(c, script, { labels = { "db" } }))
+    t.eq(is_reported(c, 1), false)
+    expect_rejection(deploy(c, script, { nodes = { "n2", "n3" } }))
+    c:set_labels(3, { "web" })
+    expect_rejection(deploy(c, script, { labels = { "web" } }))
+  end)
+
+  t.it(script .. " runs nothing on a node that becomes eligible until it has the secret", function()
+    local c <close> = start()
+    t.ok(deploy(c, script, { labels = { "new" } }))
+    c:set_labels(3, { "new" })
+    c:run_until(function() return is_reported(c, 3) end, 20000)
+    c:restart(3)
+    c:wait_leader()
+    if script == "tasks" then t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" })) end
+    c:run_for(65000)
+    t.eq({ #c:programs "dump", is_reported(c, 3) }, { 0, true })
+    write_secret(c, 3)
+    c:reload(3)
+    c:run_until(function() return c:programs("dump")[1] and not is_reported(c, 3) end, 65000)
+    t.eq(c:programs("dump")[1].env.PASSWORD, "sesame")
+  end, { timeout_ms = 180000 })
+end
+
+t.it("the label of a kind may come from the settings of the app", function()
+  local c <close> = start()
+  t.ok(deploy(c, "tasks", { label = "db" }, { n2 = { labels = { "db" } } }))
+  expect_rejection(deploy(c, "tasks", { label = "db" }, { n1 = { labels = { "db" } } }))
+end)
+
+t.it("a script that has not provided for a missing secret never sees its placeholder", function()
+  local fakes, references = require "lib.fakes", require "moonkeeper.apps.references"
+  local function resolve()
+    return (references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } })
+  end
+  local core = fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
+  local config = fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core })
+  t.error_matches(function() config.get "job" end, "MK_UNSET does not exist")
+  t.error_matches(function() config.declare { job = { type = "table" } } end, "MK_UNSET does not exist")
+end)
+
+t.it("a reload without the secret leaves a running worker alone", function()
+  local c <close> = start()
+  t.ok(deploy(c, "worker", { nodes = { "n2" } }))
+  c:run_until(function() return c:programs("dump")[1] end, 20000)
+  t.ok(c:node(2):eval "return mk.fs.remove '/secret'")
+  c:reload(2)
+  c:run_until(function() return is_reported(c, 2) end, 20000)
+  t.eq(c:programs("dump")[1].ended_ms, nil)
+end)
+
+t.it("the tasks of a kind without its secret hold up no other kind", function()
+  local c <close> = start()
+  local kinds = { a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
+    b = { argv = { "dump" }, labels = { "new" } } }
+  t.ok(c:deploy("tasks", "bundled:tasks", { config = { slots = 1, kinds = kinds }, trial_ms = 500 }))
+  c:set_labels(3, { "new" })
+  for kind in ("ab"):gmatch "." do t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind })) end
+  c:run_until(function() return c:programs("dump")[1] end, 5000)
+end)
