@@ -113,6 +113,38 @@ groups:
           summary: "{{ $labels.subject }} is failing."
           runbook: conf/prometheus/README.md#moonkeeperjobfailing
 
+      - alert: MoonkeeperTasksWaiting
+        expr: |
+          max by (job, queue, kind) (
+            moonkeeper_script_tasks_oldest_queued_seconds
+            unless on (job, instance) moonkeeper_ready == 0
+          ) > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A task of kind {{ $labels.kind }} has waited for more than 15 minutes."
+          runbook: conf/prometheus/README.md#moonkeepertaskswaiting
+
+      - alert: MoonkeeperTasksFailed
+        expr: |
+          max by (job, queue, kind) (
+            moonkeeper_script_tasks_retained_failures
+            unless on (job, instance) moonkeeper_ready == 0
+          ) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks of kind {{ $labels.kind }} have failed permanently."
+          runbook: conf/prometheus/README.md#moonkeepertasksfailed
+
+      - alert: MoonkeeperTasksEvicted
+        expr: |
+          max by (job, queue, kind) (increase(moonkeeper_script_tasks_evicted_total[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Failed tasks of kind {{ $labels.kind }} were deleted to make room."
+          runbook: conf/prometheus/README.md#moonkeepertasksevicted
+
       - alert: MoonkeeperBackupOverdue
         expr: |
           time() - max by (job) (moonkeeper_script_backup_last_success_timestamp_seconds) > 26 * 3600

@@ -225,6 +225,57 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: moonkeeper_script_tasks_oldest_queued_seconds{job="moonkeeper", instance="n1", queue="tasks", kind="mail"}
+        values: 0+60x30 0x10
+      - series: moonkeeper_script_tasks_oldest_queued_seconds{job="moonkeeper", instance="n2", queue="tasks", kind="mail"}
+        values: 0+60x30 0x10
+    alert_rule_test:
+      - { alertname: MoonkeeperTasksWaiting, eval_time: 20m, exp_alerts: [] }
+      - alertname: MoonkeeperTasksWaiting
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
+            exp_annotations:
+              summary: A task of kind mail has waited for more than 15 minutes.
+              runbook: conf/prometheus/README.md#moonkeepertaskswaiting
+      - { alertname: MoonkeeperTasksWaiting, eval_time: 32m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - series: moonkeeper_script_tasks_retained_failures{job="moonkeeper", instance="n1", queue="tasks", kind="mail"}
+        values: 0x9 2x20 0x10
+      - series: moonkeeper_script_tasks_retained_failures{job="moonkeeper", instance="n2", queue="tasks", kind="mail"}
+        values: 0x9 2x20 0x10
+    alert_rule_test:
+      - { alertname: MoonkeeperTasksFailed, eval_time: 14m, exp_alerts: [] }
+      - alertname: MoonkeeperTasksFailed
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
+            exp_annotations:
+              summary: Tasks of kind mail have failed permanently.
+              runbook: conf/prometheus/README.md#moonkeepertasksfailed
+      - { alertname: MoonkeeperTasksFailed, eval_time: 32m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - series: moonkeeper_script_tasks_evicted_total{job="moonkeeper", instance="n1", queue="tasks", kind="mail"}
+        values: 3x9 5x70
+      - series: moonkeeper_script_tasks_evicted_total{job="moonkeeper", instance="n2", queue="tasks", kind="mail"}
+        values: 3x9 5x70
+    alert_rule_test:
+      - { alertname: MoonkeeperTasksEvicted, eval_time: 9m, exp_alerts: [] }
+      - alertname: MoonkeeperTasksEvicted
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
+            exp_annotations:
+              summary: Failed tasks of kind mail were deleted to make room.
+              runbook: conf/prometheus/README.md#moonkeepertasksevicted
+      - { alertname: MoonkeeperTasksEvicted, eval_time: 75m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
       - series: moonkeeper_script_backup_last_success_timestamp_seconds{job="moonkeeper", instance="n1", app="backup"}
         values: 3600x1700
     alert_rule_test:
