@@ -2,8 +2,8 @@
 # Packages: redis-server nodejs|npm
 """Measures the bundled tasks and cron scripts at scale, and prints the table in README.md.
 
-Each case uses three nodes with the default limits. Tasks require a label, so a case first fills the
-queue and then starts the clock by setting that label. BullMQ is installed from npm next to the binary.
+Each case uses three nodes with the default limits. A case first fills a paused queue, and then starts
+the clock by resuming it. BullMQ is installed from npm next to the binary.
 
     ./do bench jobs [--pairs 3] [--only CASE...]"""
 import argparse
@@ -11,7 +11,6 @@ import collections
 import contextlib
 import os
 import pathlib
-import re
 import socket
 import statistics
 import subprocess
@@ -20,7 +19,7 @@ import tempfile
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import Client, ProductionCluster, free_ports, wait_until  # noqa: E402
+from compare import Client, ProductionCluster, RpcError, free_ports, wait_until  # noqa: E402
 from hooks import alternate  # noqa: E402
 
 NPM_PACKAGES = ["bullmq@6.9.0", "ioredis@6.2.0"]
@@ -30,6 +29,16 @@ EMPTY_TASKS, PROGRAM_TASKS = 10000, 2000
 SHORT_QUEUE, LONG_QUEUE, CPU_TASKS = 1000, 100000, 3000
 CRON_JOBS, CRON_DUE = 2000, 1000
 POLL_SECONDS, TIMEOUT = 0.01, 120
+LATENCY_TASKS, IDLE_SECONDS = 50, 0.05
+LONG_RUNS, LONG_RUN_SECONDS = 100, 60
+HANDLERS = 'return { empty = function() end, clock = function() return require("moonkeeper").time.wall_ms() end }'
+
+
+def wait_for_workers(client, queue):
+    def have_joined():
+        with contextlib.suppress(RpcError):  # The queue does not exist yet.
+            return len(client.call("query", "mk.jobs", "poll", {"queue": queue, "limit": 0})["workers"]) == NODES
+    wait_until(have_joined, TIMEOUT, "every node to offer its slots")
 
 
 class TaskQueue:
@@ -37,51 +46,57 @@ class TaskQueue:
 
     def __init__(self, binary):
         directory = tempfile.mkdtemp(prefix="moonkeeper-")
-        pathlib.Path(directory, "handlers.lua").write_text("return { empty = function() end }", encoding="ascii")
+        pathlib.Path(directory, "handlers.lua").write_text(HANDLERS, encoding="ascii")
         self.cluster = ProductionCluster(binary, NODES, directory, apps=f"""{{ script = "bundled:tasks", config = {{
-            slots = {SLOTS}, handlers_dir = "{directory}", kinds = {{
-              empty = {{ handler = "handlers.empty", labels = {{ "open" }} }},
-              program = {{ argv = {{ "true" }}, labels = {{ "open" }} }} }} }} }}""")
-        self.queued = collections.deque()  # keys, oldest first
+            slots = {SLOTS}, handlers_dir = "{directory}", kinds = {{ empty = {{ handler = "handlers.empty" }},
+              clock = {{ handler = "handlers.clock" }}, program = {{ argv = {{ "true" }} }} }} }} }}""")
         self.client = self.cleanup = None
 
     def __enter__(self):
         with contextlib.ExitStack() as stack:
             leader = stack.enter_context(self.cluster).wait_settled()
             self.client = stack.enter_context(contextlib.closing(Client(leader.address())))
-            wait_until(lambda: len(self.client.call("query", "kv", "list", {"prefix": "tasks/node/"})["items"]) == NODES,
-                       TIMEOUT, "every node to offer its slots")
+            wait_for_workers(self.client, "tasks")
             self.cleanup = stack.pop_all()
         return self
 
     def __exit__(self, *error):
         return self.cleanup.__exit__(*error)
 
+    def command(self, name, kind):
+        return self.client.call("propose", "mk.jobs", name, {"queue": "tasks", "kind": kind})
+
+    def record(self, kind):
+        return self.client.call("query", "mk.jobs", "kind", {"queue": "tasks", "kind": kind}, {"read": "local"})["kind"]
+
+    def submit(self, kind, count, **options):
+        for first in range(0, count, 500):
+            task = {"queue": "tasks", "kind": kind, **options}
+            for request in [self.client.send("propose", "mk.jobs", "submit", task) for _ in range(min(500, count - first))]:
+                self.client.wait(request)
+
     def fill(self, kind, count):
-        """Submits tasks until `count` are queued. They do not start yet."""
-        task = {"prefix": "tasks/task/", "value": {"state": "queued", "kind": kind}}
-        while len(self.queued) < count:
-            requests = [self.client.send("propose", "kv", "create", task) for _ in range(min(500, count - len(self.queued)))]
-            self.queued.extend(self.client.wait(request)["key"] for request in requests)
+        """Submits tasks until `count` are ready. They do not start yet."""
+        self.command("pause", kind)
+        record = self.record(kind)
+        self.submit(kind, count - record["queued"] + record.get("delayed", 0))
         self.wait_idle()
 
-    def set_labels(self, labels):
-        self.client.call("propose", "kv", "txn", {"ops": [
-            {"op": "set", "key": f"mk.control/node/{node.name}/labels", "value": {"labels": labels}}
-            for node in self.cluster.nodes]})
+    def count_done(self, kind):
+        counts = dict(self.record(kind)["counts"])
+        assert set(counts) <= {"ok"}, counts
+        return counts.get("ok", 0)
 
-    def state(self, key):
-        """Returns the state of a task. A task that has left the history was done; see count_done()."""
-        return self.client.call("query", "kv", "get", {"key": key}, {"read": "local"}).get("value", {"state": "done"})["state"]
-
-    def count_done(self):
-        counts = collections.Counter()
-        for node in self.cluster.nodes:
-            text = node.http_request("GET", "/metrics")[1]
-            for outcome, count in re.findall(r'tasks_runs_total\{.*outcome="(\w+)".*\} (\d+)', text):
-                counts[outcome] += int(count)
-        assert set(counts) <= {"done"}, counts
-        return counts["done"]
+    def start_delay_us(self):
+        """Returns the mean time from the submission of a task to the start of its function."""
+        delays = []
+        for _ in range(LATENCY_TASKS):
+            time.sleep(IDLE_SECONDS)
+            submitted = time.time()
+            args = {"queue": "tasks", "id": self.command("submit", "clock")["id"], "finished": True}
+            task = self.client.call("query", "mk.jobs", "run", args, {"changed_from": 1})
+            delays.append((task["result"] + 0.5) * 1000 - submitted * 1e6)  # The clock rounds down.
+        return statistics.mean(delays)
 
     def cpu_seconds(self):
         """Returns the CPU time of all threads of the nodes."""
@@ -96,27 +111,21 @@ class TaskQueue:
             return self.cpu_seconds() - before < 0.02
         wait_until(is_idle, TIMEOUT, "the nodes to become idle")
 
-    def run(self, count):
-        """Runs at least the oldest `count` tasks. Returns the seconds that those took, and the CPU
-        seconds per task."""
-        done_before, cpu_before, start = self.count_done(), self.cpu_seconds(), time.monotonic()
-        self.set_labels(["open"])
-        for position in range(count - 1, count - 1 - NODES * SLOTS, -1):
-            while self.state(self.queued[position]) != "done":
-                assert time.monotonic() - start < TIMEOUT, "the tasks did not finish"
-                time.sleep(POLL_SECONDS)
+    def run(self, kind, count):
+        """Runs at least `count` tasks. Returns the seconds that those took, and the CPU seconds per task."""
+        done_before, cpu_before, start = self.count_done(kind), self.cpu_seconds(), time.monotonic()
+        self.command("resume", kind)
+        while self.count_done(kind) < done_before + count:
+            assert time.monotonic() - start < TIMEOUT, "the tasks did not finish"
+            time.sleep(POLL_SECONDS)
         seconds = time.monotonic() - start
-        self.set_labels([])
+        self.command("pause", kind)
         self.wait_idle()
-        cpu, done = self.cpu_seconds() - cpu_before, self.count_done() - done_before
-        assert count <= done <= len(self.queued), f"{done} tasks are done instead of {count}"
-        for _ in range(done):
-            self.queued.popleft()
-        return seconds, cpu / done
+        return seconds, (self.cpu_seconds() - cpu_before) / (self.count_done(kind) - done_before)
 
     def drain_rate(self, kind, count):
         self.fill(kind, count)
-        return count / self.run(count)[0]
+        return count / self.run(kind, count)[0]
 
 
 @contextlib.contextmanager
@@ -135,7 +144,7 @@ def is_listening(port):
 
 @contextlib.contextmanager
 def bullmq(binary):
-    """Starts one Redis server and the workers. Yields a function that returns the jobs per second."""
+    """Starts one Redis server and the workers. Yields a function that runs a mode of the script."""
     prefix = os.path.join(os.path.dirname(os.path.abspath(binary)), "bullmq")
     subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", prefix, *NPM_PACKAGES], check=True)
     port, env = free_ports(1)[0], {**os.environ, "NODE_PATH": os.path.join(prefix, "node_modules")}
@@ -147,7 +156,7 @@ def bullmq(binary):
         wait_until(lambda: is_listening(port), TIMEOUT, "Redis")
         for _ in range(NODES):
             stack.enter_context(background([*script, "work", str(SLOTS)], env=env))
-        yield lambda count: count / float(subprocess.check_output([*script, "drain", str(count)], env=env, timeout=TIMEOUT))
+        yield lambda *args: float(subprocess.check_output([*script, *map(str, args)], env=env, timeout=TIMEOUT))
 
 
 def summarize(pairs, unit):
@@ -158,24 +167,33 @@ def summarize(pairs, unit):
 
 
 def measure_throughput(options):
-    with TaskQueue(options.binary) as queue, bullmq(options.binary) as bullmq_rate:
+    with TaskQueue(options.binary) as queue, bullmq(options.binary) as peer:
         # The first pair lets Node.js compile the workers' code.
-        pairs = alternate(options.pairs + 1, lambda: queue.drain_rate("empty", EMPTY_TASKS), lambda: bullmq_rate(EMPTY_TASKS))
-    return ["Empty Lua tasks, against BullMQ", *summarize(pairs[1:], "/s"), "at least 1"]
+        pairs = alternate(options.pairs + 1, lambda: queue.drain_rate("empty", EMPTY_TASKS),
+                          lambda: EMPTY_TASKS / peer("drain", EMPTY_TASKS))
+    return ["Empty Lua tasks, against BullMQ", *summarize(pairs[1:], "/s"), "at least 1.2"]
 
 
-def measure_backlog(options):
+def measure_latency(options):
+    with TaskQueue(options.binary) as queue, bullmq(options.binary) as peer:
+        pairs = alternate(options.pairs + 1, queue.start_delay_us, lambda: peer("latency", LATENCY_TASKS, IDLE_SECONDS))
+    return ["From submission to start, against BullMQ", *summarize(pairs[1:], " µs"), "at most 2"]
+
+
+def measure_backlog(options, state="queued"):
     def cpu_us(queue, length):
         """Returns the CPU time per task. Both queues run the same number of tasks between refills, so
         that the cost of starting and stopping is the same."""
         samples = []
         for _ in range(CPU_TASKS // SHORT_QUEUE):
             queue.fill("empty", length)
-            samples.append(queue.run(SHORT_QUEUE)[1] * 1e6)
+            samples.append(queue.run("empty", SHORT_QUEUE)[1] * 1e6)
         return statistics.mean(samples)
     with TaskQueue(options.binary) as long, TaskQueue(options.binary) as short:
-        pairs = alternate(options.pairs, lambda: cpu_us(long, LONG_QUEUE), lambda: cpu_us(short, SHORT_QUEUE))
-    return [f"CPU per task with {LONG_QUEUE:,} queued, against {SHORT_QUEUE:,}", *summarize(pairs, " µs"), "at most 1.5"]
+        ready = LONG_QUEUE if state == "queued" else SHORT_QUEUE
+        long.submit("empty", LONG_QUEUE - ready, delay_ms=3600000)
+        pairs = alternate(options.pairs, lambda: cpu_us(long, ready), lambda: cpu_us(short, SHORT_QUEUE))
+    return [f"CPU per task with {LONG_QUEUE:,} {state}, against {SHORT_QUEUE:,}", *summarize(pairs, " µs"), "at most 1.11"]
 
 
 def measure_programs(options):
@@ -185,7 +203,7 @@ def measure_programs(options):
         return PROGRAM_TASKS / (time.monotonic() - start)
     with TaskQueue(options.binary) as queue:
         pairs = alternate(options.pairs, lambda: queue.drain_rate("program", PROGRAM_TASKS), xargs_rate)
-    return ["Tasks that run `true`, against `xargs -P`", *summarize(pairs, "/s"), "at least 0.3"]
+    return ["Tasks that run `true`, against `xargs -P`", *summarize(pairs, "/s"), "at least 0.4"]
 
 
 def measure_cron(options):
@@ -207,7 +225,27 @@ def measure_cron(options):
     return [f"{CRON_DUE:,} of {CRON_JOBS:,} cron jobs due in one minute", f"{result}; {last}", "", "", "once, within 30 s"]
 
 
-CASES = {"throughput": measure_throughput, "backlog": measure_backlog, "programs": measure_programs, "cron": measure_cron}
+def measure_entries(options):
+    jobs = ", ".join(f'{{ name = "job{i}", schedule = "@yearly", argv = {{ "sleep", "{LONG_RUN_SECONDS}" }} }}'
+                     for i in range(LONG_RUNS))
+    apps = f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}'
+    with ProductionCluster(options.binary, NODES, apps=apps) as cluster:
+        with contextlib.closing(Client(cluster.wait_settled().address())) as client:
+            def count_jobs(field):
+                return sum(field in row["kind"] for row in client.call("query", "mk.jobs", "kinds", {"queue": "cron"})["kinds"])
+            wait_for_workers(client, "cron")
+            wait_until(lambda: count_jobs("cursor") == LONG_RUNS, TIMEOUT, "the scheduler")
+            before = client.call("status")["commit_index"]
+            for i in range(LONG_RUNS):
+                client.call("propose", "mk.jobs", "submit", {"queue": "cron", "kind": f"job{i}", "slot": "now"})
+            wait_until(lambda: count_jobs("succeeded_ms") == LONG_RUNS, TIMEOUT, "the runs")
+            entries = client.call("status")["commit_index"] - before
+    return [f"Log entries for {LONG_RUNS} concurrent cron runs of {LONG_RUN_SECONDS} s", str(entries), "", "", "at most 600"]
+
+
+CASES = {"throughput": measure_throughput, "latency": measure_latency, "backlog": measure_backlog,
+         "delayed": lambda options: measure_backlog(options, "delayed"), "programs": measure_programs,
+         "cron": measure_cron, "entries": measure_entries}
 
 
 def main():
