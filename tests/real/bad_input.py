@@ -449,7 +449,7 @@ class Offline(unittest.TestCase):
                 ("sta", "start status"), ("--v", "--version"), ("kv ", "get put del list watch"), ("kv get ", ""),
                 ("dev --no", "--nodes"), ("machines l", "list load"), ("apps lo", "logs log-level"),
                 ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv del --pre", "--prefix"),
-                ("members re", "remove replace"), ("members remove ", ""), ("runner ", "serve recover"),
+                ("members re", "remove replace"), ("members remove ", ""), ("runner ", "serve recover notify"),
                 ("backup ", ""), ("help pro", "propose problems"), ("start --test", ""), ("status --ti", "--timeout"),
                 ("-e ", ""), ("-e host : 7117 --timeout = 1s kv p", "put"), ("lock a -- ls --", "")):
             words = line.split(" ")
