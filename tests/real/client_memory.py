@@ -193,8 +193,9 @@ class ClientMemory(unittest.TestCase):
         for _ in range(8):
             self.keep(rpc(self.node, self.token)).send("changes", "app/", self.deletion, 60000)
         self.await_spent_budget()
+        # The read can still overtake the last of those that fit in the budget.
         with self.assertRaisesRegex(RpcError, "limits.client_bytes"):
-            self.client.call("changes", "app/", self.deletion, 100)
+            wait_until(lambda: not self.client.call("changes", "app/", self.deletion, 100), TIMEOUT, "a read to fail")
 
 
 if __name__ == "__main__":
