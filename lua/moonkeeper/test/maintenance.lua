@@ -63,7 +63,7 @@ function maintenance.drain(c, id, timeout_ms)
     end
     if has_failed then return nil, core.error("rejected", reasons[1]) end
     if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
-    core.sleep(POLL_MS)
+    core.sleep(POLL_MS * math.max(1, c.n // 6)) -- Each check asks every node.
   end
 end
 
