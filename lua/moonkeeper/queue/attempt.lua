@@ -16,10 +16,13 @@ local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 65536, 2048
 local Attempt = {}
 Attempt.__index = Attempt
 
+local last_number = 0 -- Unlike addresses, numbers give attempts a reproducible order.
+
 --- `claim` is { class, definition, session }.
 function Attempt.new(runner, claim, run)
+  last_number = last_number + 1
   return setmetatable({ runner = runner, options = runner.queue.options, run = run, class = claim.class,
-    definition = claim.definition, session = claim.session }, Attempt)
+    definition = claim.definition, session = claim.session, number = last_number }, Attempt)
 end
 
 local function describe(self, err)

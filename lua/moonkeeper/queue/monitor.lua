@@ -76,6 +76,7 @@ local function describe_upgrade(queue, since_ms)
   for _, member in ipairs(cluster.members()) do
     if not cluster.call(member.id, queue.topic, {}, CALL_MS) then outdated[#outdated + 1] = member.id end
   end
+  table.sort(outdated)
   return { severity = core.now_ms() - since_ms < UPGRADE_ERROR_MS and "warning" or "error", after_ms = 1000,
     cause = ("%s starts no runs on this node until all members run release 0.4"):format(queue.name),
     remedy = ("Upgrade or remove %s"):format(outdated[1] and table.concat(outdated, ", ") or "the others") }
@@ -188,7 +189,7 @@ local function list_drain_reasons(self)
     entry.reasons = list_dependents(queue)
     entry.until_ms = core.now_ms() + SURVEY_MS
   end
-  for attempt in pairs(runner.attempts) do
+  for _, attempt in pairs(runner.attempts) do
     reasons[#reasons + 1] = queue.options.describe(attempt.run) .. " is running"
   end
   table.sort(reasons)

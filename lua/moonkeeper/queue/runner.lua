@@ -20,7 +20,7 @@ local MOVED = { outcome = "interrupted", is_planned = true, is_move = true, erro
 local STOPPED = { outcome = "interrupted" } -- The state machine knows why.
 
 ---@class Runner
----@field attempts table<Attempt, true> The attempts that have no result yet; `load` is their number.
+---@field attempts table<integer, Attempt> The attempts without a result, by `number`; `load` is their count.
 ---@field results table[] The undelivered results, each in the field `result` of its attempt.
 ---@field version integer? Version of this node's worker record after its last exchange.
 ---@field void integer? The `version` of a request for runs that has not been answered.
@@ -65,7 +65,7 @@ end
 -- ---- results -------------------------------------------------------------------------------------
 
 function Runner:add_result(attempt)
-  self.attempts[attempt], self.load, self.results[#self.results + 1] = nil, self.load - 1, attempt
+  self.attempts[attempt.number], self.load, self.results[#self.results + 1] = nil, self.load - 1, attempt
   self:notify()
   self.progressed:set()
 end
@@ -149,7 +149,7 @@ local function shut_down(self)
     if not session:is_lost() then session.shutdown = SHUT_DOWN end
   end
   self.progressed:wait_until(is_idle, self.queue.options.finish_ms)
-  for attempt in pairs(self.attempts) do attempt:stop(attempt.session:describe_interruption()) end
+  for _, attempt in pairs(self.attempts) do attempt:stop(attempt.session:describe_interruption()) end
   self.progressed:wait_until(is_idle, self.stop_ms + Session.REPORT_MS)
   self.progressed:wait_until(function() return is_settled(self) end, DELIVER_MS)
   self.has_ended = true
@@ -212,7 +212,7 @@ end
 local function rebalance(self)
   local newest
   self.rebalanced_ms = core.now_ms()
-  for attempt in pairs(self.attempts) do
+  for _, attempt in pairs(self.attempts) do
     local is_movable, class = attempt.run.movable, attempt.class
     if is_movable == nil then is_movable = attempt.definition.movable end
     -- The newest attempt has probably done the least work.
@@ -234,7 +234,7 @@ local function poll(self, slots)
   local page = self.store:peek("poll", { node = me, limit = pause_ms > 0 and 0 or limit })
   if not page then return {}, RESCAN_MS end
   if next(page.stops or {}) then
-    for attempt in pairs(self.attempts) do
+    for _, attempt in pairs(self.attempts) do
       if page.stops[attempt.run.id] == attempt.run.token then attempt:stop(STOPPED) end
     end
   end
@@ -264,7 +264,7 @@ local function start_attempts(self, reply, claims)
   -- Nothing yields from here on, so a drain or shutdown sees either the open request or its attempts.
   self.version, self.void = reply.version, nil
   for _, attempt in ipairs(attempts) do
-    self.attempts[attempt], self.load = true, self.load + 1
+    self.attempts[attempt.number], self.load = attempt, self.load + 1
     attempt.session:add(attempt)
   end
 end

@@ -22,7 +22,7 @@ Session.__index = Session
 --- `terms` is { lease_ms, stop_ms } for an exclusive session, and otherwise { move_after_ms, stop_ms }.
 function Session.new(runner, terms)
   return setmetatable({ runner = runner, terms = terms, is_exclusive = terms.lease_ms ~= nil,
-    attempts = {}, -- set of the attempts whose results have not been delivered
+    attempts = {}, -- the attempts whose results have not been delivered, by number
     unstarted = {}, wake = task.event(), used_ms = core.now_ms(),
     -- The runner sets `is_claiming` during an exchange, and `shutdown` to the ending that then applies.
   }, Session)
@@ -44,14 +44,14 @@ function Session:describe_interruption()
 end
 
 function Session:add(attempt)
-  self.attempts[attempt] = true
+  self.attempts[attempt.number] = attempt
   if not self:is_valid() then return attempt:conclude() end
   self.unstarted[#self.unstarted + 1] = attempt
   self.wake:set()
 end
 
 function Session:remove(attempt)
-  self.attempts[attempt], self.used_ms = nil, core.now_ms()
+  self.attempts[attempt.number], self.used_ms = nil, core.now_ms()
   if not next(self.attempts) then self.wake:set() end
 end
 
@@ -81,7 +81,7 @@ local function wind_up(self)
   self.is_open = false
   core.cancel_children "the session has ended"
   core.join_children()
-  for attempt in pairs(self.attempts) do attempt:conclude() end
+  for _, attempt in pairs(self.attempts) do attempt:conclude() end
   if next(self.attempts) and not self:is_lost() then self.runner:flush() end
 end
 
@@ -99,7 +99,7 @@ end
 -- Moves the attempts to the current lease, and stops those that have been declared lost in the meantime.
 local function try_adopt(self)
   local attempts = {}
-  for attempt in pairs(self.attempts) do attempts[#attempts + 1] = attempt end
+  for _, attempt in pairs(self.attempts) do attempts[#attempts + 1] = attempt end
   for first = 1, #attempts, ADOPT_MAX do
     local batch, tokens = table.move(attempts, first, first + ADOPT_MAX - 1, 1, {}), {}
     for _, attempt in ipairs(batch) do
@@ -133,7 +133,7 @@ function Session:run()
   core.defer(function()
     self.is_open, self.has_ended = false, true
     -- The end of a lease kills the tasks under it before they can conclude.
-    for attempt in pairs(self.attempts) do attempt:conclude() end
+    for _, attempt in pairs(self.attempts) do attempt:conclude() end
     self.runner:notify()
   end)
   if self.is_exclusive then run_exclusive(self) else run_shared(self) end
