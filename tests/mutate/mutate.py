@@ -3,8 +3,7 @@
 
     tests/mutate/mutate.py                 test all rules, building in build-mutate/
     tests/mutate/mutate.py RULE...         test the given rules
-    tests/mutate/mutate.py --check         check that the rules and README.md are current
-    tests/mutate/mutate.py --table         regenerate the table in README.md
+    tests/mutate/mutate.py --check         check that the rules match the source
     tests/mutate/mutate.py --who RULE...   find the tests that detect a mutation (slow)
 
     tests/mutate/mutate.py --sample N [--seed S] [PATH...]   test N random mutants of the shipped Lua
@@ -24,8 +23,6 @@ import time
 import sample
 
 ROOT = os.path.realpath(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", ".."))
-README = os.path.join(ROOT, "tests", "mutate", "README.md")
-TABLE_HEADING = "## Rules"
 COPIED = ["CMakeLists.txt", "conf", "src", "tests", "lua", "scripts"]
 TIMEOUT_S = 300
 
@@ -40,8 +37,8 @@ class Edit:
 
 
 class Rule:
-    def __init__(self, name, file):
-        self.name, self.file = name, file
+    def __init__(self, name):
+        self.name = name
         self.says, self.edits, self.test, self.case = "", [], "", ""
 
 
@@ -61,7 +58,7 @@ def parse(text, file, rules):
         if not word or word.startswith("#"):
             side = None
         elif word == "rule":
-            rules.append(Rule(rest, os.path.basename(file)))
+            rules.append(Rule(rest))
         elif word == "says":
             rules[-1].says = rest
         elif word == "file":
@@ -115,21 +112,6 @@ def check(rules):
             error_count += 1
     print(f"{len(rules)} rules, {error_count} errors")
     return error_count == 0
-
-
-def with_table(rules):
-    """Returns the contents of README.md with the table regenerated."""
-    with open(README) as text:
-        head, found, _ = text.read().partition(f"\n{TABLE_HEADING}\n")
-    assert found, f"README.md has no heading {TABLE_HEADING}"
-    lines = [head, TABLE_HEADING]
-    for file in sorted({r.file for r in rules}):
-        lines += ["", f"### {file}", "", "| Rule | Description | Detected by |", "|---|---|---|"]
-        for rule in rules:
-            if rule.file == file:
-                case = f": {rule.case}" if rule.case else ""
-                lines.append(f"| `{rule.name}` | {rule.says} | {rule.test}{case} |")
-    return "\n".join(lines) + "\n"
 
 
 # ---- Working copy for mutations ------------------------------------------------------------------
@@ -301,8 +283,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("names", nargs="*", metavar="NAME", help="rules, paths or mutants, depending on the mode")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--check", action="store_true", help="only check that the rules and the table are current")
-    mode.add_argument("--table", action="store_true", help="write the table into README.md")
+    mode.add_argument("--check", action="store_true", help="only check that the rules match the source")
     mode.add_argument("--who", action="store_true", help="find the tests that detect each mutation")
     mode.add_argument("--sample", type=int, metavar="N", help="test N random mutants of the Lua files in the paths")
     mode.add_argument("--mutant", action="store_true", help="repeat the named mutants from a sample")
@@ -330,15 +311,7 @@ def main():
     rules = read_rules(os.path.join(ROOT, "tests", "mutate"))
     if not check(rules):
         return 1
-    if arguments.table:
-        text = with_table(rules)
-        with open(README, "w") as out:
-            out.write(text)
-        return 0
     if arguments.check:
-        if read(README).decode() != with_table(rules):
-            print("the table in README.md is outdated: run tests/mutate/mutate.py --table")
-            return 1
         return 0
     unknown = set(arguments.names) - {r.name for r in rules}
     if unknown:
