@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Runs the examples in lua/TUTORIAL.md and lua/RECIPES.md in order and compares their output. "..."
-matches any text. A script that is passed to `moonkeeper dev` is also tested as a deployed app.
+"""Runs the examples in README.md, lua/TUTORIAL.md and lua/RECIPES.md in order and compares their output.
+"..." matches any text. A script that is passed to `moonkeeper dev` is also tested as a deployed app.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
 import contextlib
@@ -135,6 +135,11 @@ class Recipes(unittest.TestCase):
 
     def test_deployed_recipes_produce_the_documented_output(self):
         self.check_recipes(deploys=True)
+
+    def test_readme_produces_the_documented_output(self):
+        text = read_page("../README.md")
+        self.assertRegex(text, DEV_WITH_APP)
+        self.check(text, deploys=False)
 
     @cpu_bound
     def test_tutorial_produces_the_documented_output(self):
