@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Runs the examples in README.md, lua/TUTORIAL.md and lua/RECIPES.md in order and compares their output.
-"..." matches any text. A script that is passed to `moonkeeper dev` is also tested as a deployed app.
+"..." matches any text. The scripts of the last two pages are tested as deployed apps.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
 import contextlib
