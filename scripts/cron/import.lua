@@ -70,7 +70,8 @@ local function convert_job(queue, name, old)
   if control.state == "paused" then
     kind.pause = { user = tostring(control.user), at_ms = math.tointeger(control.at_ms) }
   elseif version and version ~= old.pause_version then -- No leader has seen the end of the pause.
-    kind.ended_pause = { user = tostring(control.user), version = version }
+    kind.ended_pause = { user = tostring(control.user), version = version,
+      until_ms = math.tointeger(control.at_ms) }
   end
   return { kind = name, definition = REMOVED, kind_fields = kind }
 end
@@ -111,7 +112,8 @@ local function convert_run(queue, id, old)
     return mk.log.warn("cron: ignoring invalid run record", { run = id })
   end
   local other = pick(old, "lease lost_lease refunded", "reason err output")
-  run.token, run.lost_token, run.error = other.lease, other.lost_lease, other.reason or other.err
+  run.token, run.error = other.lease, other.reason or other.err
+  run.loss = other.lost_lease and { token = other.lost_lease }
   run.failures = run.attempt - (other.refunded or 0)
   local item = { id = id, kind = job, definition = REMOVED, submission = { slot = slot }, run_fields = run,
     output = other.output, outcome = IS_OUTCOME[old.state] and old.state }

@@ -141,13 +141,18 @@ local function finish_all(self)
   end, 20000, "all runs finish")
 end
 
-t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", function()
-  local c <close> = t.cluster { n = 1, scripts = { "bundled:tasks" } }
+local function connect(c, kinds)
   c:start()
   c:run_until(function() return c:query("mk.jobs", "summary") end, 5000, "the state machine is installed")
-  local self, kinds = setmetatable({ c = c, claims = {} }, Client), {}
-  for _, kind in ipairs(KINDS) do kinds[kind] = { policy = new_policy(kind) } end
+  local self = setmetatable({ c = c, claims = {} }, Client)
   self:propose("define", { limits = LIMITS, kinds = kinds })
+  return self
+end
+
+t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", function()
+  local c <close>, kinds = t.cluster { n = 1, scripts = { "bundled:tasks" } }, {}
+  for _, kind in ipairs(KINDS) do kinds[kind] = { policy = new_policy(kind) } end
+  local self = connect(c, kinds)
   for step = 1, STEPS do
     pick(ACTIONS)(self)
     if step % 4 == 0 then check_counters(self) end
@@ -161,3 +166,46 @@ t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", 
     if path[3] == "info" then t.eq(entry[2].pools.history, { bytes = 0, shelves = 0 }) end
   end
 end, { seeds = 4 })
+
+t.describe("the late result of a lost attempt", function()
+  -- Claims a run on n1, and returns a function that reports an outcome and returns the run.
+  local function claim(self)
+    self:exchange "n1"
+    local id, token = self.claims[1].id, self.claims[1].token
+    return function(outcome)
+      local lost_lease = outcome == "interrupted" and 7 or nil
+      self:propose("report", { results = { { id = id, token = token, outcome = outcome,
+        lost_lease = lost_lease } } })
+      return self:query("run", { id = id })
+    end
+  end
+
+  local function it(name, kind, retries, fn)
+    t.it(name, function()
+      local c <close>, policy = t.cluster { n = 1, scripts = { "bundled:tasks" } }, new_policy(kind)
+      policy.retries, policy.retry_ms = retries, 0
+      local self = connect(c, { [kind] = { policy = policy } })
+      self:propose("submit", { kind = kind, slot = policy.overlap and "first" })
+      fn(self, claim(self))
+    end, { seeds = 1 })
+  end
+
+  it("counts if the retry was claimed but never started", "plain", 1, function(self, first)
+    first "interrupted"
+    claim(self) "unstarted"
+    local run = first "ok"
+    t.eq({ run.state, run.attempt, run.node, run.earlier }, { "done", 1, "n1" })
+  end)
+
+  it("cancels an operator's retry only if it is a success", "plain", 0, function(self, first)
+    self:propose("retry", { id = first("interrupted").id })
+    t.eq(first("failed").state, "queued")
+    t.eq(first("ok").state, "done")
+  end)
+
+  it("queues an unstarted run again although a later slot was skipped", "skip", 0, function(self, first)
+    t.eq(self:propose("submit", { kind = "skip", slot = "second" }).state, "skipped")
+    first "interrupted"
+    t.eq(first("unstarted").state, "queued")
+  end)
+end)

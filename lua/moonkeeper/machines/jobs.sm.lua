@@ -286,6 +286,7 @@ local function enqueue(c, id, run)
     run.timer = timer_key(c, run, "c", c.now_ms)
   end
   run.state, kind.queued = "queued", kind.queued + 1
+  kind.newest = math.max(kind.newest or 0, run.sequence)
   if run.slot and kind.current.id ~= id then
     run.is_in_lane, run.timer, group(c, "lanes", run.kind)[run.sequence] = true, nil, id
   elseif run.timer then
@@ -488,6 +489,14 @@ end
 local function undo_attempt(c, id, run, is_final)
   run.attempt, run.node, run.token, run.started_ms = run.attempt - 1, nil, nil, nil
   run.outcome, run.error, run.lost = nil, nil, nil
+  local loss = run.loss
+  if loss and loss.attempt == run.attempt then -- The lost attempt is the latest again, so its result counts.
+    run.node, run.token, run.started_ms = loss.node, loss.token, loss.started_ms
+    run.outcome, run.lost = "interrupted", true
+    local earlier = run.earlier or {}
+    if earlier[1] and earlier[#earlier].token == loss.token then table.remove(earlier) end
+    run.earlier = earlier[1] and earlier
+  end
   if run.stop then return finish(c, id, run, run.stop.outcome, run.stop.reason) end
   if is_final then return finish(c, id, run, "missed") end
   enqueue(c, id, run)
@@ -501,7 +510,9 @@ local function conclude(c, id, run, result, is_final)
   run.code, run.signal, run.error = result.code, result.signal, result.error
   run.duration_ms, kind.duration_ms = result.duration_ms, result.duration_ms or kind.duration_ms
   run.lost = result.lost_lease and true
-  if run.lost then run.lost_token = run.token end
+  if run.lost then
+    run.loss = { attempt = run.attempt, node = run.node, token = run.token, started_ms = run.started_ms }
+  end
   if result.is_move then run.moves = (run.moves or 0) + 1 end
   local delay_ms
   if outcome == "ok" then
@@ -550,7 +561,7 @@ local function correct(c, id, run, result)
   else
     return -- The run has been canceled or skipped in the meantime.
   end
-  run.lost_token, run.failures = nil, math.max(0, (run.failures or 0) - 1)
+  run.loss, run.failures = nil, math.max(0, (run.failures or 0) - 1)
   if kind.failure and kind.failure.id == id then kind.failure = nil end
   local last, failure = kind.last, kind.failure
   conclude(c, id, run, result, is_final)
@@ -568,15 +579,17 @@ local function apply_result(c, result)
     conclude(c, id, run, result)
   elseif result.lost_lease then
     return
-  elseif run.lost_token ~= token then
+  elseif not run.loss or run.loss.token ~= token then
     -- The node repeats a result only if it has missed the reply, and with it the notice.
     if run.token == token and run.outcome ~= "ok" then notify(c, id, run, run.outcome) end
+  elseif run.loss.is_forgiven and result.outcome ~= "ok" then
+    return -- The failure must not use up the attempts that `retry` has granted.
   elseif run.token == token then
     correct(c, id, run, result)
   else -- A later attempt has begun.
     if result.outcome == "ok" then notify(c, id, run, "repeated") end
     if result.is_planned or result.outcome == "unstarted" then run.failures = (run.failures or 1) - 1 end
-    run.lost_token = nil
+    run.loss = nil
     c.runs[id] = run
   end
 end
@@ -662,7 +675,6 @@ local function new_run(c, id, args)
   elseif args.delay_ms and args.delay_ms > 0 then
     run.timer, run.due_ms = timer_key(c, run, "c", c.now_ms + args.delay_ms), c.wall_ms + args.delay_ms
   end
-  kind_of(c, run).newest = run.sequence
   return run
 end
 
@@ -953,6 +965,7 @@ local function import_run(c, kind, item)
   if not id then return end
   local run = new_run(c, id, args)
   for name, value in pairs(item.run_fields or {}) do run[name] = copy(value) end
+  kind.newest = run.sequence
   run.is_invalid = defect and true -- It may lack a field that restricts it, so it must never run.
   store_output(c, id, run, item)
   if item.outcome then
@@ -1087,7 +1100,8 @@ local function retry(c, id, run)
   if run.slot or run.is_invalid then return false, "submit it again instead" end
   if not run.shelf then return false end
   unshelve(c, run)
-  run.failures, run.lost, run.lost_token, run.canceled_by = nil, nil, nil, nil
+  run.failures, run.lost, run.canceled_by = nil, nil, nil
+  if run.loss then run.loss.is_forgiven = true end
   enqueue(c, id, run)
 end
 
@@ -1111,7 +1125,7 @@ local function resume(c, args)
   local kind = require_kind(c, args.kind)
   kind.failing = {}
   if not kind.pause then return { changed = false } end
-  kind.ended_pause = { user = kind.pause.user, version = c.meta.index }
+  kind.ended_pause = { user = kind.pause.user, version = c.meta.index, until_ms = c.wall_ms }
   kind.pause, kind.cursor_version = nil, c.meta.index
   spare_running(kind)
   return { changed = true }
@@ -1126,7 +1140,7 @@ local function query(fields, handle)
   end
 end
 
-local PRIVATE_FIELDS = { "placement", "avoid", "timer", "is_in_lane", "stop", "lost_token", "shelf",
+local PRIVATE_FIELDS = { "placement", "avoid", "timer", "is_in_lane", "stop", "loss", "shelf",
   "position", "bytes", "input_bytes", "output_bytes", "ready_ms", "keep" }
 
 -- Returns an mk.Run.
