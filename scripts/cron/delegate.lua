@@ -6,11 +6,13 @@ local mk = require "moonkeeper"
 
 -- Returns the key for a run, once no task of an earlier run is left. The key is random, because any user who
 -- may submit the kind could otherwise occupy it in advance.
-local function reserve_key(target, marker, current)
+local function reserve_key(marker, current)
   local previous, read_err = mk.kv.get(marker)
   if previous == nil and read_err then error(read_err, 0) end
-  if previous and previous.run == current.run then return previous.key end
   if previous then
+    local has_same_target = previous.queue == current.queue and previous.kind == current.kind
+    if has_same_target and previous.run == current.run then return previous.key end
+    local target = mk.job.queue(previous.queue)
     local task, err = target:find(previous.kind, previous.key)
     if err and err.code ~= "not_found" then error(err, 0) end
     if task and not task.ended_ms then
@@ -34,7 +36,7 @@ return function(queue, settings)
   local target = mk.job.queue(settings.queue)
   return function(_, run)
     local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
-    local key = reserve_key(target, marker, { kind = settings.kind, run = run.id })
+    local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
     local id, err, is_duplicate = target:submit(settings.kind, settings.args, { key = key })
     if not id then return nil, err end
     mk.task.defer(function()

@@ -24,6 +24,9 @@ end
 
 function plan.format_slot(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
+-- Returns true if a pause, which may be nil, had not ended by this time.
+function plan.is_paused(pause, ms) return pause ~= nil and ms <= (pause.until_ms or ms) end
+
 -- Returns the action for a late slot. With run_once, only the latest missed slot runs.
 local function choose_late_action(options, is_last)
   if options.missed == "run_all" or options.missed == "run_once" and is_last then return "queue" end
@@ -38,7 +41,7 @@ function plan.decide(options, due, now)
     if not spans.has(now.processed, slot_ms) then
       local slot = { slot = plan.format_slot(slot_ms), slot_ms = slot_ms,
         after_ms = due.slots[i - 1] or due.after_ms }
-      if now.pause then
+      if plan.is_paused(now.pause, slot_ms) then
         action, slot.reason = "skip", "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > options.window_ms then
         action = choose_late_action(options, i == #due.slots)

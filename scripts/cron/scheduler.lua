@@ -94,7 +94,7 @@ function Job:advance(options, record, stranded)
   if due.omitted > 0 then
     mk.log.warn("cron: missed slots exceed the history limit",
       { job = self.name, slots = due.omitted, limit = options.history })
-    change.omitted = { [pause and "skipped" or "missed"] = due.omitted }
+    change.omitted = { [plan.is_paused(pause, due.after_ms) and "skipped" or "missed"] = due.omitted }
   end
   local now = { ms = now_ms, pause = pause, processed = cursor.processed }
   for _, slot in ipairs(plan.decide(options, due, now)) do

@@ -379,6 +379,24 @@ t.describe("a cron run", function()
     end)
   end
 
+  it("that is a task does not overlap after a crash and a change of its queue", function()
+    local c <close> = start { kinds = { a = {} } }
+    c:program("a", { run_ms = 60000 })
+    local other = { prefix = "tasks2", kinds = { a = { argv = { "a" } } } }
+    t.ok(c:deploy("other", "bundled:tasks", { config = other, trial_ms = 200 }))
+    local job = { name = "job", schedule = "@yearly", task = { kind = "a" }, retries = 0 }
+    deploy(c, "cron", { jobs = { job } })
+    request(c)
+    c:run_for(1000)
+    c:crash(c:wait_leader().id)
+    cron.settle(c, "job", 1)
+    job.task.queue = "tasks2"
+    deploy(c, "cron", { jobs = { job } })
+    request(c)
+    c:run_for(5000)
+    t.ge(#c:check_no_overlap { program = "a" }, 2)
+  end)
+
   it("can call a function on the hosts or in a deployed app", function()
     local config = { handlers_dir = "tests/scenarios/scripts", jobs = {
       { name = "a", schedule = "* * * * *", task = { queue = "images", kind = "double",

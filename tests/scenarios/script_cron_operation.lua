@@ -448,6 +448,18 @@ t.describe("operator commands", function()
     t.eq({ cron.state(c, "a").paused_by, #c:programs "a" }, { nil, 1 })
   end, OPTIONS)
 
+  t.it("a slot between a resume and the return of the scheduler is not skipped", function()
+    local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue" }) }
+    local c <close> = start({ jobs = jobs }, { a = { run_ms = 100 } }, 1)
+    t.ok(c:reload(1, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "other" } } }))
+    pause(c, "a")
+    c:run_for(30000)
+    resume(c, "a")
+    c:run_for(MINUTE)
+    reconfigure(c, { jobs = jobs })
+    t.eq(cron.states(c, "a"), { "12:00 skipped", "12:01 ok" })
+  end, OPTIONS)
+
   t.it("a paused job runs on request, and the pause does not apply to other jobs", function()
     local c <close> = start({ jobs = { job "a", job "b" } }, { a = { run_ms = 100 } }, 1)
     pause(c, "a")

@@ -1219,7 +1219,7 @@ function Queue:import(prefix, convert, opts) end
 ---@field last table? `{ outcome, ended_ms }` of the last finished run.
 ---@field failure table? `{ outcome, node, error, is_retrying }` of the last failure since the last success.
 ---@field pause table? `{ user, at_ms }` during a pause.
----@field ended_pause table? `{ user, version }` of the last pause that has ended.
+---@field ended_pause table? `{ user, version, until_ms }` of the last pause that has ended.
 ---@field is_removed boolean? Whether the kind is no longer defined.
 ---@field revivals integer? Number of times that it was defined again after a removal.
 ---@field cursor any Value from the last `advance`.
