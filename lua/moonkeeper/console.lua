@@ -1,0 +1,107 @@
+-- Evaluates one input of `moonkeeper apps console` in an app, and returns { output, values } or
+-- { output, error }. This chunk runs anew for each input; see src/script/debug/console.h.
+local inspector, source = ...
+
+local format = require "moonkeeper.console.format"
+local Heap = require "moonkeeper.console.heap"
+local mk = require "moonkeeper"
+
+local OUTPUT_BYTES_MAX, ERROR_BYTES_MAX = 96 << 10, 4 << 10
+
+local heap = Heap.scan(inspector)
+local lines, room_bytes, is_finished = {}, OUTPUT_BYTES_MAX, false
+local created = {} -- names of the global variables that the input has created
+
+local function add_line(text)
+  if room_bytes < 0 then return end
+  if #text >= room_bytes then text = text:sub(1, room_bytes) .. "\n(further output was omitted)" end
+  lines[#lines + 1], room_bytes = text .. "\n", room_bytes - #text - 1
+end
+
+-- ---- the environment -----------------------------------------------------------------------------
+
+local helpers = { mk = mk }
+
+function helpers.print(...)
+  if is_finished then return print(...) end -- A task or function has outlived the input.
+  local words = table.pack(...)
+  for i = 1, words.n do
+    if type(words[i]) ~= "string" then words[i] = format.value(words[i], inspector) end
+  end
+  add_line(table.concat(words, "\t"))
+end
+
+local function add_table(rows)
+  add_line(format.columns(rows))
+  if heap.is_partial then add_line "(the search skipped some elements of large tables)" end
+end
+
+function helpers.largest(count)
+  local rows = { { "ENTRIES", "TABLE", "USED AT" } }
+  for i, found in ipairs(heap:list_largest(count or 10)) do
+    rows[i + 1] = { tostring(found.count), found.path, table.concat(found.uses, " ") }
+  end
+  add_table(rows)
+end
+
+function helpers.locals(place)
+  local rows = { { "NAME", "PLACE", "VALUE" } }
+  for i, variable in ipairs(heap:list_variables(place)) do
+    rows[i + 1] = { variable.name, variable.place, format.summary(heap:read(variable)) }
+  end
+  add_table(rows)
+end
+
+function helpers.getlocal(name, place) return heap:read(heap:select_variable(name, place)) end
+
+function helpers.setlocal(name, value, place) heap:write(heap:select_variable(name, place, true), value) end
+
+local Environment = {}
+
+function Environment.__index(_, name)
+  if helpers[name] then return helpers[name] end
+  if rawget(_G, name) == nil and heap.variables[name] then return helpers.getlocal(name) end
+  return rawget(_G, name)
+end
+
+-- An operator's scratch variable must not overwrite a local variable that happens to have its name.
+function Environment.__newindex(_, name, value)
+  if rawget(_G, name) == nil then
+    if heap.variables[name] then
+      error(('%s is a local variable of the app; use another name, or setlocal("%s", VALUE)')
+        :format(name, name), 2)
+    end
+    created[name] = true
+  end
+  rawset(_G, name, value)
+end
+
+-- ---- evaluation ----------------------------------------------------------------------------------
+
+local function evaluate()
+  -- A runaway loop may have filled the app's memory through a new variable. This also runs after a kill.
+  local _ <close> = setmetatable({}, { __close = function()
+    for name in inspector.next, created do rawset(_G, name, nil) end
+  end })
+  local environment = setmetatable({}, Environment)
+  local chunk, message = load("return " .. source, "=console", "t", environment)
+  if not chunk then chunk, message = load(source, "=console", "t", environment) end
+  if not chunk then error(message, 0) end
+  local results, values = table.pack(chunk()), mk.array {}
+  created = {}
+  for i = 1, results.n do
+    local text, is_data = format.value(results[i], inspector)
+    add_line(text)
+    if room_bytes < 0 then break end
+    if is_data then values[i] = results[i] else values[i] = text end
+    if values[i] == nil then values[i] = mk.null end
+  end
+  return values
+end
+
+local ok, result = pcall(evaluate)
+is_finished = true
+mk.task.checkpoint() -- Raises a cancellation again.
+if ok then return { output = table.concat(lines), values = result } end
+if type(result) ~= "string" then result = format.value(result, inspector) end
+return { output = table.concat(lines), error = result:sub(1, ERROR_BYTES_MAX) }

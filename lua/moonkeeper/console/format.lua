@@ -1,0 +1,113 @@
+-- Formats values for the console, in Lua syntax. Whatever exceeds a limit is replaced with "...".
+local core = require "moonkeeper.core"
+
+local DEPTH_MAX, ENTRIES_MAX, STRING_BYTES_MAX, BYTES_MAX = 6, 200, 8 << 10, 32 << 10
+local LINE_BYTES, SUMMARY_BYTES = 72, 40
+
+local format = {}
+
+local function quote(text, limit)
+  local quoted = ("%q"):format(text:sub(1, limit)):gsub("\\\n", "\\n")
+  if #text <= limit then return quoted end
+  return ("%s... (%d bytes)"):format(quoted, #text)
+end
+
+--- Returns a few words that describe a value.
+function format.summary(value)
+  local kind = type(value)
+  if kind == "string" then return quote(value, SUMMARY_BYTES) end
+  if kind == "number" or kind == "boolean" then return tostring(value) end
+  return kind
+end
+
+function format.is_name(key)
+  return type(key) == "string" and #key < 64 and key:find "^[%a_][%w_]*$" ~= nil
+end
+
+local function precedes(a, b)
+  if type(a) ~= type(b) then return type(a) < type(b) end
+  return (type(a) == "string" or type(a) == "number") and a < b
+end
+
+local format_value
+
+local function format_entries(state, value, depth)
+  local keys, entries = {}, {}
+  for key in state.inspector.next, value do
+    keys[#keys + 1] = key
+    if #keys > ENTRIES_MAX then break end
+  end
+  table.sort(keys, precedes)
+  for i, key in ipairs(keys) do
+    if i > ENTRIES_MAX or state.room_bytes < 0 then
+      entries[i], state.is_complete = "...", false
+      break
+    end
+    local prefix = ""
+    if format.is_name(key) then
+      prefix, state.room_bytes = key .. " = ", state.room_bytes - #key
+    elseif key ~= i or keys[1] ~= 1 then
+      prefix = ("[%s] = "):format(format_value(state, key, DEPTH_MAX))
+    end
+    entries[i] = prefix .. format_value(state, rawget(value, key), depth + 1)
+  end
+  return entries
+end
+
+local function format_table(state, value, depth)
+  if depth == DEPTH_MAX or state.is_open[value] then
+    state.is_complete = false
+    return state.is_open[value] and "<cycle>" or "{...}"
+  end
+  state.is_open[value] = true
+  local entries = format_entries(state, value, depth)
+  state.is_open[value] = nil
+  if #entries == 0 then return "{}" end
+  local line, indent = table.concat(entries, ", "), ("  "):rep(depth)
+  if #line <= LINE_BYTES then return "{ " .. line .. " }" end
+  return ("{\n  %s%s,\n%s}"):format(indent, table.concat(entries, ",\n  " .. indent), indent)
+end
+
+function format_value(state, value, depth)
+  local metatable = state.inspector.getmetatable(value)
+  local text
+  state.room_bytes = state.room_bytes - 2 * depth - 8
+  if type(value) == "string" then
+    text = quote(value, STRING_BYTES_MAX)
+    if #value > STRING_BYTES_MAX then state.is_complete = false end
+  elseif type(value) == "function" then
+    local info = state.inspector.getinfo(value, "S")
+    text = info.what == "C" and "<function>" or ("<function %s:%d>"):format(info.short_src, info.linedefined)
+  elseif type(value) == "table" and not (metatable and rawget(metatable, "__tostring")) then
+    return format_table(state, value, depth)
+  else
+    text = tostring(value)
+    if type(value) == "table" then state.is_complete = false end
+  end
+  state.room_bytes = state.room_bytes - #text
+  return text
+end
+
+---@param inspector table See src/script/debug/console.h.
+---@return string text
+---@return boolean is_data True if the text shows all of the value, and the value can be serialized.
+function format.value(value, inspector)
+  local state = { inspector = inspector, room_bytes = BYTES_MAX, is_open = {}, is_complete = true }
+  local text = format_value(state, value, 0)
+  return text, state.is_complete and (pcall(core.msgpack.encode, value))
+end
+
+--- Aligns rows of strings.
+function format.columns(rows)
+  local widths, lines = {}, {}
+  for _, row in ipairs(rows) do
+    for i, cell in ipairs(row) do widths[i] = math.max(widths[i] or 0, #cell) end
+  end
+  for number, row in ipairs(rows) do
+    for i = 1, #row - 1 do row[i] = row[i] .. (" "):rep(widths[i] - #row[i]) end
+    lines[number] = table.concat(row, "  ")
+  end
+  return table.concat(lines, "\n")
+end
+
+return format
