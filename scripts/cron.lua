@@ -138,12 +138,15 @@ mk.config.on_change(function(new)
   apply(new)
 end)
 
--- Serves the RPC method job_commands, which the dashboard uses.
-mk.cluster.handle(settings.prefix .. ".commands", function(names)
-  local commands = mk.array {}
-  for i, name in ipairs(names) do commands[i] = (configured[name] or {}).argv or false end
-  return commands
-end)
+-- The arguments of a job can contain secrets, so they are not stored in the queue. The dashboard finds this
+-- app by its prefix and asks for them.
+mk.health.publish("cron", { prefix = settings.prefix })
+mk.command("argv", function(names)
+  local rows = mk.array {}
+  for i, name in ipairs(names) do rows[i] = { job = name, argv = (configured[name] or {}).argv } end
+  return rows
+end, { help = "Show the programs of jobs", arguments = "JOB...", read_only = true,
+  columns = { "job", "argv" } })
 
 queue:watch(function(name) scheduler:notify(name) end)
 clock.start()

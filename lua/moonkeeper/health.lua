@@ -15,6 +15,30 @@ local health = {
   report = core.health.report, clear = core.health.clear, trial = trial.find, on_trial_end = trial.on_end,
 }
 
+-- These fields of an app's status belong to the runtime.
+local RESERVED_FIELDS = { "anonymous_errors", "app", "drain", "error", "errors", "generation", "hash",
+  "is_stopping", "kind", "memory_bytes", "path", "reload_error", "singletons", "state", "tasks",
+  "tasks_killed", "version" }
+
+local FIELDS_MAX, FIELD_BYTES_MAX = 8, 256 << 10
+local published = {} -- names of the fields
+
+function health.publish(field, value)
+  if type(field) ~= "string" or #field > 31 or not field:find "^%l[%l%d_]*$" or type(value) ~= "table" then
+    error("publish(field, value) takes a snake_case name of at most 31 bytes and a table", 2)
+  end
+  if names.is_one_of(field, RESERVED_FIELDS) then error(("the field %s is reserved"):format(field), 2) end
+  -- The status encloses the value in further tables, and must remain readable.
+  if #core.msgpack.encode { { { { value } } } } > FIELD_BYTES_MAX then
+    error("the value exceeds 256 KiB", 2)
+  end
+  if not names.is_one_of(field, published) then
+    if #published == FIELDS_MAX then error(("an app can publish at most %d fields"):format(FIELDS_MAX), 2) end
+    published[#published + 1] = field
+  end
+  core.publish_status(field, value)
+end
+
 local Monitor = {}
 Monitor.__index = Monitor
 Monitor.__name = "monitor"

@@ -65,8 +65,10 @@ for _, level in ipairs { "debug", "info", "warn", "error" } do
   mk.log[level] = function(message, fields) core.log(level, message, fields) end
 end
 
--- The singleton module is loaded on first use, because most applications do not need it.
+-- These two modules are loaded on first use, because most applications do not need them.
 function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name, fn, opts) end
+
+function mk.command(name, fn, opts) return require "moonkeeper.command"(name, fn, opts) end
 
 -- Shuts down the node gracefully, like SIGTERM.
 function mk.shutdown() core.notify("shutdown") end

@@ -86,11 +86,13 @@ local function list_drain_reasons()
 end
 
 function roster.start(prefix)
+  mk.command("workers", list_workers, { help = "List the node's workers and their processes",
+    permission = "observe", read_only = true, columns = { "name", "placement", "pid", "is_stopping" } })
   mk.job.on_drain(list_drain_reasons)
   core.spawn_shared(function()
     while changed:wait() do
       changed:clear()
-      core.publish_status("workers", { prefix = prefix, list = list_workers() })
+      mk.health.publish("workers", { prefix = prefix, list = list_workers() })
       mk.task.sleep(PUBLISH_MS)
     end
   end)

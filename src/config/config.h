@@ -117,6 +117,7 @@ struct config {
     struct config_app *apps;
     uint32_t apps_count;
     bool deployed_apps;
+    bool app_console;
     bool event_history;
 };
 

@@ -55,7 +55,7 @@ void dashboard_send_file(struct http_call *call, const char *path)
 }
 
 /* Queries are listed individually, so that a session of `moonkeeper ui` cannot read users, or the
- * source and configuration of apps other than the commands of jobs. */
+ * source and configuration of apps. */
 static const struct permitted_read {
     const char *method, *machine, *query;
 } permitted_reads[] = {
@@ -63,7 +63,7 @@ static const struct permitted_read {
     {.method = "events"},
     {.method = "hooks"},
     {.method = "app_logs"},
-    {.method = "job_commands"},
+    {.method = "app_read"},
     {"query", "kv", "get"},
     {"query", "kv", "list"},
     {"query", AUTH_JOBS_MACHINE, "summary"},

@@ -135,6 +135,7 @@ static void load_apps(struct daemon_scripts *s, const struct daemon_scripts_opti
     }
     const struct script_manager manager = {.apps = apps,
                                            .apps_count = count,
+                                           .app_console = o->config->app_console,
                                            .deployed_apps = o->config->deployed_apps,
                                            .event_history = o->config->event_history,
                                            .suspended = o->suspended};

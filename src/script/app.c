@@ -52,8 +52,7 @@ struct open_args {
     enum err err;
 };
 
-/* list_files() -> map from path to text of the files that the app has read so far */
-static int list_files(lua_State *L)
+int app_list_files(lua_State *L)
 {
     sources_push(L, &thread_app(L)->sources);
     return 1;
@@ -68,7 +67,7 @@ static int wrap_with_lint(lua_State *L, bool is_strict)
         return lua_error(L);
     }
     lua_insert(L, -2);
-    lua_pushcfunction(L, list_files);
+    lua_pushcfunction(L, app_list_files);
     lua_pushboolean(L, is_strict);
     return 3;
 }
@@ -318,9 +317,9 @@ void app_free(struct app *app)
     line_counts_close(&app->line_counts);
     app_set_uncaught(app, NULL, NULL);
     free(app->failure);
-    slice_close(&app->singletons);
-    slice_close(&app->drain);
-    slice_close(&app->workers);
+    for (uint32_t i = 0; i < APP_STATUS_FIELDS_MAX; i++) {
+        slice_close(&app->status_fields[i].value);
+    }
     free(app->traceback);
     free(app->reload_error);
     free(app->withheld_error);

@@ -35,4 +35,7 @@ void app_check_health(const struct app *app, struct problems *out);
 /* Destroys the app's tasks and hooks and closes its Lua state. */
 void app_free(struct app *app);
 
+/* A Lua function that returns the text of each file that the app has read so far, by path. */
+int app_list_files(lua_State *L);
+
 #endif

@@ -535,6 +535,20 @@ static void write_text_or_nil(struct buffer *out, const char *text)
     }
 }
 
+static void write_status_fields(struct buffer *out, const struct app *app)
+{
+    bool has_singletons = false;
+    for (uint32_t i = 0; i < APP_STATUS_FIELDS_MAX && app->status_fields[i].name[0] != 0; i++) {
+        write_text(out, app->status_fields[i].name);
+        write_raw(out, slice_bytes(app->status_fields[i].value));
+        has_singletons |= strcmp(app->status_fields[i].name, "singletons") == 0;
+    }
+    if (!has_singletons) {
+        write_text(out, "singletons");
+        write_array(out, 0);
+    }
+}
+
 static void write_app(struct buffer *out, const struct app *app)
 {
     const struct script_version version = app_version(app);
@@ -563,24 +577,11 @@ static void write_app(struct buffer *out, const struct app *app)
     write_u64_field(out, "anonymous_errors", app->anonymous_errors);
     /* The heap size depends on addresses and on Lua's hash seed, so it varies between runs. */
     write_u64_field(out, "memory_bytes", app->host->options.simulated ? 0 : app->memory.used_bytes);
-    write_text(out, "singletons");
-    if (app->singletons.size > 0) {
-        write_raw(out, slice_bytes(app->singletons));
-    } else {
-        write_array(out, 0);
-    }
     if (is_stopping) {
         write_text(out, "is_stopping");
         write_bool(out, true);
     }
-    if (app->drain.size > 0) {
-        write_text(out, "drain");
-        write_raw(out, slice_bytes(app->drain));
-    }
-    if (app->workers.size > 0) {
-        write_text(out, "workers");
-        write_raw(out, slice_bytes(app->workers));
-    }
+    write_status_fields(out, app);
     map_end(map);
 }
 

@@ -81,6 +81,14 @@ enum app_reload_role {
     RELOAD_ROLE_INPUT, /* it rejected the new configuration, or passed mk.saved to the new main chunk */
 };
 
+/* A field that Lua code has added to its app's entry in the node status. The limit includes
+ * "singletons" and "drain". */
+enum { APP_STATUS_FIELDS_MAX = 10 };
+struct app_status_field {
+    char name[32];      /* empty if this field and all later ones are unused */
+    struct slice value; /* MessagePack */
+};
+
 struct app {
     struct script_host *host;
     char *name;
@@ -135,10 +143,8 @@ struct app {
     bool config_valid;             /* configuration matches the declared schema */
     bool missing_settings;         /* a required setting is missing */
     struct problems reports;       /* from mk.health.report() */
-    struct slice singletons;       /* MessagePack array for the node status, or empty */
-    struct slice drain;            /* MessagePack map for `moonkeeper drain`, or empty */
-    struct slice workers;          /* MessagePack map for `moonkeeper workers`, or empty */
-    char last_error[256];          /* last reported error, including its location */
+    struct app_status_field status_fields[APP_STATUS_FIELDS_MAX];
+    char last_error[256]; /* last reported error, including its location */
     uint64_t last_error_us;
     char *withheld_error;         /* replaces the text of errors; NULL unless the app has secrets */
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */

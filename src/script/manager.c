@@ -18,6 +18,7 @@ void script_host_start_manager(struct script_host *host, const struct script_man
     struct manager *m = NEW(struct manager);
     app_specs_init(&m->configured, options->apps, options->apps_count);
     m->deployed_apps = options->deployed_apps;
+    m->app_console = options->app_console;
     m->event_history = options->event_history;
     m->suspended = options->suspended;
     TAILQ_INIT(&m->waiters);

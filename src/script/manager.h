@@ -14,6 +14,7 @@ struct manager {
     struct app_specs configured; /* the apps in the node's configuration */
     bool deployed_apps;          /* this node runs deployed apps */
     atomic_bool is_witness;      /* overrides deployed_apps; other threads read it */
+    bool app_console;            /* this node allows `moonkeeper apps console` */
     bool event_history;          /* this node keeps an event history */
     bool suspended;              /* see struct script_reload */
     bool caught_up;              /* the initial startup of the deployed apps is complete */

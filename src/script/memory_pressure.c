@@ -24,7 +24,7 @@ static bool exceeds(const struct app *app, unsigned percent)
 /* The tasks that a route starts inherit its label. */
 static bool serves_request(const struct task *task)
 {
-    return strncmp(task->where, "route ", strlen("route ")) == 0;
+    return task->is_console || strncmp(task->where, "route ", strlen("route ")) == 0;
 }
 
 static bool has_requests(const struct app *app)

@@ -251,6 +251,10 @@ void report_error(struct app *app, const struct task *task, const char *where, c
                          .message = message,
                          .traceback = traceback != NULL ? traceback : "",
                          .count = count};
+    if (task != NULL && task->is_console) { /* An operator's mistake is not the app's failure. */
+        log_uncaught_limited(app, task, e);
+        return;
+    }
     /* Everything except the log can reach the Raft log or a user who is not an administrator. */
     struct uncaught public = e;
     if (app->withheld_error != NULL) {

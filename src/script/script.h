@@ -234,6 +234,7 @@ struct script_manager {
     const struct script_app *apps; /* the local apps, which the caller loads; copied */
     uint32_t apps_count;
     bool deployed_apps; /* run deployed apps on this node */
+    bool app_console;   /* allow `moonkeeper apps console` */
     bool event_history; /* keep an event history on this node */
     bool suspended;     /* see struct script_reload */
 };
@@ -329,6 +330,8 @@ enum {
 
 /* Prefix of the call topics that the host itself handles; see debug/inspect.h. */
 #define SCRIPT_INSPECT_PREFIX "moonkeeper.inspect."
+/* Followed by the name of an app, the topic of its operator commands. */
+#define SCRIPT_COMMANDS_PREFIX SCRIPT_INSPECT_PREFIX "commands."
 
 /* An event for mk.on hooks. */
 struct script_event {
@@ -568,7 +571,7 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
 struct slice script_host_hooks(const struct script_host *host);
 /* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation,
  * reload_error, tasks, tasks_killed, errors, anonymous_errors, memory_bytes, singletons,
- * is_stopping?, drain?, workers?}, at most 250 ms old. state is "starting", "running" (the main
+ * is_stopping?, published fields}, at most 250 ms old. state is "starting", "running" (the main
  * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
  * reload. is_stopping is true while a replaced or removed app waits for its tasks and processes to
  * end. memory_bytes is 0 in simulation. The caller owns the result. [any thread] */

@@ -421,6 +421,7 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
                               &(struct script_manager){.apps = p->options.scripts,
                                                        .apps_count = p->options.scripts_count,
                                                        .deployed_apps = true,
+                                                       .app_console = true,
                                                        .event_history = p->options.event_history});
     *out = s;
     return ERR_OK;

@@ -47,10 +47,16 @@ documented_names() {
     sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/s/^- \**`\([^`( ]*\).*/\1/p' | sort -u
 }
 
+# Prints the names whose removal the release notes declare as an exception to the policy.
+excepted_names() {
+    # shellcheck disable=SC2016
+    sed -n 's/^- \*\*Removed without deprecation:\*\* [^`]*`\([^`]*\)`.*/\1/p' CHANGELOG.md
+}
+
 # check_names PATH...: the reference consists of those of the paths that a commit has.
 check_names() {
     removed=$(git grep -h '' "$commit" -- "$@" | documented_names |
-        grep -vxF "$(git grep -h '' -- "$@" | documented_names)" | paste -sd ' ')
+        grep -vxF "$(git grep -h '' -- "$@" | documented_names; excepted_names)" | paste -sd ' ')
     [ -z "$removed" ] || fail "$1 no longer documents these names from $release: $removed"
 }
 

@@ -196,10 +196,10 @@ class Tokens(unittest.TestCase):
             return {permission for permission, token in tokens.items()
                     if self.get("/dashboard/api?" + query, header=f"Bearer {token}").status != 403}
 
-        reads = "status", "events", "hooks", "app_logs", "job_commands"
+        reads = "status", "events", "hooks", "app_logs", "app_read"
         for method, permission in needed.items():  # Not even an administrator can call the other methods.
             with self.subTest(method=method):
-                expected = set(PERMISSIONS) if permission == "observe" else {"admin"}
+                expected = set(PERMISSIONS) if permission in ("observe", "any") else {"admin"}
                 self.assertEqual(find_allowed(method, "n1"), expected if method in reads else set())
         self.assertEqual(find_allowed("query", "kv", "get", {"key": "a/1"}), {"admin", "read a/", "write a/"})
         self.assertEqual(find_allowed("query", "kv", "list", {"prefix": ""}), {"admin"})

@@ -5,6 +5,7 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
+local restarts = require "moonkeeper.apps.restarts"
 
 local CRASHES_FILE, WITNESS_FILE = ".mk-app-crashes", ".mk-witness"
 local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
@@ -36,11 +37,22 @@ local function delay_after_crashes()
   end)
 end
 
+local function serve_restart(instance)
+  restarts.serve(instance.name, function(is_fresh)
+    local app = desired[instance.name] or {}
+    if app.rollout or not app.current then
+      return false, "it is being deployed or removed; try again later"
+    end
+    return instance:try_load(app.current, { restart = true, fresh = is_fresh })
+  end)
+end
+
 local function spawn_app_loop(name)
   local instance = require("moonkeeper.apps.instance").new(name)
   local participant = require("moonkeeper.apps.participant").new(instance)
   instances[name], participants[name] = instance, participant
   loop.spawn("application " .. name, function()
+    if instance:app() then serve_restart(instance) end
     local app = desired[name]
     if app and app.rollout then return participant:step(app) end
     local delay_ms = instance:converge(app and app.current)

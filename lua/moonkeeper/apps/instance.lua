@@ -35,13 +35,14 @@ local function describe_node()
   return { id = id, labels = item and type(item.value) == "table" and item.value.labels or nil }
 end
 
-local function build_spec(version, encoded, is_running)
+local function build_spec(name, version, encoded, is_running)
   local bundle = assert(core.msgpack.decode(encoded))
   -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
   -- If they are running already, a failed reload leaves them and the previous values in place.
   local is_trial = version.state == "trial"
   local is_strict = is_trial or is_running
-  local config, secrets = references.resolve(bundle.config, core.fs.read, is_strict and describe_node or nil)
+  local config, secrets =
+    references.resolve(bundle.config, core.fs.read, is_strict and describe_node or nil, name)
   return {
     kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
     files = core.msgpack.encode(bundle.files), lint = is_trial,
@@ -65,7 +66,7 @@ function Instance:try_load(version, options)
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
   local is_running = self.loaded_id == version.id and self:app() and self:app().state ~= "failed"
-  local ok, spec = pcall(build_spec, version, encoded, is_running)
+  local ok, spec = pcall(build_spec, self.name, version, encoded, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
   local loaded, failure, role = self:replace(spec)

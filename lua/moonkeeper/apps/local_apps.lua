@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local restarts = require "moonkeeper.apps.restarts"
 
 -- An app whose main chunk is still running after this time is considered to have started successfully.
 local SETTLE_MS = 6000
@@ -70,7 +71,17 @@ local function recover(name, spec, record)
   return record.retry:postpone()
 end
 
+local function serve_restart(name)
+  restarts.serve(name, function(is_fresh)
+    local spec = host.configured()[name]
+    if not spec then return false, "it has been removed from the configuration file" end
+    spec.restart, spec.fresh, spec.is_requested = true, is_fresh, true
+    return host.load(name, spec)
+  end)
+end
+
 local function check_app(name, spec, record)
+  if (host.app(name) or {}).kind ~= "deployed" then serve_restart(name) end
   local app = host.app(name)
   if not app or app.kind == "deployed" or app.state == "starting" or host.state().is_busy then return nil end
   if app.state == "failed" or app.kind == "fallback" then return recover(name, spec, record) end

@@ -3,8 +3,8 @@ local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
 if host.state().event_history then require "moonkeeper.history.recorder" end
-require "moonkeeper.apps.job_commands"
 require "moonkeeper.apps.job_output"
+require "moonkeeper.apps.operations"
 require "moonkeeper.apps.revocations"
 loop.spawn("local apps", require "moonkeeper.apps.local_apps")
 loop.spawn("deployed apps", require "moonkeeper.apps.deployments")

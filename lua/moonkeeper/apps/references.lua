@@ -15,7 +15,7 @@ local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
 
-local sources = {} -- the source of each string that this node has resolved
+local sources = {} -- by app name, the source of each string that this node has resolved
 
 local function raise(path, format, ...) error(("%s: " .. format):format(path, ...), 0) end
 
@@ -96,9 +96,11 @@ end
 ---@param read_file fun(path: string): string?, table? Behaves like mk.fs.read.
 ---@param describe_node (fun(): { id: string, labels: string[]? })? If given, a missing value is an error for
 --- every job that may run on this node.
+---@param app string? Name of the app, for conceal().
 ---@return table config
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
-function references.resolve(config, read_file, describe_node)
+function references.resolve(config, read_file, describe_node, app)
+  if app then sources[app] = sources[app] or {} end
   local paths, missing, jobs = {}, {}, {}
   replace(config, "config", function(reference, path, keys)
     local source = reference.from_env and "environment variable " .. reference.from_env
@@ -115,7 +117,7 @@ function references.resolve(config, read_file, describe_node)
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
-    if type(value) == "string" then sources[value] = source end
+    if app and type(value) == "string" and value ~= "" then sources[app][value] = source end
     paths[#paths + 1] = "<" .. path .. ">"
     return value
   end)
@@ -130,9 +132,14 @@ function references.resolve(config, read_file, describe_node)
   return config, paths[1] and table.concat(paths, ", ")
 end
 
---- Returns a placeholder such as "<file /etc/token>" if a setting came from a reference, or else the setting.
-function references.conceal(value)
-  if sources[value] then return "<" .. sources[value] .. ">" end
+--- Replaces each string that came from a reference of the app with a placeholder such as "<file /etc/token>",
+--- and returns the value. Tables are changed in place.
+function references.conceal(app, value)
+  local source = sources[app] and sources[app][value]
+  if source then return "<" .. source .. ">" end
+  if type(value) == "table" then
+    for key, element in pairs(value) do value[key] = references.conceal(app, element) end
+  end
   return value
 end
 

@@ -264,9 +264,12 @@ return {
   ["mk.metrics.gauge"] = { options = { [3] = { help = true } }, result = { class = "mk.Gauge" } },
   ["mk.metrics.histogram"] = { options = { [3] = { help = true, buckets = true } }, result = {
     class = "mk.Histogram" } },
+  ["mk.command"] = { options = { [3] = { help = true, permission = true, arguments = true,
+    columns = true, read_only = true } } },
   ["mk.health.report"] = { options = { [2] = { severity = { "warning", "error" }, cause = true,
     remedy = true } } },
   ["mk.health.clear"] = {},
+  ["mk.health.publish"] = {},
   ["mk.Monitor:wake"] = {},
   ["mk.health.monitor"] = { options = { [2] = { interval_ms = true, prefix = true } }, result = {
     class = "mk.Monitor" } },

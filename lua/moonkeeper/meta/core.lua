@@ -390,6 +390,11 @@ function core.on_reload(...) end
 ---@return any ...
 function core.park(...) end
 
+-- permits(granted, permission) -> boolean. granted is a user's encoded list of permissions. Raises an
+-- error if the permission is unknown. (src/script/api/cluster.c)
+---@return any ...
+function core.permits(...) end
+
 -- position() -> the term and last_applied fields of status(), without creating a table
 -- (src/script/api/node.c)
 ---@return any ...
@@ -455,8 +460,7 @@ function core.process_write(...) end
 ---@return any ...
 function core.public_error(...) end
 
--- publish_status("singletons" | "drain" | "workers", table): sets that field of the app in the node
--- status (src/script/api/node.c)
+-- publish_status(name, table): sets that field of the app in the node status (src/script/api/node.c)
 ---@return any ...
 function core.publish_status(...) end
 

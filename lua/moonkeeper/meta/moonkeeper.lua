@@ -1750,6 +1750,22 @@ function mk.metrics.gauge(name, labels, opts) end
 ---@return mk.Histogram
 function mk.metrics.histogram(name, labels, opts) end
 
+-- Operator commands -------------------------------------------------------------------------------
+
+---@class mk.CommandOptions: mk.Options
+---@field help string Description for `moonkeeper apps call APP` and the dashboard.
+---@field permission string? Permission that a caller needs, such as "observe" or "write orders/". Default: "admin".
+---@field arguments string? Synopsis that determines the number of arguments, such as "ID [REASON]" or "ID...". Default: none.
+---@field columns string[]? Fields that a table shows, in order. Default: all, sorted by name.
+---@field read_only boolean? Declares that the command changes nothing. It is then not audited and, unless it needs arguments, appears in the dashboard.
+
+-- Registers a command for `moonkeeper apps call`, or replaces the command with this name. The function
+-- returns up to 240 KiB of data, or nil and an error.
+---@param name string
+---@param fn async fun(args: string[], caller: { user: string }): any, any
+---@param opts mk.CommandOptions
+function mk.command(name, fn, opts) end
+
 -- Health ------------------------------------------------------------------------------------------
 
 ---@class mk.health
@@ -1770,6 +1786,12 @@ function mk.health.report(key, report) end
 -- Removes the problem with this key, if there is one.
 ---@param key string
 function mk.health.clear(key) end
+
+-- Sets a field of the app's entry in the node status, which `moonkeeper status -o json` shows. The field lasts
+-- until the app has stopped. An app can have 8 fields.
+---@param field string
+---@param value table
+function mk.health.publish(field, value) end
 
 ---@class mk.Monitor
 local Monitor = {}

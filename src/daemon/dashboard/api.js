@@ -63,6 +63,13 @@ export const query = (machine, name, args) => call("query", machine, name, args,
 /** Returns { items, next } for the first keys with a prefix. */
 export const list = (prefix, options) => query("kv", "list", { prefix, limit: PAGE_KEYS, ...options });
 
+/** Runs a read-only command of an app on a node or, without a command, lists the app's commands. */
+export async function readApp(...params) {
+  const reply = await call("app_read", ...params);
+  if (reply.error !== undefined) throw new ApiError("rejected", reply.error);
+  return reply;
+}
+
 /** Queries the job engine. The result is empty if the engine, the queue or the kind does not exist. */
 export const queryJobs = (name, args) =>
   query("mk.jobs", name, args).catch((error) => (error.code === "not_found" ? {} : Promise.reject(error)));

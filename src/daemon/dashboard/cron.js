@@ -1,5 +1,5 @@
 // Cron jobs: their panels in the Work tab, and the view of one job.
-import { attempt, call, failed, listJobs, listKinds, queryJobs } from "./api.js";
+import { attempt, failed, listJobs, listKinds, queryJobs, readApp } from "./api.js";
 import { h, svg, toText } from "./dom.js";
 import { commandLine, confirmState, describeResult, prefixFlag, prefixOf } from "./records.js";
 import {
@@ -52,8 +52,10 @@ function describePlacement({ nodes, labels, spread }) {
 
 /** Resolves to the argv of each job, or to an error. Commands are not stored, so a node must supply them. */
 function loadCommands(names, params, { leader, contacted }) {
-  if (names.length === 0) return [];
-  return attempt(call("job_commands", (leader ?? contacted).id, prefixOf(params, "cron"), names));
+  const { id, apps } = leader ?? contacted;
+  const app = apps.find((entry) => entry.cron?.prefix === prefixOf(params, "cron"))?.app;
+  if (!app || names.length === 0) return [];
+  return attempt(readApp(id, app, "argv", names).then(({ result }) => result.map((row) => row.argv)));
 }
 
 // ---- the list of jobs ----------------------------------------------------------------------------

@@ -112,7 +112,39 @@ bool audit_covers_method(const struct call *c)
     const char *permission = c->method->permission;
     return c->caller->user != NULL && permission != NULL &&
            (c->method->flags & METHOD_POLLED) == 0 &&
-           (strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0);
+           (strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0 ||
+            (c->method->flags & METHOD_ACTS_ON_APP) != 0);
+}
+
+static struct bytes get_text_param(const struct call *c, uint32_t position)
+{
+    struct reader r = reader_of(view_at(c->params, position));
+    return read_str_or_bin(&r, SIZE_MAX);
+}
+
+/* Source code can contain secrets, so it is logged but not added to the event history. */
+static void log_console_input(const struct call *c, const struct record *r)
+{
+    const struct log_field fields[] = {log_text("subject", r->subject),
+                                       log_text("by", r->is_owner ? "(host)" : r->user),
+                                       log_raw("source", get_text_param(c, 2))};
+    users_log_audit(c->n, "console input", fields, sizeof fields / sizeof *fields);
+}
+
+/* Sets the subject to "APP [COMMAND] on MEMBER". */
+static void describe_app_request(const struct call *c, struct record *r)
+{
+    char member[TEXT_BYTES], app[TEXT_BYTES], command[TEXT_BYTES] = "";
+    copy_printable(get_text_param(c, 0), member);
+    copy_printable(get_text_param(c, 1), app);
+    if (strcmp(r->method, "app_call") == 0) {
+        copy_printable(get_text_param(c, 2), command);
+    }
+    snprintf(r->subject, sizeof r->subject, "%.64s%s%.64s on %.64s", app,
+             command[0] != 0 ? " " : "", command, member[0] != 0 ? member : "the leader");
+    if (strcmp(r->method, "app_console") == 0) {
+        log_console_input(c, r);
+    }
 }
 
 struct audit_reply audit_method(const struct call *c)
@@ -121,7 +153,9 @@ struct audit_reply audit_method(const struct call *c)
     /* The first parameter is a member, an invitation or an index, except for source code. */
     const struct bytes first = view_at(c->params, 0);
     char text[TEXT_BYTES];
-    if (view_as_u64(first) != 0) {
+    if ((c->method->flags & METHOD_ACTS_ON_APP) != 0) {
+        describe_app_request(c, &r);
+    } else if (view_as_u64(first) != 0) {
         snprintf(r.subject, sizeof r.subject, "%" PRIu64, view_as_u64(first));
     } else if (strcmp(r.method, "load") != 0) {
         copy_printable(bytes_of_string(view_as_text(first, text, sizeof text)), r.subject);

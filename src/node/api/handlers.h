@@ -54,4 +54,10 @@ void method_job_output(const struct call *c, struct params *p);
 void method_hooks(const struct call *c, struct params *p);
 void method_events(const struct call *c, struct params *p);
 
+/* app_methods.c */
+void method_app_call(const struct call *c, struct params *p);
+void method_app_console(const struct call *c, struct params *p);
+void method_app_read(const struct call *c, struct params *p);
+void method_app_restart(const struct call *c, struct params *p);
+
 #endif

@@ -21,6 +21,8 @@ enum {
     METHOD_POLLED = 4,
     /* Does not use the replicated state, so it is available on a node that has diverged. */
     METHOD_IGNORES_STATE = 8,
+    /* Takes a member and an app, and is audited whatever its permission. */
+    METHOD_ACTS_ON_APP = 16,
 };
 
 struct node_method {

@@ -17,7 +17,7 @@ enum {
      * size. */
     INSPECTIONS_MAX = 128,
     DEFAULT_TIMEOUT_MS = 5000,
-    INSPECT_TIMEOUT_MS = 4000, /* Shorter than a client's default timeout. */
+    INSPECT_TIMEOUT_US = 4000000, /* Shorter than a client's default timeout. */
     TIMEOUT_MS_MAX = 600000,
     MESSAGE_BYTES_MAX = SCRIPT_MESSAGE_BYTES_MAX,
 };
@@ -334,6 +334,12 @@ static void finish_inspection(void *ctx, const struct node_reply *reply)
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
                              const struct node_caller *caller)
 {
+    script_messages_relay(n, method, params, INSPECT_TIMEOUT_US, caller);
+}
+
+void script_messages_relay(struct node *n, const char *method, struct bytes params,
+                           uint64_t timeout_us, const struct node_caller *caller)
+{
     struct reader r = reader_of(params);
     read_array(&r);
     struct bytes member = read_str_or_bin(&r, MEMBER_NAME_MAX);
@@ -356,7 +362,7 @@ void script_messages_inspect(struct node *n, const char *method, struct bytes pa
     write_str(&call, member);
     write_text(&call, topic);
     write_raw(&call, params);
-    write_u64(&call, INSPECT_TIMEOUT_MS);
+    write_u64(&call, timeout_us / 1000);
     script_messages_call(n, buffer_bytes(&call), finish_inspection, i);
     buffer_close(&call);
 }

@@ -40,6 +40,9 @@ uint64_t script_messages_deadline(const struct node *n);
 
 /* Passes an RPC method to the script host of the member named by its first parameter.
  * Replies with BUSY if the caller's user has too many such calls pending. */
+void script_messages_relay(struct node *n, const char *method, struct bytes params,
+                           uint64_t timeout_us, const struct node_caller *caller);
+/* Like script_messages_relay(), for a method that has no timeout parameter. */
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
                              const struct node_caller *caller);
 

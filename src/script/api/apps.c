@@ -1,13 +1,15 @@
 /* moonkeeper.apps.host: primitives that only the app manager can load (script/manager.h).
  *
  * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart,
- * fresh}. Its fields correspond to struct script_app and struct script_reload;
+ * fresh, is_requested}. is_requested lets it replace a local app that is running. The other
+ * fields correspond to struct script_app and struct script_reload;
  * files and config are MessagePack strings. */
 #include <lauxlib.h>
 #include <string.h>
 
 #include "base/text.h"
 #include "script/api/api.h"
+#include "script/debug/console.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/tasks/request.h"
@@ -70,6 +72,7 @@ static int host_state(lua_State *L)
     set_u64(L, "restarts", m->restarts);
     set_u64(L, "failed_apps", failed_apps);
     set_bool(L, "deployed_apps", script_host_runs_deployed_apps(host));
+    set_bool(L, "app_console", m->app_console);
     set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_busy", is_busy(host));
     uint64_t ended_token = host->leadership.ended_token;
@@ -217,13 +220,13 @@ static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
 
 /* Repeats the manager's checks, because a reload can complete while the manager's task is
  * preempted. */
-static bool can_replace(const struct app *old, enum script_app_kind kind)
+static bool can_replace(const struct app *old, enum script_app_kind kind, bool is_requested)
 {
     if (old == NULL || old->kind == SCRIPT_APP_DEPLOYED) {
         return kind == SCRIPT_APP_DEPLOYED;
     }
     return kind != SCRIPT_APP_DEPLOYED &&
-           (old->state == APP_FAILED || old->kind == SCRIPT_APP_FALLBACK);
+           (is_requested || old->state == APP_FAILED || old->kind == SCRIPT_APP_FALLBACK);
 }
 
 /* Replies with the error of the app, or nil. A load that is interrupted by a shutdown is not
@@ -262,15 +265,18 @@ static int host_load(lua_State *L)
     struct script_app spec = {.name = luaL_checkstring(L, 1), .kind = SCRIPT_APP_DEPLOYED};
     struct script_reload reload = {
         .apps = &spec, .only = spec.name, .done = on_reload_done, .ctx = host};
+    bool is_requested = false;
     if (!lua_isnoneornil(L, 2)) {
         read_spec(L, &spec, &reload.force);
         lua_getfield(L, 2, "fresh");
         reload.fresh = lua_toboolean(L, -1);
+        lua_getfield(L, 2, "is_requested");
+        is_requested = lua_toboolean(L, -1);
         reload.apps_count = 1;
     }
     task_require_waitable(L);
     struct app *old = app_find(host, spec.name);
-    if (is_busy(host) || !can_replace(old, spec.kind)) {
+    if (is_busy(host) || !can_replace(old, spec.kind, is_requested)) {
         lua_pushboolean(L, false);
         return 1;
     }
@@ -369,6 +375,7 @@ int api_apps_open(lua_State *L)
         {NULL, NULL},
     };
     luaL_newlib(L, functions);
+    set_text(L, "CONSOLE_PREFIX", CONSOLE_PREFIX);
     set_text(L, "INSPECT_PREFIX", SCRIPT_INSPECT_PREFIX);
     set_text(L, "SAVED_APPS_DIR", SCRIPT_SAVED_APPS_DIR);
     return 1;

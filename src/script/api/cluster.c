@@ -3,8 +3,10 @@
 #include <lauxlib.h>
 #include <string.h>
 
+#include "auth/permissions.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/debug/inspect.h"
 #include "script/host.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
@@ -65,6 +67,9 @@ static enum err write_message(lua_State *L, struct buffer *params, struct errmsg
 {
     const char *id = check_name(L, 1, SCRIPT_NAME_MAX);
     const char *topic = check_name(L, 2, SCRIPT_TOPIC_MAX);
+    /* The receivers of these topics trust the sender to have authenticated a user. */
+    luaL_argcheck(L, !inspect_owns_topic(topic) || thread_app(L)->kind == SCRIPT_APP_MANAGER, 2,
+                  "the topic is reserved");
     bool timed = !lua_isnoneornil(L, 4);
     lua_Integer ms = timed ? luaL_checkinteger(L, 4) : 0;
     luaL_argcheck(L, ms >= 0, 4, "timeout must not be negative");
@@ -119,6 +124,21 @@ static int core_handle(lua_State *L)
     return 1;
 }
 
+/* permits(granted, permission) -> boolean. granted is a user's encoded list of permissions.
+ * Raises an error if the permission is unknown. */
+static int core_permits(lua_State *L)
+{
+    size_t size;
+    const char *granted = luaL_checklstring(L, 1, &size), *permission = luaL_checkstring(L, 2);
+    const struct user user = {.permissions = bytes_of(granted, size)};
+    struct errmsg errmsg = {""};
+    if (permission_validate(permission, &errmsg) != ERR_OK) {
+        return report_usage_error(L, errmsg.text);
+    }
+    lua_pushboolean(L, user_require_permission(&user, permission, &errmsg) == ERR_OK);
+    return 1;
+}
+
 /* Handler:remove() */
 static int handler_remove_method(lua_State *L)
 {
@@ -143,11 +163,11 @@ void api_cluster_prepare(lua_State *L)
 void api_cluster_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"members", core_members},
-        {"cluster_call", core_cluster_call},
-        {"cluster_send", core_cluster_send},
-        {"handle", core_handle},
-        {NULL, NULL},
+        {"members", core_members},           {"cluster_call", core_cluster_call},
+        {"cluster_send", core_cluster_send}, {"handle", core_handle},
+        {"permits", core_permits},           {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
+    lua_pushliteral(L, SCRIPT_COMMANDS_PREFIX);
+    lua_setfield(L, -2, "COMMANDS_PREFIX");
 }

@@ -280,21 +280,23 @@ static int core_mark_setting_missing(lua_State *L)
     return 0;
 }
 
-/* publish_status("singletons" | "drain" | "workers", table): sets that field of the app in the node
- * status */
+/* publish_status(name, table): sets that field of the app in the node status */
 static int core_publish_status(lua_State *L)
 {
-    static const char *const fields[] = {"singletons", "drain", "workers", NULL};
-    struct app *app = thread_app(L);
-    struct slice *const values[] = {&app->singletons, &app->drain, &app->workers};
-    struct slice *field = values[luaL_checkoption(L, 1, NULL, fields)];
+    const char *name = luaL_checkstring(L, 1);
+    struct app_status_field *field = thread_app(L)->status_fields;
+    luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof field->name, 1, "invalid name");
+    for (int i = 1; field->name[0] != 0 && strcmp(field->name, name) != 0; i++, field++) {
+        luaL_argcheck(L, i < APP_STATUS_FIELDS_MAX, 1, "too many fields");
+    }
     struct buffer encoded = {0};
     struct errmsg errmsg = {0};
     luaL_checktype(L, 2, LUA_TTABLE);
     enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &encoded, &errmsg);
     if (err == ERR_OK) {
-        slice_close(field);
-        *field = slice_copy(buffer_bytes(&encoded));
+        text_copy(field->name, sizeof field->name, name);
+        slice_close(&field->value);
+        field->value = slice_copy(buffer_bytes(&encoded));
     }
     buffer_close(&encoded);
     return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);

@@ -55,7 +55,8 @@ void dead_tasks_add(const struct task *task, const char *message)
 {
     struct app *app = task->app;
     bool is_timer_call = task->parent != NULL && task->parent->is_timer;
-    if (!task->is_work || task->canceled != ERR_OK || is_timer_call || task->is_anonymous) {
+    if (!task->is_work || task->canceled != ERR_OK || is_timer_call || task->is_anonymous ||
+        task->is_console) {
         return;
     }
     remove_matching(task, has_origin);

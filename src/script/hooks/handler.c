@@ -9,6 +9,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/app.h"
+#include "script/debug/console.h"
 #include "script/debug/inspect.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
@@ -91,12 +92,20 @@ static void unlink_handler(struct handler *handler)
     }
 }
 
+static bool can_handle(const struct app *app, const char *topic)
+{
+    char commands_topic[SCRIPT_TOPIC_MAX];
+    snprintf(commands_topic, sizeof commands_topic, SCRIPT_COMMANDS_PREFIX "%s", app->name);
+    return !inspect_owns_topic(topic) || app->kind == SCRIPT_APP_MANAGER ||
+           strcmp(topic, commands_topic) == 0;
+}
+
 struct handler *handler_add(lua_State *L, const char *topic)
 {
     struct app *app = thread_app(L);
     struct handler *other = find_active_handler(app->host, topic),
                    *old = find_app_handler(app, topic);
-    if (inspect_owns_topic(topic) && app->kind != SCRIPT_APP_MANAGER) {
+    if (!can_handle(app, topic)) {
         luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
     }
     if (other != NULL && strcmp(other->app->name, app->name) != 0) {
@@ -188,8 +197,12 @@ static void record_error(lua_State *L, int index, struct completion *e)
     if (code != ERR_COUNT && lua_getfield(L, index, "message") == LUA_TSTRING) {
         text = lua_tostring(L, -1);
     }
-    e->err =
-        err_format(&e->errmsg, ERR_REJECTED, "%s", text != NULL ? text : report_text(L, index));
+    /* The runtime's own handlers implement RPC methods, whose callers need the code. */
+    const struct call *call = e->task->owner;
+    bool keeps_code = text != NULL && code != ERR_OK && e->task->outcome == TASK_RETURNED &&
+                      inspect_owns_topic(call->request.topic);
+    e->err = err_format(&e->errmsg, keeps_code ? code : ERR_REJECTED, "%s",
+                        text != NULL ? text : report_text(L, index));
 }
 
 /* Returns true if the result table at index holds nil, err. Stack: [-0, +1 (the second result)]. */
@@ -260,6 +273,29 @@ struct spawn_args {
     struct call *call;
 };
 
+/* Stack: [-0, +1]. */
+static void push_payload(lua_State *L, const struct call *call)
+{
+    if (call->request.payload.size == 0 ||
+        value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
+        lua_pushnil(L);
+    }
+}
+
+/* Runs under app_protect(). */
+static int spawn_console_task(lua_State *L)
+{
+    struct call *call = lua_touserdata(L, 1);
+    luaL_checkstack(L, 8, NULL);
+    console_push(L);
+    push_payload(L, call);
+    const struct task_spec spec = {
+        .kind = TASK_EVAL, .where = "console", .on_finish = on_call_finished, .owner = call};
+    call->task = task_spawn(L, &spec, 2);
+    call->task->is_console = true;
+    return 0;
+}
+
 /* Spawns fn(payload, from). Runs under app_protect(). */
 static int spawn_handler_task(lua_State *L)
 {
@@ -271,10 +307,7 @@ static int spawn_handler_task(lua_State *L)
     push_anchors(L);
     lua_rawgetp(L, -1, s->handler);
     lua_getiuservalue(L, -1, 1);
-    if (call->request.payload.size == 0 ||
-        value_decode(L, slice_bytes(call->request.payload), NULL, NULL) != ERR_OK) {
-        lua_pushnil(L);
-    }
+    push_payload(L, call);
     lua_pushstring(L, call->request.from);
     struct task_spec spec = {
         .kind = TASK_CALL, .where = where, .on_finish = on_call_finished, .owner = call};
@@ -296,17 +329,20 @@ static void start_call(struct script_host *host, struct call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);
     call->host = host;
-    if (handler == NULL && inspect_owns_topic(call->request.topic)) {
+    struct app *inspected = console_find_app(host, call->request.topic);
+    if (inspected != NULL) {
+        app_protect(inspected, spawn_console_task, call);
+    } else if (handler != NULL) {
+        struct spawn_args s = {.handler = handler, .call = call};
+        app_protect(handler->app, spawn_handler_task, &s);
+    } else if (inspect_owns_topic(call->request.topic)) {
         run_inspection(call);
         return;
-    }
-    if (handler == NULL) {
+    } else {
         send_reply(call, ERR_NOT_FOUND, "target node has no handler for this topic",
                    (struct bytes){0});
         return;
     }
-    struct spawn_args s = {.handler = handler, .call = call};
-    app_protect(handler->app, spawn_handler_task, &s);
     if (call->task == NULL) {
         send_reply(call, ERR_BUSY, "cannot start handler", (struct bytes){0});
         return;

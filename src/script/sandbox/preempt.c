@@ -2,6 +2,7 @@
 
 #include "base/assert.h"
 #include "base/min.h"
+#include "script/debug/console.h"
 #include "script/thread.h"
 
 /* Cost model for simulation. Coroutine switches, which reset the hook counter, and caught errors
@@ -83,10 +84,15 @@ static void enforce_deadlines_if_overrun(struct task *task, uint64_t used_us)
     }
 }
 
+uint64_t preempt_budget_us(const struct task *task)
+{
+    uint64_t budget_us = task->app->host->options.limits.budget_us;
+    return task->is_console ? min_u64(budget_us, CONSOLE_BUDGET_US) : budget_us;
+}
+
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
-    const struct script_limits *limits = &task->app->host->options.limits;
-    bool over = used_us >= (task->closing ? limits->budget_us / 5 : limits->budget_us);
+    bool over = used_us >= preempt_budget_us(task) / (task->closing ? 5 : 1);
     return (over && task->app->kind != SCRIPT_APP_MANAGER) ||
            (task->kill_requested && !task->closing);
 }

@@ -29,6 +29,8 @@ void preempt_end(struct task *task);
 void preempt_enter(struct task *task, lua_State *L);
 /* Returns the CPU time used since the task last yielded. */
 uint64_t preempt_used_us(const struct task *task);
+/* Returns the CPU time that the task may use without yielding. */
+uint64_t preempt_budget_us(const struct task *task);
 
 /* Raises an error that kills the running task if the task has exceeded its budget. Intended for
  * long-running C functions. `instructions` is the cost charged in simulation. Stack: [-0, +0]. */

@@ -186,7 +186,7 @@ static void set_budget_kill_reason(struct task *task, const char *location)
 {
     char reason[2 * TASK_WHERE_MAX];
     snprintf(reason, sizeof reason, "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
-             task->app->host->options.limits.budget_us / 1000, location);
+             preempt_budget_us(task) / 1000, location);
     text_copy(task->kill_reason, sizeof task->kill_reason, reason);
 }
 
@@ -382,7 +382,7 @@ static void warn_if_slow(struct task *task)
         log_text("app", app->name),
         log_text("where", where),
         log_u64("cpu_ms", task->burst_us / 1000),
-        log_u64("limit_ms", options->limits.budget_us / 1000),
+        log_u64("limit_ms", preempt_budget_us(task) / 1000),
         log_u64("suppressed", app->slow_tasks.last_suppressed),
     };
     report_log(app, LOG_LEVEL_WARN,

@@ -1,0 +1,54 @@
+-- Implements the RPC methods app_read, app_call, app_console and app_restart. The node that received the
+-- request has validated it; see src/node/api/app_methods.c.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local references = require "moonkeeper.apps.references"
+local restarts = require "moonkeeper.apps.restarts"
+
+local function fail(code, message, ...) return nil, core.error(code, message:format(...)) end
+
+-- Calls a topic of an app. The app may have acted before it was canceled or killed, so such a failure
+-- becomes a successful reply, which is audited.
+local function ask_app(prefix, request, payload)
+  local reply, err = core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
+  if err and (err.code == "rejected" or err.code == "too_large") then
+    return { error = (err.message:gsub("^handler was ", "")) }
+  end
+  return reply, err
+end
+
+local methods = {}
+
+function methods.app_call(request)
+  request.args = request.args or core.array {}
+  local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
+  if not err or err.code ~= "not_found" then return reply, err end
+  if request.is_read and request.text == "" then return { commands = core.array {} } end
+  return fail("not_found", '%s has no command "%s"', request.app, request.text)
+end
+
+function methods.app_read(request)
+  request.is_read = true
+  local reply, err = methods.app_call(request)
+  if reply then reply.result = references.conceal(request.app, reply.result) end
+  return reply, err
+end
+
+function methods.app_console(request)
+  if host.state().app_console then return ask_app(host.CONSOLE_PREFIX, request, request.text) end
+  return fail("rejected", "the console is disabled on %s; see the setting app_console", core.info().id)
+end
+
+function methods.app_restart(request) return restarts.request(request.app, request.is_fresh) end
+
+for name, method in pairs(methods) do
+  core.handle(host.INSPECT_PREFIX .. name, function(params)
+    local request, id = params[2], core.info().id
+    if request.app:find "%c" or not host.app(request.app) then
+      return fail("not_found", '%s runs no app named "%s"', id, request.app)
+    end
+    local reply, err = method(request)
+    if reply then reply.node = id end
+    return reply, err
+  end)
+end

@@ -1,0 +1,33 @@
+-- Requests of `moonkeeper apps restart`. The control loop of the app carries them out, so that a restart
+-- cannot overlap with a rollout or a recovery.
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local task = require "moonkeeper.task"
+
+local restarts = {}
+
+local pending = {} -- { is_fresh, done, failure } by app name
+
+--- Waits for a restart. Returns { error }, in which `error` is nil after a success, or nil and an error.
+function restarts.request(name, is_fresh)
+  if pending[name] then return nil, core.error("conflict", "the app is already being restarted") end
+  local request = { is_fresh = is_fresh, done = task.event() }
+  pending[name] = request
+  local _ <close> = setmetatable({}, { __close = function() pending[name] = nil end })
+  host.notify()
+  request.done:wait()
+  return { error = request.failure }
+end
+
+--- Carries out the pending request for an app, if there is one.
+---@param restart fun(is_fresh: boolean): boolean, string? Has the results of host.load().
+function restarts.serve(name, restart)
+  local request = pending[name]
+  if not request or request.done.is_set then return end
+  local is_loaded, failure = restart(request.is_fresh)
+  if not is_loaded and not failure then return end -- The host is busy, and will wake the loop again.
+  request.failure = failure
+  request.done:set()
+end
+
+return restarts

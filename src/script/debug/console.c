@@ -1,0 +1,38 @@
+#include "script/debug/console.h"
+
+#include <lauxlib.h>
+#include <lualib.h>
+#include <string.h>
+
+#include "lua/compile.h"
+#include "lua/embed.h"
+#include "script/manager.h"
+
+struct app *console_find_app(const struct script_host *host, const char *topic)
+{
+    const size_t size = strlen(CONSOLE_PREFIX);
+    bool is_enabled = host->manager != NULL && host->manager->app_console;
+    return is_enabled && strncmp(topic, CONSOLE_PREFIX, size) == 0 ? app_find(host, topic + size)
+                                                                   : NULL;
+}
+
+/* next(table, key): the simulator replaces the global function with one that sorts all keys. */
+static int raw_next(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    lua_settop(L, 2);
+    return lua_next(L, 1) != 0 ? 2 : 0;
+}
+
+void console_push(lua_State *L)
+{
+    static const char chunk_name[] = "@moonkeeper/console.lua";
+    static const luaL_Reg extras[] = {
+        {"next", raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
+    if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
+        lua_error(L);
+    }
+    lua_pushcfunction(L, luaopen_debug);
+    lua_call(L, 0, 1);
+    luaL_setfuncs(L, extras, 0);
+}
