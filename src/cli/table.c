@@ -8,8 +8,6 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 
-enum { COLUMNS_MAX = 16 };
-
 struct cell {
     char *text;
     enum table_style style;
@@ -22,7 +20,7 @@ struct table {
         char heading[32];
         bool right;
         unsigned width;
-    } column[COLUMNS_MAX];
+    } column[TABLE_COLUMNS_MAX];
     struct cell *cells;
     size_t cells_count;
     size_t capacity;
@@ -42,7 +40,7 @@ struct table *table_new(const char *columns, bool color)
 {
     struct table *t = NEW(struct table);
     t->color = color;
-    while (*columns != 0 && t->columns < COLUMNS_MAX) {
+    while (*columns != 0 && t->columns < TABLE_COLUMNS_MAX) {
         size_t size = strcspn(columns, "|");
         bool right = *columns == '>';
         snprintf(t->column[t->columns].heading, sizeof t->column[0].heading, "%.*s",

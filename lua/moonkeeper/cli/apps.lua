@@ -1,12 +1,16 @@
 -- moonkeeper apps: deploys apps through the Raft log and inspects them. The actions are implemented in apps/.
+local call = require "moonkeeper.cli.apps.call"
+local console = require "moonkeeper.cli.apps.console"
 local deploy = require "moonkeeper.cli.apps.deploy"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local log_level = require "moonkeeper.cli.apps.log_level"
 local logs = require "moonkeeper.cli.apps.logs"
+local restart = require "moonkeeper.cli.apps.restart"
 local tasks = require "moonkeeper.cli.apps.tasks"
 local versions = require "moonkeeper.cli.apps.versions"
 
 local NODE_FLAG = { "node", "ID", "member to contact (default: all members)" }
+local TARGET_FLAG = { "node", "ID", "member on which the code runs (default: the leader)" }
 
 return {
   synopsis = "apps ACTION ...",
@@ -59,6 +63,29 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     about = "Switch all nodes to VERSION at once, without a trial. The default is the version that the "
       .. "current one replaced; during a rollout, the default is to cancel the rollout. A rollback restores "
       .. "source and configuration, but not data or state machines.",
+  },
+  {
+    name = "restart", arguments = "NAME", min = 1, run = restart,
+    summary = "restart an app on one node after another",
+    about = "Give an app a new Lua state on each node, the leader last. Its work stops gracefully, and its "
+      .. "local files and secrets are read again. If the app does not start, the old state keeps running and "
+      .. "the remaining nodes are skipped. Requires the admin permission.",
+    flags = { NODE_FLAG, { "fresh", false, "skip mk.on_reload, so that mk.saved is nil" } },
+  },
+  {
+    name = "call", arguments = "NAME [COMMAND [ARGUMENT...]]", min = 1, max = 1024, run = call,
+    summary = "list or run the commands of an app",
+    about = "Run a command that the app has registered with mk.command, and print its result. The command is "
+      .. "canceled after --timeout. Without COMMAND, list the commands and their permissions.",
+    flags = { TARGET_FLAG, { "all", false, "run the command on every node that has the app", "a" } },
+  },
+  {
+    name = "console", arguments = "NAME [CODE]", min = 1, max = 2, run = console, flags = { TARGET_FLAG },
+    summary = "evaluate Lua inside a running app",
+    about = "Evaluate CODE, or each expression or statement from standard input, in the Lua state of an app. "
+      .. "With CODE -, all of standard input is one chunk. The code can read the app's local variables by "
+      .. "name, and call locals(), getlocal(NAME), setlocal(NAME, VALUE) and largest(). Requires the admin "
+      .. "permission, and is audited.",
   },
   {
     name = "remove", arguments = "NAME", min = 1, run = versions.remove,

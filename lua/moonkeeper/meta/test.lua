@@ -757,6 +757,13 @@ function Node:propose(sm, cmd, args, opts) end
 ---@param opts table?
 ---@return any, mk.Error?
 function Node:query(sm, name, args, opts) end
+---Runs a command that an app has registered with mk.command, and returns its result.
+---@async
+---@param app string
+---@param command string
+---@param ... string
+---@return any, mk.Error?
+function Node:call(app, command, ...) end
 ---Returns script metrics, such as { ['moonkeeper_script_jobs_total{app="app"}'] = 3 }.
 ---@async
 ---@return table<string, number>?, mk.Error?

@@ -694,6 +694,14 @@ end
 
 function Node:status() return try("node_call", self.cluster.number, self.id, "status", core.array {}) end
 
+function Node:call(app, command, ...)
+  local reply, err = try("node_call", self.cluster.number, self.id, "app_call",
+    { "n" .. self.id, app, command, core.array { ... }, PROPOSE_TIMEOUT_MS })
+  if not reply then return nil, err end
+  if reply.error then return nil, core.error("rejected", reply.error) end
+  return reply.result
+end
+
 -- Sends an HTTP request to the node and returns { status, headers, body }.
 function Node:http(method, path, body, opts)
   check.options("http", opts)

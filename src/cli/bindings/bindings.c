@@ -2,6 +2,7 @@
 
 #include <unistd.h>
 
+#include "cli/table.h"
 #include "raft/raft.h"
 
 void bindings_set_cli(lua_State *L, struct cli *cli)
@@ -68,6 +69,9 @@ int bindings_open(lua_State *L)
     set_integer(L, "MEMBERS_MAX", RAFT_MEMBERS_MAX);
     lua_pushboolean(L, isatty(STDOUT_FILENO));
     lua_setfield(L, -2, "is_terminal");
+    lua_pushboolean(L, isatty(STDIN_FILENO));
+    lua_setfield(L, -2, "is_interactive");
+    set_integer(L, "COLUMNS_MAX", TABLE_COLUMNS_MAX);
     return 1;
 }
 

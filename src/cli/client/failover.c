@@ -40,6 +40,8 @@ static const struct {
     {"members", {SCOPE_REPLICA, true}}, {"reload", {SCOPE_NODE, false}},
     {"snapshot", {SCOPE_NODE, false}},  {"snapshot_resync", {SCOPE_NODE, false}},
     {"status", {SCOPE_NODE, true}},     {"range_next", {SCOPE_NODE, false}},
+    {"app_call", {SCOPE_NODE, false}},  {"app_console", {SCOPE_NODE, false}},
+    {"app_read", {SCOPE_NODE, true}},   {"app_restart", {SCOPE_NODE, false}},
 };
 
 static bool is_local_read(struct bytes options)

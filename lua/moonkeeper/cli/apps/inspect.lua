@@ -42,4 +42,32 @@ function inspect.fail_unknown_app(name)
   cli.fail("not_found", ('no node runs an app named "%s"'):format(name), "moonkeeper apps list")
 end
 
+-- Calls app_read, app_call, app_console or app_restart, and appends the timeout to the parameters. Returns
+-- the reply, or nil and an error. If the app has answered, the third result is its reply in either case.
+function inspect.request_app(method, ...)
+  local params = table.pack(...)
+  params[params.n + 1] = cli.timeout_ms()
+  local reply, err = cli.request(method, table.unpack(params, 1, params.n + 1))
+  if err then return nil, err end
+  reply = cli.decode(reply)
+  if reply.error then return nil, { code = "rejected", message = reply.error, method = method }, reply end
+  return reply, nil, reply
+end
+
+-- Returns the selected members that run an app or are unreachable, with the leader last, and the longest
+-- time that their work may take to stop.
+function inspect.list_hosts(name, flags)
+  local ids, leaders, grace_ms = {}, {}, 0
+  for _, id in ipairs(inspect.members(flags)) do
+    local status = inspect.request(id, "status") or { apps = { { app = name } }, grace_ms = 0 }
+    for _, app in ipairs(status.apps) do
+      if app.app == name then table.insert(status.role == "leader" and leaders or ids, id) end
+    end
+    grace_ms = math.max(grace_ms, status.grace_ms)
+  end
+  table.move(leaders, 1, #leaders, #ids + 1, ids)
+  if #ids == 0 then inspect.fail_unknown_app(name) end
+  return ids, grace_ms
+end
+
 return inspect

@@ -1,0 +1,15 @@
+-- Takes two locks in opposite orders when the key "go" is written.
+local mk = require "moonkeeper"
+
+for first, second in pairs { a = "b", b = "a" } do
+  mk.on("commit", function(ev)
+    if ev.args.key ~= "go" then return end
+    mk.lock.with(first, function()
+      mk.task.sleep(200)
+      mk.lock.with(second, function() end)
+    end)
+  end, { name = first, sm = "kv", cmd = "set" })
+end
+
+mk.command("tickets", function() return #assert(mk.kv.list "lock/") end,
+  { help = "Count the holders and waiters of all locks", read_only = true })
