@@ -30,6 +30,11 @@ mk.on("shop.fail", function() error "out of stock" end, { name = "checkout" })
 mk.task.spawn(function()
   for _ in mk.kv.watch "fail" do mk.emit "shop.fail" end
 end)
+mk.command("stock", function()
+  if mk.info().id == "n3" then return nil, "no database" end
+  return { { item = "<b>bolt</b>", count = 120 }, { item = "nut", count = 7, bins = { "a1", "b4" } } }
+end, { help = "List the stock", read_only = true, columns = { "item", "count", "bins" } })
+mk.command("clear", function() mk.kv.set("cleared", true) end, { help = "Clear the stock" })
 """
 MANY_JOBS = """local jobs = {}
 for i = 1, %d do
@@ -201,6 +206,19 @@ class Dashboard(unittest.TestCase):
         self.expect("Singletons", "vip shop running n1")
         self.visit("app", name="shop")
         self.expect("Log", "Not permitted: .*admin")
+
+    def test_tables_of_an_app(self):
+        self.start(3)
+        self.visit("app", name="shop")
+        self.expect('[aria-label="stock"]', "n1, n2 <b>bolt</b> 120 .* nut 7 .* from n3: no database")
+        self.expect("Commands", "clear admin Clear the stock")
+        self.assertEqual(self.browser.text('[aria-label="clear"]'), "")
+        self.assert_fits_a_phone()
+        self.log_in(users(self.cluster.wait_settled(TIMEOUT), "add", "viewer", "--observe"))
+        self.visit("app", name="shop")
+        self.expect('[aria-label="stock"]', 'requires the permission "admin"')
+        self.visit("app", name="worker")
+        self.expect('[aria-label="workers"]', r"indexer leader \d+")
 
     def test_tasks(self):
         self.start(1)

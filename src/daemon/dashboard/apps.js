@@ -1,5 +1,6 @@
 // Apps: their versions on each node, errors, hooks, tasks and logs.
 import { attempt, call, failed, listEvents, query } from "./api.js";
+import { commandPanels, loadCommands } from "./commands.js";
 import { h, toText } from "./dom.js";
 import { eventTable } from "./events.js";
 import {
@@ -121,21 +122,23 @@ function logView(lines) {
 export const app = {
   tab: "Apps",
   async load({ name = "" }, cluster) {
-    const [history, hooks, lines, events] = await Promise.all([
+    const [history, hooks, lines, events, commands] = await Promise.all([
       attempt(query("mk.apps", "history", { name })),
       gather(cluster, async (id) => (await call("hooks", id)).filter((hook) => hook.app === name)),
       gather(cluster, async (id) => (await call("app_logs", id, name, LOG_LINES)).lines),
       attempt(listEvents().then((all) => all.filter((event) => event.app === name))),
+      loadCommands(name, cluster),
     ]);
     if (!failed(lines)) lines.sort((a, b) => a.time_ms - b.time_ms);
-    return { history, hooks, lines, events };
+    return { history, hooks, lines, events, commands };
   },
-  render: ({ history, hooks, lines, events }, cluster, { name = "" }) => [
+  render: ({ history, hooks, lines, events, commands }, cluster, { name = "" }) => [
     heading(link("Apps", "apps"), name),
     panel("Nodes", table("Node|State|Version|Hash|Source|>Tasks|>Memory|>Errors",
       cluster.nodes.map((node) => instanceRow(node, name, cluster))),
     { commands: [command("Inspect tasks", "apps", "tasks", ...operands(name))] }),
     errorPanel(lines, name, cluster),
+    commandPanels(name, commands),
     versionPanel(history, name),
     panel("Hooks", unlessFailed(hooks, hookTable)),
     panel("Events", unlessFailed(events, (all) => eventTable(all.slice(-EVENTS_SHOWN))),
