@@ -134,8 +134,7 @@ local function list_jobs(_, flags)
   for i, job in ipairs(jobs) do states[i] = job.state end
   if cli.output == "json" then return cli.print(states) end
   if not jobs[1] then
-    cli.fail("not_found", "no jobs found", "moonkeeper apps deploy cron bundled:cron --config FILE, "
-      .. "or run moonkeeper dev -c conf/cron.lua")
+    return cli.note "no jobs found; to add some: moonkeeper apps deploy cron bundled:cron --config FILE"
   end
   cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", row_of)
   if cli.output ~= "table" then return end
@@ -211,8 +210,9 @@ local function show_logs(args, flags)
   local slot, current = args[2], reply.kind.current
   if flags.follow and current and not slot then slot = current.id:match "/(.*)" end
   local run = find_run(queue, job, slot)
+  if not run and not slot then return cli.note(job.name .. " has no runs") end
   if not run then
-    cli.fail("not_found", ("%s has no %s"):format(job.name, slot and "run " .. slot or "runs"),
+    cli.fail("not_found", ("%s has no run %s"):format(job.name, slot),
       format_command(flags, "history " .. job.name))
   end
   logs.show(queue, run, flags)
@@ -235,9 +235,10 @@ local function run(args, flags)
       see_history)
   elseif not flags.wait then
     return confirm("run requested; check its status with: " .. see_history,
-      { slot = slot, state = created.state })
+      { slot = slot, state = created.state, changed = true })
   end
   local record = view.run(queue:wait(created.id, job.name))
+  record.changed = true
   if record.state == "ok" then
     return confirm(("the run %s succeeded on %s"):format(slot, record.node), record)
   end
@@ -272,14 +273,14 @@ end
 local function cancel(args, flags)
   local job, reply = fetch_job(flags, args[1])
   local current = reply.kind.current
-  if not current then
-    cli.fail("not_found", ("cannot cancel a run of %s: none is running or queued"):format(job.name),
-      format_command(flags, "history " .. job.name))
-  end
+  if not current then return confirm(job.name .. " has no run to cancel", { changed = false }) end
   local slot, canceled = current.id:match "/(.*)", open(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
-  if canceled.state == "running" then message = ("stopping the run %s on %s"):format(slot, canceled.node) end
-  confirm(message, { slot = slot })
+  if canceled.state == "running" then
+    open(flags):await_cancellation { id = current.id }
+    message = ("stopped the run %s on %s"):format(slot, canceled.node)
+  end
+  confirm(message, { slot = slot, changed = canceled.changed })
 end
 
 local function purge(args, flags)
@@ -287,7 +288,7 @@ local function purge(args, flags)
   for _, state in ipairs { "done", "failed", "canceled", "skipped" } do
     count = count + open(flags):command("purge", { kind = job.name, state = state }).count
   end
-  confirm("deleted " .. cli.plural(count, "run"), { count = count })
+  confirm("deleted " .. cli.plural(count, "run"), { count = count, changed = count > 0 })
 end
 
 -- ---- simulate ------------------------------------------------------------------------------------
@@ -326,19 +327,21 @@ local function simulate(args, flags)
   end
   local jobs = flags.config and load_jobs(flags.config) or fetch_jobs(flags)
   if args[1] then jobs = { find(jobs, args[1]) } end
-  local all, rows = {}, {}
+  local all, rows = {}, mk.array {}
   for _, job in ipairs(jobs) do
     if not job.is_unparsed then all[#all + 1] = upcoming(job, flags) end
   end
   local slots = soonest(all)
   while slots and #rows < limit do
     local schedule = slots.job.schedule
-    rows[#rows + 1] = { schedule:text(slots.next_ms), slots.job.tz, slots.job.name,
-      describe_change(schedule:clock_change(slots.before_ms, slots.next_ms)) }
+    rows[#rows + 1] = { time = schedule:text(slots.next_ms), time_ms = slots.next_ms, tz = slots.job.tz,
+      job = slots.job.name, clock_change_s = schedule:clock_change(slots.before_ms, slots.next_ms) }
     slots.advance()
     slots = soonest(all)
   end
-  cli.table("TIME|ZONE|JOB|CLOCKS", rows)
+  cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
+    return { row.time, row.tz, row.job, describe_change(row.clock_change_s) }
+  end)
   if slots then cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot"))) end
 end
 

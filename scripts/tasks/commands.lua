@@ -116,8 +116,9 @@ local function try_submit_key(queue, task)
   return { id = read_id(created.key:match "[^/]*$"), state = "queued" }
 end
 
-local function wait_for(queue, id, kind)
+local function wait_for(queue, id, kind, changed)
   local task = to_record(queue:wait(id, kind))
+  task.changed = changed
   if cli.output == "json" then cli.print(task) end
   if task.state == "done" then return end
   cli.fail("rejected", ("task %s did not succeed: %s"):format(id, describe_error(task)),
@@ -135,7 +136,8 @@ local function submit(args, flags, is_command)
     queue:check(nil, err)
   end
   if cli.output ~= "json" then print(created.id) end
-  if flags.wait then return wait_for(queue, created.id, task.kind) end
+  created.changed = not created.is_duplicate
+  if flags.wait then return wait_for(queue, created.id, task.kind, created.changed) end
   -- Release 0.3 printed the ID only as a part of this key.
   created.key = ("%s/task/%s%s"):format(queue.name, ("0"):rep(ID_DIGITS - #created.id), created.id)
   if cli.output == "json" then cli.print(created) end
@@ -180,10 +182,6 @@ local function wait(args, flags) wait_for(open(flags), identify(open(flags), arg
 
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 
-local function report(reply, message)
-  if cli.output == "json" then cli.print(reply) elseif cli.output == "table" then print(message) end
-end
-
 -- Returns a subcommand that applies to one task or to a selection. `done` describes its effect.
 local function operation(command, done, default_state)
   return function(args, flags)
@@ -191,19 +189,18 @@ local function operation(command, done, default_state)
     if (args[1] ~= nil) == is_selection then
       cli.usage_error "expected either a task ID, or --kind or --state"
     end
-    if args[1] then
-      local reply = open(flags):command(command, { id = read_id(args[1]) })
-      return report(reply, reply.state == "running" and "stopping" or done)
-    end
-    local reply = open(flags):command(command,
-      { kind = flags.kind, state = read_state(flags) or default_state })
-    report(reply, done .. " " .. cli.plural(reply.count, "task"))
+    local queue, selection = open(flags), { kind = flags.kind, state = read_state(flags) or default_state }
+    if args[1] then selection = { id = read_id(args[1]) } end
+    local reply = queue:command(command, selection)
+    if command == "cancel" and selection.state ~= "queued" then queue:await_cancellation(selection) end
+    cli.confirm_quietly(reply, "%s %s", done, cli.plural(reply.count, "task"))
   end
 end
 
-local function switch(command, state)
+local function switch(command, done, unchanged)
   return function(args, flags)
-    report(open(flags):command(command, { kind = args[1] }), ("%s is %s"):format(args[1], state))
+    local reply = open(flags):command(command, { kind = args[1] })
+    cli.confirm_quietly(reply, "%s is %s", args[1], reply.changed and done or unchanged)
   end
 end
 
@@ -257,7 +254,8 @@ return {
   {
     name = "cancel", arguments = "[ID]", max = 1, run = operation("cancel", "canceled"),
     summary = "cancel queued or running tasks",
-    about = "Cancel one task or all selected ones. Exits with status 6 if the task ID has already finished.",
+    about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
+      .. "the task ID has succeeded or failed.",
     flags = { KIND, STATE, PREFIX },
   },
   {
@@ -274,13 +272,13 @@ return {
     flags = { KIND, STATE, PREFIX },
   },
   {
-    name = "pause", arguments = "KIND", min = 1, run = switch("pause", "paused"),
+    name = "pause", arguments = "KIND", min = 1, run = switch("pause", "paused", "already paused"),
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
     flags = { PREFIX },
   },
   {
-    name = "resume", arguments = "KIND", min = 1, run = switch("resume", "resumed"),
+    name = "resume", arguments = "KIND", min = 1, run = switch("resume", "resumed", "not paused"),
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
     flags = { PREFIX },

@@ -168,7 +168,7 @@ local function confirm_starts(flags, started, versions)
   return workers, failures
 end
 
-local function print_outcomes(verb, workers, failures, name)
+local function print_outcomes(verb, workers, failures, name, changed)
   local outcomes, exit_code = mk.array {}, nil
   for _, worker in ipairs(workers) do
     if worker.name == (name or worker.name) then outcomes[#outcomes + 1] = worker end
@@ -184,7 +184,7 @@ local function print_outcomes(verb, workers, failures, name)
       cli.printf("%s is %s%s", worker.name, worker.state, worker.node and " on " .. worker.node or "")
     end
   end
-  if cli.output == "json" then cli.print(outcomes) end
+  if cli.output == "json" then cli.print { workers = outcomes, changed = changed } end
   if exit_code then cli.exit(exit_code) end
 end
 
@@ -192,7 +192,7 @@ local function order(verb, args, flags)
   if (args[1] == nil) == (flags.all == nil) then
     cli.usage_error(("workers %s needs either the name of a worker or --all"):format(verb))
   end
-  local workers, versions, ownerless = collect(flags), {}, {}
+  local workers, versions, ownerless, changed = collect(flags), {}, {}, false
   if args[1] then workers = select_worker(verb, workers, args[1]) end
   for _, worker in ipairs(workers) do
     if verb == "restart" and worker.stopped_by then
@@ -203,6 +203,7 @@ local function order(verb, args, flags)
       end
     elseif needs_order(verb, worker) then
       local version = give_order(verb, flags, worker.name)
+      changed = changed or verb ~= "stop" or not worker.stopped_by
       -- A worker without an owner cannot confirm a stop, but its next owner will obey the order.
       ownerless[worker.name] = verb == "stop" and worker.state == "not running"
       if not worker.removed then versions[worker.name] = version end
@@ -210,7 +211,7 @@ local function order(verb, args, flags)
   end
   local outcomes, failures = wait_for_owners(verb, flags, versions, ownerless), {}
   if verb ~= "stop" then outcomes, failures = confirm_starts(flags, outcomes, versions) end
-  print_outcomes(verb, outcomes, failures, args[1])
+  print_outcomes(verb, outcomes, failures, args[1], changed)
 end
 
 local function order_command(verb, summary, about)

@@ -66,7 +66,7 @@ class Machines(unittest.TestCase):
 
         self.cli("machines", "remove", "accounts")
         self.assertNotIn("accounts", self.cli("machines", "list").stdout)
-        self.assertIn("unknown state machine", self.cli("machines", "remove", "accounts", code=1).stderr)
+        self.assertIn("not installed", self.cli("machines", "remove", "accounts").stdout)
         self.assertIn("part of moonkeeper", self.cli("machines", "remove", "kv", code=1).stderr)
 
     def deploy(self, version, commands, fails=False):

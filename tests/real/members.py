@@ -64,7 +64,7 @@ def main():
         check(new.status()["role"] == "learner", "n4 must not start elections")
         wait_until(lambda: "members add" in new.status()["wait_reason"], 20, "n4 to report its wait reason")
         code, out, err = cli(cluster, "members", "add", "n4", f"127.0.0.1:{new.peer}", endpoint=follower)
-        check(code == 0 and len(json.loads(out)) == 4, f"adding: {code} {out} {err}")
+        check(code == 0 and len(json.loads(out)["members"]) == 4, f"adding: {code} {out} {err}")
         code, out, err = cli(cluster, "members", "promote", "n4", endpoint=follower)
         check(code == 0, f"promoting: {code} {out} {err}")
         wait_until(lambda: members(cluster, new) == {"n1": True, "n2": True, "n3": True, "n4": True},

@@ -85,7 +85,7 @@ class Tasks(unittest.TestCase):
             write_pid()
             if attempt == 1:
                 done = self.tasks("retry", task)
-                self.assertEqual((done.returncode, done.stdout), (0, "queued\n"), done.stderr)
+                self.assertEqual((done.returncode, done.stdout), (0, "queued 1 task\n"), done.stderr)
         nap = self.submit("nap")
         done = self.tasks("retry", nap)
         self.assertEqual(done.returncode, 6)

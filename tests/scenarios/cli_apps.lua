@@ -542,17 +542,19 @@ end)
 
 t.it("apps log-level continues after an unreachable node", function()
   local cli = new_cli(1)
-  cli.replies.log_level = sequence(failure "timeout", "debug", failure "invalid")
+  cli.replies.log_level = sequence(failure "timeout", "info", "debug", "debug", failure "invalid")
   cli:run("apps log-level debug", "apps log-level loud")
   cli:expect [[
 $ apps log-level debug
-> log_level n1 debug
+> log_level n1
 ! cannot set the log level of n1: timeout
+> log_level n2
 > log_level n2 debug
 NODE|LEVEL
 n2|debug
 exit 1
 $ apps log-level loud
+> log_level n1
 > log_level n1 loud
 error (invalid): invalid
 exit 1

@@ -257,8 +257,12 @@ error (outcome_unknown): outcome_unknown
 exit 5
 $ members remove n4 --output=simple
 > members_remove n4 5000
-error (not_found): not_found
-exit 1
+! nothing was removed: not_found
+n1
+n2
+n3
+open
+n5
 $ members replace n5
 > members_replace n5 hash nil 5000
 ! The old n5 has been permanently removed. To replace it, start a node with the same name and address and an
@@ -308,7 +312,7 @@ t.it("users adds, rotates and lists users", function()
     load = true,
     ["mk.users add"] = sequence({}, failure "exists", failure "denied"), ["mk.users rotate"] = {},
     ["mk.users remove"] = {},
-    ["mk.users list"] = sequence(failure "not_found", failure "denied",
+    ["mk.users list"] = sequence({ users = { user "ann" } }, failure "not_found", failure "denied",
       { users = { user "ann" }, next = "ann" },
       { users = { user "bob" } }),
   }, {
@@ -335,7 +339,7 @@ or in MOONKEEPER_TOKEN; command-line arguments are visible to other users.
 $ users add ann --admin
 > load moonkeeper/machines/users.sm.lua {timeout_ms=5000}
 > propose mk.users add {hash=hash login_key=key name=ann permissions={admin}} {id=ID timeout_ms=5000}
-error (exists): exists
+error (exists): user ann already exists with other permissions: a, b
   try: moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME
 exit 1
 $ users add ann --admin
@@ -359,7 +363,7 @@ secret@n1:2,n2:2#k1,k2
 or in MOONKEEPER_TOKEN; command-line arguments are visible to other users.
 $ users rotate ann --output=json
 > propose mk.users rotate {grace_ms=3600000 hash=hash login_key=key name=ann} {id=ID timeout_ms=5000}
-print: {name=ann token=secret@n1:2,n2:2#k1,k2}
+print: {changed=true name=ann token=secret@n1:2,n2:2#k1,k2}
 $ users rotate ann --output=simple
 > propose mk.users rotate {grace_ms=3600000 hash=hash login_key=key name=ann} {id=ID timeout_ms=5000}
 secret@n1:2,n2:2#k1,k2
@@ -368,6 +372,7 @@ usage: cannot parse --grace "x": use a time such as 0, 30s or 10m
 exit 2
 $ users remove ann
 > propose mk.users remove {name=ann} {id=ID timeout_ms=5000}
+removed the user ann
 $ users refresh
 moonkeeper users refresh --endpoints n1:2,n2:2 --keys k1,k2 --token-file token > token.new
 $ users list
@@ -493,6 +498,7 @@ $ snapshot resync
 resync from another node started; check progress with moonkeeper status
 $ snapshot resync --output=json
 > snapshot_resync
+print: {changed=true}
 $ snapshot drop
 usage: unknown snapshot subcommand "drop"; expected save, status or resync
 exit 2
@@ -504,6 +510,7 @@ $ snapshot resync
 usage: snapshot resync requires a single node: use --endpoints HOST:PORT
 exit 2
 $ quota set 1.5KiB
+> barrier 5000
 > propose mk.quota set {bytes=1536} {id=ID timeout_ms=5000}
 QUOTA|USED|USE%
 4.00 MiB|1.00 MiB|25%
@@ -525,7 +532,7 @@ $ transfer n2 --output=json
 ! running work may take up to 600 s to stop
 > timeout 605000
 > transfer n2 5000
-print: n2
+print: {changed=true leader=n2}
 $ subscriptions list
 > barrier 5000
 SUBSCRIPTION|PREFIX|APP|>LAG|>AGE|>BYTES|>LIMIT|ON FULL|>DROPPED
@@ -536,7 +543,7 @@ $ subscriptions delete s
 deleted subscription s
 $ subscriptions delete s --output=json
 > propose kv unsubscribe {name=s} {id=ID timeout_ms=5000}
-print: {deleted=s}
+print: {changed=true deleted=s}
 $ subscriptions delete s --output=simple
 > propose kv unsubscribe {name=s} {id=ID timeout_ms=5000}
 ]]

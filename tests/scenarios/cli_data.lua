@@ -14,7 +14,8 @@ t.describe("kv", function()
   end
 
   t.it("reads and writes single keys", function()
-    local cli = fake_cli.new({ ["kv set"] = { version = 7 }, ["kv delete"] = {},
+    local cli = fake_cli.new({ ["kv set"] = { version = 7 },
+      ["kv delete"] = sequence({ deleted = true }, { deleted = false }),
       ["kv get"] = sequence({ version = 1, value = "text" }, { version = 1, value = { 1 } },
         { version = 1, value = 2 }, {}),
       range = sequence({ items = { { version = 1, value = "old\n" } } }, { items = {} }),
@@ -56,8 +57,9 @@ $ kv put a 1 --if-version=0
 > propose kv set {if_version=0 key=a value=1} {id=ID timeout_ms=5000}
 ok (version 7)
 $ kv put a [1] --json --output=json
+> query kv get {key=a} {timeout_ms=5000}
 > propose kv set {key=a value={1}} {id=ID timeout_ms=5000}
-print: {version=7}
+print: {changed=true version=7}
 $ kv put a null --json --output=simple
 > propose kv set {key=a value=null} {id=ID timeout_ms=5000}
 $ kv put a { --json
@@ -71,10 +73,10 @@ $ kv del a --fence=4
 ok
 $ kv del a --fence=4
 > propose kv delete {key=a} {fence=4 fence_key=lock/a id=ID timeout_ms=5000}
-ok
+ok (the key did not exist)
 $ kv del a --fence=5
 > propose kv delete {key=a} {fence=5 id=ID timeout_ms=5000}
-ok
+ok (the key did not exist)
 ]]
   end)
 
@@ -92,7 +94,7 @@ $ kv del a --prefix
 3 deleted
 $ kv del a --prefix --output=json
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
-{"deleted":0}
+print: {changed=false deleted=0}
 $ kv del a --prefix
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
@@ -206,7 +208,7 @@ end)
 
 t.describe("machines", function()
   t.it("lists, loads and removes state machines", function()
-    local cli = fake_cli.new({ load = { version = 2 },
+    local cli = fake_cli.new({ load = { version = 2 }, barrier = 9,
       ["m mk.remove"] = sequence(true, failure "not_found", true, failure "denied"),
       machines = { { name = "a", version = 1, hash = "h" },
         { name = "b", version = 1, hash = "h", state = "migrating" } },
@@ -224,16 +226,26 @@ MACHINE|>VERSION|SOURCE HASH|STATE
 a|1|h|ready
 b|1|h|migrating
 $ machines load 2
+> barrier 5000
+> machines
 > load source {timeout_ms=5000}
 ! m: migrating; this continues if the command is interrupted
 m: version 2 is installed
 $ machines load 1
+> barrier 5000
+> machines
 > load source {timeout_ms=5000}
-m: version 2 is installed; ignoring older version 1
+error (conflict): cannot load version 1 of m: version 2 is installed
+  try: giving the older source a higher version
+exit 1
 $ machines load 2 --output=json
+> barrier 5000
+> machines
 > load source {timeout_ms=5000}
-print: {version=2}
+print: {changed=true version=2}
 $ machines load 2
+> barrier 5000
+> machines
 > load source {timeout_ms=5000}
 error (rejected): state machine m cannot migrate its data: broken
   try: moonkeeper status
@@ -244,11 +256,10 @@ $ machines remove m
 m: removed
 $ machines remove m
 > propose m mk.remove nil {id=ID timeout_ms=5000}
-error (not_found): not_found
-exit 1
+m: not installed
 $ machines remove m --output=json
 > propose m mk.remove nil {id=ID timeout_ms=5000}
-print: {name=m}
+print: {changed=true name=m}
 $ machines remove m
 > propose m mk.remove nil {id=ID timeout_ms=5000}
 error (denied): denied

@@ -71,9 +71,7 @@ queued|@hourly|UTC|queued<warn>|11-14 23:00|-<dim>
 unknown|x|UTC|waiting<plain>|-<dim>|-<dim>
 ! late and 1 other job are overdue; check that the leader runs the cron script: moonkeeper hooks
 $ cron list --prefix=none
-error (not_found): no jobs found
-  try: moonkeeper apps deploy cron bundled:cron --config FILE, or run moonkeeper dev -c conf/cron.lua
-exit 1
+! no jobs found; to add some: moonkeeper apps deploy cron bundled:cron --config FILE
 $ cron list --output=simple
 a
 $ cron list --output=json
@@ -153,7 +151,7 @@ run requested; check its status with: moonkeeper cron history a --prefix own
 $ cron run a --output=json
 > whoami
 > propose mk.jobs submit {kind=a queue=cron slot=2023-11-14T22:13:20Z user=ann} {id=ID timeout_ms=5000}
-print: {slot=2 state=queued}
+print: {changed=true slot=2 state=queued}
 $ cron run a --wait
 > whoami
 > propose mk.jobs submit {kind=a queue=cron slot=2023-11-14T22:13:20Z user=ann} {id=ID timeout_ms=5000}
@@ -161,7 +159,7 @@ the run 2 succeeded on n2
 $ cron run a --wait --output=json
 > whoami
 > propose mk.jobs submit {kind=a queue=cron slot=2023-11-14T22:13:20Z user=ann} {id=ID timeout_ms=5000}
-print: {code=3 state=failed}
+print: {changed=true code=3 state=failed}
 error (rejected): the run 2 did not succeed (failed): code 3
   try: moonkeeper cron logs a 2
 exit 1
@@ -172,6 +170,7 @@ exit 1
     local cli = fake_cli.new(serve_kinds({ a = job { current = RUNNING }, ab = job { is_removed = true } }, {
       ["mk.jobs pause"] = { changed = true }, ["mk.jobs purge"] = { count = 2 },
       ["mk.jobs resume"] = sequence({ changed = false }, { changed = true }),
+      ["mk.jobs run"] = { state = "canceled" },
       ["mk.jobs cancel"] = sequence({ state = "running", node = "n2" }, { state = "queued" },
         failure "conflict") }))
     cli:run("cron resume a", "cron pause a --prefix=own", "cron resume ab", "cron pause ab", "cron cancel a",
@@ -195,7 +194,7 @@ exit 1
 $ cron cancel a
 > whoami
 > propose mk.jobs cancel {id=a/2 queue=cron user=ann} {id=ID timeout_ms=5000}
-stopping the run 2 on n2
+stopped the run 2 on n2
 $ cron cancel a
 > whoami
 > propose mk.jobs cancel {id=a/2 queue=cron user=ann} {id=ID timeout_ms=5000}
@@ -206,9 +205,7 @@ $ cron cancel a
 error (conflict): conflict
 exit 1
 $ cron cancel ab
-error (not_found): cannot cancel a run of ab: none is running or queued
-  try: moonkeeper cron history ab
-exit 1
+ab has no run to cancel
 $ cron purge ab
 > whoami
 > propose mk.jobs purge {kind=ab queue=cron state=done user=ann} {id=ID timeout_ms=5000}
@@ -299,7 +296,7 @@ $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movabl
 2a
 $ tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a
 > propose mk.jobs submit {argv={echo a} label=gpu queue=tasks2} {id=ID timeout_ms=5000}
-print: {id=2a key=tasks2/task/000000000000002a state=queued}
+print: {changed=true id=2a key=tasks2/task/000000000000002a state=queued}
 $ tasks submit echo a
 usage: expected one KIND, or a command after --: tasks submit -- echo ...
 exit 2
@@ -431,7 +428,7 @@ print: {id=2a state=done}
 $ tasks wait 2a
 $ tasks submit mail --wait --output=json
 > propose mk.jobs submit {keep=true kind=mail queue=tasks} {id=ID timeout_ms=5000}
-print: {id=2a state=done}
+print: {changed=true id=2a state=done}
 $ tasks submit mail --wait --prefix=own
 > propose mk.jobs submit {keep=true kind=mail queue=own} {id=ID timeout_ms=5000}
 2a
@@ -445,8 +442,11 @@ exit 1
   end)
 
   t.it("cancels, retries and purges one task or many, and pauses a kind", function()
-    local cli = fake_cli.new { whoami = "ann", ["mk.jobs pause"] = {}, ["mk.jobs resume"] = {},
-      ["mk.jobs cancel"] = sequence({ state = "queued" }, { state = "running" }, failure "conflict"),
+    local cli = fake_cli.new { whoami = "ann", ["mk.jobs pause"] = { changed = true },
+      ["mk.jobs resume"] = { changed = false }, status = { grace_ms = 0 },
+      ["mk.jobs run"] = sequence({ state = "canceled" }, { state = "running" },
+        { id = "2a", state = "done" }),
+      ["mk.jobs cancel"] = sequence({ count = 1 }, { count = 1 }, failure "conflict"),
       ["mk.jobs retry"] = sequence({ count = 100, next = "2a" }, { count = 1 }),
       ["mk.jobs purge"] = { count = 1, notices = {} } }
     cli:run("tasks cancel 2a", "tasks cancel 2a", "tasks cancel 2a", "tasks cancel",
@@ -457,11 +457,12 @@ exit 1
 $ tasks cancel 2a
 > whoami
 > propose mk.jobs cancel {id=2a queue=tasks user=ann} {id=ID timeout_ms=5000}
-canceled
+canceled 1 task
 $ tasks cancel 2a
 > whoami
 > propose mk.jobs cancel {id=2a queue=tasks user=ann} {id=ID timeout_ms=5000}
-stopping
+error (conflict): cannot cancel 2a: it has finished successfully
+exit 1
 $ tasks cancel 2a
 > whoami
 > propose mk.jobs cancel {id=2a queue=tasks user=ann} {id=ID timeout_ms=5000}
@@ -488,7 +489,7 @@ deleted 1 task
 $ tasks purge --state=done --output=json
 > whoami
 > propose mk.jobs purge {queue=tasks state=done user=ann} {id=ID timeout_ms=5000}
-print: {count=1}
+print: {changed=true count=1}
 $ tasks pause mail
 > whoami
 > propose mk.jobs pause {kind=mail queue=tasks user=ann} {id=ID timeout_ms=5000}
@@ -496,7 +497,7 @@ mail is paused
 $ tasks resume mail
 > whoami
 > propose mk.jobs resume {kind=mail queue=tasks user=ann} {id=ID timeout_ms=5000}
-mail is resumed
+mail is not paused
 ]]
   end)
 end)

@@ -82,7 +82,7 @@ $ drain n2 --output=json
 > whoami
 > propose kv set {if_version=13 key=mk.control/node/n2/drain value={action=drained n2 at_ms=1700000004500
     state=draining subject=node n2 undo=undrain n2 user=ops}} {id=ID timeout_ms=5000}
-print: {drained=true node=n2}
+print: {changed=false drained=true node=n2}
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
 n1|leader<good>|2|9|-<dim>|-<dim>|700 ms|1.5 s|n1
@@ -198,9 +198,9 @@ NODE|LABELS
 n1|gpu zone=east
 n2|-<dim>
 $ labels remove n1 ssd
-error (not_found): cannot remove the label: n1 does not have ssd
-  try: moonkeeper labels list
-exit 1
+! the labels of n1 are unchanged
+NODE|LABELS
+n1|gpu zone=east
 $ labels add n1 a,b
 usage: invalid label "a,b": must be at most 128 letters, digits and the characters _ . = / -, starting with a
     letter or digit

@@ -74,6 +74,14 @@ end
 --- Time for which work must stay up before the command that has started it succeeds.
 control.STABLE_MS = 2000
 
+--- Returns the operand NODE, which defaults to the node on this host. Any other contacted node is arbitrary.
+function control.read_node(operand)
+  if operand then return operand end
+  local id = cli.call("status").id
+  return cli.local_socket() and id
+    or cli.usage_error "NODE is required unless the command uses the local node's socket"
+end
+
 --- Exits unless `id` is nil or a member.
 ---@param operation string Completes the sentence "cannot ... ID".
 function control.require_member(operation, id)

@@ -88,15 +88,16 @@ local function wait(id, first_record, version, deadline_ms)
 end
 
 local function run(args, flags)
-  local id = args[1]
+  local id = control.read_node(args[1])
   local deadline_ms = cli.duration(flags.deadline or DEADLINE)
     or cli.invalid_flag(flags, "deadline", "a duration such as 90s or 2h")
   control.require_member("drain", id)
   -- Even if the node is already draining, the write tests whether the other voters can store entries.
-  local record, version
+  local record, version, was_drained
   repeat
     local current, current_version = control.get("node", id .. "/drain")
     record = drain.first_record(id, current)
+    was_drained = not record.is_pending
     version = control.set("node", id .. "/drain", record, current_version or 0)
   until version
   local remaining = wait(id, record, version, deadline_ms)
@@ -104,15 +105,16 @@ local function run(args, flags)
     cli.fail("rejected", ("%s cannot be stopped safely after %s:\n%s"):format(id, flags.deadline or DEADLINE,
       remaining), ("the node is still draining; repeat the command, or run moonkeeper undrain %s"):format(id))
   end
-  if cli.output == "json" then return cli.print { node = id, drained = true } end
-  cli.printf("%s is drained and can be stopped. Afterward, run: moonkeeper undrain %s", id, id)
+  cli.confirm({ node = id, drained = true, changed = not was_drained },
+    "%s is drained and can be stopped. Afterward, run: moonkeeper undrain %s", id, id)
 end
 
 return {
-  synopsis = "drain NODE [--deadline DURATION]", min = 1, run = run,
+  synopsis = "drain [NODE] [--deadline DURATION]", max = 1, run = run,
   about = "Stop starting work on NODE, move its leadership, workers and singletons to other nodes, and wait "
     .. "for its running jobs. Succeeds when NODE can be stopped without losing the quorum or leaving work "
     .. "without a healthy, eligible node. The node remains drained, even across restarts, until moonkeeper "
-    .. "undrain. At the deadline, the command exits with status 1 and interrupts nothing.",
+    .. "undrain. At the deadline, the command exits with status 1 and interrupts nothing. NODE defaults to "
+    .. "the node on this host.",
   flags = { { "deadline", "DURATION", "time to wait (default: " .. DEADLINE .. ")" } },
 }

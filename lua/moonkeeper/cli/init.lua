@@ -51,6 +51,18 @@ function cli.print_list(items, columns, to_row)
   for _, row in ipairs(rows) do io.write(row[1], "\n") end
 end
 
+-- Prints the outcome of a command that can change something: `record` for -o json, and otherwise the
+-- formatted line. record.changed is false if the requested state already held.
+function cli.confirm(record, format, ...)
+  assert(type(record.changed) == "boolean")
+  if cli.output == "json" then cli.print(record) else cli.printf(format, ...) end
+end
+
+-- Like confirm(), for a command that prints nothing with -o simple.
+function cli.confirm_quietly(...)
+  if cli.output ~= "simple" then cli.confirm(...) end
+end
+
 -- Returns the longest time that the work of the contacted node may take to stop. A request that stops work
 -- must wait for that much longer.
 function cli.fetch_grace_ms()
@@ -111,6 +123,12 @@ end
 function cli.check(result, err)
   if err then cli.exit(cli.report(err)) end
   return result
+end
+
+-- Like check(), for a request that deletes something. Returns nil if there was nothing to delete.
+function cli.check_deletion(result, err)
+  if err and err.code == "not_found" then return nil end
+  return cli.check(result, err)
 end
 
 -- Calls an RPC method and returns its result. Exits on failure.

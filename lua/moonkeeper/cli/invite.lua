@@ -13,7 +13,7 @@ local function run(_, flags)
   local text = token.format(secret, cli.call "members")
   local name = ("invited-%02x%02x%02x"):format(hash:byte(1, 3))
   cli.call("members_invite", name, cli.binary(hash), hosts, minutes, cli.timeout_ms())
-  cli.printf("moonkeeper join %s", text)
+  cli.confirm({ name = name, token = text, changed = true }, "moonkeeper join %s", text)
   cli.note(("Run this command on the new host, then start its node. The token is valid for %s and expires "
     .. "in %s. To revoke it: moonkeeper members remove %s")
     :format(cli.plural(hosts, "host"), cli.format_minutes(minutes), name))

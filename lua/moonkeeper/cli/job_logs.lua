@@ -33,7 +33,7 @@ end
 function Printer:write(data)
   if data == "" then return end
   if cli.output == "json" then
-    cli.print { attempt = self.attempt.attempt, node = self.attempt.node, data = data }
+    print(cli.to_json { attempt = self.attempt.attempt, node = self.attempt.node, data = data })
   else
     cli.write_data(data)
   end
@@ -119,7 +119,9 @@ function logs.show(queue, run, flags)
     while refresh and run.attempt < number and not is_finished(run) do run = refresh() end
     local attempt = find_attempt(run, number)
     if printer and run.attempt < number then return end
-    if not attempt then
+    if run.attempt == 0 and not flags.attempt then
+      return cli.note(("%s is %s and has no output"):format(run.id, run.state))
+    elseif not attempt then
       cli.fail("not_found", ("no record of attempt %d of %s, which is %s after %s")
         :format(number, run.id, run.state, cli.plural(run.attempt, "attempt")))
     end

@@ -37,13 +37,11 @@ local function prepare_change(key, flags)
   return { key = key }, { fence = token, fence_key = cli.inherited_fence_key(token) }
 end
 
-local function propose_change(name, change, options)
-  local result = cli.call_machine("propose", "kv", name, change, options)
-  if cli.output == "json" then
-    cli.print(result)
-  elseif cli.output == "table" then
-    cli.printf(result.version and "ok (version %d)" or "ok", result.version)
-  end
+local function has_value(key, value)
+  local record = cli.query("kv", "get", { key = key })
+  if not record.version or (record.lease or 0) ~= 0 then return false end
+  if record.value == nil then return value == mk.null end
+  return cli.to_msgpack(record.value) == cli.to_msgpack(cli.decode(value))
 end
 
 local function read_value(argument, is_json)
@@ -58,7 +56,11 @@ local function put(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
   change.value = read_value(args[2], flags.json)
-  propose_change("set", change, options)
+  -- An equal value is still written, because a write also checks the fence and notifies the watchers.
+  local changed = cli.output ~= "json" or not has_value(change.key, change.value)
+  local result = cli.decode(cli.call_machine("propose", "kv", "set", change, options))
+  result.changed = changed
+  cli.confirm_quietly(result, "ok (version %d)", result.version)
 end
 
 -- Deletes the keys in batches. If a batch fails, the number of keys deleted so far is still
@@ -71,14 +73,18 @@ local function delete_prefix(prefix)
     if batch then deleted = deleted + #batch.deleted end
   until err or not batch.more
   if deleted > 0 or not err then
-    cli.printf(cli.output == "json" and '{"deleted":%d}' or "%d deleted", deleted)
+    cli.confirm({ deleted = deleted, changed = deleted > 0 }, "%d deleted", deleted)
   end
   cli.check(batch, err)
 end
 
 local function delete(args, flags)
   local change, options = prepare_change(args[1], flags)
-  if not flags.prefix then return propose_change("delete", change, options) end
+  if not flags.prefix then
+    local result = cli.decode(cli.call_machine("propose", "kv", "delete", change, options))
+    result.changed = result.deleted == true
+    return cli.confirm_quietly(result, result.changed and "ok" or "ok (the key did not exist)")
+  end
   if flags.fence then
     cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
   end

@@ -38,15 +38,9 @@ local function check_label(label)
 end
 
 -- Returns the sorted labels that result from adding or removing `names`.
-local function apply(id, current, names, is_added)
+local function apply(current, names, is_added)
   local set, labels = {}, mk.array {}
   for _, label in ipairs(current) do set[label] = true end
-  for _, label in ipairs(names) do
-    if not is_added and not set[label] then
-      cli.fail("not_found", ("cannot remove the label: %s does not have %s"):format(id, label),
-        "moonkeeper labels list")
-    end
-  end
   for _, label in ipairs(names) do set[label] = is_added or nil end
   for label in pairs(set) do labels[#labels + 1] = label end
   if #labels > LABELS_MAX then
@@ -59,14 +53,19 @@ end
 local function change(args, is_added)
   local id, names = args[1], table.move(args, 2, #args, 1, {})
   for _, label in ipairs(names) do check_label(label) end
-  if is_added then control.require_member("label", id) end
   local action = (is_added and "added the labels %s to %s" or "removed the labels %s from %s")
     :format(table.concat(names, ", "), id)
-  local labels
+  local labels, changed
   repeat -- Another operator may change the labels at the same time.
     local record, version = control.get("node", id .. "/labels")
-    labels = apply(id, labels_of(record), names, is_added)
-  until control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0)
+    -- A former member may have left its record behind.
+    if is_added or not record then control.require_member("label", id) end
+    labels = apply(labels_of(record), names, is_added)
+    changed = cli.to_json(labels) ~= cli.to_json(record and record.labels or mk.array {})
+  until not changed
+    or control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0)
+  if cli.output == "json" then return cli.print { id = id, labels = labels, changed = changed } end
+  if not changed then cli.note(("the labels of %s are unchanged"):format(id)) end
   print_nodes(mk.array { { id = id, labels = labels } })
 end
 

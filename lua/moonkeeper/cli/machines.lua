@@ -30,22 +30,26 @@ end
 
 local function install(args)
   local source, name, version = cli.read_machine(args[1])
-  local installed = cli.call("load", source, { timeout_ms = cli.timeout_ms() })
-  await_end_of("migrating", name)
-  if cli.output ~= "table" then
-    cli.print(installed)
-  elseif installed.version > version then
-    cli.printf("%s: version %d is installed; ignoring older version %d", name, installed.version, version)
-  else
-    cli.printf("%s: version %d is installed", name, version)
+  cli.call("barrier", cli.timeout_ms())
+  local former = cli.find_named(cli.call "machines", name) or {}
+  local installed = cli.decode(cli.call("load", source, { timeout_ms = cli.timeout_ms() }))
+  if installed.version > version then
+    cli.fail("conflict", ("cannot load version %d of %s: version %d is installed")
+      :format(version, name, installed.version), "giving the older source a higher version")
   end
+  await_end_of("migrating", name)
+  installed.changed = former.version ~= version
+  if cli.output == "simple" then return cli.print(installed) end
+  cli.confirm(installed, "%s: version %d is %sinstalled", name, version,
+    installed.changed and "" or "already ")
 end
 
 local function remove(args)
   local name = args[1]
-  cli.call_machine("propose", name, "mk.remove")
+  local _, err = cli.request_machine("propose", name, "mk.remove")
+  local changed = cli.check_deletion(true, err) ~= nil
   await_end_of("removing", name)
-  if cli.output == "table" then cli.printf("%s: removed", name) else cli.print { name = name } end
+  cli.confirm({ name = name, changed = changed }, changed and "%s: removed" or "%s: not installed", name)
 end
 
 return {
@@ -60,7 +64,7 @@ return {
     name = "load", arguments = "FILE.sm.lua", min = 1, run = install,
     summary = "install or upgrade a state machine",
     about = "Install or upgrade a state machine on all nodes. Loading different source under the same "
-      .. "version fails with exit code 6. Loading an older version has no effect. The command waits "
+      .. "version, or an older version, fails with exit code 6. The command waits "
       .. "until the data has been migrated.",
   },
   {

@@ -26,10 +26,29 @@ end
 
 local function list() print_members(cli.call "members") end
 
+local function find_member(members, id)
+  for _, member in ipairs(members) do
+    if member.id == id then return member end
+  end
+  return {}
+end
+
+-- Must be called before a change. Returns a function that prints the members after that change. The reply to
+-- a change does not say whether it had an effect, so JSON output compares one field of the member.
+local function prepare_report(id, field)
+  if cli.output ~= "json" then return print_members end
+  cli.request("barrier", cli.timeout_ms()) -- A failure must not keep an operator from repairing a cluster.
+  local before = find_member(cli.call "members", id)[field]
+  return function(members)
+    cli.print { members = members, changed = find_member(members, id)[field] ~= before }
+  end
+end
+
 local function set_address(action, id, address)
   local message = cli.address_error(address)
   if message then cli.usage_error(("members %s: %s"):format(action, message)) end
-  print_members(cli.call("members_" .. action, id, address, cli.timeout_ms()))
+  local report = prepare_report(id, "peer")
+  report(cli.call("members_" .. action, id, address, cli.timeout_ms()))
 end
 
 local function add(id, address) set_address("add", id, address) end
@@ -39,7 +58,10 @@ local function update(id, address, flags)
   set_address("update", id, address)
 end
 
-local function promote(id) print_members(cli.call("members_promote", id, cli.timeout_ms())) end
+local function promote(id)
+  local report = prepare_report(id, "voter")
+  report(cli.call("members_promote", id, cli.timeout_ms()))
+end
 
 -- Returns the number of voters and the number of learners. Open invitations count as neither.
 local function count_roles(members)
@@ -72,8 +94,12 @@ local function remove(id)
     cli.fail("rejected", ("cannot remove %s: only witnesses would remain"):format(id),
       "add another member, or run moonkeeper witness remove first")
   end
+  local report = prepare_report(id, "id")
   local members, err = cli.request("members_remove", id, cli.timeout_ms())
-  if err then
+  if err and err.code == "not_found" then
+    cli.note("nothing was removed: " .. err.message)
+    return report(cli.call "members")
+  elseif err then
     local exit_code = cli.report(err)
     if exit_code == cli.EXIT_OUTCOME_UNKNOWN then
       cli.note(("  If the request went to %s itself, it may have been removed and exited before replying. "
@@ -81,7 +107,7 @@ local function remove(id)
     end
     cli.exit(exit_code)
   end
-  print_members(members)
+  report(members)
   local voters, learners = count_roles(members)
   if voters == 2 then
     cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. (learners > 0
@@ -89,20 +115,18 @@ local function remove(id)
   end
 end
 
-local function needs_token(members, id)
-  for _, member in ipairs(members) do
-    if member.id == id then return member.invited and member.invited.hosts > 0 end
-  end
-end
-
 local function replace(id)
   local secret, hash = cli.new_join_secret()
   local members = cli.call("members_replace", id, cli.binary(hash), nil, cli.timeout_ms())
   local next_step = "To replace it, start a node with the same name and address and an empty data directory."
-  if needs_token(members, id) then
+  local invited = find_member(members, id).invited
+  if invited and invited.hosts > 0 then
     -- The token lists the members after the change, so the new node does not trust the replaced one.
-    cli.printf("moonkeeper join %s", token.format(secret, members))
+    local text = token.format(secret, members)
+    cli.confirm({ id = id, token = text, changed = true }, "moonkeeper join %s", text)
     next_step = "Within 24 hours, run this command on the replacement host and start its node."
+  elseif cli.output == "json" then
+    cli.print { id = id, changed = true }
   end
   cli.note(("The old %s has been permanently removed. %s"):format(id, next_step))
   cli.note("User tokens still work with the other nodes. To add the new node to a token: "

@@ -53,11 +53,34 @@ function Queue:command(name, args)
   local count, reply = 0
   args.user = control.identify_user()
   repeat
-    reply = self:check(self:request("propose", name, args))
+    local result, err = self:request("propose", name, args)
+    local is_absent = err and err.code == "not_found" and not is_missing(err)
+    if is_absent and name == "purge" and args.id then reply = {} else reply = self:check(result, err) end
     count, args.after = count + (reply.count or 0), reply.next
   until not reply.next
   reply.count, reply.notices = count, nil
+  if reply.changed == nil then reply.changed = count > 0 end
   return reply
+end
+
+--- Waits until the canceled runs among { id } or { kind } have stopped. Exits if the run `id` succeeds first.
+function Queue:await_cancellation(selection)
+  local function has_stopped()
+    if selection.id then
+      local run = cli.check_deletion(self:request("query", "run", { id = selection.id })) or {}
+      if run.state == "done" then
+        cli.fail("conflict", ("cannot cancel %s: it has finished successfully"):format(run.id))
+      end
+      return run.state ~= "running" or nil
+    end
+    for _, run in ipairs(self:list("runs", { kind = selection.kind, state = "running" })) do
+      if run.cancel then return nil end
+    end
+    return true
+  end
+  if has_stopped() then return end
+  if control.wait(cli.timeout_ms() + cli.fetch_grace_ms(), RETRY_MS, has_stopped) then return end
+  cli.fail("timeout", "the cancellation is recorded, but the work has not stopped yet", "moonkeeper status")
 end
 
 --- Returns all results of the query "runs" or "kinds". A queue that does not exist has none.

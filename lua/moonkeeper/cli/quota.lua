@@ -24,9 +24,12 @@ local function print_quota(quota)
   end
 end
 
-local function show()
+-- `former_bytes` is the limit before a change, or nil.
+local function report(former_bytes)
   local status = cli.call "status"
-  print_quota(status.state.quota)
+  local quota = cli.decode(status.state.quota)
+  quota.changed = former_bytes and former_bytes ~= quota.limit_bytes
+  print_quota(quota)
   for _, problem in ipairs(status.problems) do
     if problem.code == "quota_low" or problem.code == "memory_low" then
       cli.note(("warning: %s. %s"):format(problem.cause, problem.remedy))
@@ -34,13 +37,17 @@ local function show()
   end
 end
 
+local function show() report(nil) end
+
 local function set(args)
   local bytes = parse_size(args[1])
   if not bytes then
     cli.usage_error(("invalid size %q: use a value such as 256MiB or 2GiB"):format(args[1]))
   end
+  cli.call("barrier", cli.timeout_ms())
+  local former_bytes = cli.call("status").state.quota.limit_bytes
   cli.propose("mk.quota", "set", { bytes = bytes })
-  show()
+  report(former_bytes)
 end
 
 return {

@@ -105,6 +105,13 @@ local function manage(name, pin, cluster, is_forced)
       :format(name))
 end
 
+local function has_effect(verb, state, pin, service)
+  if verb == "stop" then return state ~= "stopped" end
+  if verb == "start" then return state ~= nil or service.state ~= "running" end
+  if verb == "unmanage" then return state ~= "unmanaged" end
+  return verb == "restart" or state == "unmanaged" or pin ~= nil
+end
+
 local function order(verb, name, flags)
   local state = (control.get("service", name) or {}).state -- This read also brings the node up to date.
   local cluster = survey.collect()
@@ -121,6 +128,8 @@ local function order(verb, name, flags)
       "moonkeeper services list")
   elseif (cluster.contacted.cluster_version or 0) < CLUSTER_VERSION then
     refuse(verb, name, "all members must be upgraded to release 0.4 first")
+  elseif verb == "manage" and not is_unmanaged and state == "stopped" then
+    verb = "stop" -- The service is already managed, and stays stopped.
   elseif verb == "manage" and state ~= "stopped" then
     manage(name, pin, cluster, flags.force)
   elseif is_unmanaged and verb ~= "unmanage" then
@@ -141,10 +150,11 @@ local function order(verb, name, flags)
     control.set("service", name .. "/restart",
       { action = "restarted the service " .. name, token = service.token })
   end
+  local changed = has_effect(verb, state, pin, service)
   service = service and wait_for_effect(verb, service, cluster.contacted.commit_index)
     or { name = name, state = "removed" }
-  if cli.output == "json" then return cli.print(service) end
-  cli.printf("%s is %s%s", name, service.state,
+  service.changed = changed
+  cli.confirm(service, "%s is %s%s", name, service.state,
     verb ~= "stop" and service.node and " on " .. service.node or "")
 end
 

@@ -158,15 +158,18 @@ local function move(args)
   local name, target = args[1], args[2]
   control.require_member("move the singleton to", target)
   local entry = wait_for_undrain(require_entry("move", name), target)
-  if not target or target ~= entry.holder then
+  local changed = not target or target ~= entry.holder
+  if changed then
     check_movable(entry, target)
     control.set("singleton", name, { token = entry.token, node = target,
       action = ("requested a move of the singleton %s to %s"):format(name, target or "another node") })
     entry = wait_for_move(entry)
+  elseif entry.states[target] ~= "running" then
+    entry = wait_for_move { name = name, holder = target, token = entry.token - 1 } -- It may be starting.
   end
   if target and entry.holder ~= target then refuse(name, "%s has taken it instead", entry.holder) end
-  if cli.output == "json" then return cli.print(entry) end
-  cli.printf("%s is %s on %s", name, entry.states[entry.holder] or "unconfirmed", entry.holder)
+  entry.changed = changed
+  cli.confirm(entry, "%s is running on %s", name, entry.holder)
 end
 
 -- ---- resetting -----------------------------------------------------------------------------------
@@ -183,7 +186,7 @@ local function reset(args, flags)
     done[i] = entry.name
     if cli.output ~= "json" then cli.printf("the failures of %s are reset", entry.name) end
   end
-  if cli.output == "json" then cli.print { reset = done } end
+  if cli.output == "json" then cli.print { reset = done, changed = #done > 0 } end
 end
 
 singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,

@@ -10,7 +10,9 @@ local function print_value(snapshot) cli.print(cli.output == "json" and snapshot
 local actions = {}
 
 function actions.save()
-  local snapshot = cli.call("snapshot", cli.timeout_ms())
+  local status = cli.request "status" -- The permission "backup" does not include this.
+  local snapshot = cli.decode(cli.call("snapshot", cli.timeout_ms()))
+  snapshot.changed = not status or status.snapshot.index ~= snapshot.index
   if cli.output ~= "table" then return print_value(snapshot) end
   cli.printf("saved %s", describe(snapshot))
 end
@@ -31,9 +33,8 @@ function actions.resync()
     cli.usage_error "snapshot resync requires a single node: use --endpoints HOST:PORT"
   end
   cli.call "snapshot_resync"
-  if cli.output == "table" then
-    print "resync from another node started; check progress with moonkeeper status"
-  end
+  cli.confirm_quietly({ changed = true },
+    "resync from another node started; check progress with moonkeeper status")
 end
 
 local function run(args)

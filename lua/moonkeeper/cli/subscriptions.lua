@@ -18,14 +18,13 @@ local function list()
 end
 
 local function delete(args)
+  local name, changed = args[1], false
   repeat
-    local more = cli.propose("kv", "unsubscribe", { name = args[1] }).more
-  until not more
-  if cli.output == "json" then
-    cli.print { deleted = args[1] }
-  elseif cli.output == "table" then
-    cli.printf("deleted subscription %s", args[1])
-  end
+    local reply = cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))
+    changed = changed or reply ~= nil
+  until not reply or not reply.more
+  cli.confirm_quietly({ deleted = name, changed = changed },
+    changed and "deleted subscription %s" or "nothing was deleted: there is no subscription %s", name)
 end
 
 return {

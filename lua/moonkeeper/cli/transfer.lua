@@ -4,8 +4,11 @@ local cli = require "moonkeeper.cli"
 local function run(args)
   local timeout_ms = cli.timeout_ms()
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
+  local former = (cli.request "status" or {}).leader -- unknown without the permission "observe"
   local leader = cli.call("transfer", args[1], timeout_ms)
-  if cli.output == "table" then cli.printf("%s is now the leader", leader) else cli.print(leader) end
+  if cli.output == "simple" then return cli.print(leader) end
+  cli.confirm({ leader = leader, changed = leader ~= former }, "%s is %s the leader", leader,
+    leader == former and "already" or "now")
 end
 
 return {

@@ -4,7 +4,7 @@ local control = require "moonkeeper.cli.control"
 local drain = require "moonkeeper.job.drain"
 
 local function run(args)
-  local id = args[1]
+  local id = control.read_node(args[1])
   local record = control.get("node", id .. "/drain")
   local was_draining = record ~= nil and record.state ~= nil
   if was_draining then -- The node need not be a member: it may have been removed after the drain.
@@ -12,12 +12,12 @@ local function run(args)
   else
     control.require_member("undrain", id)
   end
-  if cli.output == "json" then return cli.print { node = id, was_draining = was_draining } end
-  cli.printf(was_draining and "%s takes work again" or "%s was not draining", id)
+  cli.confirm({ node = id, was_draining = was_draining, changed = was_draining },
+    was_draining and "%s takes work again" or "%s was not draining", id)
 end
 
 return {
-  synopsis = "undrain NODE", min = 1, run = run,
+  synopsis = "undrain [NODE]", max = 1, run = run,
   about = "Let NODE take work again after moonkeeper drain. Running work does not move back, unless a "
-    .. "singleton prefers the node.",
+    .. "singleton prefers the node. NODE defaults to the node on this host.",
 }

@@ -2,6 +2,7 @@
 -- the first `users add` installs.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
+local names = require "moonkeeper.names"
 local token = require "moonkeeper.cli.token"
 
 local MACHINE, PERMISSIONS_MAX = "mk.users", 64
@@ -16,8 +17,7 @@ local function issue_token(args)
 end
 
 local function print_token(name, text)
-  if cli.output == "json" then return cli.print { name = name, token = text } end
-  print(text)
+  cli.confirm({ name = name, token = text, changed = true }, "%s", text)
   if cli.output == "table" then
     cli.note(("The token for %s is shown only once and is not stored. Save it in a file for --token-file\n"
       .. "or in MOONKEEPER_TOKEN; command-line arguments are visible to other users."):format(name))
@@ -30,6 +30,36 @@ local function permission_flags()
     flags[i] = { permission.name, permission.argument ~= "" and permission.argument, permission.help }
   end
   return flags
+end
+
+local function fetch_users()
+  local users, after = mk.array {}, nil
+  repeat
+    local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
+    if err and err.code == "not_found" then break end -- Without the state machine there are no users.
+    for _, user in ipairs(cli.check(page, err).users) do users[#users + 1] = user end
+    after = page.next
+  until not after
+  return users
+end
+
+local function sort_permissions(user)
+  local set = {}
+  for _, permission in ipairs(user.permissions) do set[permission] = true end
+  return names.sorted_keys(set)
+end
+
+-- The token of an existing user is not stored, so nothing goes to stdout in its place.
+local function confirm_existing(wanted)
+  local granted = sort_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
+  if cli.to_json(granted) ~= cli.to_json(sort_permissions(wanted)) then
+    cli.fail("exists",
+      ("user %s already exists with other permissions: %s"):format(wanted.name, table.concat(granted, ", ")),
+      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME")
+  end
+  if cli.output == "json" then return cli.print { name = wanted.name, changed = false } end
+  cli.note(("%s already exists, so no token was issued. For a new one: moonkeeper users rotate %s")
+    :format(wanted.name, wanted.name))
 end
 
 local function add(args, flags)
@@ -48,10 +78,7 @@ local function add(args, flags)
   local text = issue_token(user)
   cli.call("load", cli.embedded_file "moonkeeper/machines/users.sm.lua", { timeout_ms = cli.timeout_ms() })
   local result, err = cli.request_machine("propose", MACHINE, "add", user)
-  if err and err.code == "exists" then
-    cli.fail(err.code, err.message,
-      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME")
-  end
+  if err and err.code == "exists" then return confirm_existing(user) end
   cli.check(result, err)
   print_token(user.name, text)
 end
@@ -70,12 +97,18 @@ local function rotate(args, flags)
   end
 end
 
-local function remove(args) cli.propose(MACHINE, "remove", { name = args[1] }) end
+local function remove(args)
+  local name = args[1]
+  local removed = cli.check_deletion(cli.request_machine("propose", MACHINE, "remove", { name = name }))
+  cli.confirm_quietly({ name = name, changed = removed ~= nil },
+    removed and "removed the user %s" or "nothing was removed: there is no user %s", name)
+end
 
 local function refresh()
   local members, secret = cli.call "members", cli.own_secret()
-  if secret then return print(token.format(secret, members)) end
-  local addresses, keys = token.nodes(members)
+  local text, addresses, keys = secret and token.format(secret, members), token.nodes(members)
+  if cli.output == "json" then return cli.print { token = text, endpoints = addresses, keys = keys } end
+  if text then return print(text) end
   cli.printf("moonkeeper users refresh --endpoints %s%s --token-file token > token.new", addresses or "",
     keys and " --keys " .. keys or "")
 end
@@ -100,21 +133,12 @@ local function certificate(args, flags)
   end
   local exit_code = cli.issue_certificate(name, directory, cli.call "members", expires_ms)
   if exit_code ~= 0 then cli.exit(exit_code) end
-  if cli.output == "table" then
+  if cli.output == "json" then
+    cli.print { name = name, directory = directory, changed = true }
+  elseif cli.output == "table" then
     cli.note(("Wrote client.pem, client.key and ca.pem to %s.\n"
       .. "Rotating the token of %s or removing the user revokes the certificate."):format(directory, name))
   end
-end
-
-local function fetch_users()
-  local users, after = mk.array {}, nil
-  repeat
-    local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
-    if err and err.code == "not_found" then break end -- Without the state machine there are no users.
-    for _, user in ipairs(cli.check(page, err).users) do users[#users + 1] = user end
-    after = page.next
-  until not after
-  return users
 end
 
 local function list()
@@ -123,27 +147,25 @@ local function list()
   end)
 end
 
-local function require_user(name)
-  for _, user in ipairs(fetch_users()) do
-    if user.name == name then return end
-  end
-  cli.fail("not_found", "no such user: " .. name, "moonkeeper users list")
-end
-
 local function limit(args, flags)
   local request = { name = args[1] }
   if flags.leases then
     request.limit = cli.integer(flags.leases, LEASES_MAX)
       or cli.invalid_flag(flags, "leases", "an integer between 0 and " .. LEASES_MAX)
   end
-  require_user(request.name)
-  local result, err = cli.request_machine(request.limit and "propose" or "query", "kv", "lease_limit",
-    request)
+  if not cli.find_named(fetch_users(), request.name) then
+    cli.fail("not_found", "no such user: " .. request.name, "moonkeeper users list")
+  end
+  local result, err = cli.request_machine("query", "kv", "lease_limit", { name = request.name })
   if err and err.code == "not_found" then
     cli.fail("version", "cannot use lease limits: some members still run release 0.3",
       "again when all members have been upgraded")
   end
-  cli.check(result, err)
+  local former_limit = cli.check(result, err).limit
+  if request.limit then
+    result = cli.propose("kv", "lease_limit", request)
+    result.changed = result.limit ~= former_limit
+  end
   if cli.output ~= "table" then return cli.print(result) end
   cli.table("USER|>LEASES|>LIMIT", { { request.name, result.leases, result.limit } })
 end
@@ -158,7 +180,8 @@ return {
     synopsis = "users add NAME [--write PREFIX] [--lock NAME] ...",
     about = [[
 Add a user and print their token, which authenticates remote CLI and HTTP clients (Authorization: Bearer).
-Permission flags may be repeated, and the value "" matches everything.
+Permission flags may be repeated, and the value "" matches everything. If the user exists with the same
+permissions, the command succeeds and prints no token.
 
     moonkeeper users add deploy --write deploy/ --lock deploy > token
     moonkeeper kv put deploy/version 12 --token-file token]],

@@ -31,10 +31,8 @@ local function change(id, is_added)
   elseif was_witness and not is_added then
     control.set("node", id .. "/witness", { action = ("let the witness %s run work"):format(id) })
   end
-  if cli.output == "json" then
-    return cli.print { node = id, witness = is_added, changed = is_added ~= was_witness }
-  end
-  cli.printf(is_added and "%s is a witness" or "%s is not a witness", id)
+  cli.confirm({ node = id, witness = is_added, changed = is_added ~= was_witness },
+    is_added and "%s is a witness" or "%s is not a witness", id)
 end
 
 return {

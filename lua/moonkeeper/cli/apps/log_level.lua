@@ -4,15 +4,23 @@ local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
 
 return function(args, flags)
-  local items, exit_code = mk.array {}, 0
+  local items, exit_code, changed = mk.array {}, 0, false
   for _, id in ipairs(inspect.members(flags)) do
-    local level, err = inspect.request(id, "log_level", args[1])
+    local level, err = inspect.request(id, "log_level")
+    if level and args[1] and level ~= args[1] then
+      level, err = inspect.request(id, "log_level", args[1])
+      changed = changed or not err
+    end
     if err then
       exit_code = inspect.report(id, err, args[1] and "set the log level of")
     else
       items[#items + 1] = { node = id, level = level }
     end
   end
-  cli.print_list(items, "NODE|LEVEL", function(item) return { item.node, item.level } end)
+  if args[1] and cli.output == "json" then
+    cli.print { nodes = items, changed = changed }
+  else
+    cli.print_list(items, "NODE|LEVEL", function(item) return { item.node, item.level } end)
+  end
   cli.exit(exit_code)
 end

@@ -1,0 +1,230 @@
+#!/usr/bin/env python3
+"""Checks the rules of conf/guide/automation.md for every declared subcommand."""
+import concurrent.futures
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shlex
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
+
+TIMEOUT = 30
+APPS = """{ script = "bundled:cron", config = { jobs = {
+    { name = "job", schedule = "@yearly", argv = { "sleep", "600" } } } } },
+  { script = "bundled:tasks", config = { kinds = { ok = { argv = { "echo" } }, slow = { argv = { "sleep", "600" } } } } },
+  { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" }, sticky = true } } } }"""
+FILES = {
+    "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
+    "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
+}
+
+# Each line is a rule and a command. ID stands for the field `id` of the latest output that had one.
+#   reads    succeeds and prints one JSON value
+#   streams  succeeds and prints one JSON value per line
+#   sets     reports a change, and none when it is repeated
+#   holds    reports no change
+#   acts     reports a change
+#   fails    prints a JSON error
+EMPTY = """
+reads status
+streams events
+reads hooks
+reads kv list
+reads machines list
+reads subscriptions list
+reads quota show
+reads apps list
+reads apps tasks
+streams apps logs
+reads apps log-level
+reads cron list
+reads cron simulate
+reads tasks list
+reads workers list
+reads services list
+reads singletons list
+reads members list
+reads labels list
+reads users list
+reads users refresh
+reads snapshot status
+reads version
+reads help errors
+holds users remove nobody
+holds workers stop --all
+"""
+DATA = """
+sets kv put a 1
+sets kv put a '{"b":[1],"a":null}' --json
+reads kv get a
+reads query kv get '{"key":"a"}'
+reads propose kv set '{"key":"b","value":1}'
+sets kv del a
+sets kv del b --prefix
+sets machines load m.sm.lua
+reads machines dump m
+sets machines remove m
+sets quota set 100MiB
+sets users add ann --observe --write a/
+holds users add ann --write a/ --observe
+fails users add ann --observe
+sets users limit ann --leases 7
+acts users rotate ann
+sets users remove ann
+acts snapshot save
+reads apps deploy app app.lua --trial 0
+reads apps history app
+reads apps show app
+reads apps call app
+reads apps console app 1
+acts apps restart app
+sets apps log-level debug
+reads apps remove app
+sets subscriptions delete feed
+"""
+WORK = """
+streams cron logs job
+sets cron pause job
+sets cron resume job
+acts cron run job
+sets cron cancel job
+reads cron history job
+sets cron purge job
+reads cron simulate --from 2030-01-01
+sets tasks submit ok --key a --wait
+reads tasks show ID
+reads tasks wait ID
+streams tasks logs ID
+sets tasks purge ID
+sets tasks pause slow
+acts tasks submit slow
+streams tasks logs ID
+sets tasks resume slow
+sets tasks cancel ID
+sets tasks retry --state canceled
+sets tasks cancel --kind slow
+sets workers stop w
+sets workers start w
+acts workers restart w
+reads singletons move worker/w n1
+sets singletons move worker/w n2
+acts singletons reset worker/w
+"""
+NODES = """
+sets labels add n1 ssd
+sets labels remove n1 ssd
+fails labels remove n9 ssd
+reads transfer n1
+sets transfer n2
+sets drain
+holds drain n1
+sets undrain
+sets witness add n3
+sets witness remove n3
+holds members promote n3
+sets members add n4 127.0.0.1:1
+fails members add n3 127.0.0.1:2
+sets members remove n4
+sets members remove n3
+"""
+# The subcommands that this file does not run, by reason.
+EXEMPT = {
+    "runs until it is stopped, or passes a program's output through": "start, dev, demo, ui, kv watch, lock, lead, run, "
+    "runner",
+    "prints a document in another format": "manual, completion",
+    "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "
+    "services manage, services unmanage",
+    "is not converted yet": "init, join, invite, log, apps rollback, reload, announce, users certificate, certificates, "
+    "backup, restore, recover, lint, test, bench, check-history",
+}
+
+
+def list_steps(script):
+    return [line.split(" ", 1) for line in script.strip().splitlines()]
+
+
+class Declarations(unittest.TestCase):
+    def test_every_subcommand_has_a_rule(self):
+        names = re.findall(r"^####? (.*)", moonkeeper("manual", "markdown").stdout, re.M)
+        leaves = [name for name in names if not any(other.startswith(name + " ") for other in names)]
+        commands = [command + " " for script in (EMPTY, DATA, WORK, NODES) for _, command in list_steps(script)]
+        untested = [name for name in leaves if not any(command.startswith(name + " ") for command in commands)]
+        self.assertCountEqual(untested, ", ".join(EXEMPT.values()).split(", "))
+
+
+class Rules(unittest.TestCase):
+    def start(self, **options):
+        self.cluster, self.last_id = self.enterContext(Cluster(BINARY, **options)), ""
+        self.cluster.wait_settled()
+        self.enterContext(contextlib.chdir(self.cluster.directory))
+        for name, text in FILES.items():
+            pathlib.Path(name).write_text(text)
+
+    def cli(self, command, output="json", node=None):
+        local = {"MOONKEEPER_DATA_DIR": (node or self.cluster.nodes[0]).data, "MOONKEEPER_ENDPOINTS": ""}
+        return moonkeeper("--timeout", f"{TIMEOUT}s", "-o", output, *shlex.split(command.replace("ID", self.last_id)),
+                          env=local, timeout=3 * TIMEOUT)
+
+    def succeed(self, command, **options):
+        done = self.cli(command, **options)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
+    def check_step(self, rule, command):
+        if rule == "fails":
+            done = self.cli(command)
+            self.assertNotEqual(done.returncode, 0)
+            self.assertIn("code", json.loads(done.stderr.splitlines()[-1])["error"])
+        elif rule == "streams":
+            for line in self.succeed(command).splitlines():
+                json.loads(line)
+        elif rule == "reads":
+            json.loads(self.succeed(command))
+        else:
+            for changed in {"sets": [True, False], "holds": [False], "acts": [True]}[rule]:
+                reply = json.loads(self.succeed(command))
+                self.assertIs(reply["changed"], changed)
+                self.last_id = str(reply.get("id", self.last_id))
+
+    def check(self, script):
+        for rule, command in list_steps(script):
+            with self.subTest(command):
+                self.check_step(rule, command)
+
+    def test_an_empty_cluster(self):
+        self.start(n=1)
+        self.check(EMPTY)
+        for _, command in list_steps(EMPTY):
+            self.succeed(command, output="table")
+            self.succeed(command, output="simple")
+
+    def test_data_users_and_apps(self):
+        self.start(n=1)
+        self.check(DATA)
+
+    def test_work(self):
+        self.start(apps=APPS)
+        for command, text in ("cron list", "job"), ("workers list", '"pid"'), ("tasks resume ok", "changed"):
+            wait_until(lambda: text in self.cli(command).stdout, TIMEOUT, command)
+        self.check(WORK)
+
+    def test_nodes(self):
+        self.start()
+        self.check(NODES)
+
+    def test_all_hosts_run_the_same_command_at_once(self):
+        self.start()
+        with concurrent.futures.ThreadPoolExecutor(3) as pool:
+            for command in "users add ann --observe", "labels add n1 ssd", "users remove ann":
+                replies = pool.map(lambda node: json.loads(self.succeed(command, node=node)), self.cluster.nodes)
+                self.assertCountEqual([reply["changed"] for reply in replies], [True, False, False], command)
+
+
+if __name__ == "__main__":
+    main()
