@@ -55,11 +55,12 @@ local function handle(request)
   if request.text == "" and request.is_read then return { commands = list_commands(request) } end
   local command, err = authorize(request)
   if not command then return nil, err end
-  -- An error in a joined task is not uncaught, so no caller can make the app fail its trial.
+  -- No caller must be able to make the app fail its trial. The join receives a kill, and pcall an error that
+  -- is raised after the caller has given up.
   local where = "command " .. request.text
-  local reply, failure = core.spawn_named(where, call_function, command.fn, request):join()
-  if reply then return reply end
-  local text = core.permits(request.permissions, "admin") and failure or core.public_error(where, failure)
+  local ok, outcome = core.spawn_named(where, pcall, call_function, command.fn, request):join()
+  if ok then return outcome end
+  local text = core.permits(request.permissions, "admin") and outcome or core.public_error(where, outcome)
   return { error = tostring(text):sub(1, ERROR_BYTES_MAX) }
 end
 

@@ -21,10 +21,11 @@ static bool exceeds(const struct app *app, unsigned percent)
     return app->memory.used_bytes > app->memory.limit_bytes / 100 * percent;
 }
 
-/* The tasks that a route starts inherit its label. */
+/* The tasks that a route or command starts inherit its label. */
 static bool serves_request(const struct task *task)
 {
-    return task->is_console || strncmp(task->where, "route ", strlen("route ")) == 0;
+    return task->is_console || strncmp(task->where, "route ", strlen("route ")) == 0 ||
+           strncmp(task->where, "command ", strlen("command ")) == 0;
 }
 
 static bool has_requests(const struct app *app)

@@ -30,7 +30,7 @@ mk.command("rows", function(args)
 end, { help = "List rows", permission = "observe", arguments = "[COUNT]", read_only = true })
 mk.command("fail", function(args)
   if args[1] == "raise" then error(mk.config.get "password") end
-  return nil, "no luck"
+  return nil, "no luck with " .. mk.config.get "password"
 end, { help = "Fail", permission = "write a/", arguments = "HOW..." })
 for _, twin in ipairs { "a", "b" } do mk.on("message", function() print(twin) end) end
 mk.task.spawn(function()
@@ -93,7 +93,7 @@ class Commands(AppTest):
         for arguments, message in ((["shop", "rowz"], "did you mean rows"), (["shop", "grow"], "takes COUNT"),
                                    (["shop", "rows", "1", "2"], "takes [COUNT]"), (["shoe"], "no app named"),
                                    (["etcd", "rows"], "has no command"), (["shop", "rows", "20000"], "the limit"),
-                                   (["shop", "fail", "a", "b"], "no luck"), (["shop", "fail", "raise"], "shop.lua:15")):
+                                   (["shop", "fail", "a", "b"], "with <secret>"), (["shop", "fail", "raise"], "shop.lua:15")):
             self.assertIn(message, self.apps("call", *arguments, code=1))
         self.assert_unharmed()
 

@@ -49,13 +49,29 @@ t.it("a command that spins, hangs or returns a function does not fail the app", 
   local _ <close>, node = start()
   for body, pattern in pairs {
     ["while true do end"] = "CPU time limit", ["mk.task.event():wait()"] = "^timeout",
-    ["return print"] = "function",
+    ["return print"] = "function", ['pcall(mk.task.sleep, 1e9) error "wrapped"'] = "^timeout",
   } do
     node:eval(('mk.command("a", function() %s end, { help = "" })'):format(body))
     t.match(tostring(select(2, node:call("eval", "a"))), pattern)
   end
+  node.cluster:run_for(300)
   t.eq(t.ok(node:status()).apps[1].errors, 0)
 end, { seeds = 1 })
+
+t.it("a call whose target crashes has an unknown outcome, so that no client repeats it", function()
+  local c <close> = t.cluster {}
+  c:start()
+  c:wait_leader()
+  c:node(2):eval 'mk.command("a", function() mk.task.sleep(1e9) end, { help = "" })'
+  local function call()
+    local params = { "n2", "eval", "a", mk.null, 60000 }
+    return select(2, core.request("node_call", c.number, 1, "app_call", params))
+  end
+  local pending = mk.task.spawn(call)
+  c:run_for(500)
+  c:crash(2)
+  t.eq({ pending:join().code, call().code }, { "outcome_unknown", "unreachable" })
+end)
 
 t.it("a restart ends a deadlock", function()
   local c <close>, node = start()

@@ -22,6 +22,7 @@ local methods = {}
 function methods.app_call(request)
   request.args = request.args or core.array {}
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
+  if reply and reply.error then reply.error = references.conceal_within(request.app, reply.error) end
   if not err or err.code ~= "not_found" then return reply, err end
   if request.is_read and request.text == "" then return { commands = core.array {} } end
   return fail("not_found", '%s has no command "%s"', request.app, request.text)

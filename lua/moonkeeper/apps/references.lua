@@ -137,10 +137,24 @@ end
 function references.conceal(app, value)
   local source = sources[app] and sources[app][value]
   if source then return "<" .. source .. ">" end
-  if type(value) == "table" then
-    for key, element in pairs(value) do value[key] = references.conceal(app, element) end
+  if type(value) ~= "table" then return value end
+  local secret_keys = {}
+  for key, element in pairs(value) do
+    value[key] = references.conceal(app, element)
+    if references.conceal(app, key) ~= key then secret_keys[#secret_keys + 1] = key end
   end
+  for _, key in ipairs(secret_keys) do value[references.conceal(app, key)], value[key] = value[key], nil end
   return value
+end
+
+--- Like conceal(), for the strings within a message.
+function references.conceal_within(app, text)
+  local secrets = names.sorted_keys(sources[app] or {})
+  table.sort(secrets, function(a, b) return #a > #b end) -- One secret can contain another.
+  for _, secret in ipairs(secrets) do
+    text = text:gsub(secret:gsub("%p", "%%%0"), "<secret>")
+  end
+  return text
 end
 
 return references

@@ -22,7 +22,7 @@ function recordTable(result, columns, toRows, empty) {
 function collectWorkers({ statuses }, prefix) {
   const workers = new Map();
   for (const app of statuses.flatMap((status) => status.apps)) {
-    for (const entry of app.workers?.prefix === prefix ? app.workers.list : []) {
+    for (const entry of app.workers?.prefix === prefix && Array.isArray(app.workers.list) ? app.workers.list : []) {
       workers.set(entry.name, { ...workers.get(entry.name), ...entry });
     }
   }

@@ -3,6 +3,7 @@
 #include "auth/actions.h"
 #include "base/min.h"
 #include "node/api/handlers.h"
+#include "node/api/methods.h"
 #include "node/node_internal.h"
 #include "wire/map.h"
 #include "wire/writer.h"
@@ -80,7 +81,9 @@ static void send_request(const struct call *c, struct params *p, const struct ap
     write_array(&params, 2);
     write_str(&params, q->member);
     write_request(&params, q, c->caller->user != NULL ? c->caller->user : &user_owner);
-    script_messages_relay(c->n, c->method->name, buffer_bytes(&params), q->timeout_us, c->caller);
+    const struct relay_options options = {
+        .timeout_us = q->timeout_us, .has_effects = (c->method->flags & METHOD_ACTS_ON_APP) != 0};
+    script_messages_relay(c->n, c->method->name, buffer_bytes(&params), options, c->caller);
     buffer_close(&params);
 }
 

@@ -321,24 +321,30 @@ struct inspection {
     node_reply_fn reply;
     void *ctx;
     struct share_claim claim;
+    bool has_effects;
 };
 
 static void finish_inspection(void *ctx, const struct node_reply *reply)
 {
     struct inspection *i = ctx;
     share_release(&i->claim);
-    node_reply(i->n, i->reply, i->ctx, reply);
+    /* Clients repeat a request after these two errors, but the target may have received it. */
+    bool is_interrupted = reply->err == ERR_UNREACHABLE || reply->err == ERR_SHUTDOWN;
+    const struct node_reply unknown = {.err = ERR_OUTCOME_UNKNOWN,
+                                       .message = "the target node went away before it replied"};
+    node_reply(i->n, i->reply, i->ctx, i->has_effects && is_interrupted ? &unknown : reply);
     free(i);
 }
 
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
                              const struct node_caller *caller)
 {
-    script_messages_relay(n, method, params, INSPECT_TIMEOUT_US, caller);
+    script_messages_relay(n, method, params,
+                          (struct relay_options){.timeout_us = INSPECT_TIMEOUT_US}, caller);
 }
 
 void script_messages_relay(struct node *n, const char *method, struct bytes params,
-                           uint64_t timeout_us, const struct node_caller *caller)
+                           struct relay_options options, const struct node_caller *caller)
 {
     struct reader r = reader_of(params);
     read_array(&r);
@@ -348,6 +354,9 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
                     "the first parameter must be a member ID");
         return;
     }
+    if (find_receiver(n, member, caller->reply, caller->ctx) == 0) {
+        return;
+    }
     struct share_claim claim = {0};
     if (!share_acquire(&n->messages.inspections, share_id_of(caller->user), 1, &claim)) {
         reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to scripts"));
@@ -355,6 +364,7 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     }
     struct inspection *i = NEW(struct inspection);
     *i = (struct inspection){.n = n, .reply = caller->reply, .ctx = caller->ctx, .claim = claim};
+    i->has_effects = options.has_effects;
     char topic[SCRIPT_TOPIC_MAX];
     snprintf(topic, sizeof topic, SCRIPT_INSPECT_PREFIX "%s", method);
     struct buffer call = {0};
@@ -362,7 +372,7 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     write_str(&call, member);
     write_text(&call, topic);
     write_raw(&call, params);
-    write_u64(&call, timeout_us / 1000);
+    write_u64(&call, options.timeout_us / 1000);
     script_messages_call(n, buffer_bytes(&call), finish_inspection, i);
     buffer_close(&call);
 }

@@ -38,10 +38,14 @@ void script_messages_receive(struct node *n, raft_id from, struct bytes params);
 void script_messages_tick(struct node *n, uint64_t now_us);
 uint64_t script_messages_deadline(const struct node *n);
 
+struct relay_options {
+    uint64_t timeout_us;
+    bool has_effects; /* An interrupted call fails with OUTCOME_UNKNOWN. */
+};
 /* Passes an RPC method to the script host of the member named by its first parameter.
  * Replies with BUSY if the caller's user has too many such calls pending. */
 void script_messages_relay(struct node *n, const char *method, struct bytes params,
-                           uint64_t timeout_us, const struct node_caller *caller);
+                           struct relay_options options, const struct node_caller *caller);
 /* Like script_messages_relay(), for a method that has no timeout parameter. */
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
                              const struct node_caller *caller);
