@@ -16,8 +16,8 @@ stds.moonkeeper = {
     "pcall", "print", "rawequal", "rawget", "rawlen", "rawset", "require", "select", "setmetatable", "tonumber",
     "tostring", "type", "xpcall",
     coroutine = fields "close create isyieldable resume running status wrap yield",
-    debug = fields "traceback",
-    io = fields "popen",
+    debug = fields "gethook getinfo getmetatable getupvalue setmetatable setupvalue traceback upvaluejoin",
+    io = fields "popen stderr stdout type",
     math = fields [[abs acos asin atan ceil cos deg exp floor fmod huge log max maxinteger min mininteger modf pi
       rad random randomseed sin sqrt tan tointeger type ult]],
     os = fields "clock date difftime execute getenv time",

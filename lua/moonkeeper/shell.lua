@@ -209,6 +209,12 @@ function File:__close()
   if self.process then close(self):wait() end
 end
 
+-- Behaves like io.type for the results of io.popen.
+function shell.type(value)
+  if getmetatable(value) ~= File then return nil end
+  return value.process and "file" or "closed file"
+end
+
 function shell.popen(command, mode)
   local process, err = start(command, { stdout = mode == "r" and "capture" or "log", stdin = mode == "w" })
   if not process then return nil, err end

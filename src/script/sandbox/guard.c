@@ -1,5 +1,5 @@
 /* Restricted pcall, xpcall and setmetatable. Protected calls cannot catch a task kill. Finalizers
- * are prohibited because they would run at arbitrary times, outside any CPU budget. */
+ * are ignored because they would run at arbitrary times, outside any CPU budget. */
 #include <lauxlib.h>
 
 #include "script/sandbox/preempt.h"
@@ -67,23 +67,31 @@ static int guard_xpcall(lua_State *L)
     return finish_pcall(L, status, 2);
 }
 
-static int guard_setmetatable(lua_State *L)
+int guard_setmetatable(lua_State *L)
 {
     int type = lua_type(L, 2);
     luaL_checktype(L, 1, LUA_TTABLE);
     luaL_argexpected(L, type == LUA_TNIL || type == LUA_TTABLE, 2, "nil or table");
-    if (type == LUA_TTABLE) {
-        lua_pushliteral(L, "__gc");
-        if (lua_rawget(L, 2) != LUA_TNIL) {
-            return luaL_error(L, "__gc is not allowed; use a <close> variable");
-        }
-        lua_pop(L, 1);
-    }
     if (luaL_getmetafield(L, 1, "__metatable") != LUA_TNIL) {
         return luaL_error(L, "cannot change a protected metatable");
     }
     lua_settop(L, 2);
+    /* Lua finalizes an object only if __gc is present at this moment. The key keeps its slot, so
+     * restoring the field cannot fail. */
+    lua_pushliteral(L, "__gc");
+    lua_pushvalue(L, 3);
+    bool has_finalizer = type == LUA_TTABLE && lua_rawget(L, 2) != LUA_TNIL;
+    if (has_finalizer) {
+        lua_pushvalue(L, 3);
+        lua_pushnil(L);
+        lua_rawset(L, 2);
+    }
+    lua_pushvalue(L, 2);
     lua_setmetatable(L, 1);
+    if (has_finalizer) {
+        lua_rawset(L, 2);
+    }
+    lua_settop(L, 1);
     return 1;
 }
 

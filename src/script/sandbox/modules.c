@@ -14,6 +14,15 @@
 #include "script/sandbox/sandbox.h"
 #include "script/thread.h"
 
+#define REQUIRE_KEY "moonkeeper.require"
+
+void modules_require(lua_State *L, const char *name)
+{
+    lua_getfield(L, LUA_REGISTRYINDEX, REQUIRE_KEY);
+    lua_pushstring(L, name);
+    lua_call(L, 1, 1);
+}
+
 static int search_embedded(lua_State *L)
 {
     const char *module = luaL_checkstring(L, 1);
@@ -152,6 +161,8 @@ void modules_open(lua_State *L, const struct script_app *app)
 {
     bool c_modules = app->lua_cpath != NULL && !thread_app(L)->host->options.simulated;
     luaL_requiref(L, LUA_LOADLIBNAME, luaopen_package, 1);
+    lua_getglobal(L, "require");
+    lua_setfield(L, LUA_REGISTRYINDEX, REQUIRE_KEY);
     lua_pushnil(L);
     lua_setfield(L, -2, "loadlib");
     if (app->lua_path != NULL) {

@@ -96,25 +96,46 @@ static int ordered_pairs(lua_State *L)
     return 3;
 }
 
-/* next(t, k): sorts the keys on every call, so loops should use pairs. */
+/* Finds the least ordered key above `after`, which may be NULL, in the table at index 1. Stack:
+ * [-0, +0]. */
+static bool find_successor(lua_State *L, const struct value_key *after, struct value_key *out)
+{
+    bool found = false;
+    for (lua_pushnil(L); lua_next(L, 1) != 0; lua_pop(L, 1)) {
+        struct value_key key;
+        if (value_key_get(L, -2, &key) && (after == NULL || value_key_compare(&key, after) > 0) &&
+            (!found || value_key_compare(&key, out) < 0)) {
+            *out = key;
+            found = true;
+        }
+    }
+    return found;
+}
+
+/* next(t, k): scans the table on every call, so loops should use pairs. As in standard Lua, the
+ * loop may have removed k. */
 static int ordered_next(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_settop(L, 2);
-    lua_Integer count = push_keys(L); /* stack index 3 */
-    bool found = lua_isnil(L, 2);
-    for (lua_Integer i = 1; i <= count; i++) {
-        lua_rawgeti(L, 3, i);
-        if (found) {
+    struct value_key previous, key = {0};
+    bool is_first = lua_isnil(L, 2);
+    if (is_first || value_key_get(L, 2, &previous)) {
+        if (find_successor(L, is_first ? NULL : &previous, &key)) {
+            value_key_push(L, &key);
             lua_pushvalue(L, -1);
             lua_rawget(L, 1);
             return 2;
         }
-        found = lua_rawequal(L, -1, 2);
-        lua_pop(L, 1);
+        lua_pushnil(L); /* The keys without a defined order follow. */
+    }
+    for (; lua_next(L, 1) != 0; lua_pop(L, 1)) {
+        if (!value_key_get(L, -2, &key)) {
+            return 2;
+        }
     }
     lua_pushnil(L);
-    return found ? 1 : luaL_error(L, "invalid key to 'next'");
+    return 1;
 }
 
 void ordered_open(lua_State *L)

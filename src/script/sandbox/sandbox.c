@@ -166,7 +166,7 @@ static void disable_functions(lua_State *L, const struct disabled_function *disa
     }
 }
 
-/* ---- os, io, debug --------------------------------------------------------------------------- */
+/* ---- os, io ---------------------------------------------------------------------------------- */
 
 static int virtual_time(lua_State *L)
 {
@@ -257,6 +257,27 @@ static void open_os(lua_State *L, bool simulated)
     lua_pop(L, 1);
 }
 
+/* __index(table, key). Upvalue: the name of a module. */
+static int index_module(lua_State *L)
+{
+    lua_settop(L, 2);
+    modules_require(L, lua_tostring(L, lua_upvalueindex(1)));
+    lua_pushvalue(L, 2);
+    lua_gettable(L, -2);
+    return 1;
+}
+
+/* Lets the table on top of the stack inherit the fields of a module, which is loaded on first use.
+ * Stack: [-0, +0]. */
+static void extend_lazily(lua_State *L, const char *module)
+{
+    lua_createtable(L, 0, 1);
+    lua_pushstring(L, module);
+    lua_pushcclosure(L, index_module, 1);
+    lua_setfield(L, -2, "__index");
+    lua_setmetatable(L, -2);
+}
+
 static void open_io(lua_State *L)
 {
     static const struct disabled_function disabled[] = {
@@ -270,17 +291,8 @@ static void open_io(lua_State *L)
     };
     lua_newtable(L);
     disable_functions(L, disabled);
-    lua_setglobal(L, LUA_IOLIBNAME);
-}
-
-static void open_debug(lua_State *L)
-{
-    luaL_requiref(L, LUA_DBLIBNAME, luaopen_debug, 0);
-    lua_createtable(L, 0, 1);
-    lua_getfield(L, -2, "traceback");
-    lua_setfield(L, -2, "traceback");
-    register_library(L, LUA_DBLIBNAME);
-    lua_pop(L, 1);
+    extend_lazily(L, "moonkeeper.compat.io");
+    register_library(L, LUA_IOLIBNAME);
 }
 
 /* ---- math ------------------------------------------------------------------------------------ */
@@ -296,8 +308,8 @@ static int random_seed(lua_State *L)
     }
     lua_pushvalue(L, lua_upvalueindex(1));
     lua_insert(L, 1);
-    lua_call(L, lua_gettop(L) - 1, 0);
-    return 0;
+    lua_call(L, lua_gettop(L) - 1, 2);
+    return 2;
 }
 
 static void open_math(lua_State *L)
@@ -340,11 +352,11 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     table_bounded_open(L);
     luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 1);
     luaL_requiref(L, LUA_COLIBNAME, coroutine_open, 1);
-    lua_pop(L, 4);
+    luaL_requiref(L, LUA_DBLIBNAME, debug_open, 1);
+    lua_pop(L, 5);
     open_math(L);
     open_os(L, simulated);
     open_io(L);
-    open_debug(L);
     modules_open(L, app);
     shell_open(L);
     if (simulated) {

@@ -13,6 +13,10 @@ void sandbox_open(lua_State *L, const struct script_app *app);
 
 /* guard.c: installs the restricted pcall, xpcall and setmetatable. Stack: [-0, +0]. */
 void guard_open(lua_State *L);
+/* guard.c: the Lua function setmetatable. */
+int guard_setmetatable(lua_State *L);
+/* debug.c: opens the restricted debug library, for luaL_requiref(). */
+int debug_open(lua_State *L);
 /* Install bounded versions of long-running C functions in the library on top of the stack. Stack:
  * [-0, +0]. */
 void string_bounded_open(lua_State *L);
@@ -22,7 +26,9 @@ void table_bounded_open(lua_State *L);
 void sandbox_wrap(lua_State *L, const luaL_Reg *functions);
 /* modules.c: package and require. Stack: [-0, +0]. */
 void modules_open(lua_State *L, const struct script_app *app);
-/* shell.c: installs os.execute and io.popen. Call after modules_open(). Stack: [-0, +0]. */
+/* Pushes a module, even if the script has replaced require. Stack: [-0, +1]. Raises: as require. */
+void modules_require(lua_State *L, const char *name);
+/* shell.c: installs os.execute and io.popen. Stack: [-0, +0]. */
 void shell_open(lua_State *L);
 
 #endif

@@ -15,13 +15,11 @@ static int on_finished(lua_State *L, int status, lua_KContext ctx)
     return lua_gettop(L);
 }
 
-/* Calls shell[name] with the values on the stack. Upvalue: require. */
+/* Calls shell[name] with the values on the stack. */
 static int call_shell(lua_State *L, const char *name)
 {
     int arguments = lua_gettop(L);
-    lua_pushvalue(L, lua_upvalueindex(1));
-    lua_pushliteral(L, "moonkeeper.shell");
-    lua_call(L, 1, 1);
+    modules_require(L, "moonkeeper.shell");
     lua_getfield(L, -1, name);
     lua_replace(L, -2);
     lua_insert(L, 1);
@@ -68,8 +66,7 @@ static void set_library_function(lua_State *L, const char *library, const char *
                                  lua_CFunction function)
 {
     lua_getglobal(L, library);
-    lua_getglobal(L, "require");
-    lua_pushcclosure(L, function, 1);
+    lua_pushcfunction(L, function);
     lua_setfield(L, -2, name);
     lua_pop(L, 1);
 }

@@ -33,8 +33,8 @@ static int insert(lua_State *L)
 
 static int remove_element(lua_State *L)
 {
-    return lua_gettop(L) == 2 ? call_original(L, luaL_checkinteger(L, 2), length(L))
-                              : call_original(L, 0, 0);
+    return lua_isnoneornil(L, 2) ? call_original(L, 0, 0)
+                                 : call_original(L, luaL_checkinteger(L, 2), length(L));
 }
 
 static int concat(lua_State *L)

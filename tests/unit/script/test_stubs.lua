@@ -63,7 +63,7 @@ for key, value in pairs(std.stds.moonkeeper.globals) do
   end
 end
 for name, value in pairs(_G) do
-  if type(value) ~= "table" or name == "_G" then
+  if type(value) ~= "table" or name == "_G" or name == "ngx" then
     real[name] = true
   else
     for field in pairs(value) do
@@ -71,6 +71,7 @@ for name, value in pairs(_G) do
     end
   end
 end
+for field in pairs(require "moonkeeper.compat.io") do real["io." .. field] = true end
 compare("", declared, real)
 
 compare_methods("Hook", mk.on("leader_ready", print))
