@@ -291,6 +291,12 @@ function Tcp:starttls(opts)
   return started, err
 end
 
+function Tcp:peer_certificate()
+  local connection = get_connection(self)
+  if not connection or not connection.uses_tls then return nil end
+  return core.socket_peer_certificate(connection.id)
+end
+
 local function read(socket, method, argument)
   core.reset_budget() -- One chunk can serve thousands of calls.
   local connection, err = get_connection(socket)

@@ -456,6 +456,13 @@ static void port_start_tls(void *socket, uint64_t call, const struct socket_tls 
     pthread_mutex_unlock(&c->all->lock);
 }
 
+static const char *port_peer_certificate(void *socket, struct buffer *der)
+{
+    struct connection *c = socket;
+    bool is_secure = get_state(c) == STATE_OPEN && c->stream.tls != NULL;
+    return is_secure ? tls_stream_peer_certificate(c->stream.tls, der) : NULL;
+}
+
 /* Forgets earlier events. This must precede the system call: an event that arrives after the call
  * has failed with EAGAIN is the only notice that the socket has become ready. */
 static void begin_transfer(struct connection *c, enum socket_direction direction)
@@ -595,6 +602,7 @@ struct script_sockets *script_sockets_new(const struct script_sockets_options *o
         .per_app_max = (uint32_t)min_u64(options->sockets_max / 4, SOCKETS_PER_APP_MAX),
         .connect = port_connect,
         .start_tls = port_start_tls,
+        .peer_certificate = port_peer_certificate,
         .send = port_send,
         .receive = port_receive,
         .wait = port_wait,

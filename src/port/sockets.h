@@ -7,7 +7,7 @@
  * send() and receive() never block, and the port does not queue plaintext. The caller can therefore
  * check a lease immediately before data is handed to the kernel.
  *
- * Call the functions from the script thread. Only is_drained() and close() are allowed while
+ * Call the functions from the script thread. Unless noted, only close() is allowed while
  * connect() or start_tls() is pending, and after any error of a stream other than BUSY. */
 #ifndef MK_PORT_SOCKETS_H
 #define MK_PORT_SOCKETS_H
@@ -52,6 +52,10 @@ struct sockets_port {
     /* Performs a TLS handshake on a stream socket that has no pending call and does not use TLS yet.
      * Errors: UNREACHABLE (including a rejected certificate), INVALID (unusable file). */
     void (*start_tls)(void *socket, uint64_t call, const struct socket_tls *tls);
+    /* Appends the server's certificate in DER format, and returns the static name of its signature
+     * algorithm. Returns NULL unless a handshake has finished. Allowed in any state. The function
+     * is NULL if the port has no certificates. */
+    const char *(*peer_certificate)(void *socket, struct buffer *der);
 
     /* Sends one datagram, or at least one byte of a stream. After BUSY, the next call must pass the
      * same data. Errors: BUSY, UNREACHABLE, TOO_LARGE (datagram). */

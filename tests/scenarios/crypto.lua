@@ -44,6 +44,15 @@ t.describe("mk.crypto", function()
     t.eq(hmac("sha256", "", data), hash("sha256", ("\x5c"):rep(64) .. inner))
   end, SIM)
 
+  t.it("MD5 and PBKDF2 match the test cases of RFC 1321 and RFC 6070", function()
+    local function derive(...) return mk.hex.encode(mk.crypto.pbkdf2("sha1", ...)) end
+    t.eq(hash("md5", "abc"), "900150983cd24fb0d6963f7d28e17f72")
+    t.eq(derive("password", "salt", 1, 20), "0c60c80f961f0e71f3a9b524af6012062fe037a6")
+    t.eq(derive("passwordPASSWORDpassword", ("saltSALT"):rep(4) .. "salt", 4096, 25),
+      "3d2eec4fe41c849b80c8d83662c0e44a8b291a964cf2f07038")
+    t.match(raised(derive, "password", "salt", 0, 20), "must be positive integers")
+  end, SIM)
+
   t.it("equal compares all bytes and the lengths", function()
     t.ok(mk.crypto.equal("", "") and mk.crypto.equal("a\0b", "a\0b"))
     for _, other in ipairs { "", "a", "a\0c", "b\0b", "a\0b\0" } do

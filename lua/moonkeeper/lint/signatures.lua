@@ -207,6 +207,7 @@ return {
   ["mk.Socket:connect"] = { options = { [3] = { tls = true } } },
   ["mk.Socket:starttls"] = { options = { [1] = { server_name = true, ca_file = true,
     cert_file = true, key_file = true, verify = true } } },
+  ["mk.Socket:peer_certificate"] = {},
   ["mk.Socket:send"] = {},
   ["mk.Socket:receive"] = {},
   ["mk.Socket:receiveany"] = {},
@@ -297,6 +298,7 @@ return {
   ["mk.array"] = {},
   ["mk.crypto.hash"] = {},
   ["mk.crypto.hmac"] = {},
+  ["mk.crypto.pbkdf2"] = {},
   ["mk.crypto.random_bytes"] = {},
   ["mk.crypto.equal"] = {},
 }

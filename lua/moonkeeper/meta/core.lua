@@ -90,8 +90,8 @@ function core.cluster_time_ms(...) end
 ---@return any ...
 function core.config(...) end
 
--- crypto.digester(algorithm, data, key?) -> step. With a key, computes an HMAC.
--- (src/script/api/crypto.c)
+-- crypto.digester(algorithm, data, key?, rounds?) -> step. With a key, computes an HMAC, or with
+-- rounds, one block of PBKDF2. (src/script/api/crypto.c)
 ---@return any ...
 function core.crypto.digester(...) end
 
@@ -561,6 +561,10 @@ function core.socket_connect(...) end
 -- socket_is_open(id) -> boolean (src/script/api/net.c)
 ---@return any ...
 function core.socket_is_open(...) end
+
+-- socket_peer_certificate(id) -> DER, signature algorithm | nil (src/script/api/net.c)
+---@return any ...
+function core.socket_peer_certificate(...) end
 
 -- socket_receive(id, until_ms, lease_ms) -> data | false | nil, err For a stream, an empty string
 -- marks the end. false means that the call must be repeated. (src/script/api/net.c)

@@ -1406,6 +1406,10 @@ function Socket:connect(host, port, opts) end
 ---@param opts mk.TlsOptions?
 ---@return true? ok, mk.Error? err
 function Socket:starttls(opts) end
+--- Returns the server's certificate in DER format and its signature algorithm, such as "RSA-SHA256".
+--- Returns nil without a TLS connection, and in simulation.
+---@return string? der, string? algorithm
+function Socket:peer_certificate() end
 --- Sends a string, or the strings and numbers of a nested list. Returns the number of bytes once the
 --- kernel has accepted all of them. A timeout, an error or a cancellation closes the socket.
 ---@async
@@ -1963,17 +1967,26 @@ function mk.array(t) end
 
 ---@class mk.crypto
 mk.crypto = {}
--- Returns the binary digest of data. The algorithm is "sha1", "sha224", "sha256", "sha384" or "sha512".
----@param algorithm "sha1"|"sha224"|"sha256"|"sha384"|"sha512"
+-- Returns the binary digest of data. The algorithm is "md5", "sha1", "sha224", "sha256", "sha384" or
+-- "sha512".
+---@param algorithm "md5"|"sha1"|"sha224"|"sha256"|"sha384"|"sha512"
 ---@param data string
 ---@return string
 function mk.crypto.hash(algorithm, data) end
 -- Returns the binary HMAC (RFC 2104) of data. The algorithms are those of `mk.crypto.hash`.
----@param algorithm "sha1"|"sha224"|"sha256"|"sha384"|"sha512"
+---@param algorithm "md5"|"sha1"|"sha224"|"sha256"|"sha384"|"sha512"
 ---@param key string at most 64 KiB
 ---@param data string
 ---@return string
 function mk.crypto.hmac(algorithm, key, data) end
+-- Derives a key of `size` bytes from a password with PBKDF2 (RFC 8018).
+---@param algorithm "md5"|"sha1"|"sha224"|"sha256"|"sha384"|"sha512"
+---@param password string
+---@param salt string
+---@param iterations integer
+---@param size integer
+---@return string
+function mk.crypto.pbkdf2(algorithm, password, salt, iterations, size) end
 -- Returns up to 65,536 random bytes that are suitable for secrets. In simulation, they depend only on
 -- the seed.
 ---@param count integer

@@ -198,6 +198,19 @@ const char *tls_stream_verification_error(const struct tls_stream *s)
     return X509_verify_cert_error_string(result);
 }
 
+const char *tls_stream_peer_certificate(const struct tls_stream *s, struct buffer *der)
+{
+    const X509 *certificate = SSL_get0_peer_certificate(s->ssl);
+    uint8_t *data = NULL;
+    int size = certificate != NULL ? i2d_X509(certificate, &data) : 0;
+    if (size <= 0) {
+        return NULL;
+    }
+    buffer_add(der, data, (size_t)size);
+    OPENSSL_free(data);
+    return OBJ_nid2sn(X509_get_signature_nid(certificate));
+}
+
 bool tls_stream_is_up(const struct tls_stream *s)
 {
     return SSL_is_init_finished(s->ssl) == 1;

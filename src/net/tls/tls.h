@@ -45,6 +45,9 @@ void tls_stream_free(struct tls_stream *s);
 enum err tls_stream_expect_name(struct tls_stream *s, const char *name, struct errmsg *errmsg);
 /* Returns the reason why the handshake rejected the server's certificate, or NULL. */
 const char *tls_stream_verification_error(const struct tls_stream *s);
+/* Appends the peer's certificate in DER format, and returns the static name of its signature
+ * algorithm. Returns NULL if there is no certificate. */
+const char *tls_stream_peer_certificate(const struct tls_stream *s, struct buffer *der);
 
 /* Breaks the connection if the peer sends more than size_bytes from now on, including handshake
  * messages and record overhead. SIZE_MAX, the default, removes the limit. */

@@ -13,6 +13,7 @@
 
 /* A step takes about 0.3 ms on a CPU without SHA instructions. */
 enum { STEP_BYTES = 64 << 10, KEY_BYTES_MAX = 64 << 10, RANDOM_BYTES_MAX = 64 << 10 };
+enum { STEP_ROUNDS = 128 };
 /* Costs in simulation. */
 enum { CALL_INSTRUCTIONS = 100, BYTES_PER_INSTRUCTION = 4 };
 
@@ -22,7 +23,9 @@ enum { CALL_INSTRUCTIONS = 100, BYTES_PER_INSTRUCTION = 4 };
 struct digester {
     EVP_MD_CTX *hash;
     EVP_MAC_CTX *mac;
-    struct bytes rest; /* input that has not been processed yet */
+    struct bytes rest;            /* input that has not been processed yet */
+    lua_Integer rounds;           /* remaining rounds; only PBKDF2 has more than one */
+    uint8_t sum[EVP_MAX_MD_SIZE]; /* XOR of the digests of the finished rounds */
 };
 
 static void charge(lua_State *L, size_t size_bytes)
@@ -72,19 +75,44 @@ static bool start_mac(struct digester *d, const char *algorithm, struct bytes ke
     return d->mac != NULL && EVP_MAC_init(d->mac, key.data, key.size, parameters);
 }
 
-/* Stack: [-0, +1]. Raises: OpenSSL errors. */
-static int push_digest(lua_State *L, struct digester *d)
+/* Adds the digest to the sum, and makes it the input of the next round, if any (RFC 8018 §5.2).
+ * Returns its size, or 0 on failure. */
+static size_t finish_round(struct digester *d)
 {
     uint8_t digest[EVP_MAX_MD_SIZE];
     size_t mac_size = 0;
     unsigned hash_size = 0;
     if (!(d->mac != NULL ? EVP_MAC_final(d->mac, digest, &mac_size, sizeof digest)
                          : EVP_DigestFinal_ex(d->hash, digest, &hash_size))) {
-        return raise_openssl_error(L);
+        return 0;
     }
-    digester_close(d); /* The collector does not know the size of the contexts. */
-    lua_pushlstring(L, (const char *)digest, mac_size + hash_size);
-    return 1;
+    size_t size = mac_size + hash_size;
+    for (size_t i = 0; i < size; i++) {
+        d->sum[i] ^= digest[i];
+    }
+    if (--d->rounds > 0 &&
+        !(EVP_MAC_init(d->mac, NULL, 0, NULL) && EVP_MAC_update(d->mac, digest, size))) {
+        return 0;
+    }
+    return size;
+}
+
+/* Pushes the result unless more rounds remain. Stack: [-0, +0 or +1]. Raises: OpenSSL errors. */
+static int push_digest(lua_State *L, struct digester *d)
+{
+    for (int i = 0; i < STEP_ROUNDS; i++) {
+        size_t size = finish_round(d);
+        if (size == 0) {
+            return raise_openssl_error(L);
+        }
+        if (d->rounds <= 0) {
+            lua_pushlstring(L, (const char *)d->sum, size);
+            digester_close(d); /* The collector does not know the size of the contexts. */
+            return 1;
+        }
+    }
+    preempt_check_budget(L, (uint64_t)STEP_ROUNDS * CALL_INSTRUCTIONS);
+    return 0;
 }
 
 /* The closure step() -> the digest after the last step, otherwise nothing. Upvalues: the input,
@@ -114,20 +142,23 @@ static struct bytes check_bytes(lua_State *L, int index)
     return bytes_of(data, size);
 }
 
-/* crypto.digester(algorithm, data, key?) -> step. With a key, computes an HMAC. Stack: [-3, +1]. */
+/* crypto.digester(algorithm, data, key?, rounds?) -> step. With a key, computes an HMAC, or with
+ * rounds, one block of PBKDF2. Stack: [-4, +1]. */
 static int crypto_digester(lua_State *L)
 {
     const char *algorithm = luaL_checkstring(L, 1);
     struct bytes data = check_bytes(L, 2);
     bool has_key = !lua_isnoneornil(L, 3);
     struct bytes key = has_key ? check_bytes(L, 3) : (struct bytes){0};
+    lua_Integer rounds = has_key ? luaL_optinteger(L, 4, 1) : 1;
+    luaL_argcheck(L, rounds >= 1, 4, "must be positive");
     if (key.size > KEY_BYTES_MAX) {
         return luaL_error(L, "an HMAC key must not exceed 64 KiB");
     }
     charge(L, key.size);
     lua_pushvalue(L, 2);
     struct digester *d = lua_newuserdatauv(L, sizeof *d, 0);
-    *d = (struct digester){.rest = data};
+    *d = (struct digester){.rest = data, .rounds = rounds};
     luaL_setmetatable(L, DIGESTER);
     if (!(has_key ? start_mac(d, algorithm, key) : start_hash(d, algorithm))) {
         return raise_openssl_error(L);

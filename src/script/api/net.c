@@ -7,6 +7,7 @@
 #include <lauxlib.h>
 
 #include "base/min.h"
+#include "lua/value.h"
 #include "script/api/api.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
@@ -143,6 +144,24 @@ static int core_socket_start_tls(lua_State *L)
     }
     get_port(L)->start_tls(s->handle, call, &tls);
     return request_await(L, until_us, request_on_done);
+}
+
+/* socket_peer_certificate(id) -> DER, signature algorithm | nil */
+static int core_socket_peer_certificate(lua_State *L)
+{
+    const struct sockets_port *port = get_port(L);
+    struct buffer *der = value_buffer_push(L);
+    const struct script_socket *s = find_socket(L);
+    const char *algorithm =
+        s != NULL && port->peer_certificate != NULL ? port->peer_certificate(s->handle, der) : NULL;
+    if (algorithm == NULL) {
+        lua_pushnil(L);
+        return 1;
+    }
+    lua_pushlstring(L, (const char *)der->data, der->size);
+    buffer_close(der);
+    lua_pushstring(L, algorithm);
+    return 2;
 }
 
 /* ---- transferring data ----------------------------------------------------------------------- */
@@ -292,6 +311,7 @@ void api_net_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"socket_connect", core_socket_connect},
         {"socket_start_tls", core_socket_start_tls},
+        {"socket_peer_certificate", core_socket_peer_certificate},
         {"socket_send", core_socket_send},
         {"socket_receive", core_socket_receive},
         {"socket_shutdown", core_socket_shutdown},
