@@ -1,5 +1,5 @@
 /* Module searchers for require. The order is: built-in modules, the bundled script's private
- * modules, Lua source files on package.path, and C modules if enabled. */
+ * modules, Lua source files on package.path, the substitutes of moonkeeper.compat, and C modules if enabled. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>
@@ -68,8 +68,23 @@ static int search_bundled(lua_State *L)
     return 1;
 }
 
+/* Pushes the loader of a substitute for the module in argument 1 and returns true, or pushes nil.
+ * `source` is the stack index of the app's own version of the module, or 0. Stack: [-0, +1]. */
+static bool push_substitute(lua_State *L, int source)
+{
+    modules_require(L, "moonkeeper.compat");
+    lua_getfield(L, -1, "find");
+    lua_replace(L, -2);
+    lua_pushvalue(L, 1);
+    if (source != 0) {
+        lua_pushvalue(L, source);
+    }
+    lua_call(L, source != 0 ? 2 : 1, 1);
+    return lua_isfunction(L, -1);
+}
+
 /* Pushes the loader of the module in argument 1 and the file name, and returns true. Returns false
- * if the file cannot be read. Stack: [-0, +2 or +0]. Raises: syntax error. */
+ * if the file cannot be read. Stack: [-0, +0], or these two values on top. Raises: syntax error. */
 static bool push_file_loader(lua_State *L, const char *file)
 {
     struct bytes text;
@@ -77,7 +92,9 @@ static bool push_file_loader(lua_State *L, const char *file)
     if (sources_read(&thread_app(L)->sources, file, &text, &errmsg) != ERR_OK) {
         return false;
     }
-    if (sources_compile(L, file, text) != LUA_OK) {
+    /* Lua code could read the file again, which would invalidate the borrowed text. */
+    text = bytes_of(lua_pushlstring(L, (const char *)text.data, text.size), text.size);
+    if (!push_substitute(L, lua_gettop(L)) && sources_compile(L, file, text) != LUA_OK) {
         luaL_error(L, "error loading module '%s' from file '%s':\n\t%s", lua_tostring(L, 1), file,
                    lua_tostring(L, -1));
     }
@@ -102,7 +119,9 @@ static int search_path(lua_State *L)
         lua_pop(L, 1);
         at += size + (at[size] == ';');
     }
-    lua_pushfstring(L, "no file '%s'", luaL_gsub(L, files, ";", "'\n\tno file '"));
+    if (!push_substitute(L, 0)) {
+        lua_pushfstring(L, "no file '%s'", luaL_gsub(L, files, ";", "'\n\tno file '"));
+    }
     return 1;
 }
 

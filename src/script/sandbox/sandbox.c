@@ -166,7 +166,7 @@ static void disable_functions(lua_State *L, const struct disabled_function *disa
     }
 }
 
-/* ---- os, io ---------------------------------------------------------------------------------- */
+/* ---- os, io, ngx ----------------------------------------------------------------------------- */
 
 static int virtual_time(lua_State *L)
 {
@@ -295,6 +295,18 @@ static void open_io(lua_State *L)
     register_library(L, LUA_IOLIBNAME);
 }
 
+/* Libraries for OpenResty use these globals without requiring a module. */
+static void open_openresty(lua_State *L)
+{
+    lua_newtable(L);
+    extend_lazily(L, "ngx");
+    lua_setglobal(L, "ngx");
+    lua_getglobal(L, LUA_TABLIBNAME);
+    lua_getfield(L, -1, "unpack");
+    lua_setglobal(L, "unpack");
+    lua_pop(L, 1);
+}
+
 /* ---- math ------------------------------------------------------------------------------------ */
 
 /* Takes the default seed from the entropy port instead of the time and an address. Upvalue: the
@@ -357,6 +369,7 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     open_math(L);
     open_os(L, simulated);
     open_io(L);
+    open_openresty(L);
     modules_open(L, app);
     shell_open(L);
     if (simulated) {
