@@ -1,5 +1,6 @@
 /* Runs a test's script host and advances its clock. */
 #include "scenario/driver.h"
+#include "script/sources.h"
 
 #include <stdarg.h>
 #include <stdio.h>
@@ -240,15 +241,15 @@ static void free_clusters(struct driver *d)
 
 /* ---- setup ----------------------------------------------------------------------------------- */
 
-/* Builds "DIR/?.lua;DIR/?/init.lua;DIR/../?.lua", so that tests in subdirectories can use their
- * parent's modules. */
+/* Searches the directory of the test and then its parent, so that tests in subdirectories can use
+ * their parent's modules. */
 static void write_lua_path(struct buffer *out, const char *path)
 {
     const char *slash = strrchr(path, '/');
     int size = slash == NULL ? 1 : (int)(slash - path) + (slash == path);
     const char *dir = slash == NULL ? "." : path;
-    buffer_add_format(out, "%.*s/?.lua;%.*s/?/init.lua;%.*s/../?.lua", size, dir, size, dir, size,
-                      dir);
+    buffer_add_format(out, SOURCES_PATH("%.*s") ";", size, dir, size, dir, size, dir, size, dir);
+    buffer_add_format(out, SOURCES_PATH("%.*s/.."), size, dir, size, dir, size, dir, size, dir);
 }
 
 static void write_schedules(const struct scenario_run *run, struct buffer *out)

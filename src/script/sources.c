@@ -170,6 +170,9 @@ int sources_check_syntax(lua_State *L, const struct sources *sources)
 {
     const struct source_file *file;
     SLIST_FOREACH (file, &sources->files, link) {
+        if (strstr(file->path, "/lua_modules/") != NULL) {
+            continue; /* A library may have files for other Lua implementations. */
+        }
         int status = sources_compile(L, file->path, slice_bytes(file->text));
         if (status != LUA_OK) {
             return status;

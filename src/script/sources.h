@@ -11,6 +11,11 @@
 
 #include "script/script.h"
 
+/* The modules of a LuaRocks tree, and the default package.path of a script in a directory. */
+#define SOURCES_ROCKS "/lua_modules/share/lua/5.4/"
+#define SOURCES_PATH(dir) \
+    dir "/?.lua;" dir "/?/init.lua;" dir SOURCES_ROCKS "?.lua;" dir SOURCES_ROCKS "?/init.lua"
+
 struct sources {
     uint64_t spec_hash; /* hash of the paths and the code in the app's specification */
     bool is_deployed;
@@ -33,7 +38,7 @@ bool sources_find(const struct sources *sources, const char *path, struct bytes 
 /* Compiles the contents of a file and returns the status of lua_load(). Like luaL_loadfile(),
  * ignores a byte order mark and a "#!" line. Stack: [-0, +1]. Raises: out of memory. */
 int sources_compile(lua_State *L, const char *path, struct bytes text);
-/* Compiles every file that has been read or specified, and discards the result. Returns the first
+/* Compiles every file that has been read or specified, except in a LuaRocks tree, and discards the result. Returns the first
  * lua_load() status other than LUA_OK. Stack: [-0, +1] with the message on failure, otherwise
  * [-0, +0]. Raises: out of memory. */
 int sources_check_syntax(lua_State *L, const struct sources *sources);

@@ -53,6 +53,40 @@ class Apps(unittest.TestCase):
         wait_until(self.node.status, TIMEOUT, "the node")
         wait_until(lambda: self.node.http_request("GET", "/hello") == (200, text), TIMEOUT, text)
 
+    def test_libraries_are_found_alike_by_lint_test_and_deploy(self):
+        self.create(n=1)
+        self.start()
+        rocks = "app/lua_modules/share/lua/5.4/"
+        self.write(rocks + "rock/init.lua", "return require(... .. '.large'), function() require 'optional' end")
+        self.write(rocks + "rock/large.lua", "return 'rock ' --" + "x" * 1500000)
+        self.write(rocks + "rock/jit.lua", "return 1ULL, require 'unreached'")
+        self.write(rocks + "bit.lua", "return 'own '")
+        self.write(rocks + "ssl.lua", "return require 'ssl.core'")
+        self.write("app/lua_modules/lib/luarocks/example.lua", "--" + "x" * 100000)
+        self.write("app/init.lua", """package.path = "./lib/?.lua;" .. package.path
+            local body = require "greeting" .. require "rock" .. require "bit" .. type(require "ssl".wrap)
+            require "moonkeeper".http.route("GET", "/hello", function() return { body = body } end)
+            if pcall(require, "probed") then require "probed" end -- require "comment"
+            return function(name) return require("absent"), require("plugin." .. name), require "io" end""")
+        test = self.write("app/tests/app.lua", f"""local t = require "moonkeeper.test"
+            t.it("deploys", function()
+              local c <close> = t.cluster {{ n = 1, scripts = {{ "{self.script}" }} }}
+              t.eq((require "rock"), "rock ")
+              c:start()
+              c:wait_leader()
+              local empty <close> = t.cluster {{ n = 1 }}
+              empty:start()
+              t.ok(empty:deploy("app", "{self.script}"))
+            end)""")
+        for command in ("lint", self.script), ("test", test, "--seed", "1"):
+            done = moonkeeper(*command)
+            self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+            self.assertNotIn("not found", done.stdout + done.stderr)
+        for source in self.script, os.path.dirname(self.script):
+            self.assertEqual(re.findall(r"warning: (.*): cannot find module '(.*)'", self.deploy(source).stderr),
+                             [("app/init.lua:5", "absent"), (rocks + "rock/init.lua:1", "optional")])
+            self.expect_hello("hello rock own function")
+
     def test_versions_are_deployed_rolled_back_and_removed(self):
         self.create(n=1)
         self.start()
@@ -207,7 +241,7 @@ class Apps(unittest.TestCase):
         crash = f'mk.task.spawn(mk.exec.run, {{ "sh", "-c", "kill -9 {self.node.node_pid()}" }})'
         for source, reason in (
                 ("return function() mk.kv.sett() end", r"cannot deploy.*init.lua:5: unknown field mk.kv.sett"),
-                ("--" + "x" * 600000, "the limit is 524288"),
+                ("--" + "x" * 1600000, "the limit is 1572864"),
                 ("mk.while_leader('w', function() error 'oops' end)", r"(?s)init.lua:5: oops.*traceback.*version 1"),
                 (crash, r"(?s)n1: the node crashed.*rolled back to version 1")):
             self.write("app/init.lua", SERVER + source)

@@ -248,3 +248,18 @@ t.describe("mk.apps", function()
     m:rejects("rejected", "more than 64 apps", "deploy", deploy_args())
   end)
 end)
+
+t.it("bundles of the maximum size stay within the instruction limit", function()
+  local m <close> = start_machine "apps.sm.lua"
+  for _, letter in ipairs { "a", "b" } do -- The second bundle is compared with the first.
+    local bundle = letter:rep(1536 * 1024)
+    local id = t.ok(m:propose("deploy", deploy_args { bundle = bundle, trial_ms = 0 })).id
+    t.ok(t.ok(m:query("bundle", { id = id })) == bundle)
+    t.ok(m:propose("plan", { name = "app", id = id, nodes = { "n1" } }))
+    t.ok(m:propose("claim", { name = "app", id = id, node = "n1", incarnation = "1" }))
+    t.ok(m:propose("report", { name = "app", id = id, node = "n1", state = "running" }))
+    m.cluster:run_until(function() return history(m).rollout.phase == "confirming" end, TIMEOUT_MS)
+    t.ok(m:propose("report", { name = "app", id = id, node = "n1", state = "confirmed" }))
+    t.eq(summarize(m), "accepted")
+  end
+end)

@@ -1,7 +1,9 @@
 -- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is { path, files, config }.
 -- `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the main script or
 -- "bundled:NAME". On failure, all functions raise an error whose value is a string.
-local BYTES_MAX = 512 * 1024 -- The mk.apps state machine enforces the same size limit.
+local dependencies = require "moonkeeper.apps.dependencies"
+
+local BYTES_MAX = 1536 * 1024 -- The mk.apps state machine enforces the same size limit.
 
 local bundle = {}
 
@@ -16,34 +18,17 @@ local function read(fs, path)
   return text or raise("%s", message)
 end
 
--- Returns the relative paths of the modules and state machines that the source refers to in string literals.
-local function find_dependencies(text)
-  local paths = {}
-  for module in text:gmatch "%f[%w_]require[%s(,]*[\"']([%w_][%w_./-]*)[\"']" do
-    local stem = module:gsub("%.", "/")
-    table.move({ stem .. ".lua", stem .. "/init.lua" }, 1, 2, #paths + 1, paths)
-  end
-  for path in text:gmatch "[\"']([%w_./-]+%.sm%.lua)[\"']" do paths[#paths + 1] = path:gsub("^%./", "") end
-  return paths
-end
-
 local function collect_script(fs, script)
   local directory, main = script:match "^(.-)([^/]*)$"
-  local files = {}
-  local function add(path, text)
-    files[path] = text
-    for _, dependency in ipairs(find_dependencies(text)) do
-      local found = not files[dependency] and fs.read(directory .. dependency)
-      if found then add(dependency, found) end
-    end
-  end
-  add(main, read(fs, script))
-  return main, files
+  return main, dependencies.collect(fs, directory, main, read(fs, script))
 end
 
 local function collect_directory(fs, directory, paths, name)
   local files = {}
-  for _, path in ipairs(paths) do files[path] = read(fs, directory .. "/" .. path) end
+  for _, path in ipairs(paths) do
+    -- LuaRocks keeps the tests and examples of each library there.
+    if not path:find "^lua_modules/lib/luarocks/" then files[path] = read(fs, directory .. "/" .. path) end
+  end
   for _, main in ipairs { "init.lua", "main.lua", name .. ".lua" } do
     if files[main] then return main, files end
   end

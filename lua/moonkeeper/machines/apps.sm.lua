@@ -16,7 +16,7 @@
 -- a new state machine version.
 
 local APPS_MAX, VERSIONS_MAX, ROLLOUTS_MAX, NODES_MAX = 64, 10, 8, 64
-local NAME_BYTES_MAX, TEXT_BYTES_MAX, BUNDLE_BYTES_MAX = 63, 8192, 512 * 1024
+local NAME_BYTES_MAX, TEXT_BYTES_MAX, BUNDLE_BYTES_MAX = 63, 8192, 1536 * 1024
 local TRIAL_MS, TIMEOUT_MS, DURATION_MS_MAX = 10000, 15000, 24 * 3600 * 1000
 
 -- The states of a node that has switched to the new version, in order.
@@ -24,8 +24,9 @@ local PROGRESS = { loading = 1, running = 2, confirmed = 3 }
 
 local function raise(code, format, ...) error({ code = code, message = format:format(...) }) end
 
+-- The sandbox charges far less for len() than for #, with which a large bundle would exhaust the budget.
 local function check_text(field, value, bytes_max)
-  if type(value) ~= "string" or #value == 0 or #value > bytes_max then
+  if type(value) ~= "string" or value == "" or value:len() > bytes_max then
     raise("rejected", "%s must be a string of 1 to %d bytes", field, bytes_max)
   end
   return value
@@ -244,7 +245,7 @@ local function deploy(st, args, meta)
   local timeout_ms = check_duration("timeout_ms", args.timeout_ms or TIMEOUT_MS)
   app.latest, st.bundles[id] = number, bundle
   app.versions[number] = {
-    version = number, id = id, bytes = #bundle, wall_ms = meta.wall_ms, user = meta.admin,
+    version = number, id = id, bytes = bundle:len(), wall_ms = meta.wall_ms, user = meta.admin,
     hash = check_text("hash", args.hash, 16), origin = check_text("origin", args.origin, TEXT_BYTES_MAX),
     previous = app.current, state = "trial",
   }
@@ -327,7 +328,7 @@ end
 
 return {
   name = "mk.apps",
-  version = 1,
+  version = 2,
   init = function(st) st.apps, st.bundles, st.rollouts = {}, {}, {} end,
   apply = {
     deploy = deploy, rollback = rollback, remove = remove, wake = expire,

@@ -102,6 +102,25 @@ static bool push_file_loader(lua_State *L, const char *file)
     return true;
 }
 
+/* Like push_file_loader(), for a relative path that the script may have meant to start at its own
+ * directory. The working directory differs between commands, and a deployed app has none. */
+static bool push_relative_loader(lua_State *L, const char *file)
+{
+    const char *script = thread_app(L)->path, *slash = strrchr(script, '/');
+    size_t size = slash != NULL ? (size_t)(slash - script) + 1 : 0;
+    if (file[0] == '/' || strncmp(file, script, size) == 0) {
+        return false;
+    }
+    lua_pushlstring(L, script, size);
+    lua_pushstring(L, strncmp(file, "./", 2) == 0 ? file + 2 : file);
+    lua_concat(L, 2);
+    if (push_file_loader(L, lua_tostring(L, -1))) {
+        return true;
+    }
+    lua_pop(L, 1);
+    return false;
+}
+
 /* Searches package.path in the app's sources, which need not be in the file system. */
 static int search_path(lua_State *L)
 {
@@ -113,7 +132,8 @@ static int search_path(lua_State *L)
     const char *files = luaL_gsub(L, lua_tostring(L, -1), "?", stem);
     for (const char *at = files; *at != 0;) {
         size_t size = strcspn(at, ";");
-        if (push_file_loader(L, lua_pushlstring(L, at, size))) {
+        const char *file = lua_pushlstring(L, at, size);
+        if (push_file_loader(L, file) || push_relative_loader(L, file)) {
             return 2;
         }
         lua_pop(L, 1);
@@ -141,7 +161,7 @@ static bool push_script_dir(lua_State *L, const char *script)
     return true;
 }
 
-/* Pushes "DIR/?.lua;DIR/?/init.lua" for the script's directory, or "" for a bundled script. */
+/* Pushes SOURCES_PATH for the script's directory, or "" for a bundled script. */
 static void push_default_path(lua_State *L, const char *script)
 {
     if (!push_script_dir(L, script)) {
@@ -149,8 +169,7 @@ static void push_default_path(lua_State *L, const char *script)
         lua_pushliteral(L, "");
         return;
     }
-    const char *dir = lua_tostring(L, -1);
-    lua_pushfstring(L, "%s/?.lua;%s/?/init.lua", dir, dir);
+    luaL_gsub(L, SOURCES_PATH("DIR"), "DIR", lua_tostring(L, -1));
     lua_remove(L, -2);
 }
 

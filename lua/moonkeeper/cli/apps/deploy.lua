@@ -2,6 +2,7 @@
 -- rollout.
 local bundle = require "moonkeeper.apps.bundle"
 local cli = require "moonkeeper.cli"
+local dependencies = require "moonkeeper.apps.dependencies"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
 local references = require "moonkeeper.apps.references"
@@ -71,6 +72,10 @@ local function prepare(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
   local message = lint(name, app)
   if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
+  for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
+    cli.note(("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run")
+      :format(call.path, call.line, call.module))
+  end
   check_name_is_free(name)
   return args
 end
