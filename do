@@ -75,7 +75,7 @@ build_packages="gcc cmake ninja-build pkgconf|pkg-config protobuf-c-compiler $li
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
-    curl knot redis-server"
+    curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
 lint_packages="$clang_packages clang-format clang-tidy lua-check shellcheck git"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
