@@ -29,8 +29,10 @@ function receiver.encode(value)
   return text
 end
 
--- Retryable client errors: Request Timeout, Too Early and Too Many Requests.
-local TEMPORARY = { [408] = true, [425] = true, [429] = true }
+-- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410), Request
+-- Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.
+local TEMPORARY = {}
+for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do TEMPORARY[status] = true end
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
 -- delay, and whether the failure is permanent.

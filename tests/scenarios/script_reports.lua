@@ -447,13 +447,13 @@ observe("bundled:notify", "notify retries, rejects, abandons and summarizes even
 >> end
 >> start { prefix = "own", url = "http://hook/", events = { "member_added" }, give_up_ms = 10000,
 >>   retry_max_ms = 4000, rate_limit = 2, keep = 2, dead_letters = 1 }
-> reply { 500, 408, 204 } add "a" wait(4) show(get "own/events/a".state, get "own/attempt")
+> reply { 500, 401, 204 } add "a" wait(4) show(get "own/events/a".state, get "own/attempt")
 accepted nil
 0s POST http://hook/ a
 1s POST http://hook/ a
 3s POST http://hook/ a
 warn: notify: delivery failed {id=a reason=status 500 retry_in_ms=1000}
-warn: notify: delivery failed {id=a reason=status 408 retry_in_ms=2000}
+warn: notify: delivery failed {id=a reason=status 401 retry_in_ms=2000}
 info: notify: event delivered {id=a text=a}
 > reply(400, { ["retry-after"] = "6" }) add "b" wait(13) show(get "own/events/b".state)
 given_up
