@@ -6,6 +6,7 @@ local core = {}
 
 ---@type lightuserdata
 core.null = nil
+core.COMMANDS_PREFIX = ""
 core.base64 = {}
 core.crypto = {}
 core.fs = {}
