@@ -3,10 +3,12 @@
 
     ./do bench baseline OTHER_BINARY [ROUNDS]       write performance, in alternating runs
     ./do bench baseline --instructions [COMMIT...]  instruction counts, which other load hardly affects
+    ./do bench baseline --check [COMMIT]            fails if a write costs 3% more than in the last release
     ./do bench baseline --day OTHER_BINARY [HOURS]  CPU time of a simulated day with cron and a worker
 
-The second form requires valgrind. It builds each commit with the flags of this build, and leaves
+--instructions and --check require valgrind. They build each commit with the flags of this build, and leave
 profiles for callgrind_annotate in build-bench/baseline/profiles/."""
+# Packages: valgrind
 import json
 import os
 import pathlib
@@ -84,6 +86,7 @@ def compare_days(current, baseline, hours=24):
 
 # ---- instruction counts ----------------------------------------------------------------------------
 
+RISE_MAX = 0.03
 KEYS = 10000
 BURST = 200  # writes
 WARM_UP_WRITES = 60000  # enough to fill the log cache and the key history
@@ -205,7 +208,8 @@ def count_scenarios(build, profiles):
             "Scenario, idle second": (count("scenario-idle", 6, 11) - six) / 60}
 
 
-def compare_instructions(current, *commits):
+def count_builds(current, commits, is_complete):
+    """Returns the counts by row for each commit and for "current". Unless is_complete, only writes are counted."""
     if not shutil.which("valgrind"):
         sys.exit("cannot count instructions: valgrind is not installed")
     this_build = pathlib.Path(current).resolve().parent
@@ -213,23 +217,39 @@ def compare_instructions(current, *commits):
     builds["current"] = this_build
     subprocess.run(["cmake", "--build", this_build, "--target", "round_clock"], check=True, stdout=sys.stderr)
     round_clock = this_build / "tests/bench/libround_clock.so"
-    columns = []
+    columns = {}
     for name, build in builds.items():
         print(f"building and measuring {name}", file=sys.stderr)
-        subprocess.run(["cmake", "--build", build, "--target", "moonkeeper", "bench_simulator"],
-                       check=True, stdout=sys.stderr)
+        targets = ["moonkeeper", "bench_simulator"] if is_complete else ["moonkeeper"]
+        subprocess.run(["cmake", "--build", build, "--target", *targets], check=True, stdout=sys.stderr)
         profiles = this_build / "baseline" / "profiles" / name
         profiles.mkdir(parents=True, exist_ok=True)
-        columns.append({**count_writes(build, profiles, round_clock), **count_simulator(build, profiles),
-                        **count_scenarios(build, profiles)})
-    print("| Instructions |", " | ".join(builds), "|\n|---|" + "---:|" * len(builds))
-    for row in columns[0]:
-        print(f"| {row} |", " | ".join(f"{column[row]:,.0f}" for column in columns), "|")
+        columns[name] = count_writes(build, profiles, round_clock)
+        if is_complete:
+            columns[name] |= count_simulator(build, profiles) | count_scenarios(build, profiles)
+    return columns
+
+
+def print_counts(columns):
+    print("| Instructions |", " | ".join(columns), "|\n|---|" + "---:|" * len(columns))
+    for row in columns["current"]:
+        print(f"| {row} |", " | ".join(f"{column[row]:,.0f}" for column in columns.values()), "|")
+
+
+def check_writes(current, commit=None):
+    commit = commit or (SOURCE / "tests/releases.txt").read_text().split()[-1]
+    columns = count_builds(current, [commit], is_complete=False)
+    print_counts(columns)
+    rise = columns["current"]["Write, three nodes"] / columns[commit]["Write, three nodes"] - 1
+    print(f"change in the cost of a write: {rise:+.1%}")
+    return f"the limit is {RISE_MAX:+.0%}; compare the profiles in build-bench/baseline/" if rise > RISE_MAX else 0
 
 
 def main(current, *arguments):
     if arguments[0] == "--instructions":
-        return compare_instructions(current, *arguments[1:])
+        return print_counts(count_builds(current, arguments[1:], is_complete=True))
+    if arguments[0] == "--check":
+        return check_writes(current, *arguments[1:])
     if arguments[0] == "--day":
         return compare_days(current, *arguments[1:]) if len(arguments) > 1 else __doc__
     return compare_times(current, *arguments)
