@@ -180,7 +180,7 @@ static bool find_record(const struct kv_context *t, struct bytes path, struct kv
 {
     *out = (struct kv_record){0};
     struct bytes kept;
-    return !state_get(t->call->state, path, &kept) || machine_kv_read_record(kept, out);
+    return !state_get_for_update(t->call->state, path, &kept) || machine_kv_read_record(kept, out);
 }
 
 static bool is_cheap(struct bytes value)

@@ -23,6 +23,10 @@ struct defragment {
 struct state {
     struct tree current;
     uint64_t writes; /* Modification counter, used to revalidate cursors. */
+    /* The record that state_get_for_update() has found. Valid if it is not empty and `writes`
+     * equals found_writes. */
+    struct tree_path found;
+    uint64_t found_writes;
     struct lifetime lifetime;
     struct defragment defragment;
 

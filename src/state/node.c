@@ -41,6 +41,10 @@ uint64_t node_head(struct bytes key, size_t shared)
         memcpy(&head, key.data + shared, sizeof head);
         return be64toh(head);
     }
+    if (key.size >= sizeof head && key.size > shared) { /* The shift drops the shared bytes. */
+        memcpy(&head, key.data + key.size - sizeof head, sizeof head);
+        return be64toh(head) << 8 * (shared + sizeof head - key.size);
+    }
     for (size_t i = shared; i < key.size; i++) {
         head |= (uint64_t)key.data[i] << (56 - 8 * (i - shared));
     }
@@ -73,8 +77,8 @@ static size_t search_by_suffix(const struct state_node *n, struct bytes key, uin
 {
     struct bytes rest = key_suffix(key, n->shared);
     size_t hi = n->count;
-    while (lo < hi) {
-        size_t middle = lo + (hi - lo) / 2;
+    /* Most heads are unique, so the first probe is the first key with this head. */
+    for (size_t middle = lo; lo < hi; middle = lo + (hi - lo) / 2) {
         int order = -1;
         if (n->heads[middle] == head) {
             order = bytes_compare(rest, key_suffix(record_key(n->keys[middle]), n->shared));

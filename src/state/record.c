@@ -2,10 +2,8 @@
 
 #include <string.h>
 
-#define XXH_INLINE_ALL
-#include <xxhash.h>
-
 #include "base/assert.h"
+#include "base/checksum.h"
 #include "state/lifetime.h"
 
 struct record *record_new(struct lifetime *l, struct bytes key, struct bytes value)
@@ -34,11 +32,12 @@ struct state_hash record_hash(const struct record *r)
 
 struct state_hash state_hash_add_pair(struct state_hash sum, struct bytes key, struct bytes value)
 {
-    XXH3_state_t x;
-    XXH3_INITSTATE(&x);
-    XXH3_128bits_reset_withSeed(&x, key.size);
-    XXH3_128bits_update(&x, key.data, key.size);
-    XXH3_128bits_update(&x, value.data, value.size);
-    XXH128_hash_t h = XXH3_128bits_digest(&x);
+    XXH3_state_t *x = XXH3_createState();
+    ASSERT(x != NULL);
+    XXH3_128bits_reset_withSeed(x, key.size);
+    XXH3_128bits_update(x, key.data, key.size);
+    XXH3_128bits_update(x, value.data, value.size);
+    XXH128_hash_t h = XXH3_128bits_digest(x);
+    XXH3_freeState(x);
     return state_hash_add(sum, (struct state_hash){.lo = h.low64, .hi = h.high64});
 }

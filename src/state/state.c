@@ -130,6 +130,30 @@ static void finish_write(struct state *s, struct bytes key, struct record *old,
     }
 }
 
+bool state_get_for_update(struct state *s, struct bytes key, struct bytes *value_out)
+{
+    if (s->read_set != NULL) {
+        return state_get(s, key, value_out);
+    }
+    s->found_writes = s->writes;
+    if (!tree_find(&s->current, key, &s->found)) {
+        s->found.depth = 0;
+        return false;
+    }
+    return get_value(tree_at(&s->found), value_out);
+}
+
+/* Like tree_find(), but reuses the result of state_get_for_update(). */
+static bool find_for_write(const struct state *s, struct bytes key, struct tree_path *path_out)
+{
+    bool is_valid = s->found.depth > 0 && s->found_writes == s->writes;
+    if (is_valid && bytes_equal(record_key(tree_at(&s->found)), key)) {
+        *path_out = s->found;
+        return true;
+    }
+    return tree_find(&s->current, key, path_out);
+}
+
 enum err state_set(struct state *s, struct bytes key, struct bytes value)
 {
     ASSERT(!s->restoring);
@@ -137,7 +161,7 @@ enum err state_set(struct state *s, struct bytes key, struct bytes value)
         return ERR_TOO_LARGE;
     }
     struct tree_path path;
-    if (!tree_find(&s->current, key, &path)) {
+    if (!find_for_write(s, key, &path)) {
         struct record *current = record_new(&s->lifetime, key, value);
         tree_insert(&s->current, &s->lifetime, &path, current);
         finish_write(s, key, NULL, current);

@@ -3,9 +3,9 @@
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
-#include <xxhash.h>
 
 #include "base/assert.h"
+#include "base/checksum.h"
 #include "store/little_endian.h"
 
 /* Header layout: magic, version, checksum, then the fields in struct order. */

@@ -1,6 +1,5 @@
 #include "wire/head.h"
 
-#include <endian.h>
 #include <string.h>
 
 /* Type and argument size for codes 0xc0 to 0xdf. */
@@ -38,27 +37,6 @@ enum wire_type head_type(uint8_t code)
         return WIRE_STR;
     }
     return code >= 0xe0 ? WIRE_INT : (enum wire_type)codes[code - 0xc0].type;
-}
-
-/* Reads a big-endian integer of 1, 2, 4 or 8 bytes. */
-static uint64_t read_big_endian(const uint8_t *at, uint32_t size_bytes)
-{
-    uint16_t u16;
-    uint32_t u32;
-    uint64_t u64;
-    switch (size_bytes) {
-    case 1:
-        return *at;
-    case 2:
-        memcpy(&u16, at, sizeof u16);
-        return be16toh(u16);
-    case 4:
-        memcpy(&u32, at, sizeof u32);
-        return be32toh(u32);
-    default:
-        memcpy(&u64, at, sizeof u64);
-        return be64toh(u64);
-    }
 }
 
 static uint64_t sign_extended(uint64_t value, uint32_t size_bytes)
@@ -129,7 +107,7 @@ enum err head_parse(const uint8_t *at, const uint8_t *end, struct head *out)
         return ERR_TRUNCATED;
     }
     out->head_bytes = 1 + number_bytes;
-    out->argument = read_big_endian(at + 1, number_bytes);
+    out->argument = head_read_number(at + 1, number_bytes);
     if (out->type == WIRE_INT) {
         out->argument = sign_extended(out->argument, number_bytes);
         if ((int64_t)out->argument >= 0) {

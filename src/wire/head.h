@@ -2,7 +2,9 @@
 #ifndef MK_WIRE_HEAD_H
 #define MK_WIRE_HEAD_H
 
+#include <endian.h>
 #include <stdint.h>
+#include <string.h>
 
 #include "base/bytes.h"
 #include "base/err.h"
@@ -19,6 +21,27 @@ struct head {
 /* Errors: TRUNCATED (incomplete header), INVALID (reserved code). */
 enum err head_parse(const uint8_t *at, const uint8_t *end, struct head *out);
 enum wire_type head_type(uint8_t code);
+
+/* Reads a big-endian integer of 1, 2, 4 or 8 bytes. */
+static inline uint64_t head_read_number(const uint8_t *at, uint32_t size_bytes)
+{
+    uint16_t u16;
+    uint32_t u32;
+    uint64_t u64;
+    switch (size_bytes) {
+    case 1:
+        return *at;
+    case 2:
+        memcpy(&u16, at, sizeof u16);
+        return be16toh(u16);
+    case 4:
+        memcpy(&u32, at, sizeof u32);
+        return be32toh(u32);
+    default:
+        memcpy(&u64, at, sizeof u64);
+        return be64toh(u64);
+    }
+}
 
 /* Returns the size of the payload that follows the header. */
 static inline uint64_t head_body_bytes(const struct head *h)

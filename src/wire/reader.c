@@ -73,6 +73,20 @@ static inline bool expect_head(struct reader *r, enum wire_type type, struct hea
     return true;
 }
 
+/* Fast path for a header whose code is first_code + N and whose number has 2^N bytes, where N is
+ * less than `codes`. Consumes nothing unless it returns true. */
+static inline bool read_number_head(struct reader *r, uint8_t first_code, uint32_t codes,
+                                    uint64_t *out)
+{
+    uint32_t n = r->at != r->end ? (uint32_t)*r->at - first_code : codes;
+    if (n >= codes || reader_left(r) <= 1U << n) {
+        return false;
+    }
+    *out = head_read_number(r->at + 1, 1U << n);
+    r->at += 1 + (1U << n);
+    return true;
+}
+
 void read_nil(struct reader *r)
 {
     struct head h;
@@ -87,6 +101,11 @@ bool read_bool(struct reader *r)
 
 uint64_t read_u64(struct reader *r)
 {
+    enum { CODE_UINT_8 = 0xcc };
+    uint64_t value;
+    if (read_number_head(r, CODE_UINT_8, 4, &value)) {
+        return value;
+    }
     struct head h;
     return expect_head(r, WIRE_UINT, &h) ? h.argument : 0;
 }
@@ -159,6 +178,11 @@ struct bytes read_str(struct reader *r, size_t max_bytes)
 
 struct bytes read_bin(struct reader *r, size_t max_bytes)
 {
+    enum { CODE_BIN_8 = 0xc4 };
+    uint64_t size_bytes;
+    if (read_number_head(r, CODE_BIN_8, 3, &size_bytes)) {
+        return read_body(r, size_bytes, max_bytes);
+    }
     struct head h;
     return expect_head(r, WIRE_BIN, &h) ? read_body(r, h.argument, max_bytes) : (struct bytes){0};
 }

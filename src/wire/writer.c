@@ -6,7 +6,7 @@
 
 #include "base/assert.h"
 
-static int append(void *buffer, const char *data, size_t size_bytes)
+static inline int append(void *buffer, const char *data, size_t size_bytes)
 {
     struct buffer *b = buffer;
     uint8_t *dest =

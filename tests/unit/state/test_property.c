@@ -26,6 +26,7 @@ struct model {
 };
 
 struct run {
+    size_t read_key; /* latest argument of state_get_for_update() */
     struct rng rng;
     struct universe universe;
     struct state *state;
@@ -178,7 +179,8 @@ static size_t random_key(struct run *run)
 static void step_write(struct run *run)
 {
     uint8_t buffer[VALUE_SIZES];
-    size_t i = random_key(run);
+    /* Any steps may have passed since that key was read for an update. */
+    size_t i = rng_chance(&run->rng, 0.1) ? run->read_key : random_key(run);
     struct bytes key = run->universe.keys[i];
     if (rng_chance(&run->rng, run->set_share)) {
         uint32_t number = ++run->last_value;
@@ -197,6 +199,11 @@ static void step_get(struct run *run)
     size_t i = random_key(run);
     uint32_t number = run->model.values[i];
     assert_int_equal(state_get(run->state, run->universe.keys[i], &value), number != 0);
+    if (rng_chance(&run->rng, 0.5)) {
+        run->read_key = i;
+        assert_int_equal(state_get_for_update(run->state, run->universe.keys[i], &value),
+                         number != 0);
+    }
     if (number != 0) {
         assert_true(bytes_equal(value, value_numbered(number, buffer)));
     }
