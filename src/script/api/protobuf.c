@@ -290,7 +290,8 @@ int api_protobuf_open(lua_State *L)
     luaL_setfuncs(L, spool_methods, 0);
     lua_pushboolean(L, false);
     lua_setfield(L, -2, "__metatable");
-    lua_setfield(L, -1, "__index");
+    luaL_newlib(L, spool_methods); /* The metatable must be out of reach, because of __gc. */
+    lua_setfield(L, -2, "__index");
     lua_settop(L, 0);
     while (lua_gettop(L) < METHODS) {
         lua_newtable(L);

@@ -42,10 +42,13 @@ struct text_buffer *text_buffer_push(lua_State *L, struct budget_account *accoun
     *b = (struct text_buffer){.charge.account = account};
     if (luaL_getmetatable(L, METATABLE) == LUA_TNIL) {
         /* The table is registered last, so that running out of memory cannot leave it incomplete. */
-        static const luaL_Reg methods[] = {{"__gc", clear}, {"clear", clear}, {NULL, NULL}};
+        static const luaL_Reg methods[] = {{"clear", clear}, {NULL, NULL}};
+        /* A script that could reach the metatable could run its own finalizer without a budget. */
+        static const luaL_Reg metamethods[] = {
+            {"__gc", clear}, {"__metatable", NULL}, {NULL, NULL}};
         lua_pop(L, 1);
+        luaL_newlib(L, metamethods);
         luaL_newlib(L, methods);
-        lua_pushvalue(L, -1);
         lua_setfield(L, -2, "__index");
         lua_pushvalue(L, -1);
         lua_setfield(L, LUA_REGISTRYINDEX, METATABLE);
