@@ -40,6 +40,15 @@ nil connection refused
 > s = require "ssl".wrap(socket.connect("echo", 7), { mode = "client" })
 > s:send "early", s:dohandshake(), s:getpeercertificate(), s:send "a"
 nil true nil 1
+> require "ssl".wrap(s, {}):receive()
+nil closed ""
+> s:connect("echo", 7), s:send "a"
+1 1
+> mk.task.spawn(s.connect, s, "echo", 7):join(), s:send "a"
+1 1
+> s = mk.task.spawn(socket.connect, "echo", 7):join()
+> s:connect("echo", 7), s:send "a"
+1 1
 > s = socket.udp()
 > s:sendto("a", "echo", 8), s:receive()
 1 a
@@ -84,4 +93,10 @@ true
 > require "openssl.kdf".derive { type = "PBKDF2", md = "md5", pass = "p", salt = "s", iter = 2, outlen = 9 }
 >> == mk.crypto.pbkdf2("md5", "p", "s", 2, 9)
 true
+]=])
+
+check("a script cannot replace the finalizer of a buffer", [=[
+> buffer = select(2, require "moonkeeper.core".json.converter("\1", 0, false, true))
+> getmetatable(buffer), buffer.__index
+false nil
 ]=])

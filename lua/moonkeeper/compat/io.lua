@@ -13,6 +13,8 @@ function Stream:flush()
   return self
 end
 
+function Stream.setvbuf() return true end
+
 function Stream:write(...)
   for text, newline in table.concat { ... }:gmatch "([^\n]*)(\n?)" do
     self.line = self.line .. text

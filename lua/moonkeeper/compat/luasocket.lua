@@ -33,6 +33,7 @@ end
 -- The prefix counts toward a number of bytes.
 function Tcp:receive(pattern, prefix)
   prefix, pattern = prefix or "", pattern or "*l"
+  if self.tls and not self.is_secure then return nil, "closed", prefix end
   local size = tonumber(pattern)
   local data, err, partial = sockets.call(self, "receive", "receive",
     size and math.max(0, size - #prefix) or pattern:sub(1, 2))
@@ -108,6 +109,7 @@ function ssl.wrap(tcp, params)
   if err then return nil, err end
   local modes = type(params.verify) == "table" and table.concat(params.verify) or params.verify or "none"
   local verify = modes ~= "none"
+  tcp.is_secure = false
   tcp.tls = { verify = verify, ca_file = verify and params.cafile or nil, cert_file = params.certificate,
     key_file = params.key }
   return tcp

@@ -23,6 +23,10 @@ local _, new_udp = sockets.class("udp", settimeout, TIMEOUT_MS)
 unsupported("tcp:", "bind setclientcert", Tcp)
 Tcp.settimeouts = settimeouts
 
+-- Some clients call this method whenever it exists.
+local reject_certificate = Tcp.setclientcert
+function Tcp.setclientcert(_, certificate) return not certificate or reject_certificate() end
+
 -- There is no pool, because a connection must not outlive the task or the lease that it belongs to.
 Tcp.setkeepalive = Tcp.close
 function Tcp.getreusedtimes() return 0 end
@@ -45,7 +49,7 @@ end
 
 -- ---- ngx -----------------------------------------------------------------------------------------
 
-local ngx = unsupported("ngx.", "crc32_long crc32_short decode_args exit flush print redirect say", {
+local ngx = unsupported("ngx.", "crc32_long crc32_short decode_args exit flush print redirect say utctime", {
   null = core.null,
   config = { ngx_lua_version = 10025, nginx_version = 1021004, subsystem = "http", debug = false },
   socket = { tcp = new_tcp, udp = new_udp },
@@ -53,6 +57,8 @@ local ngx = unsupported("ngx.", "crc32_long crc32_short decode_args exit flush p
   req = unsupported("ngx.req.", "get_body_data get_headers get_method get_uri_args read_body socket"),
   thread = unsupported("ngx.thread.", "kill spawn wait"),
   timer = unsupported("ngx.timer.", "at every"),
+  worker = unsupported("ngx.worker.", "count exiting id pid"),
+  shared = setmetatable({}, { __index = unsupported("ngx.", "shared").shared }),
   encode_args = url.encode_query,
   STDERR = 0, EMERG = 1, ALERT = 2, CRIT = 3, ERR = 4, WARN = 5, NOTICE = 6, INFO = 7, DEBUG = 8,
 })

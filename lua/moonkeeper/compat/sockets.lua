@@ -33,6 +33,8 @@ function sockets.class(protocol, settimeout, default_ms)
   local Socket = { __name = protocol, settimeout = settimeout }
   Socket.__index = Socket
 
+  local function open() return protocol == "tcp" and net.tcp { max_bytes = MAX_BYTES } or net.udp() end
+
   function Socket:send(data) return sockets.call(self, "send", "send", data) end
   function Socket:receive(pattern) return sockets.call(self, "receive", "receive", pattern) end
   function Socket:close() return sockets.convert(self.socket:close()) end
@@ -41,13 +43,18 @@ function sockets.class(protocol, settimeout, default_ms)
 
   -- OpenResty accepts the options of its pool after the port, or in place of it.
   Socket[protocol == "tcp" and "connect" or "setpeername"] = function(self, host, port)
-    self.host, self.port = host, tonumber(port or "")
+    -- Clients keep their socket and reconnect it. A new connection starts without TLS.
+    self.host, self.port, self.tls = host, tonumber(port or ""), nil
+    sockets.use_timeout(self, "connect")
+    local connected, err = self.socket:connect(host, self.port)
+    if connected or err.code ~= "canceled" then return sockets.convert(connected, err) end
+    self.socket = open() -- The task that created the socket has finished, so the caller takes its place.
     return sockets.call(self, "connect", "connect", host, self.port)
   end
 
   return Socket, function()
     return setmetatable({
-      socket = protocol == "tcp" and net.tcp { max_bytes = MAX_BYTES } or net.udp(),
+      socket = open(),
       timeouts_ms = { connect = default_ms, send = default_ms, receive = default_ms },
     }, Socket)
   end

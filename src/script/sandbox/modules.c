@@ -108,7 +108,7 @@ static bool push_relative_loader(lua_State *L, const char *file)
 {
     const char *script = thread_app(L)->path, *slash = strrchr(script, '/');
     size_t size = slash != NULL ? (size_t)(slash - script) + 1 : 0;
-    if (file[0] == '/' || strncmp(file, script, size) == 0) {
+    if (file[0] == '/' || size == 0) {
         return false;
     }
     lua_pushlstring(L, script, size);
