@@ -1,4 +1,4 @@
--- mk.json. Encoding runs in short steps, between which the task can be preempted like any other Lua code.
+-- mk.json. Conversions run in short steps, between which the task can be preempted like any other Lua code.
 local core = require "moonkeeper.core"
 
 local json = { decode = core.json.decode }
@@ -11,10 +11,7 @@ function json.encode(value, opts)
   if not indent or indent < 0 or indent > INDENT_MAX then
     error("indent must be between 0 and " .. INDENT_MAX, 2)
   end
-  local step = core.json.converter(core.msgpack.encode(value), indent, false)
-  local text
-  repeat text = step() until text
-  return text
+  return core.json.encode(value, indent, false)
 end
 
 return json

@@ -1,4 +1,5 @@
 -- The JSON gateway: requests and responses in the Protocol Buffers JSON mapping over HTTP/1.1.
+local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -77,7 +78,7 @@ function read.message(value, field, left) return read_message(value, field.type,
 
 local function decode(type_name, text)
   if text == "" then return {} end
-  local object, err = mk.json.decode(text)
+  local object, err = core.json.decode_request(text)
   if object == nil then messages.raise(err) end
   return read_message(object, type_name, { elements = LIST_ELEMENTS_MAX })
 end

@@ -133,7 +133,7 @@ end
 -- is charged to the client until it is encoded or the claim ends.
 local function to_json(encoded)
   local task = core.current()
-  local step, buffer = core.json.converter(encoded, 0, true, true)
+  local step, buffer = core.json.converter(encoded)
   texts_by_task[task] = texts_by_task[task] or {}
   table.insert(texts_by_task[task], buffer)
   local text, err

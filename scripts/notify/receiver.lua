@@ -17,16 +17,10 @@ function receiver.check_headers(headers)
   end
 end
 
--- Like mk.json.encode, but yields between steps, because the writer of a forwarded value controls how long it
--- takes to encode.
+-- Encodes with a fresh CPU budget, because the writer of a forwarded value controls how long that takes.
 function receiver.encode(value)
-  local step = core.json.converter(mk.msgpack.encode(value), 0, false)
-  local text = step()
-  while not text do
-    mk.task.checkpoint()
-    text = step()
-  end
-  return text
+  mk.task.checkpoint()
+  return mk.json.encode(value)
 end
 
 -- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410), Request

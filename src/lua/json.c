@@ -7,39 +7,14 @@
 
 #include "wire/writer.h"
 
-/* Costs in units of about 10 ns. They include the creation of the corresponding Lua values. */
-enum {
-    UNITS_PER_VALUE = 6,
-    UNITS_PER_STRING = 14,
-    UNITS_PER_FLOAT = 40,
-    UNITS_PER_CONTAINER = 24,
-    UNITS_PER_KEY = 40,
-    UNITS_PER_ESCAPE = 2,
-    UNITS_PER_CODE_POINT = 3,
-    BYTES_PER_UNIT = 4,
-    MOVED_BYTES_PER_UNIT = 128,
-};
-
 /* An object key as encoded in the output. */
 struct key {
     size_t offset, size;
     const uint8_t *data; /* Set only while the keys are compared, because the output can move. */
 };
 
-struct parser {
-    const uint8_t *start, *at, *end;
-    struct buffer *out;
-    struct buffer scratch;
-    struct buffer keys; /* Stack of the struct key of all open objects. */
-    unsigned depth;
-    size_t containers;
-    struct meter *meter;
-    enum err err;
-    struct errmsg *errmsg;
-};
-
 /* Records an error at the current position. Returns false. */
-static bool fail_with(struct parser *p, enum err err, const char *reason)
+static bool fail_with(struct json_parser *p, enum err err, const char *reason)
 {
     size_t line = 1, column = 1;
     for (const uint8_t *c = p->start; c < p->at; c++) {
@@ -50,31 +25,32 @@ static bool fail_with(struct parser *p, enum err err, const char *reason)
     return false;
 }
 
-static bool fail(struct parser *p, const char *reason)
+static bool fail(struct json_parser *p, const char *reason)
 {
     return fail_with(p, ERR_INVALID, reason);
 }
 
-static bool spend(struct parser *p, uint64_t units)
+static bool fail_limit(struct json_parser *p, size_t limit, const char *what)
 {
-    return p->meter == NULL || meter_spend(p->meter, units) ||
-           fail_with(p, ERR_TOO_LARGE, "the document is too large to decode within the time limit");
+    struct errmsg reason;
+    err_format(&reason, ERR_TOO_LARGE, "more than %zu %s", limit, what);
+    return fail_with(p, ERR_TOO_LARGE, reason.text);
 }
 
 /* Returns the next byte without consuming it, or 0 at the end. */
-static uint8_t peek(const struct parser *p)
+static uint8_t peek(const struct json_parser *p)
 {
     return p->at < p->end ? *p->at : 0;
 }
 
-static bool take(struct parser *p, char c)
+static bool take(struct json_parser *p, char c)
 {
     bool found = peek(p) == (uint8_t)c;
     p->at += found;
     return found;
 }
 
-static bool take_word(struct parser *p, const char *word)
+static bool take_word(struct json_parser *p, const char *word)
 {
     size_t size = strlen(word);
     bool found = (size_t)(p->end - p->at) >= size && memcmp(p->at, word, size) == 0;
@@ -82,7 +58,7 @@ static bool take_word(struct parser *p, const char *word)
     return found;
 }
 
-static void skip_space(struct parser *p)
+static void skip_space(struct json_parser *p)
 {
     const uint8_t *at = p->at;
     while (at < p->end && (*at == ' ' || *at == '\n' || *at == '\t' || *at == '\r')) {
@@ -93,7 +69,7 @@ static void skip_space(struct parser *p)
 
 /* ---- numbers --------------------------------------------------------------------------------- */
 
-static bool take_digits(struct parser *p)
+static bool take_digits(struct json_parser *p)
 {
     const uint8_t *first = p->at;
     while (peek(p) >= '0' && peek(p) <= '9') {
@@ -117,7 +93,7 @@ static bool to_integer(struct bytes text, int64_t *out)
     return true;
 }
 
-static bool parse_number(struct parser *p)
+static bool parse_number(struct json_parser *p)
 {
     const uint8_t *first = p->at;
     take(p, '-');
@@ -140,9 +116,6 @@ static bool parse_number(struct parser *p)
         write_i64(p->out, integer);
         return true;
     }
-    if (!spend(p, UNITS_PER_FLOAT + text.size)) {
-        return false;
-    }
     buffer_clear(&p->scratch);
     buffer_add_bytes(&p->scratch, text);
     double number = strtod(buffer_text(&p->scratch), NULL);
@@ -154,7 +127,7 @@ static bool parse_number(struct parser *p)
 
 enum { SURROGATE_HIGH = 0xd800, SURROGATE_LOW = 0xdc00, SURROGATE_MASK = 0xfc00 };
 
-static bool take_hex4(struct parser *p, uint32_t *out)
+static bool take_hex4(struct json_parser *p, uint32_t *out)
 {
     *out = 0;
     for (int i = 0; i < 4; i++, p->at++) {
@@ -178,7 +151,7 @@ static void add_utf8(struct buffer *out, uint32_t code)
 }
 
 /* Parses the digits of a \u escape, and the next escape if the two form a surrogate pair. */
-static bool parse_code_point(struct parser *p)
+static bool parse_code_point(struct json_parser *p)
 {
     uint32_t code, low;
     if (!take_hex4(p, &code)) {
@@ -196,13 +169,13 @@ static bool parse_code_point(struct parser *p)
 }
 
 /* Parses what follows a backslash and appends the character to scratch. */
-static bool parse_escape(struct parser *p)
+static bool parse_escape(struct json_parser *p)
 {
     static const char meanings[UINT8_MAX + 1] = {
         ['"'] = '"',  ['\\'] = '\\', ['/'] = '/',  ['b'] = '\b',
         ['f'] = '\f', ['n'] = '\n',  ['r'] = '\r', ['t'] = '\t'};
     if (take(p, 'u')) {
-        return spend(p, UNITS_PER_CODE_POINT) && parse_code_point(p);
+        return parse_code_point(p);
     }
     if (meanings[peek(p)] == 0) {
         return fail(p, "invalid escape sequence");
@@ -212,7 +185,7 @@ static bool parse_escape(struct parser *p)
 }
 
 /* Consumes the characters that stand for themselves. */
-static struct bytes take_literal_text(struct parser *p)
+static struct bytes take_literal_text(struct json_parser *p)
 {
     const uint8_t *first = p->at, *at = first;
     while (at < p->end && *at >= ' ' && *at != '"' && *at != '\\') {
@@ -222,50 +195,61 @@ static struct bytes take_literal_text(struct parser *p)
     return bytes_of(first, (size_t)(at - first));
 }
 
-/* Parses a string after its opening quote. */
-static bool parse_string(struct parser *p)
+static bool end_key(struct json_parser *p, size_t offset)
 {
-    struct bytes text = take_literal_text(p);
-    if (peek(p) == '\\') {
-        buffer_clear(&p->scratch);
-        buffer_add_bytes(&p->scratch, text);
-        while (take(p, '\\')) {
-            if (!spend(p, UNITS_PER_ESCAPE) || !parse_escape(p)) {
-                return false;
-            }
-            buffer_add_bytes(&p->scratch, take_literal_text(p));
-        }
-        text = buffer_bytes(&p->scratch);
+    if (p->open[p->depth - 1].count < p->checked_keys_max) {
+        const struct key key = {.offset = offset, .size = p->out->size - offset};
+        buffer_add(&p->keys, &key, sizeof key);
     }
+    p->expected = JSON_EXPECT_VALUE;
+    skip_space(p);
+    return take(p, ':') || fail(p, "':' expected");
+}
+
+static bool end_string(struct json_parser *p, struct bytes text)
+{
     if (!text_is_utf8(text)) {
         return fail(p, "string is not valid UTF-8");
     }
     if (!take(p, '"')) {
         return fail(p, p->at == p->end ? "unterminated string" : "control character in a string");
     }
+    size_t offset = p->out->size;
     write_str(p->out, text);
-    return spend(p, UNITS_PER_STRING);
+    if (p->expected == JSON_EXPECT_REST_OF_KEY) {
+        return end_key(p, offset);
+    }
+    p->expected = JSON_EXPECT_SEPARATOR;
+    return true;
+}
+
+/* Parses one escape and the text after it. The earlier part of the string is in scratch. */
+static bool continue_string(struct json_parser *p)
+{
+    if (!take(p, '\\')) {
+        return end_string(p, buffer_bytes(&p->scratch));
+    }
+    if (!parse_escape(p)) {
+        return false;
+    }
+    buffer_add_bytes(&p->scratch, take_literal_text(p));
+    return true;
+}
+
+/* Parses a string from after its opening quote to its end or its first escape. */
+static bool begin_string(struct json_parser *p, enum json_expected rest)
+{
+    p->expected = rest;
+    struct bytes text = take_literal_text(p);
+    if (peek(p) != '\\') {
+        return end_string(p, text);
+    }
+    buffer_clear(&p->scratch);
+    buffer_add_bytes(&p->scratch, text);
+    return true;
 }
 
 /* ---- objects and arrays ---------------------------------------------------------------------- */
-
-static bool parse_value(struct parser *p);
-
-static bool parse_key(struct parser *p)
-{
-    struct key key = {.offset = p->out->size};
-    skip_space(p);
-    if (!take(p, '"')) {
-        return fail(p, "string expected");
-    }
-    if (!spend(p, UNITS_PER_KEY) || !parse_string(p)) {
-        return false;
-    }
-    key.size = p->out->size - key.offset;
-    buffer_add(&p->keys, &key, sizeof key);
-    skip_space(p);
-    return take(p, ':') || fail(p, "':' expected");
-}
 
 static int compare_keys(const void *a, const void *b)
 {
@@ -275,8 +259,12 @@ static int compare_keys(const void *a, const void *b)
 
 /* Pops the keys of an object and checks that they are distinct. Unlike a hash table, sorting has no
  * slow case that the sender could choose. */
-static bool check_keys(struct parser *p, uint32_t count)
+static bool check_keys(struct json_parser *p, uint32_t count)
 {
+    if (count > p->checked_keys_max) {
+        p->keys.size -= p->checked_keys_max * sizeof(struct key);
+        return true;
+    }
     p->keys.size -= count * sizeof(struct key);
     struct key *keys = (struct key *)(void *)(p->keys.data + p->keys.size);
     for (uint32_t i = 0; i < count; i++) {
@@ -291,78 +279,81 @@ static bool check_keys(struct parser *p, uint32_t count)
     return true;
 }
 
-/* Replaces the one-byte placeholder at offset with the header of the container that follows it. */
-static bool set_header(struct parser *p, size_t offset, bool is_object, uint32_t count)
+/* Replaces the one-byte placeholder of the innermost container with its header. */
+static bool end_container(struct json_parser *p)
 {
+    enum { MOVED_BYTES_MAX = 64 << 10 };
+    const struct json_container *c = &p->open[--p->depth];
+    if (c->is_object && c->count > 0 && !check_keys(p, c->count)) {
+        return false;
+    }
     buffer_clear(&p->scratch);
-    (is_object ? write_map : write_array)(&p->scratch, count);
-    size_t extra = p->scratch.size - 1, size = p->out->size - offset;
+    (c->is_object ? write_map : write_array)(&p->scratch, c->count);
+    size_t extra = p->scratch.size - 1, size = p->out->size - c->offset;
     if (extra > 0) {
-        if (!spend(p, size / MOVED_BYTES_PER_UNIT)) {
-            return false;
-        }
         buffer_reserve(p->out, extra);
-        memmove(p->out->data + offset + extra, p->out->data + offset, size);
+        memmove(p->out->data + c->offset + extra, p->out->data + c->offset, size);
         p->out->size += extra;
     }
-    memcpy(p->out->data + offset, p->scratch.data, p->scratch.size);
+    if (size > MOVED_BYTES_MAX) {
+        p->pause_at = p->start; /* Each further byte of input could move the same data again. */
+    }
+    memcpy(p->out->data + c->offset, p->scratch.data, p->scratch.size);
     return true;
 }
 
-static bool parse_elements(struct parser *p, bool is_object, uint32_t *count)
+static bool begin_container(struct json_parser *p)
 {
-    const char closing = is_object ? '}' : ']';
-    skip_space(p);
-    if (take(p, closing)) {
-        return true;
-    }
-    do {
-        if ((is_object && !parse_key(p)) || !parse_value(p)) {
-            return false;
-        }
-        ++*count;
-        skip_space(p);
-    } while (take(p, ','));
-    if (!take(p, closing)) {
-        return fail(p, is_object ? "',' or '}' expected" : "',' or ']' expected");
-    }
-    return !is_object || check_keys(p, *count);
-}
-
-static bool parse_container(struct parser *p)
-{
-    struct errmsg reason;
-    if (++p->depth > JSON_DEPTH_MAX) {
+    if (p->depth == JSON_DEPTH_MAX) {
+        struct errmsg reason;
         err_format(&reason, ERR_INVALID, "nested deeper than %d levels", (int)JSON_DEPTH_MAX);
         return fail(p, reason.text);
     }
-    if (++p->containers > JSON_CONTAINERS_MAX) {
-        err_format(&reason, ERR_TOO_LARGE, "more than %d objects and arrays",
-                   (int)JSON_CONTAINERS_MAX);
-        return fail_with(p, ERR_TOO_LARGE, reason.text);
+    if (++p->containers > p->containers_max) {
+        return fail_limit(p, p->containers_max, "objects and arrays");
     }
     bool is_object = *p->at++ == '{';
-    size_t offset = p->out->size;
-    uint32_t count = 0;
+    p->open[p->depth++] = (struct json_container){.offset = p->out->size, .is_object = is_object};
     buffer_add_u8(p->out, 0);
-    bool ok = spend(p, UNITS_PER_CONTAINER) && parse_elements(p, is_object, &count) &&
-              set_header(p, offset, is_object, count);
-    p->depth--;
-    return ok;
+    skip_space(p);
+    if (take(p, is_object ? '}' : ']')) {
+        return end_container(p);
+    }
+    p->expected = is_object ? JSON_EXPECT_KEY : JSON_EXPECT_VALUE;
+    return true;
 }
 
-static bool parse_value(struct parser *p)
+/* Parses what follows a complete value. */
+static bool parse_separator(struct json_parser *p)
 {
-    skip_space(p);
-    if (!spend(p, UNITS_PER_VALUE)) {
-        return false;
+    if (p->depth == 0) {
+        p->expected = JSON_EXPECT_NOTHING;
+        return p->at == p->end || fail(p, "end of file expected");
     }
+    struct json_container *c = &p->open[p->depth - 1];
+    c->count++;
+    if (take(p, ',')) {
+        p->expected = c->is_object ? JSON_EXPECT_KEY : JSON_EXPECT_VALUE;
+        return true;
+    }
+    if (!take(p, c->is_object ? '}' : ']')) {
+        return fail(p, c->is_object ? "',' or '}' expected" : "',' or ']' expected");
+    }
+    return end_container(p);
+}
+
+static bool begin_value(struct json_parser *p)
+{
+    if (++p->values > p->values_max) {
+        return fail_limit(p, p->values_max, "values");
+    }
+    p->expected = JSON_EXPECT_SEPARATOR;
     uint8_t first = peek(p);
     if (first == '{' || first == '[') {
-        return parse_container(p);
+        return begin_container(p);
     }
     if (take(p, '"')) {
-        return parse_string(p);
+        return begin_string(p, JSON_EXPECT_REST_OF_STRING);
     }
     if (take_word(p, "true") || take_word(p, "false")) {
         write_bool(p->out, first == 't');
@@ -375,37 +366,65 @@ static bool parse_value(struct parser *p)
     return parse_number(p);
 }
 
-enum err json_to_msgpack_metered(struct bytes text, struct meter *meter, struct buffer *out,
-                                 struct errmsg *errmsg)
+static bool parse_token(struct json_parser *p)
+{
+    if (p->expected == JSON_EXPECT_REST_OF_STRING || p->expected == JSON_EXPECT_REST_OF_KEY) {
+        return continue_string(p);
+    }
+    skip_space(p);
+    if (p->expected == JSON_EXPECT_KEY) {
+        return take(p, '"') ? begin_string(p, JSON_EXPECT_REST_OF_KEY) : fail(p, "string expected");
+    }
+    return p->expected == JSON_EXPECT_VALUE ? begin_value(p) : parse_separator(p);
+}
+
+void json_parser_init(struct json_parser *p, struct bytes text, struct buffer *out)
+{
+    const uint8_t *start = text.size > 0 ? text.data : (const uint8_t *)"";
+    *p = (struct json_parser){.values_max = INT32_MAX,
+                              .containers_max = SIZE_MAX,
+                              .checked_keys_max = UINT32_MAX,
+                              .start = start,
+                              .at = start,
+                              .end = start + text.size,
+                              .out = out};
+}
+
+void json_parser_close(struct json_parser *p)
+{
+    buffer_close(&p->scratch);
+    buffer_close(&p->keys);
+}
+
+enum err json_parser_step(struct json_parser *p, size_t input_bytes, bool *is_done,
+                          struct errmsg *errmsg)
+{
+    p->errmsg = errmsg;
+    p->pause_at = input_bytes < (size_t)(p->end - p->at) ? p->at + input_bytes : p->end;
+    *is_done = false;
+    while (!*is_done && p->at <= p->pause_at && parse_token(p)) {
+        *is_done = p->expected == JSON_EXPECT_NOTHING;
+    }
+    return p->err;
+}
+
+enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg)
 {
     if (text.size > JSON_BYTES_MAX) {
         return err_format(errmsg, ERR_TOO_LARGE,
                           "JSON text is too large (%zu bytes): the limit is %d", text.size,
                           (int)JSON_BYTES_MAX);
     }
-    const uint8_t *start = text.size > 0 ? text.data : (const uint8_t *)"";
-    struct parser p = {.start = start,
-                       .at = start,
-                       .end = start + text.size,
-                       .out = out,
-                       .meter = meter,
-                       .errmsg = errmsg};
+    struct json_parser p;
+    json_parser_init(&p, text, out);
+    p.containers_max = JSON_CONTAINERS_MAX;
     size_t initial_size = out->size;
-    if (spend(&p, text.size / BYTES_PER_UNIT) && parse_value(&p)) {
-        skip_space(&p);
-        if (p.at != p.end) {
-            fail(&p, "end of file expected");
+    for (bool is_done = false; !is_done;) {
+        if (json_parser_step(&p, SIZE_MAX, &is_done, errmsg) != ERR_OK) {
+            out->size = initial_size;
+            break;
         }
     }
-    if (p.err != ERR_OK) {
-        out->size = initial_size;
-    }
-    buffer_close(&p.scratch);
-    buffer_close(&p.keys);
+    json_parser_close(&p);
     return p.err;
-}
-
-enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg)
-{
-    return json_to_msgpack_metered(text, NULL, out, errmsg);
 }

@@ -12,7 +12,6 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/json_text.h"
-#include "lua/meter.h"
 #include "wire/reader.h"
 
 enum {
@@ -24,10 +23,45 @@ enum {
 /* Parses one JSON value and appends it to out, which is unchanged on failure. Errors: INVALID,
  * TOO_LARGE, with the line and column in errmsg. */
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg);
-/* Like json_to_msgpack(), but charges the meter one unit for about 10 ns of parsing and of decoding
- * the result into Lua. Returns TOO_LARGE if the meter is exhausted. */
-enum err json_to_msgpack_metered(struct bytes text, struct meter *meter, struct buffer *out,
-                                 struct errmsg *errmsg);
+
+/* Performs json_to_msgpack() in steps, without its limits on the size of the document. */
+struct json_parser {
+    /* Limits that the caller may lower before the first step. */
+    size_t values_max, containers_max;
+    uint32_t checked_keys_max; /* Larger objects are not checked for duplicate keys. */
+
+    /* Private. */
+    const uint8_t *start, *at, *end;
+    const uint8_t *pause_at; /* End of the current step. */
+    enum json_expected {
+        JSON_EXPECT_VALUE,
+        JSON_EXPECT_KEY,
+        JSON_EXPECT_REST_OF_STRING,
+        JSON_EXPECT_REST_OF_KEY,
+        JSON_EXPECT_SEPARATOR,
+        JSON_EXPECT_NOTHING,
+    } expected;
+    struct json_container {
+        size_t offset; /* of its header in the output */
+        uint32_t count;
+        bool is_object;
+    } open[JSON_DEPTH_MAX];
+    unsigned depth;
+    size_t values, containers;
+    struct buffer *out;
+    struct buffer scratch;
+    struct buffer keys; /* Stack of the keys of all open objects. */
+    enum err err;
+    struct errmsg *errmsg;
+};
+
+/* text and out must outlive the parser. */
+void json_parser_init(struct json_parser *p, struct bytes text, struct buffer *out);
+void json_parser_close(struct json_parser *p);
+/* Converts about input_bytes of the text, and sets *is_done after the last step. Errors: same as
+ * json_to_msgpack(), but out keeps the partial value. */
+enum err json_parser_step(struct json_parser *p, size_t input_bytes, bool *is_done,
+                          struct errmsg *errmsg);
 
 struct json_style {
     unsigned indent; /* spaces per level; 0: compact */

@@ -24,6 +24,19 @@ void value_open(lua_State *L)
     lua_rawsetp(L, LUA_REGISTRYINDEX, &array_mark);
 }
 
+void value_set_finalizer(lua_State *L, const char *type, lua_CFunction finalize)
+{
+    if (luaL_getmetatable(L, type) == LUA_TNIL) {
+        /* The table is registered last, so that running out of memory cannot leave it incomplete. */
+        const luaL_Reg methods[] = {{"__gc", finalize}, {"__close", finalize}, {NULL, NULL}};
+        lua_pop(L, 1);
+        luaL_newlib(L, methods);
+        lua_pushvalue(L, -1);
+        lua_setfield(L, LUA_REGISTRYINDEX, type);
+    }
+    lua_setmetatable(L, -2);
+}
+
 static int free_buffer(lua_State *L)
 {
     buffer_close(lua_touserdata(L, 1));
@@ -34,11 +47,7 @@ struct buffer *value_buffer_push(lua_State *L)
 {
     struct buffer *b = lua_newuserdatauv(L, sizeof *b, 0);
     *b = (struct buffer){0};
-    if (luaL_newmetatable(L, "moonkeeper.buffer")) {
-        lua_pushcfunction(L, free_buffer);
-        lua_setfield(L, -2, "__gc");
-    }
-    lua_setmetatable(L, -2);
+    value_set_finalizer(L, "moonkeeper.buffer", free_buffer);
     return b;
 }
 
@@ -210,9 +219,6 @@ enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
 /* Cost of unpacking, which grows the Lua table one element at a time and scans nested tables. */
 enum { UNITS_PER_ELEMENT = 3, UNITS_PER_PAIR = 12, SCANNED_VALUES_PER_UNIT = 2 };
 
-/* Estimated decoding times; see value_limits.work_units_max. */
-enum { WORK_TABLE = 20, WORK_ELEMENT = 3, WORK_PAIR = 30, WORK_STRING = 15 };
-
 struct decoder {
     lua_State *L;
     struct reader *r;
@@ -223,8 +229,6 @@ struct decoder {
     struct buffer *packing;
     struct meter *meter;
     uint64_t collisions;
-    uint64_t work_units;
-    uint64_t work_units_max;
     bool keeps_values_encoded;
     bool is_canonical; /* the input has already been validated and canonicalized */
 };
@@ -249,16 +253,6 @@ static bool charge(struct decoder *d, size_t count, size_t each_bytes)
     return true;
 }
 
-static bool add_work(struct decoder *d, uint64_t units)
-{
-    d->work_units += units;
-    if (d->work_units_max != 0 && d->work_units > d->work_units_max) {
-        reader_fail(d->r, ERR_TOO_LARGE);
-        return false;
-    }
-    return true;
-}
-
 static bool read_value(struct decoder *d, uint32_t depth);
 
 /* Reads elements into the table on top of the stack. */
@@ -277,8 +271,7 @@ static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth
 static bool read_elements(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_array(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT) ||
-        !add_work(d, WORK_TABLE + (uint64_t)count * WORK_ELEMENT)) {
+    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT)) {
         return false;
     }
     lua_createtable(d->L, (int)count, 0);
@@ -342,8 +335,7 @@ static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
 static bool read_pairs(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_map(d->r);
-    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR) ||
-        !add_work(d, WORK_TABLE + (uint64_t)count * WORK_PAIR)) {
+    if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR)) {
         return false;
     }
     lua_createtable(d->L, 0, (int)count);
@@ -423,7 +415,7 @@ static bool read_value(struct decoder *d, uint32_t depth)
     case WIRE_STR:
     case WIRE_BIN: {
         struct bytes text = read_str_or_bin(r, SIZE_MAX);
-        if (!charge(d, 1, COST_STRING) || !charge(d, text.size, 1) || !add_work(d, WORK_STRING)) {
+        if (!charge(d, 1, COST_STRING) || !charge(d, text.size, 1)) {
             return false;
         }
         lua_pushlstring(L, (const char *)text.data, text.size);
@@ -458,7 +450,6 @@ static struct decoder make_decoder(lua_State *L, struct reader *r,
         .packed_bytes_min = limits->packed_bytes_min,
         .packing = limits->packing,
         .meter = limits->meter,
-        .work_units_max = limits->work_units_max,
         .keeps_values_encoded = limits->keeps_values_encoded,
     };
 }
@@ -502,14 +493,11 @@ enum err value_read(lua_State *L, struct reader *r, const struct value_limits *l
     return r->err;
 }
 
-enum err value_decode(lua_State *L, struct bytes input, const struct value_limits *limits,
-                      struct errmsg *errmsg)
+/* Returns the outcome of reading a value that should extend to the end of the input. */
+static enum err check_end(const struct reader *r, struct errmsg *errmsg)
 {
-    struct reader r = reader_of(input);
-    size_t memory_bytes = 0;
-    enum err e = value_read(L, &r, limits, &memory_bytes);
-    if (e == ERR_OK && reader_end(&r) != ERR_OK) {
-        lua_pop(L, 1);
+    enum err e = r->err;
+    if (e == ERR_OK && reader_left(r) > 0) {
         return err_format(errmsg, ERR_INVALID, "trailing bytes after the MessagePack value");
     }
     if (e == ERR_TRUNCATED) {
@@ -526,4 +514,104 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
                           "key that is not a number or string, or a value nested too deeply)");
     }
     return ERR_OK;
+}
+
+enum err value_decode(lua_State *L, struct bytes input, const struct value_limits *limits,
+                      struct errmsg *errmsg)
+{
+    struct reader r = reader_of(input);
+    size_t memory_bytes = 0;
+    if (value_read(L, &r, limits, &memory_bytes) == ERR_OK && reader_left(&r) > 0) {
+        lua_pop(L, 1);
+    }
+    return check_end(&r, errmsg);
+}
+
+/* ---- decoding in steps --------------------------------------------------------------------- */
+
+/* Pushes the next key of the map on top of the stack. Fails with EXISTS for a rejected duplicate. */
+static bool build_key(struct decoder *d, struct value_builder *b, struct value_level *map)
+{
+    struct value_key key = {0};
+    if (!value_key_read(d->r, &key)) {
+        return false;
+    }
+    if (key.kind != VALUE_KEY_STRING && ++map->numeric_keys == COLLISIONS_KEYS_MIN &&
+        !charge_collisions(d, (struct reader){.at = map->first, .end = d->r->end}, map->count)) {
+        return false;
+    }
+    value_key_push(d->L, &key);
+    if (b->rejects_duplicate_keys) {
+        lua_pushvalue(d->L, -1);
+        if (lua_rawget(d->L, -3) != LUA_TNIL) {
+            reader_fail(d->r, ERR_EXISTS);
+        }
+        lua_pop(d->L, 1);
+    }
+    return d->r->err == ERR_OK;
+}
+
+/* Pushes the next scalar, or opens the next table. Returns true if the value is complete. */
+static bool build_value(struct decoder *d, struct value_builder *b)
+{
+    enum wire_type type = reader_peek(d->r);
+    if ((type != WIRE_ARRAY && type != WIRE_MAP) || b->depth == READER_DEPTH_MAX) {
+        return read_value(d, 0);
+    }
+    bool is_map = type == WIRE_MAP;
+    uint32_t count = is_map ? read_map(d->r) : read_array(d->r);
+    luaL_checkstack(d->L, LUA_MINSTACK, NULL);
+    lua_createtable(d->L, is_map ? 0 : (int)count, is_map ? (int)count : 0);
+    if (!is_map) {
+        value_mark_array(d->L, -1);
+    }
+    b->levels[b->depth] = (struct value_level){.first = d->r->at, .count = count, .is_map = is_map};
+    b->depth += count > 0;
+    return count == 0;
+}
+
+/* Moves a complete value into its table, and likewise each table that this completes. */
+static void store_value(lua_State *L, struct value_builder *b)
+{
+    for (; b->depth > 0; b->depth--) {
+        struct value_level *table = &b->levels[b->depth - 1];
+        if (table->is_map) {
+            lua_rawset(L, -3);
+        } else {
+            lua_rawseti(L, -2, table->stored + 1);
+        }
+        if (++table->stored < table->count) {
+            return;
+        }
+    }
+}
+
+enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_bytes,
+                            bool *is_done, struct errmsg *errmsg)
+{
+    struct reader *r = &b->reader;
+    struct decoder d = make_decoder(L, r, NULL, 0);
+    d.collisions = b->collisions;
+    const size_t initial_bytes = reader_left(r);
+    do {
+        struct value_level *table = b->depth > 0 ? &b->levels[b->depth - 1] : NULL;
+        bool has_key = table != NULL && table->is_map;
+        if (has_key && !build_key(&d, b, table)) {
+            break;
+        }
+        if (has_key && table->numeric_keys == COLLISIONS_KEYS_MIN) {
+            table->numeric_keys++;
+            input_bytes = 0; /* Estimating the collisions has scanned the whole map. */
+        }
+        if (build_value(&d, b)) {
+            store_value(L, b);
+        }
+    } while (r->err == ERR_OK && b->depth > 0 && initial_bytes - reader_left(r) < input_bytes);
+    b->collisions = d.collisions;
+    *is_done = b->depth == 0;
+    if (r->err == ERR_EXISTS) {
+        return err_format(errmsg, ERR_INVALID, "duplicate key in an object with %u keys",
+                          b->levels[b->depth - 1].count);
+    }
+    return *is_done || r->err != ERR_OK ? check_end(r, errmsg) : ERR_OK;
 }

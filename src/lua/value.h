@@ -100,6 +100,10 @@ struct value_writer {
  * the Lua stack cannot grow. */
 enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
                       struct errmsg *errmsg);
+/* Like value_encode(), but accepts any value that fits in a Lua heap of memory_bytes without sharing
+ * its tables or strings. out must be empty. */
+enum err value_encode_large(lua_State *L, int index, size_t memory_bytes, struct buffer *out,
+                            struct errmsg *errmsg);
 /* Like value_encode(), but the caller must truncate out on failure. Also returns TIMEOUT if the
  * meter is exhausted. */
 enum err value_write(struct value_writer *w, int index);
@@ -114,8 +118,6 @@ struct value_limits {
     size_t packed_bytes_min;
     struct buffer *packing;
     struct meter *meter; /* charged for sorting, unpacking and colliding keys; may be NULL */
-    /* Limit on an estimate of the decoding time, in units of about 10 ns; 0: no limit. */
-    uint64_t work_units_max;
     /* An array or map under the key "value" is not decoded. It is replaced with a table whose only
      * element is its MessagePack encoding. */
     bool keeps_values_encoded;
@@ -133,6 +135,27 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
 enum err value_read(lua_State *L, struct reader *r, const struct value_limits *limits,
                     size_t *memory_bytes);
 
+/* Performs value_decode() in steps. Zero-initialize it and set reader. */
+struct value_builder {
+    struct reader reader;
+    bool rejects_duplicate_keys;
+
+    /* Private. */
+    struct value_level {
+        const uint8_t *first; /* Encoding of the first element or pair. */
+        uint32_t stored, count, numeric_keys;
+        bool is_map;
+    } levels[READER_DEPTH_MAX];
+    unsigned depth;
+    uint64_t collisions;
+};
+
+/* Decodes about input_bytes, and keeps the unfinished tables on top of the stack for the next step.
+ * The last step sets *is_done and leaves only the value, with mk.null for nil. Raises only memory
+ * errors. Errors: same as value_decode(). */
+enum err value_builder_step(lua_State *L, struct value_builder *b, size_t input_bytes,
+                            bool *is_done, struct errmsg *errmsg);
+
 /* Decodes the packed userdata on top of the stack into the empty table at index. Errors: TOO_LARGE.
  * [-0, +0, m] */
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
@@ -143,6 +166,8 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
 bool value_copy(struct reader *r, uint32_t depth_max, struct meter *meter, struct buffer *out,
                 uint32_t *depth);
 
+/* Makes finalize the __gc and __close method of the userdata on top of the stack. [-0, +0, m] */
+void value_set_finalizer(lua_State *L, const char *type, lua_CFunction finalize);
 /* Pushes an empty garbage-collected buffer, which does not leak on Lua errors. The caller may close
  * it early. [-0, +1, m] */
 struct buffer *value_buffer_push(lua_State *L);

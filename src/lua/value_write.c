@@ -325,25 +325,42 @@ enum err value_write(struct value_writer *w, int index)
     return reject(w, what);
 }
 
-enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
-                      struct errmsg *errmsg)
+static enum err encode_with(struct value_writer w, int index, struct errmsg *errmsg)
 {
     struct errmsg reason = {.text = ""};
-    size_t start = out->size;
-    struct value_writer w = {
-        .L = L,
-        .out = out,
-        .end_bytes_max = bytes_max > SIZE_MAX - start ? SIZE_MAX : start + bytes_max,
-        .errmsg = &reason,
-    };
-    if (!lua_checkstack(L, 8)) {
+    size_t start = w.out->size;
+    w.errmsg = &reason;
+    if (!lua_checkstack(w.L, 8)) {
         return err_format(errmsg, ERR_IO, "the Lua stack cannot grow");
     }
     enum err e = value_write(&w, index);
     if (e != ERR_OK) {
-        out->size = start;
+        w.out->size = start;
         return w.where[0] == 0 ? err_format(errmsg, e, "%s", reason.text)
                                : err_format(errmsg, e, "%s (at %s)", reason.text, w.where);
     }
     return ERR_OK;
+}
+
+enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
+                      struct errmsg *errmsg)
+{
+    size_t end = bytes_max > SIZE_MAX - out->size ? SIZE_MAX : out->size + bytes_max;
+    return encode_with((struct value_writer){.L = L, .out = out, .end_bytes_max = end}, index,
+                       errmsg);
+}
+
+enum err value_encode_large(lua_State *L, int index, size_t memory_bytes, struct buffer *out,
+                            struct errmsg *errmsg)
+{
+    /* Every kind of value occupies at least two bytes per unit. Without the meter, a few tables that
+     * refer to each other many times could take seconds to fill the output. */
+    struct meter meter = {.left = memory_bytes / 2};
+    const struct value_writer w = {.L = L,
+                                   .out = out,
+                                   .end_bytes_max = memory_bytes,
+                                   .meter = &meter,
+                                   .has_unlimited_maps = true};
+    enum err e = encode_with(w, index, errmsg);
+    return meter.exhausted ? err_format(errmsg, ERR_TOO_LARGE, "the value is too large") : e;
 }

@@ -284,15 +284,24 @@ function core.is_node_stopping(...) end
 ---@return any ...
 function core.join_children(...) end
 
--- json.converter(msgpack, indent, is_lenient, as_buffer) -> step, buffer. With as_buffer, the text
--- stays in the buffer (text_buffer.h) and is charged to the client of the task.
--- (src/script/api/json.c)
+-- json.converter(msgpack) -> step, buffer. Converts leniently. The text stays in the buffer
+-- (text_buffer.h) and is charged to the client of the task. (src/script/api/json.c)
 ---@return any ...
 function core.json.converter(...) end
 
 -- json.decode(text) -> value | nil, err. null decodes to mk.null. (src/script/api/json.c)
 ---@return any ...
 function core.json.decode(...) end
+
+-- json.decode_request(text) -> value | nil, err. Like json.decode, but limits the number of values, so
+-- that one client cannot stall or exhaust an app that serves others. (src/script/api/json.c)
+---@return any ...
+function core.json.decode_request(...) end
+
+-- json.encode(value, indent, is_lenient) -> text. Raises: unrepresentable value.
+-- (src/script/api/json.c)
+---@return any ...
+function core.json.encode(...) end
 
 -- lead_methods() -> method table of the handle (src/script/api/lead.c)
 ---@return any ...

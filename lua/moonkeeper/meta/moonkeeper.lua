@@ -1896,9 +1896,7 @@ mk.json = {}
 ---@param opts {indent: integer, [string]: mk.UnknownOption}?
 ---@return string
 function mk.json.encode(value, opts) end
--- Decodes JSON text. Fails with `too_large` if decoding would take more than about 20 ms, or 2% of
--- `limits.script_budget_ms` if that is more. By default, that allows about 7 MB of text, 200,000 numbers,
--- 80,000 strings or 30,000 object keys.
+-- Decodes JSON text with up to 24 levels of nesting.
 ---@param text string
 ---@return any value, mk.Error? err
 function mk.json.decode(text) end
@@ -1909,7 +1907,7 @@ mk.msgpack = {}
 ---@param value any
 ---@return string
 function mk.msgpack.encode(value) end
--- Decodes a MessagePack value. Its time limit is the same as that of `mk.json.decode`.
+-- Decodes a MessagePack value.
 ---@param bytes string
 ---@return any value, mk.Error? err
 function mk.msgpack.decode(bytes) end

@@ -1,7 +1,6 @@
 -- The HTTP interface of a queue; see scripts/tasks.md. Its requests have the caller's permissions.
 local core = require "moonkeeper.core"
 local http = require "moonkeeper.http"
-local json = require "moonkeeper.json"
 
 local WAIT_MS_MAX = 60000
 local OPTIONS = { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
@@ -11,9 +10,7 @@ local INTERNAL_FIELDS = { "queue", "policy", "slot", "user" }
 
 -- Unlike json.encode, this accepts binary output and any result, in the format of `tasks show`.
 local function respond(status, value)
-  local step = core.json.converter(core.msgpack.encode(value), 0, true)
-  local text
-  repeat text = step() until text
+  local text = core.json.encode(value, 0, true)
   return { status = status, headers = { ["content-type"] = "application/json" }, body = text .. "\n" }
 end
 
@@ -43,7 +40,7 @@ local function fetch(queue, id, wait_ms)
 end
 
 local function submit(queue, request, wait_ms)
-  local task, err = json.decode(request.body)
+  local task, err = core.json.decode_request(request.body)
   if type(task) ~= "table" then
     return reject("the body must be a JSON object%s", err and ": " .. err or "")
   end

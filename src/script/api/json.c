@@ -11,10 +11,7 @@
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
-/* MessagePack bytes per step. A step takes about 3 ms in the worst case, which is 32-bit floats. */
-enum { STEP_BYTES = 8 << 10 };
-
-/* The closure step() -> the text after the last step, otherwise nothing; or nil, err if the
+/* The closure step() -> the buffer after the last step, otherwise nothing; or nil, err if the
  * client's budget is exhausted. Raises: unrepresentable value. */
 static int converter_step(lua_State *L)
 {
@@ -22,7 +19,7 @@ static int converter_step(lua_State *L)
     struct text_buffer *buffer = lua_touserdata(L, lua_upvalueindex(3));
     struct errmsg errmsg = {.text = ""};
     bool is_done;
-    if (json_writer_step(writer, STEP_BYTES, &buffer->text, &is_done, &errmsg) != ERR_OK) {
+    if (json_writer_step(writer, API_STEP_BYTES, &buffer->text, &is_done, &errmsg) != ERR_OK) {
         text_buffer_clear(buffer);
         return luaL_error(L, "%s", errmsg.text);
     }
@@ -32,61 +29,150 @@ static int converter_step(lua_State *L)
     if (!is_done) {
         return 0;
     }
-    if (lua_toboolean(L, lua_upvalueindex(4))) {
-        lua_pushvalue(L, lua_upvalueindex(3));
-        return 1;
-    }
-    lua_pushlstring(L, (const char *)buffer->text.data, buffer->text.size);
-    text_buffer_clear(buffer);
+    lua_pushvalue(L, lua_upvalueindex(3));
     return 1;
 }
 
-/* json.converter(msgpack, indent, is_lenient, as_buffer) -> step, buffer. With as_buffer, the text
- * stays in the buffer (text_buffer.h) and is charged to the client of the task. Stack: [-4, +2]. */
+/* json.converter(msgpack) -> step, buffer. Converts leniently. The text stays in the buffer
+ * (text_buffer.h) and is charged to the client of the task. Stack: [-1, +2]. */
 static int json_converter(lua_State *L)
 {
     size_t size;
     const char *value = luaL_checklstring(L, 1, &size);
-    const struct json_style style = {.indent = (unsigned)luaL_checkinteger(L, 2),
-                                     .lenient = lua_toboolean(L, 3)};
-    bool as_buffer = lua_toboolean(L, 4);
     lua_settop(L, 1); /* The closure keeps the input alive. */
     struct json_writer *writer = lua_newuserdatauv(L, sizeof *writer, 0);
-    *writer = (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style = style};
+    *writer =
+        (struct json_writer){.reader = reader_of(bytes_of(value, size)), .style.lenient = true};
     const struct task *task = thread_app(L)->host->current;
-    text_buffer_push(L, as_buffer && task != NULL ? task->account : NULL);
-    lua_pushboolean(L, as_buffer);
-    lua_pushcclosure(L, converter_step, 4);
+    text_buffer_push(L, task != NULL ? task->account : NULL);
+    lua_pushcclosure(L, converter_step, 3);
     lua_getupvalue(L, -1, 3);
     return 2;
+}
+
+/* A conversion in either direction. Both pass through MessagePack, outside the Lua heap. */
+struct conversion {
+    struct preempt_steps steps;
+    struct buffer packed, text;
+    struct json_parser parser;
+    union {
+        struct value_builder builder;
+        struct json_writer writer;
+    };
+};
+
+static int close_conversion(lua_State *L)
+{
+    struct conversion *c = lua_touserdata(L, 1);
+    buffer_close(&c->packed);
+    buffer_close(&c->text);
+    json_parser_close(&c->parser);
+    return 0;
+}
+
+/* The conversion is closed when the calling function ends in any way. Stack: [-0, +1]. */
+static struct conversion *push_conversion(lua_State *L)
+{
+    struct conversion *c = lua_newuserdatauv(L, sizeof *c, 0);
+    *c = (struct conversion){0};
+    value_set_finalizer(L, "moonkeeper.conversion", close_conversion);
+    lua_toclose(L, -1);
+    return c;
+}
+
+static int write_step(lua_State *L, struct preempt_steps *steps)
+{
+    struct conversion *c = (struct conversion *)steps;
+    struct errmsg errmsg;
+    bool is_done;
+    if (json_writer_step(&c->writer, API_STEP_BYTES, &c->text, &is_done, &errmsg) != ERR_OK) {
+        return report_usage_error(L, errmsg.text);
+    }
+    if (c->text.size > thread_app(L)->memory.limit_bytes) {
+        return report_usage_error(L, "the value is too large");
+    }
+    if (!is_done) {
+        return PREEMPT_AGAIN;
+    }
+    lua_pushlstring(L, (const char *)c->text.data, c->text.size);
+    return 1;
+}
+
+/* json.encode(value, indent, is_lenient) -> text. Stack: [-3, +1]. Raises: unrepresentable value. */
+static int json_encode(lua_State *L)
+{
+    const struct json_style style = {.indent = (unsigned)luaL_checkinteger(L, 2),
+                                     .lenient = lua_toboolean(L, 3)};
+    struct conversion *c = push_conversion(L);
+    struct errmsg errmsg;
+    if (value_encode_large(L, 1, thread_app(L)->memory.limit_bytes, &c->packed, &errmsg) !=
+        ERR_OK) {
+        return report_usage_error(L, errmsg.text);
+    }
+    c->writer = (struct json_writer){.reader = reader_of(buffer_bytes(&c->packed)), .style = style};
+    c->steps.step = write_step;
+    return preempt_run_steps(L, &c->steps);
+}
+
+static int build_step(lua_State *L, struct preempt_steps *steps)
+{
+    return api_build_value(L, &((struct conversion *)steps)->builder);
+}
+
+static int parse_step(lua_State *L, struct preempt_steps *steps)
+{
+    struct conversion *c = (struct conversion *)steps;
+    struct errmsg errmsg;
+    bool is_done;
+    enum err e = json_parser_step(&c->parser, API_STEP_BYTES, &is_done, &errmsg);
+    if (e != ERR_OK) {
+        return report_fail(L, e, errmsg.text);
+    }
+    if (!is_done) {
+        return PREEMPT_AGAIN;
+    }
+    c->builder = (struct value_builder){.reader = reader_of(buffer_bytes(&c->packed)),
+                                        .rejects_duplicate_keys = true};
+    steps->step = build_step;
+    return build_step(L, steps);
+}
+
+static int decode_up_to(lua_State *L, size_t values_max)
+{
+    /* The parser reports the position of a duplicate key, but must sort the keys in one step. The
+     * builder finds the duplicates in larger objects. */
+    enum { SORTED_KEYS_MAX = 4096 };
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    struct conversion *c = push_conversion(L);
+    json_parser_init(&c->parser, bytes_of(text, size), &c->packed);
+    c->parser.values_max = values_max;
+    c->parser.checked_keys_max = SORTED_KEYS_MAX;
+    c->steps.step = parse_step;
+    return preempt_run_steps(L, &c->steps);
 }
 
 /* json.decode(text) -> value | nil, err. null decodes to mk.null. Stack: [-1, +1 or +2]. */
 static int json_decode(lua_State *L)
 {
-    size_t size;
-    const char *text = luaL_checklstring(L, 1, &size);
-    struct errmsg errmsg = {.text = ""};
-    struct buffer *value = value_buffer_push(L);
-    struct meter meter = {.left = preempt_call_units(L)};
-    enum err e = json_to_msgpack_metered(bytes_of(text, size), &meter, value, &errmsg);
-    if (e == ERR_OK) {
-        e = value_decode(L, buffer_bytes(value), NULL, &errmsg);
-    }
-    buffer_close(value);
-    if (e != ERR_OK) {
-        return report_fail(L, e, errmsg.text);
-    }
-    if (lua_isnil(L, -1)) {
-        value_push_null(L);
-    }
-    return 1;
+    return decode_up_to(L, INT32_MAX);
+}
+
+/* json.decode_request(text) -> value | nil, err. Like json.decode, but limits the number of values,
+ * so that one client cannot stall or exhaust an app that serves others. Stack: [-1, +1 or +2]. */
+static int json_decode_request(lua_State *L)
+{
+    enum { REQUEST_VALUES_MAX = 1 << 16 };
+    return decode_up_to(L, REQUEST_VALUES_MAX);
 }
 
 int api_json_open(lua_State *L)
 {
-    static const luaL_Reg functions[] = {
-        {"converter", json_converter}, {"decode", json_decode}, {NULL, NULL}};
+    static const luaL_Reg functions[] = {{"converter", json_converter},
+                                         {"encode", json_encode},
+                                         {"decode", json_decode},
+                                         {"decode_request", json_decode_request},
+                                         {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

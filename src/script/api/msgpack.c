@@ -5,6 +5,7 @@
 #include "script/api/api.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
+#include "script/thread.h"
 
 /* msgpack.encode(value) -> bytes. Stack: [-1, +1]. Raises: unserializable value. */
 static int msgpack_encode(lua_State *L)
@@ -12,11 +13,11 @@ static int msgpack_encode(lua_State *L)
     luaL_checkany(L, 1);
     struct errmsg errmsg = {.text = ""};
     struct buffer *value = value_buffer_push(L);
-    if (value_encode(L, 1, VALUE_BYTES_MAX, value, &errmsg) != ERR_OK) {
+    lua_toclose(L, -1); /* The collector does not see the size of the buffer. */
+    if (value_encode_large(L, 1, thread_app(L)->memory.limit_bytes, value, &errmsg) != ERR_OK) {
         return luaL_error(L, "%s", errmsg.text);
     }
     lua_pushlstring(L, (const char *)value->data, value->size);
-    buffer_close(value);
     return 1;
 }
 
@@ -35,10 +36,36 @@ static int decode_with(lua_State *L, const struct value_limits *limits)
     return 1;
 }
 
+struct decoding {
+    struct preempt_steps steps;
+    struct value_builder builder;
+};
+
+int api_build_value(lua_State *L, struct value_builder *builder)
+{
+    struct errmsg errmsg;
+    bool is_done;
+    enum err e = value_builder_step(L, builder, API_STEP_BYTES, &is_done, &errmsg);
+    if (e != ERR_OK) {
+        return report_fail(L, e, errmsg.text);
+    }
+    return is_done ? 1 : PREEMPT_AGAIN;
+}
+
+static int decode_step(lua_State *L, struct preempt_steps *steps)
+{
+    return api_build_value(L, &((struct decoding *)steps)->builder);
+}
+
 /* msgpack.decode(bytes) -> value | nil, err. nil decodes to mk.null. Stack: [-1, +1 or +2]. */
 static int msgpack_decode(lua_State *L)
 {
-    return decode_with(L, &(struct value_limits){.work_units_max = preempt_call_units(L)});
+    size_t size;
+    const char *text = luaL_checklstring(L, 1, &size);
+    struct decoding *d = lua_newuserdatauv(L, sizeof *d, 0);
+    *d = (struct decoding){.steps.step = decode_step,
+                           .builder.reader = reader_of(bytes_of(text, size))};
+    return preempt_run_steps(L, &d->steps);
 }
 
 int api_decode_records(lua_State *L)

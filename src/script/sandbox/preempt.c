@@ -12,6 +12,7 @@ enum {
     INSTRUCTIONS_PER_CHECK = 1000,
     INSTRUCTIONS_PER_SWITCH = 100,
     INSTRUCTIONS_PER_ERROR = 10000,
+    INSTRUCTIONS_PER_STEP = 10000,
 };
 
 /* The CPU time at the start of the slice has not been sampled yet. */
@@ -92,7 +93,8 @@ uint64_t preempt_budget_us(const struct task *task)
 
 static bool must_kill(const struct task *task, uint64_t used_us)
 {
-    bool over = used_us >= preempt_budget_us(task) / (task->closing ? 5 : 1);
+    uint64_t exempt_us = task->is_console ? 0 : task->exempt_us;
+    bool over = used_us >= preempt_budget_us(task) / (task->closing ? 5 : 1) + exempt_us;
     return (over && task->app->kind != SCRIPT_APP_MANAGER) ||
            (task->kill_requested && !task->closing);
 }
@@ -257,11 +259,42 @@ void preempt_check_budget(lua_State *L, uint64_t instructions)
     }
 }
 
+static int continue_steps(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    struct preempt_steps *steps = (struct preempt_steps *)ctx;
+    struct script_host *host = thread_app(L)->host;
+    struct task *task = host->current;
+    int results;
+    while ((results = steps->step(L, steps)) == PREEMPT_AGAIN) {
+        if (!task_can_wait(L)) {
+            preempt_check_budget(L, INSTRUCTIONS_PER_STEP);
+            continue;
+        }
+        host->slice_instructions += INSTRUCTIONS_PER_STEP;
+        uint64_t used_us = preempt_used_us(task);
+        steps->start_us = min_u64(steps->start_us, used_us);
+        task->exempt_us = max_u64(task->exempt_us, used_us - steps->start_us);
+        bool is_killed = must_kill(task, used_us);
+        if (is_killed || used_us - task->burst_us >= host->options.limits.slice_us) {
+            host->yield = is_killed ? YIELD_KILL : YIELD_PREEMPT;
+            return lua_yieldk(L, 0, ctx, continue_steps);
+        }
+    }
+    return results;
+}
+
+int preempt_run_steps(lua_State *L, struct preempt_steps *steps)
+{
+    steps->start_us = NOT_READ; /* Most calls take one step, which costs less than the CPU clock. */
+    return continue_steps(L, LUA_OK, (lua_KContext)steps);
+}
+
 uint64_t preempt_call_units(lua_State *L)
 {
     enum { UNITS_PER_US = 100, CALL_US_MIN = 20000, BUDGET_SHARE = 50, MANAGER_CALL_US = 1000000 };
     const struct app *app = thread_app(L);
-    /* The manager has no budget, and must be able to decode any app that the cluster accepted. */
+    /* The manager has no budget, and must be able to load any app that the cluster accepted. */
     uint64_t call_us =
         app->kind == SCRIPT_APP_MANAGER
             ? MANAGER_CALL_US

@@ -36,6 +36,19 @@ uint64_t preempt_budget_us(const struct task *task);
  * long-running C functions. `instructions` is the cost charged in simulation. Stack: [-0, +0]. */
 void preempt_check_budget(lua_State *L, uint64_t instructions);
 
+/* A C function whose work is divided into steps of up to a few milliseconds. */
+struct preempt_steps {
+    /* Returns the number of results, or PREEMPT_AGAIN. The stack is preserved between steps. */
+    int (*step)(lua_State *L, struct preempt_steps *steps);
+    uint64_t start_us; /* Private. */
+};
+enum { PREEMPT_AGAIN = -1 };
+
+/* Runs the steps, and preempts the task between them if it can yield. The longest such call in a
+ * burst does not count toward the CPU budget, so one call always finishes but a loop is killed.
+ * steps must be in a userdata on the stack. Use only as `return preempt_run_steps(...)`. */
+int preempt_run_steps(lua_State *L, struct preempt_steps *steps);
+
 /* Returns the amount of work that one call of a C function may do, in units of about 10 ns. It is
  * 20 ms, or 2% of the CPU budget if that is more. A function that counts its work instead of
  * measuring it accepts the same input on every host. Stack: [-0, +0]. */

@@ -92,7 +92,7 @@ void run_queue_end_burst(struct task *task)
                      now_us + min_u64(s->busy_us / REST_DIVISOR, REST_US_MAX));
         s->busy_us = 0;
     }
-    task->burst_us = 0;
+    task->burst_us = task->exempt_us = 0;
     task->is_slow = false;
     if (s->preempted == task) {
         s->preempted = NULL;

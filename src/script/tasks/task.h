@@ -136,9 +136,10 @@ struct task {
     uint64_t grace_us;      /* grace period of its lease, hook or job, or 0; inherited */
 
     /* CPU accounting; see preempt.h. */
-    uint64_t burst_us; /* CPU time of completed slices since the last yield */
-    bool is_slow;      /* the burst has exceeded limits.warning_us */
-    uint32_t blocked;  /* number of enclosing non-yieldable frames */
+    uint64_t burst_us;  /* CPU time of completed slices since the last yield */
+    uint64_t exempt_us; /* part of the burst that does not count toward the budget */
+    bool is_slow;       /* the burst has exceeded limits.warning_us */
+    uint32_t blocked;   /* number of enclosing non-yieldable frames */
     bool closing;
     lua_State **nest; /* active nested coroutines, outermost first */
     uint32_t nest_count;

@@ -338,26 +338,52 @@ static void format_limits_only_the_arguments_that_it_quotes(void **state)
     fixture_close(&f);
 }
 
-static void decoders_reject_expensive_input(void **state)
+/* Each conversion takes several time slices, and more than the CPU budget. */
+static void long_conversions_let_only_other_apps_run(void **state)
 {
     (void)state;
-    struct fixture f;
-    fixture_open(&f);
-    load(&f, "local mk = require 'moonkeeper'\n"
-             "local function code(decode, text) local _, err = decode(text) "
-             "return err and err.code or 'ok' end\n"
-             "local codes = {}\n"
-             "for _, n in ipairs { 1000, 800000 } do\n"
-             "  for _, item in ipairs { '0', '0.5', '\"a\"' } do\n"
-             "    codes[#codes + 1] = code(mk.json.decode, '[' .. item:rep(n, ',') .. ']')\n"
-             "  end\n"
-             "  local tables = ('>BI4'):pack(0xdd, n // 4) .. ('\\x90'):rep(n // 4)\n"
-             "  codes[#codes + 1] = code(mk.msgpack.decode, tables)\n"
-             "end\n"
-             "codes[#codes + 1] = code(mk.json.decode, '\"' .. ('x'):rep(4 << 20) .. '\"')\n"
-             "mk.log.info(table.concat(codes, ' '))\n");
-    assert_logged(&f, "ok ok ok ok too_large too_large too_large too_large ok");
-    fixture_close(&f);
+    static const char *const calls[] = {"mk.json.decode(json)", "mk.msgpack.decode(packed)",
+                                        "mk.json.encode(json)"};
+    for (size_t i = 0; i < sizeof calls / sizeof *calls; i++) {
+        struct fixture f;
+        fixture_init(&f);
+        struct script_options options = fixture_options(&f);
+        options.limits.budget_us = 10000;
+        f.host = script_host_new(&options);
+        load_named(&f, "other",
+                   "require 'moonkeeper'.on('my.start', function()\n"
+                   "  require 'moonkeeper'.emit('my.seen', { at = os.clock() }) end)");
+        struct buffer source = {0};
+        buffer_add_format(&source,
+                          "local mk = require 'moonkeeper'\n"
+                          "local json = '[' .. ('100000'):rep(500000, ',') .. ']'\n"
+                          "local packed = ('>BI4'):pack(0xdd, 500000) .. ('\\xa3abc'):rep(500000)\n"
+                          "local ended\n"
+                          "mk.on('my.seen', function(ev) print('other ran: ' .. "
+                          "tostring(ev.payload.at < ended)) end)\n"
+                          "mk.task.checkpoint() mk.emit 'my.start'\n"
+                          "assert(%s) ended = os.clock()\n"
+                          "mk.task.checkpoint()\n"
+                          "while true do %s end\n",
+                          calls[i], calls[i]);
+        load_named(&f, "app", buffer_text(&source));
+        run_for(&f, 400);
+        assert_logged(&f, "other ran: true");
+        assert_logged(&f, "exceeded the CPU time limit of 10 ms");
+        buffer_close(&source);
+        fixture_close(&f);
+    }
+}
+
+static void conversions_are_bounded_by_memory(void **state)
+{
+    (void)state;
+    expect_killed("mk.json.decode('[' .. ('[]'):rep(200000, ',') .. ']')", "not enough memory");
+    expect_killed("mk.json.encode(('\\0'):rep(2 << 20))", "the value is too large");
+    expect_killed("local t = 0 for _ = 1, 20 do t = { t, t } end mk.msgpack.encode(t)",
+                  "the value is too large");
+    expect_killed("assert(require 'moonkeeper.core'.json.decode_request('[' .. ('0,'):rep(70000)))",
+                  "more than 65536 values");
 }
 
 static void repeated_errors_are_rate_limited_in_the_log(void **state)
@@ -398,7 +424,8 @@ int main(void)
         cmocka_unit_test(pattern_semantics_are_independent_of_length),
         cmocka_unit_test(pattern_limit_does_not_grow_with_the_subject),
         cmocka_unit_test(format_limits_only_the_arguments_that_it_quotes),
-        cmocka_unit_test(decoders_reject_expensive_input),
+        cmocka_unit_test(long_conversions_let_only_other_apps_run),
+        cmocka_unit_test(conversions_are_bounded_by_memory),
         cmocka_unit_test(repeated_errors_are_rate_limited_in_the_log),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -384,7 +384,7 @@ static void converted_text_is_charged_to_the_client(void **state)
     load(&f, "local mk, core = require 'moonkeeper', require 'moonkeeper.core'\n"
              "local function convert(size)\n"
              "  local value = mk.msgpack.encode(('\\1'):rep(size))\n"
-             "  local step, text, err = core.json.converter(value, 0, true, true)\n"
+             "  local step, text, err = core.json.converter(value)\n"
              "  repeat text, err = step() until text or err\n"
              "  return text or err.code\n"
              "end\n"
