@@ -58,7 +58,10 @@ end
 function Lease:wait_end(ms) return self.ended:wait(ms) end
 
 -- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
-function Lease:wait_renewal(ms) return self:valid() and self.renewal:wait(ms) and self:valid() end
+function Lease:wait_renewal(ms)
+  core.check()
+  return self:valid() and self.renewal:wait(ms) and self:valid()
+end
 
 -- ---- processes -----------------------------------------------------------------------------------
 

@@ -216,10 +216,12 @@ end
 local Tcp, Udp = { __name = "tcp socket" }, { __name = "udp socket" }
 Tcp.__index, Udp.__index = Tcp, Udp
 
--- Returns the socket's connection, or nil and an error.
+-- Returns the socket's connection, or nil and an error. A cancellation can close the socket, and must not
+-- look like a failure that is worth a retry.
 local function get_connection(socket)
   local connection = socket.connection
   if connection and connection.id then return connection end
+  core.check()
   return nil, closed_error ""
 end
 

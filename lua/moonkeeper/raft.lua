@@ -54,6 +54,7 @@ local waits_count = 0
 -- Waits for a leader and returns its ID, or nil and a timeout error.
 function raft.wait_leader(ms)
   check_ms(ms)
+  core.check()
   local leader = core.status().leader_id
   if leader then return leader end
   local elected = task.event()

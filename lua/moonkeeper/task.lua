@@ -14,6 +14,14 @@ function task.sleep_until(wall_ms)
   core.sleep(math.max(0, wall_ms - core.wall_ms()))
 end
 
+local function raise_if_canceled(ok, ...)
+  if not ok then core.check() end
+  return ok, ...
+end
+
+-- Like pcall, but propagates the cancellation of the current task.
+function task.try(fn, ...) return raise_if_canceled(pcall(fn, ...)) end
+
 -- Returns the results of a joined task, or propagates its error.
 local function unwrap_results(child, ...)
   if core.failed(child) then error((select(2, ...)), 0) end
@@ -166,6 +174,7 @@ end
 -- a change is not missed even if the condition yields.
 function Event:wait_until(condition, ms)
   local until_ms = core.until_ms(ms)
+  core.check()
   repeat
     self:clear()
     if condition() then return true end

@@ -538,6 +538,7 @@ end
 
 -- Waits until next() has work to do. Does not decode any events.
 function Watch:wait()
+  core.check()
   if self.must_retry then task.sleep(RETRY_MS) end
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end

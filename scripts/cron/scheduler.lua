@@ -134,9 +134,8 @@ end
 function Job:run()
   while true do
     self.wake:clear()
-    local ok, wait_ms, obstacle = pcall(self.step, self)
+    local ok, wait_ms, obstacle = mk.task.try(self.step, self)
     if not ok then
-      mk.task.checkpoint() -- Raises an error if this task was canceled.
       local is_conflict = type(wait_ms) ~= "string" and wait_ms.code == "conflict"
       wait_ms, obstacle = RETRY_MS, tostring(wait_ms)
       if not is_conflict then

@@ -10,8 +10,8 @@ local function describe_change(change)
   local fields = { id = change.id, type = change.type, key = change.key, value = change.value,
     version = change.version, error = change.err and tostring(change.err) }
   if not utf8.len(change.key) then fields.key, fields.key_base64 = nil, mk.base64.encode(change.key) end
-  if not pcall(receiver.encode, { { fields } }) then -- same nesting depth as in the request body
-    mk.task.checkpoint() -- Raises an error if this task was canceled.
+  if not mk.task.try(receiver.encode, { { fields } }) then -- same nesting depth as in the request body
+    mk.task.checkpoint()
     local is_encoded, result = pcall(mk.msgpack.encode, change.value)
     fields.value = nil
     if is_encoded then

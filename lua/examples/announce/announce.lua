@@ -48,9 +48,8 @@ end
 mk.while_leader("announce", function(lead)
   mk.task.defer(function() mk.health.clear "dns" end)
   for attempt = 1, math.huge do
-    local ok, err = pcall(announce, lead.token)
+    local ok, err = mk.task.try(announce, lead.token)
     if ok then return mk.log.info("announced the leader", { name = config.name }) end
-    lead:check() -- The error may have been the end of the leadership.
     mk.health.report("dns", { cause = ("cannot update %s: %s"):format(config.name, err),
       remedy = "check the DNS server and the settings of the app" })
     mk.task.sleep(math.min(100 * 2 ^ attempt, 10000))

@@ -68,9 +68,9 @@ local function advance(job, progress, version)
   progress.attempt, progress.error = progress.attempt + 1, "still running, or interrupted"
   version = save(job, version, progress)
   if not version then return end
-  local ok, result = pcall(attempt, step, { id = job.id, results = progress.results, token = job.held.token })
+  local ok, result = mk.task.try(attempt, step,
+    { id = job.id, results = progress.results, token = job.held.token })
   if not ok then
-    mk.task.checkpoint() -- Raises the error again if it was a cancellation.
     mk.log.warn("step failed", { job = job.key, step = step.name, err = tostring(result) })
     local delay_ms = math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
     local message = tostring(result)

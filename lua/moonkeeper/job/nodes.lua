@@ -141,8 +141,7 @@ local reporters = {}
 local function collect_reasons()
   local reasons = {}
   for _, fn in ipairs(reporters) do
-    local ok, list = pcall(fn)
-    core.check()
+    local ok, list = task.try(fn)
     if not ok then list = { "its drain function failed: " .. core.public_error("on_drain", list) } end
     for _, reason in ipairs(list or {}) do reasons[#reasons + 1] = tostring(reason) end
   end

@@ -136,6 +136,7 @@ function holder.run(lease, fn, ...)
     or lease:remaining_ms() <= budget.grace_ms(lease, 0) and lost_error(lease)
   if err then
     lease:__close()
+    core.check()
     return nil, err
   end
   core.call_atomic(start, lease, fn, ...)

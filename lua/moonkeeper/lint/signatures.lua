@@ -37,6 +37,7 @@ return {
   ["mk.task.sleep_until"] = {},
   ["mk.task.checkpoint"] = {},
   ["mk.task.defer"] = {},
+  ["mk.task.try"] = {},
   ["mk.task.scope"] = {},
   ["mk.task.with_timeout"] = {},
   ["mk.task.map"] = {},

@@ -138,7 +138,8 @@ function Lead:is_lost() end
 -- Returns the time until the work is terminated if the lease is not renewed.
 ---@return integer ms
 function Lead:remaining_ms() end
--- Raises an error if this leadership is no longer valid.
+-- Raises an error if this leadership is no longer valid: `canceled` in a canceled task, and otherwise
+-- `not_leader`.
 function Lead:check() end
 -- Starts a task that is canceled when the leadership ends.
 ---@param fn async fun(...)
@@ -258,6 +259,10 @@ function mk.task.checkpoint() end
 -- Registers fn to run when the current task finishes. Deferred functions run in reverse order.
 ---@param fn async fun()
 function mk.task.defer(fn) end
+-- Calls fn like `pcall`, but propagates the cancellation of the current task.
+---@param fn function
+---@return boolean ok, any ...
+function mk.task.try(fn, ...) end
 -- Runs fn, waits for all tasks that it spawned, and returns its results. The first error cancels
 -- the remaining tasks and is propagated.
 ---@async

@@ -89,7 +89,7 @@ struct lead;
 struct task;
 /* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
 void api_lead_push(lua_State *L, const struct lead *lead);
-/* Raises not_leader if the task is a leader task and leadership has been lost. Called before
+/* Raises an error if the task is a leader task and leadership has been lost. Called before
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);
 

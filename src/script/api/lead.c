@@ -41,6 +41,9 @@ void api_lead_push(lua_State *L, const struct lead *lead)
 static void raise_if_not_leader(lua_State *L, const char *reason)
 {
     if (reason != NULL) {
+        /* The lease can expire while the task computes, before the scheduler has canceled it. */
+        lead_check_lease(thread_app(L)->host);
+        task_check_canceled(L);
         report_raise(L, ERR_NOT_LEADER, reason);
     }
 }

@@ -57,6 +57,7 @@ static int transfer_results(lua_State *L, lua_State *co, int status, int results
         }
         return lua_error(L);
     }
+    task_check_catch(L);
     lua_pushboolean(L, 0);
     lua_insert(L, -2);
     return 2;

@@ -26,6 +26,7 @@ static int finish_pcall(lua_State *L, int status, lua_KContext below)
     if (task != NULL) {
         preempt_charge_error(task);
     }
+    task_check_catch(L);
     lua_pushboolean(L, 0);
     lua_insert(L, -2);
     return 2;

@@ -264,8 +264,7 @@ static bool propagate(lua_State *L, struct task *task, int index)
 static int propagate_protected(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
-    bool is_cancellation = task->canceled != ERR_OK && report_code(L, 2) == task->canceled;
-    task->error_is_propagated = !is_cancellation && propagate(L, task, 2);
+    task->error_is_propagated = !task_is_cancellation(L, task, 2) && propagate(L, task, 2);
     return 0;
 }
 

@@ -62,7 +62,7 @@ static int on_error(lua_State *L)
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
         failure_before_unwind(L, task, 1);
-    } else if (report_code(L, 1) != task->canceled) {
+    } else if (!task_is_cancellation(L, task, 1)) {
         /* A deferred function failed. The task keeps its first error, so report this error now
          * unless it only repeats the cancellation. */
         const char *traceback = lua_tostring(L, -1);
@@ -400,9 +400,51 @@ void task_check_canceled(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
     if (task != NULL && task->canceled != ERR_OK && !task->shielded) {
-        task->is_unwinding = true;
-        report_raise(L, task->canceled, task->cancel_reason);
+        task->is_unwinding = task->awaits_catch = true;
+        report_raise(L, ERR_CANCELED, task->cancel_reason);
     }
+}
+
+/* Identifies a call by its line and the lines of its callers. */
+static uint32_t hash_call_stack(lua_State *L)
+{
+    enum { LEVELS_MAX = 32, FNV_PRIME = 16777619 };
+    uint32_t hash = 0;
+    lua_Debug at;
+    for (int level = 1; level <= LEVELS_MAX && lua_getstack(L, level, &at); level++) {
+        lua_getinfo(L, "l", &at);
+        hash = (hash ^ (uint32_t)at.currentline) * FNV_PRIME;
+    }
+    return hash;
+}
+
+void task_check_catch(lua_State *L)
+{
+    /* The error itself proves nothing, because a message handler can replace it. */
+    struct task *task = thread_app(L)->host->current;
+    if (task == NULL || !task->awaits_catch) {
+        return;
+    }
+    uint32_t hash = hash_call_stack(L);
+    bool may_catch = task->catches_count < TASK_CATCHES_MAX;
+    for (unsigned i = 0; i < task->catches_count; i++) {
+        may_catch &= task->catches[i] != hash;
+    }
+    if (may_catch) {
+        task->catches[task->catches_count++] = hash;
+        task->awaits_catch = false;
+    } else {
+        task_check_canceled(L);
+    }
+}
+
+bool task_is_cancellation(lua_State *L, const struct task *task, int index)
+{
+    if (task->canceled == ERR_OK) {
+        return false;
+    }
+    enum err code = report_code(L, index);
+    return code == ERR_CANCELED || code == task->canceled;
 }
 
 bool task_can_wait(lua_State *L)
@@ -538,16 +580,16 @@ static void set_tree_kill_deadline(struct task *task, uint64_t end_us)
     }
 }
 
-void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us)
+void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t end_us)
 {
-    ASSERT(code != ERR_OK);
+    ASSERT(cause != ERR_OK);
     if (task->state == TASK_ENDED) {
         return;
     }
     failure_on_cancel(task);
     task_set_kill_deadline(task, end_us, overdue_reason);
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
-        task->canceled = code;
+        task->canceled = cause;
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);
         heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
@@ -560,7 +602,7 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
         if (is_deferred_block(child)) {
             set_tree_kill_deadline(child, end_us);
         } else {
-            task_cancel(child, code, reason, end_us);
+            task_cancel(child, cause, reason, end_us);
         }
     }
 }

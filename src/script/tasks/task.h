@@ -46,7 +46,7 @@ enum {
     TASK_UV_COUNT = 6
 };
 
-enum { TASK_WHERE_MAX = 128 };
+enum { TASK_WHERE_MAX = 128, TASK_CATCHES_MAX = 16 };
 
 /* A line of a script. */
 struct task_location {
@@ -120,9 +120,12 @@ struct task {
     TAILQ_ENTRY(task) join_link;
 
     /* Cancellation. */
-    enum err canceled; /* ERR_OK if not canceled */
+    enum err canceled; /* the cause, or ERR_OK if not canceled */
     char cancel_reason[TASK_WHERE_MAX];
-    bool is_unwinding;   /* the cancellation has been raised in the task */
+    bool is_unwinding; /* the cancellation has been raised in the task */
+    bool awaits_catch; /* it has been raised since it was last caught */
+    uint8_t catches_count;
+    uint32_t catches[TASK_CATCHES_MAX]; /* hashes of the call stacks that have caught it */
     bool shielded;       /* running deferred functions, which may block despite cancellation */
     bool kill_requested; /* close the task instead of resuming it */
     bool raising;        /* killed while unable to yield; every instruction raises an error */
@@ -219,11 +222,16 @@ void task_join_wait(struct task *self, struct task *other, bool handles_error);
 void task_enqueue_waiter(struct task *self, struct task_list *list);
 /* Raises an error if the current task was canceled. Stack: [-0, +0]. */
 void task_check_canceled(lua_State *L);
+/* Must be called before a protected call returns an error to a script. Raises the cancellation
+ * again if the same call has caught it before, because a loop would spin. Stack: [-0, +0]. */
+void task_check_catch(lua_State *L);
+/* Returns true if the error at index only repeats the task's cancellation or its cause. */
+bool task_is_cancellation(lua_State *L, const struct task *task, int index);
 
-/* Cancels a task and its descendants. Their current and future waits raise an error with the given
- * code. Tasks still running at end_us are killed. Repeated calls keep the first code and reason and
- * the earliest deadline. Deferred functions and their blocks are subject only to the deadline. */
-void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
+/* Cancels a task and its descendants. Their current and future waits raise CANCELED, whatever the
+ * cause. Tasks still running at end_us are killed. Repeated calls keep the first cause and reason
+ * and the earliest deadline. Deferred functions and their blocks are subject only to the deadline. */
+void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t end_us);
 /* Minimum time in which a canceled task may unwind. */
 enum { TASK_UNWIND_US = 5000000 };
 /* Returns the kill deadline for a task that is canceled now. It follows the grace periods of the

@@ -28,10 +28,10 @@ static int store_error(lua_State *L, struct task *task)
     if (task->outcome == TASK_WAS_KILLED) {
         report_push(L, ERR_CANCELED, task->kill_reason);
     } else if (task->outcome == TASK_WAS_CANCELED) {
-        report_push(L, task->canceled, task->cancel_reason);
+        report_push(L, ERR_CANCELED, task->cancel_reason);
     } else if (lua_gettop(task->L) > 0) {
         lua_xmove(task->L, L, 1);
-        if (task->canceled != ERR_OK && report_code(L, 3) == task->canceled) {
+        if (task_is_cancellation(L, task, 3)) {
             task->outcome = TASK_WAS_CANCELED;
         }
     } else {

@@ -264,7 +264,7 @@ static void hook_is_canceled_at_timeout(void **state)
     run_for(&f, 40);
     assert_not_logged(&f, "woken");
     run_for(&f, 20);
-    assert_logged(&f, "woken timeout: hook exceeded timeout_ms");
+    assert_logged(&f, "woken canceled: hook exceeded timeout_ms");
     assert_logged(&f, "error: hook leader_ready/slow: hook exceeded timeout_ms");
     assert_not_logged(&f, "went on");
     fixture_close(&f);

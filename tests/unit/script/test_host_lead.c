@@ -31,7 +31,7 @@ static void work_starts_and_stops_with_leadership(void **state)
     run_for(&f, 500);
     follow(&f, 4, "n2");
     settle(&f);
-    assert_logged(&f, "canceled not_leader: this node is no longer the leader false");
+    assert_logged(&f, "canceled canceled: this node is no longer the leader false");
     assert_logged(&f, "deferred");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 5, 30, 0);
@@ -50,7 +50,7 @@ static void new_term_starts_new_run(void **state)
     settle(&f);
     lead(&f, 5, 40, 0); /* The host never saw the intermediate follower view. */
     settle(&f);
-    assert_logged(&f, "canceled not_leader");
+    assert_logged(&f, "canceled canceled");
     assert_logged(&f, "begin 5/40");
     fixture_close(&f);
 }
@@ -120,7 +120,7 @@ static void work_is_canceled_before_lease_expires(void **state)
     run_for(&f, 79); /* With a 10 ms margin, cancellation comes 20 ms before expiry. */
     assert_not_logged(&f, "canceled");
     run_for(&f, 2);
-    assert_logged(&f, "canceled not_leader: the lease was not renewed true");
+    assert_logged(&f, "canceled canceled: the lease was not renewed true");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 3, 17, 100); /* a late renewal */
     run_for(&f, 20);
@@ -139,8 +139,8 @@ static void unresponsive_work_is_killed_before_lease_expires(void **state)
                 "    log('closed at ' .. mk.time.now_ms()) end})\n"
                 "  task.spawn(function() local y <close> = setmetatable({}, {__close = function()\n"
                 "    log('child closed at ' .. mk.time.now_ms()) end})\n"
-                "    while true do for i = 1, 1e5 do end pcall(task.checkpoint) end end)\n"
-                "  while true do for i = 1, 1e5 do end pcall(task.checkpoint) end\n"
+                "    pcall(task.sleep, 1000) while true do end end)\n"
+                "  pcall(task.sleep, 1000) while true do end\n"
                 "end)");
     lead(&f, 3, 17, 90); /* until 1090 */
     run_for(&f, 200);
@@ -240,7 +240,7 @@ static void kill_at_lease_loss_is_not_an_error(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "mk.while_leader('w', function() while true do pcall(task.sleep, 1000) end end)");
+    load(&f, MK "mk.while_leader('w', function() pcall(task.sleep, 1000) while true do end end)");
     lead(&f, 3, 17, 60);
     settle(&f);
     uint64_t lease_until_us = f.view.lease_until_us;
@@ -268,7 +268,7 @@ static void transfer_waits_for_grace_period(void **state)
     run_for(&f, 790);
     assert_true(script_host_has_leader_work(f.host));
     assert_int_equal(f.requests_count, 0);
-    assert_logged(&f, "not_leader: leadership transfer in progress");
+    assert_logged(&f, "canceled: leadership transfer in progress");
     run_for(&f, 20);
     assert_logged(&f, "cleaned up");
     struct script_request *request = next_request(&f);
@@ -704,7 +704,7 @@ static void removing_while_leader_cancels_its_work(void **state)
     load(&f, WORKER "mk.timer.after(50, function() hook:remove() end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 60);
-    assert_logged(&f, "canceled not_leader: while_leader was removed");
+    assert_logged(&f, "canceled canceled: while_leader was removed");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }

@@ -108,10 +108,11 @@ static void cancellation_raises_at_every_later_wait(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
-           "  for i = 1, 3 do\n"
+           "  local function wait(i)\n"
            "    local ok, err = pcall(task.sleep, 100) log(i .. ' ' .. tostring(ok) .. ' ' .. "
            "err.code .. ' ' .. err.message)\n"
            "  end\n"
+           "  wait(1)\n wait(2)\n wait(3)\n"
            "end)\n"
            "task.sleep(1) t:cancel('enough') t:join()",
            10, "1 false canceled enough", "2 false canceled enough", "3 false canceled enough");
@@ -122,7 +123,7 @@ static void task_that_ignores_cancellation_is_killed(void **state)
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
            "  local ch = task.channel(1)\n"
-           "  while true do pcall(ch.recv, ch) pcall(task.checkpoint) end\n"
+           "  pcall(ch.recv, ch) while true do end\n"
            "end)\n"
            "task.sleep(1) t:cancel() local _, err = t:join() log('ended ' .. err.message)",
            6000, "ended killed: exceeded the CPU time limit");

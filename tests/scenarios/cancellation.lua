@@ -1,0 +1,105 @@
+-- A cancellation looks the same in every scope and every waiting function, and it ends every loop.
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local function start()
+  local c = t.cluster { n = 3 }
+  c:start()
+  return c, c:wait_leader()
+end
+
+for _, scope in ipairs {
+  { "leader-only work", "mk.while_leader('w', work)", "mk.raft.transfer_leadership()" },
+  { "a subscription", "mk.kv.subscribe('s', 'k', work) mk.task.sleep(500) mk.kv.set('k', 1)",
+    "mk.raft.transfer_leadership()" },
+  { "a singleton", "s = mk.singleton('s', work)", "s:stop()" },
+  { "a message handler", "mk.cluster.handle('h', work)", "mk.cluster.call(mk.info().id, 'h', 1, 100)" },
+  { "with_timeout", "", "mk.task.with_timeout(100, work)" },
+} do
+  t.it("the code is canceled in " .. scope[1], function()
+    local c <close>, leader = start()
+    t.eq(t.ok(leader:eval(([[
+      local codes, s = {}
+      local function work()
+        while true do table.insert(codes, select(2, pcall(mk.task.sleep, 60000)).code) end
+      end
+      %s mk.task.sleep(1000) %s mk.task.sleep(500)
+      return codes]]):format(scope[2], scope[3]))), { "canceled" })
+    c:wait_leader()
+  end)
+end
+
+t.it("a waiting function raises the cancellation even if it need not wait", function()
+  local c <close>, leader = start()
+  c:program("true", { run_ms = 1 })
+  t.eq(t.ok(leader:eval [[
+    local event, channel, child = mk.task.event(), mk.task.channel(2), mk.task.spawn(os.time)
+    local lease, watch = mk.lease.grant(5000), mk.kv.watch "k"
+    local process, tcp, udp = mk.exec.spawn({ "true" }, { stdout = "capture" }), mk.net.tcp(), mk.net.udp()
+    event:set() channel:send(1) lease:revoke() watch:close() process:wait()
+    local wrong = {}
+    for i, call in ipairs {
+      { event.wait, event }, { event.wait_until, event, os.time }, { child.join, child },
+      { channel.send, channel, 1 }, { channel.recv, channel }, { watch.next, watch }, { watch.wait, watch },
+      { lease.wait_end, lease }, { lease.wait_renewal, lease }, { lease.run, lease, os.time },
+      { process.wait, process }, { process.read_line, process }, { process.write, process, "x" },
+      { tcp.send, tcp, "x" }, { tcp.receive, tcp }, { udp.receive, udp }, { mk.net.connect, "h:1" },
+      { mk.raft.wait_leader }, { mk.kv.get, "k" }, { mk.kv.set, "k", 1 }, { mk.kv.list, "k" },
+      { mk.lock.acquire, "l" }, { mk.lease.grant, 5000 }, { mk.exec.run, { "true" } }, { mk.fs.read, "f" },
+      { mk.http.get, "http://h/" }, { mk.cluster.call, mk.info().id, "h", 1 }, { mk.task.scope, os.time },
+      { mk.task.with_timeout, 1, os.time }, { mk.task.map, {}, 1, os.time }, { mk.task.try, error },
+    } do
+      mk.task.with_timeout(1, function()
+        pcall(mk.task.sleep, 1000)
+        local ok, err = pcall(table.unpack(call))
+        if ok or err.code ~= "canceled" then table.insert(wrong, i) end
+      end)
+    end
+    return wrong]]), {})
+end)
+
+local function wait() mk.task.sleep(1000) end
+
+for _, loop in ipairs {
+  { "mk.task.try", 0, function() mk.task.try(wait) end },
+  { "xpcall", 1, function() xpcall(wait, tostring) end },
+  { "coroutine.resume", 1, function() coroutine.resume(coroutine.create(wait)) end },
+  { "nested calls of pcall", 2, function() pcall(pcall, wait) end },
+} do
+  t.it("a cancellation ends a loop around " .. loop[1], function()
+    local rounds = 0
+    mk.task.with_timeout(1, function()
+      while rounds < 100 do
+        loop[3]()
+        rounds = rounds + 1
+      end
+    end)
+    t.eq(rounds, loop[2])
+  end)
+end
+
+t.it("a cancellation ends recursive retries", function()
+  local depth = 0
+  local function retry()
+    depth = depth + 1
+    if not pcall(wait) then retry() end
+  end
+  mk.task.with_timeout(1, retry)
+  t.eq(depth, 17)
+end)
+
+t.it("cleanup code can catch the cancellation at each step, and other errors repeatedly", function()
+  local caught = 0
+  local function attempt(fn) caught = caught + (pcall(fn) and 0 or 1) end
+  mk.task.with_timeout(1, function()
+    mk.task.defer(function() for _ = 1, 3 do attempt(error) end end)
+    attempt(wait)
+    attempt(wait)
+    for _ = 1, 3 do attempt(error) end
+    wait()
+  end)
+  t.eq(caught, 8)
+  t.eq({ mk.task.try(error, "failure", 0) }, { false, "failure" })
+end)
