@@ -70,7 +70,7 @@ endif()
 
 set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)
 
-foreach(part fuzz bench real interop systemd traces scenarios swarm mutate lint)
+foreach(part fuzz bench real interop systemd traces types scenarios swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

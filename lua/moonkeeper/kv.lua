@@ -88,19 +88,27 @@ function kv.get(key, opts)
   if opts and opts.revision then return get_at_revision(key, opts) end
   local found, err = raft.query("kv", "get", { key = key }, opts)
   if not found then return nil, err end
-  if found.version then return found.value, found.version, found end
+  if not found.version then return nil end
+  return found.value, found.version, found
+end
+
+-- The state machine reports a missing record as null, which is true in a condition.
+local function drop_null_previous(result, ...)
+  if result and result.previous == core.null then result.previous = nil end
+  return result, ...
 end
 
 function kv.set(key, value, opts)
   check_key(key)
   names.check_options(opts, set_options, 2)
-  return raft.propose("kv", "set", split_options(opts, allow_reserved_space { key = key, value = value }))
+  local args = allow_reserved_space { key = key, value = value }
+  return drop_null_previous(raft.propose("kv", "set", split_options(opts, args)))
 end
 
 function kv.delete(key, opts)
   check_key(key)
   names.check_options(opts, write_options, 2)
-  return raft.propose("kv", "delete", split_options(opts, { key = key }))
+  return drop_null_previous(raft.propose("kv", "delete", split_options(opts, { key = key })))
 end
 
 -- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits.

@@ -342,12 +342,6 @@ static void fill_entropy(void *ctx, void *out, size_t size_bytes)
 static struct script_host *new_host(struct sim_scripts *s)
 {
     const struct sim_process_options *o = &s->process->options;
-    const struct membership_member *self = NULL;
-    for (uint32_t i = 0; i < o->node.members.count; i++) {
-        if (strcmp(o->node.members.at[i].name, o->node.name) == 0) {
-            self = &o->node.members.at[i];
-        }
-    }
     return script_host_new(&(struct script_options){
         .clock = sim_clock_port(&s->process->clock),
         .entropy = &s->entropy,
@@ -361,7 +355,7 @@ static struct script_host *new_host(struct sim_scripts *s)
         .no_route_message = "no script route matches this path; built-in endpoints require "
                             "moonkeeper test --real",
         .node = {.id = o->node.name,
-                 .addr = self != NULL ? self->address : "",
+                 .addr = o->node.peer_address,
                  .version = "simulated",
                  .cluster = o->node.cluster},
         .limits = o->script_limits,

@@ -222,6 +222,11 @@ def with_event_overloads(source, events):
     return re.sub(r"(?:^---@overload .*\n)*(^function (?:mk\.|Lead:)on\()", overloads, source, flags=re.MULTILINE)
 
 
+def with_error_codes(source, rows):
+    codes = "|".join(f'"{row[0]}"' for row in rows)
+    return re.sub(r"(@class mk.Error\n---@field code ).*", lambda match: match[1] + codes, source)
+
+
 def signatures(classes, functions):
     """Returns lint/signatures.lua."""
     objects = {path.split(":")[0] for path in functions if ":" in path}
@@ -318,7 +323,7 @@ def main():
             text = "\n\n".join(["\n".join(functions)] * bool(functions) + classes)
         return f"<!-- {kind}: {name} -->\n\n{text}\n\n<!-- end -->"
 
-    source = read(DECLARATIONS)
+    source = with_error_codes(read(DECLARATIONS), topic_rows(binary, "errors"))
     classes, functions = parse_api(source)
     events = {name.rstrip(" *"): rest for name, *rest in topic_rows(binary, "hook-events")}
     outputs = {DECLARATIONS: with_event_overloads(source, events), EVENTS: event_declarations(events, classes),

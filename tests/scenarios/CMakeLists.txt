@@ -61,7 +61,8 @@ set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_sam
 file(GLOB scenario_files CONFIGURE_DEPENDS *.lua)
 foreach(file ${scenario_files})
     get_filename_component(name ${file} NAME_WE)
-    add_test(NAME scenarios/one_seed/${name} COMMAND moonkeeper test ${file} --seed 1 --jobs 1
+    add_test(NAME scenarios/one_seed/${name} COMMAND moonkeeper_typed test ${file} --seed 1 --jobs 1
              WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-    set_tests_properties(scenarios/one_seed/${name} PROPERTIES TIMEOUT ${scenarios_timeout})
+    set_tests_properties(scenarios/one_seed/${name} PROPERTIES TIMEOUT ${scenarios_timeout}
+                         FAIL_REGULAR_EXPRESSION "type mismatch: ")
 endforeach()

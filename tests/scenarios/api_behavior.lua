@@ -425,3 +425,15 @@ t.it("the headers and query parameters of a request are sorted by name", functio
     { headers = fields, query = fields })
   t.eq(sent, { "u?a=1&b=2", { "a", "1", "b", "2" } })
 end)
+
+t.it("a function that finds nothing returns nil", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("quiet", { run_ms = 1 })
+  c:start()
+  t.eq(t.ok(c:wait_leader():eval [[
+    local process = mk.exec.spawn({ "quiet" }, { stdout = "capture" })
+    return type(mk.kv.get "k") .. type(mk.lease.get(1)) .. type(mk.config.get "k") .. type(mk.health.trial())
+      .. type(mk.job.describe_exit {}) .. type(process:read_line()) .. type(process:tail())
+      .. type(mk.kv.delete("k", { previous = true }).previous)
+      .. type(mk.kv.set("k", 1, { previous = true }).previous)]]), ("nil"):rep(9))
+end)

@@ -69,6 +69,7 @@ end
 function program.describe_exit(status)
   if type(status.signal) == "string" then return "killed by SIG" .. status.signal end
   if math.type(status.code) then return "exited with code " .. status.code end
+  return nil
 end
 
 return program

@@ -1,7 +1,7 @@
 ---@meta moonkeeper
 -- Type declarations of `require "moonkeeper"` for the Lua language server and lua/REFERENCE.md.
 -- Nodes never load this file. A test compares it with the registered API. `./do reference` derives
--- lint/signatures.lua from it, and rewrites the @overload lines.
+-- lint/signatures.lua from it, and rewrites the error codes and the @overload lines.
 --
 -- Times are in milliseconds. Functions marked @async can yield and must be called from a task.
 -- Hooks, timers and the main chunk all run in tasks. Operational failures return nil and an error.
@@ -11,7 +11,7 @@
 local mk = {}
 
 ---@class mk.Error
----@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"quota_exceeded"|"stuck"|"io"|"canceled"|"invalid"
+---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"
 ---@field message string
 ---@field reason string? Distinguishes errors that share a code.
 ---@operator concat(string): string
@@ -200,6 +200,7 @@ local Task = {}
 -- or is still running after ms milliseconds.
 ---@async
 ---@param ms number?
+---@return any ...
 function Task:join(ms) end
 -- Cancels the task. Its current wait and all later waits raise an error with the code "canceled".
 ---@param reason string?
@@ -267,6 +268,7 @@ function mk.task.try(fn, ...) end
 -- the remaining tasks and is propagated.
 ---@async
 ---@param fn async fun(...)
+---@return any ...
 function mk.task.scope(fn, ...) end
 -- Runs fn and returns its results. If fn is still running after ms milliseconds, cancels it and
 -- returns nil and a `timeout` error. In both cases, all tasks and processes started by fn have
@@ -274,6 +276,7 @@ function mk.task.scope(fn, ...) end
 ---@async
 ---@param ms number
 ---@param fn async fun(...)
+---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
 -- If any call returns nil and an error, its result is nil and `errors` maps its index to the error.
@@ -443,6 +446,7 @@ function mk.raft.snapshot(ms) end
 ---@field version integer Log index of the last write.
 ---@field created integer Log index at which the key was created.
 ---@field changes integer Number of writes, including the one that created the key.
+---@field index integer? Log index at which `mk.kv.get` read the record.
 ---@field lease integer? ID of the attached lease.
 
 ---@class mk.KvItem: mk.KvRecord
@@ -546,6 +550,10 @@ function Watch:close() end
 ---@field last boolean Whether this is the last change of its transaction.
 ---@field key string? Affected key ("set" and "delete").
 ---@field value any New value ("set").
+---@field version integer? New version ("set").
+---@field created integer? Log index at which the key was created ("set").
+---@field changes integer? Number of writes to the key ("set").
+---@field lease integer? ID of the attached lease ("set").
 ---@field err mk.Error? Set instead of `value` if decoding would use over a quarter of the script's memory.
 ---@field count integer? Number of dropped changes ("gap").
 
@@ -625,11 +633,12 @@ function mk.kv.fence(name, token, opts) end
 ---@param opts mk.ProposeOptions?
 ---@return boolean? done, mk.Error? err
 function mk.kv.protect(prefix, opts) end
--- Watches all keys with a prefix. In an `as_user` route, the call can fail with `denied`.
+-- Watches all keys with a prefix. A `for` loop closes the last result.
+-- In an `as_user` route, the call can fail with `denied`.
 ---@async
 ---@param prefix string
 ---@param opts mk.WatchOptions?
----@return mk.Watch watch, mk.Error? err
+---@return mk.Watch watch, mk.Error? err, nil, mk.Watch? closer
 function mk.kv.watch(prefix, opts) end
 -- Creates or resumes a [durable subscription](kv.md#durable-subscriptions) and calls fn(changes, lead)
 -- on the leader for each batch. Removing the hook stops delivery but keeps the subscription. In an
@@ -721,7 +730,7 @@ function mk.lease.ttl_for(outage_ms, grace_ms) end
 ---@async
 ---@param id integer
 ---@param opts mk.QueryOptions?
----@return {id: integer, ttl_ms: integer, remaining_ms: integer, keys: string[]}? lease, mk.Error? err
+---@return {id: integer, ttl_ms: integer, remaining_ms: integer, keys: string[], count: integer, owner: string?, index: integer}? lease, mk.Error? err
 function mk.lease.get(id, opts) end
 
 ---@class mk.Lock
@@ -1184,6 +1193,11 @@ function Queue:retry(id) end
 ---@field due_ms integer? End of the delay of a queued task.
 ---@field started_ms integer? Start of the attempt.
 ---@field ended_ms integer? Time at which the task finished.
+---@field duration_ms integer? Duration of the attempt.
+---@field token integer? Its fencing token.
+---@field key string? Idempotency key.
+---@field canceled_by string? User who canceled the run.
+---@field [string] any Private fields.
 
 -- Schedulers --------------------------------------------------------------------------------------
 
@@ -1227,8 +1241,12 @@ function Queue:import(prefix, convert, opts) end
 ---@field ended_pause table? `{ user, version, until_ms }` of the last pause that has ended.
 ---@field is_removed boolean? Whether the kind is no longer defined.
 ---@field revivals integer? Number of times that it was defined again after a removal.
+---@field retracted integer? Number of interrupted runs in `counts` that a late result has replaced.
+---@field succeeded_ms integer? Time of the last success.
+---@field duration_ms integer? Duration of the last run.
 ---@field cursor any Value from the last `advance`.
 ---@field cursor_version integer Its version.
+---@field [string] any Private fields.
 
 ---@class mk.QueueAdvance
 ---@field version integer Expected `cursor_version`.
@@ -1509,7 +1527,7 @@ mk.cluster = {}
 function mk.cluster.members() end
 -- Returns the state quota and the size of the replicated state on this node.
 ---@async
----@return { limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
+---@return { limit_bytes: integer, reserve_limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
 function mk.cluster.quota() end
 -- Adds a member as a non-voting learner.
 ---@async
@@ -1590,7 +1608,7 @@ function mk.sm.load(file, opts) end
 -- Configuration -----------------------------------------------------------------------------------
 
 ---@class mk.ConfigRule
----@field type "string"|"number"|"integer"|"boolean"|"table" Required type.
+---@field type "string"|"number"|"integer"|"boolean"|"table"|"function" Required type.
 ---@field required boolean? Whether the setting must be present.
 ---@field default any Value used when the setting is absent.
 ---@field min number? Minimum value of a number, or minimum length of a list or string.
