@@ -4,7 +4,6 @@
 -- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and then runs
 -- the optional upload command. The time of the last backup is stored in kv so that a new leader can make up
 -- for a missed backup. backup.monitor uses this record to report health problems and metrics.
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
 
@@ -29,7 +28,7 @@ local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 local function run(argv, label)
   local result, err = mk.exec.run(argv,
     { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false })
-  if not result then return nil, ("%s: %s"):format(label, core.public_error(label, err)) end
+  if not result then return nil, ("%s: %s"):format(label, mk.config.redact(label, err)) end
   if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then
     local output = (result.tail or ""):gsub("%s+$", "")

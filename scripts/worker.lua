@@ -27,7 +27,6 @@
 --
 -- In the client:
 --   worker.commands    the `moonkeeper workers` subcommands
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local attempts = require "worker.attempts"
 local failover = require "worker.failover"
@@ -76,7 +75,7 @@ local function run(worker, state, attempt)
   end })
   trials.note_attempt(worker.name)
   if not process then
-    return { reason = worker.missing_secret or core.public_error("worker " .. worker.name, err) }
+    return { reason = worker.missing_secret or mk.config.redact("worker " .. worker.name, err) }
   end
   state.owner.process = process
   roster.set_process(attempt, process)
@@ -201,7 +200,7 @@ local function supervise(owner, worker)
       return not roster.has_attempt(worker.name) -- A reset ends a delay, but never a process.
     end)
     task:cancel "an operator has given a new order"
-    core.wait_task(task)
+    task:wait()
     roster.wait_stopped(worker.name)
     was_stopped = order.is_stopped or was_stopped and state.order ~= order.version
     order = orders.fetch(worker.name)

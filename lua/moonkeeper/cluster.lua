@@ -29,6 +29,13 @@ cluster.remove = membership_method "members_remove"
 -- Returns the state quota and this node's current quota usage.
 function cluster.quota() return core.request "quota" end
 
+function cluster.status(id)
+  if id ~= nil and type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
+  return core.request("status", id)
+end
+
+function cluster.hooks() return core.request "hooks" end
+
 -- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then

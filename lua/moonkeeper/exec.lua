@@ -192,6 +192,14 @@ local function stop_all(owner)
   end
 end
 
+local after_removal
+
+function exec.on_remove(fn)
+  if type(fn) ~= "function" then error("on_remove(fn): fn must be a function", 2) end
+  if core.runs_as_user() then error(core.error("denied", "cannot call on_remove in an as_user route"), 0) end
+  after_removal = fn
+end
+
 -- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
 -- can use them.
 core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
@@ -199,7 +207,7 @@ core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
   local stopping = core.spawn(stop_all, APP)
   holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
-  if not is_same_script and not is_suspended and holder.after_removal then holder.after_removal() end
+  if not is_same_script and not is_suspended and after_removal then after_removal() end
 end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function

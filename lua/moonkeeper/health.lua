@@ -13,6 +13,7 @@ local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
 local health = {
   report = core.health.report, clear = core.health.clear, trial = trial.find, on_trial_end = trial.on_end,
+  is_rejected = trial.is_rejected,
 }
 
 -- These fields of an app's status belong to the runtime.

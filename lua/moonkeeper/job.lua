@@ -6,8 +6,9 @@
 --   job.nodes        labels, drain states and placement rules
 --   job.accounts     the accounts that each host allows
 --   job.controls     the replicated records that operator commands write
+--   job.shutdown     stopping work before a shutdown ends the quorum
 --
--- The bundled scripts and commands require the following modules directly:
+-- The commands require the following modules directly:
 --
 --   job.stored       reading records that may have been edited
 --   job.drain        whether a draining node can be stopped
@@ -34,6 +35,9 @@ local job = {
   is_draining = nodes.is_draining,
   allows = nodes.allows,
   is_eligible = nodes.is_eligible,
+  node_state = nodes.state,
+  fail_drain = nodes.fail_drain,
+  suggest_undrain = nodes.suggest_undrain,
   use_account = accounts.use,
   on_drain = nodes.on_drain,
   watch_controls = controls.watch,
@@ -83,6 +87,8 @@ end
 
 -- The engine is loaded on first use, because most apps do not need it.
 function job.queue(name) return require "moonkeeper.queue"(name) end
+
+function job.quorum_guard(suspend) return require("moonkeeper.job.shutdown").new_guard(suspend) end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
 function job.load_handler(handler, directory)

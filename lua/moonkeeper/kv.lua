@@ -7,8 +7,8 @@ local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local subscription = require "moonkeeper.kv.subscription"
 
-local kv = { watch = require "moonkeeper.watch", subscribe = subscription.subscribe,
-  retry = subscription.retry }
+local kv = { watch = require "moonkeeper.watch", follow = require "moonkeeper.kv.follow",
+  subscribe = subscription.subscribe, retry = subscription.retry }
 
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)

@@ -5,6 +5,7 @@
 -- for clock drift (lease/budget.lua), so the lease expires locally first. If the node exits, its peers
 -- release the lease early (src/node/requests/script_leases.h).
 local budget = require "moonkeeper.lease.budget"
+local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.fence"
 local holder = require "moonkeeper.lease.holder"
@@ -56,6 +57,13 @@ end
 
 -- Waits until the lease becomes invalid. Returns false on timeout.
 function Lease:wait_end(ms) return self.ended:wait(ms) end
+
+function Lease:phase()
+  if self.released.is_set then return "released" end
+  return self.stop_error and "stopping" or "active"
+end
+
+Lease.clear_problems = cleanup.clear_problems
 
 -- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
 function Lease:wait_renewal(ms)

@@ -134,6 +134,12 @@ function Singleton:held() return self.current and self.current:valid() and self.
 -- failed.
 function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
 
+function Singleton:state()
+  return { key = keys.path(self.name, "holder"), holder = keys.get(self.name, "holder"),
+    failed_ms = self.failed_ms, is_backing_off = self.backoff_reason ~= nil,
+    is_avoided = failures.penalty(self, core.info().id) > 0 }
+end
+
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
 function Singleton:set_idle(is_idle)
   self.is_idle = is_idle and true or nil

@@ -3,10 +3,15 @@ local core = require "moonkeeper.core"
 
 local task = {
   spawn = core.spawn_work,
+  spawn_daemon = core.spawn_daemon_work,
+  current = core.current,
+  cancel_children = core.cancel_children,
   sleep = core.sleep,
   checkpoint = core.checkpoint,
   defer = core.defer,
 }
+
+function task.set_urgent() core.set_urgent(core.current(), true) end
 
 -- Sleeps until the given wall-clock time.
 function task.sleep_until(wall_ms)

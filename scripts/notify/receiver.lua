@@ -1,5 +1,4 @@
 -- Delivery of an event to a webhook or a program.
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local receiver = {}
@@ -23,8 +22,8 @@ function receiver.encode(value)
   return mk.json.encode(value)
 end
 
--- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410), Request
--- Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.
+-- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410),
+-- Request Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.
 local TEMPORARY = {}
 for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do TEMPORARY[status] = true end
 
@@ -40,13 +39,13 @@ function receiver.send(settings, event, token)
     local resp, err = mk.http.post(settings.url,
       { body = body, headers = headers, timeout_ms = settings.timeout_ms })
     -- The reason is stored in the outbox, and the error can quote a URL that is secret.
-    if not resp then return false, core.public_error("webhook", err) end
+    if not resp then return false, mk.config.redact("webhook", err) end
     local is_permanent = resp.status // 100 == 4 and not TEMPORARY[resp.status] and not resp.retry_after_ms
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
     net_admin = false, env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
-  if not r then return false, core.public_error("receiver", err) end
+  if not r then return false, mk.config.redact("receiver", err) end
   return r.code == 0, ("exit code %s %s"):format(r.code or r.signal, r.stderr)
 end
 

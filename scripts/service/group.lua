@@ -3,19 +3,14 @@
 local mk = require "moonkeeper"
 local address = require "service.address"
 local check = require "service.check"
-local core = require "moonkeeper.core"
 local guards = require "service.guards"
 local holder = require "service.holder"
 local interface = require "service.interface"
-local leases = require "moonkeeper.lease.holder"
 local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
-local shutdown = require "moonkeeper.job.shutdown"
 local systemd = require "service.systemd"
 
 local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
@@ -29,6 +24,7 @@ local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 ---@field name string Prefix of singletons, metrics and log messages.
 ---@field label string What a group is called in metrics.
 ---@field has_units boolean? Whether a group can have units.
+---@field quorum_guard mk.QuorumGuard? Set by groups.open() if it can.
 
 ---@class service.Group The settings of the group, and the following fields.
 ---@field kind service.Kind
@@ -166,13 +162,13 @@ local function watch_host(group)
     group.inspected:set()
     mk.task.sleep((reason or group.stray_unit) and RETRY_MS or OBSERVE_MS)
     local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
-    if held and group.user then held.lease.released:wait(HOLDER_OBSERVE_MS - OBSERVE_MS) end
+    if held and group.user then held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) end
   end
 end
 
 -- A version must not pass its trial before its services have had the chance to fail.
 local function find_starting()
-  for _, name in ipairs(names.sorted_keys(by_name)) do
+  for _, name in ipairs(mk.sorted_keys(by_name)) do
     local group = by_name[name]
     if not group.inspected.is_set then return group.title .. " is being prepared" end
     if group.singleton:held() and group.phase == "starting" then return group.title .. " is starting" end
@@ -213,20 +209,18 @@ function groups.start(kind, title, group)
     grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
-  group.watcher = core.spawn_shared(function()
-    local watcher = mk.task.spawn(watch_host, group)
-    if kind.has_units then
-      group.inspected:wait()
-      orders.loaded:wait()
-      guards.update(list_managed_units)
-      maintenance.watch(group)
-    end
-    watcher:join()
+  group.watcher = mk.task.spawn_daemon(function()
+    mk.task.spawn(watch_host, group)
+    if not kind.has_units then return end
+    group.inspected:wait()
+    orders.loaded:wait()
+    guards.update(list_managed_units)
+    maintenance.watch(group)
   end)
   by_name[group.name] = group
   obey_orders(group.name)
   monitor.add(group)
-  if group.user then shutdown.allow(group.stop_ms + systemd.KILL_MS) end
+  if group.user then kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS) end
   return group
 end
 
@@ -249,15 +243,15 @@ function groups.stop(group, is_removed)
 end
 
 local function suspend_units()
-  for _, name in ipairs(names.sorted_keys(by_name)) do
+  for _, name in ipairs(mk.sorted_keys(by_name)) do
     if by_name[name].user and not by_name[name].is_detached then holder.interrupt(by_name[name]) end
   end
 end
 
 -- The guards outlast a shutdown and a restart of the app, but not its removal or replacement.
 local function release_parts(kind)
-  if nodes.is_witness() then return end
-  for _, name in ipairs(names.sorted_keys(by_name)) do
+  if mk.job.node_state().is_witness then return end
+  for _, name in ipairs(mk.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
     by_name[name] = nil
   end
@@ -269,15 +263,15 @@ function groups.open(kind)
   if kind.has_units then
     orders.watch(obey_orders)
     mk.job.on_drain(orders.list_drain_reasons)
-    shutdown.listen(suspend_units)
+    kind.quorum_guard = mk.job.quorum_guard(suspend_units)
   end
-  leases.after_removal = function() release_parts(kind) end
+  mk.on_remove(function() release_parts(kind) end)
   rollout.listen(by_name)
   mk.job.watch_nodes(function() has_labels:set() end)
   mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)
   monitor.start()
-  core.spawn_shared(interface.monitor_links)
+  mk.task.spawn_daemon(interface.monitor_links)
 end
 
 return groups

@@ -4,7 +4,6 @@
 -- /etc, so that it also applies at boot and while the node is down. systemd skips a unit whose condition is
 -- false without reporting an error, so package scripts succeed.
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
 local run = require "service.command"
 local systemd = require "service.systemd"
 
@@ -45,7 +44,7 @@ idle:set()
 
 local function apply(wanted)
   local argv = { "sh", "-c", SCRIPT, ("moonkeeper-guard-%s.conf"):format(mk.info().app) }
-  for _, unit in ipairs(names.sorted_keys(wanted)) do
+  for _, unit in ipairs(mk.sorted_keys(wanted)) do
     table.insert(argv, unit)
     table.insert(argv, wanted[unit] and systemd.permit_path(unit) or "")
   end

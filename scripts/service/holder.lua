@@ -11,14 +11,12 @@
 --      systemd for the units, so it does not depend on any process of moonkeeper.
 local mk = require "moonkeeper"
 local check = require "service.check"
-local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local rollout = require "service.rollout"
-local shutdown = require "moonkeeper.job.shutdown"
 local systemd = require "service.systemd"
 local warmup = require "service.warmup"
 
@@ -47,7 +45,8 @@ local function must(group, result, reason)
   if result then return result end
   local held = group.singleton:held()
   if held and group.phase ~= "stopping" then
-    core.spawn_shared(fail_trial, ("%s failed: %s"):format(group.title, reason)) -- The failover cannot wait.
+    -- The failover cannot wait.
+    mk.task.spawn_daemon(fail_trial, ("%s failed: %s"):format(group.title, reason))
     held:fail(reason)
   end
   mk.task.event():wait() -- until the task is canceled
@@ -61,7 +60,7 @@ local function usable_ms(held) return math.floor(held:remaining_ms()) - LATENESS
 -- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
 -- does. If renewals stop, a final call covers most of the difference.
 local function keep(extend, group, held, extended)
-  core.set_urgent(core.current(), true) -- Like the renewal, the update must not wait for long computations.
+  mk.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
   local fast = { extend_lease = systemd.new_extender(),
     assign = interface.new_assigner((group.addresses[1] or {}).user) }
   while held:valid() do
@@ -269,7 +268,7 @@ end
 
 -- Starts the parts or adopts those that are running, and keeps them until the group has been marked.
 local function run_managed(group, held)
-  core.set_urgent(core.current(), true)
+  mk.task.set_urgent()
   held:set_starting(true)
   group.phase, group.is_adopted = "starting", group.is_detached
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
@@ -287,7 +286,7 @@ local function run_managed(group, held)
   end
   maintenance.wait_until_marked(group, held)
   group.phase = "unmanaged"
-  core.cancel_children "the group is unmanaged"
+  mk.task.cancel_children "the group is unmanaged"
 end
 
 local function run_unmanaged(group, held)
@@ -300,18 +299,18 @@ end
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
   local held = group.running
-  if held and held:valid() and not held.lease.stop_error then held:resign(0, mk.info().id) end
+  if held and held:valid() and held.lease:phase() == "active" then held:resign(0, mk.info().id) end
 end
 
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
 --- held, to "stopped", "waiting", "starting", "running", "unmanaged" or "stopping".
 function holder.run(group, held)
-  core.set_urgent(core.current(), true)
+  mk.task.set_urgent()
   held:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   if group.kind.has_units then orders.loaded:wait() end
   wait_while_stopped(group, held)
-  while group.user and shutdown.is_pending() do
+  while group.user and group.kind.quorum_guard:is_suspended() do
     mk.task.sleep(RESUME_POLL_MS)
     wait_while_stopped(group, held)
   end

@@ -11,8 +11,6 @@
 -- value, or nil and a message.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
-local keys = require "moonkeeper.singleton.keys"
-local names = require "moonkeeper.names"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local systemd = require "service.systemd"
@@ -34,8 +32,7 @@ local function commit(group, held, pin)
   local old, compare = orders.get_pin(group), orders.compare(group)
   local locks = held and parts.list_locks(group) or {}
   local ops = { { op = pin and "set" or "delete", key = orders.pin_key(group), value = pin } }
-  table.insert(compare,
-    { key = keys.path(group.singleton.name, "holder"), version = held and held.token or 0 })
+  table.insert(compare, { key = group.singleton:state().key, version = held and held.token or 0 })
   for key in pairs(old and old.locks or {}) do
     if not locks[key] then table.insert(ops, { op = "delete", key = key }) end
   end
@@ -112,7 +109,7 @@ end
 function maintenance.mark(group)
   group.is_detached = true -- A write that fails may still have created the file.
   local ok, err = mk.fs.write(parts.file_name(group),
-    table.concat(names.sorted_keys(parts.list_locks(group)), "\n"))
+    table.concat(mk.sorted_keys(parts.list_locks(group)), "\n"))
   if not ok then return nil, ("cannot write %s: %s"):format(parts.file_name(group), err) end
   if not group.user then return true end
   return systemd.set_marker(group, true)
@@ -170,8 +167,9 @@ end
 -- order is no excuse.
 local function is_claim_delayed(singleton, ordered_ms)
   if singleton:held() or not mk.raft.status().leader_id then return true end
-  if singleton.failed_ms and singleton.failed_ms >= ordered_ms then return false end
-  return singleton.backoff_reason or keys.get(singleton.name, "holder")
+  local state = singleton:state()
+  if state.failed_ms and state.failed_ms >= ordered_ms then return false end
+  return state.is_backing_off or state.holder
 end
 
 --- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.

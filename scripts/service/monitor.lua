@@ -1,7 +1,6 @@
 -- Reports health problems and metrics for the groups on this node. Outages, slow starts, errors on the
 -- holder and failed cleanup commands are reported by mk.singleton.
 local mk = require "moonkeeper"
-local cleanup = require "moonkeeper.lease.cleanup"
 local guards = require "service.guards"
 local orders = require "service.orders"
 
@@ -94,9 +93,9 @@ end
 local function review_cleanup(group)
   local last = group.last_held
   if not last then return end
-  if not last.lease.released.is_set then last.at_ms = mk.time.now_ms() end
+  if last.lease:phase() ~= "released" then last.at_ms = mk.time.now_ms() end
   if mk.time.now_ms() - last.at_ms < SETTLED_MS or group.stray_unit or group.observe_error then return end
-  cleanup.clear_problems(last.lease)
+  last.lease:clear_problems()
   group.last_held = nil
 end
 

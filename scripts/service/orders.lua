@@ -8,21 +8,18 @@
 --                          may run the service; see service.maintenance
 local mk = require "moonkeeper"
 local address = require "service.address"
-local controls = require "moonkeeper.job.controls"
-local core = require "moonkeeper.core"
-local follow = require "moonkeeper.kv.follow"
-local names = require "moonkeeper.names"
 
-local PREFIX = controls.PREFIX .. "service" -- One watch delivers both kinds in the order of their commits.
+-- Without the final slash, one watch delivers both kinds in the order of their commits.
+local PREFIX = mk.job.control_key("service", ""):sub(1, -2)
 
 local orders = { loaded = mk.task.event() } -- set when the existing records are known
 
 local me = mk.info().id
 local records, versions, changed = {}, {}, mk.task.event() -- by key
 
-function orders.key(group) return controls.key("service", group.name) end
+function orders.key(group) return mk.job.control_key("service", group.name) end
 
-function orders.pin_key(group) return controls.key("service-pin", group.name) end
+function orders.pin_key(group) return mk.job.control_key("service-pin", group.name) end
 
 function orders.get(group) return records[orders.key(group)] or {} end
 
@@ -51,7 +48,7 @@ end
 function orders.list_drain_reasons()
   local pins, reasons = orders.list_pins(), {}
   if not orders.loaded.is_set then return { "the states of the services are not known yet" } end
-  for _, name in ipairs(names.sorted_keys(pins)) do
+  for _, name in ipairs(mk.sorted_keys(pins)) do
     if pins[name].node == me then
       table.insert(reasons, ("service %s is unmanaged; run moonkeeper services manage %s"):format(name, name))
     end
@@ -104,7 +101,7 @@ function orders.wait(condition, ms) changed:wait_until(condition, ms) end
 
 --- Calls on_change(name) whenever the orders for a service have changed.
 function orders.watch(on_change)
-  core.spawn_shared(follow, PREFIX, function(key, record, version)
+  mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
     if not key then return orders.loaded:set() end
     records[PREFIX .. key], versions[PREFIX .. key] = type(record) == "table" and record or nil, version
     changed:set()

@@ -3,7 +3,6 @@
 -- rolled out. Unless noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
-local nodes = require "moonkeeper.job.nodes"
 local orders = require "service.orders"
 local systemd = require "service.systemd"
 
@@ -12,7 +11,7 @@ local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
-local parts = { UNIT_LOCKS = require("moonkeeper.job.shutdown").UNIT_LOCKS }
+local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- mk.job.quorum_guard waits for these keys.
 
 local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 
@@ -194,7 +193,7 @@ end
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
 function parts.for_each_host(fn)
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.id == me or member.online and not nodes.is_witness(member.id) then fn(member.id) end
+    if member.id == me or member.online and not mk.job.node_state(member.id).is_witness then fn(member.id) end
   end)
 end
 

@@ -9,7 +9,6 @@
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
 local mk = require "moonkeeper"
 local check = require "service.check"
-local core = require "moonkeeper.core"
 local interface = require "service.interface"
 local orders = require "service.orders"
 local parts = require "service.parts"
@@ -28,19 +27,11 @@ local previous_units -- the set of the units in the previous configuration, if t
 local is_validating = false -- The app already has the next version, but the groups do not.
 local adopted = {} -- the parts for stage 3 in start order, as { unit or vip, group, version }
 
--- Returns the record of this app in mk.apps, or nil if it is not deployed.
-local function read_app()
-  while mk.info().app_version do
-    local app, err = core.request("query", "mk.apps", "history", { name = APP }, { read = "local" })
-    if app or err.code == "not_found" then return app end
+local function is_rejected(version)
+  while version and mk.info().app_version do
+    local rejected, err = mk.health.is_rejected(version)
+    if not err then return rejected end
     mk.task.sleep(POLL_MS)
-  end
-end
-
-local function is_rejected(number)
-  local app = number and read_app()
-  for _, version in ipairs(app and app.versions or {}) do
-    if version.version == number then return version.state == "failed" end
   end
   return false
 end
@@ -98,7 +89,7 @@ local function validate_changes(entries)
   local reason
   parts.for_each_host(function(node)
     -- The values of references apply only to this host.
-    if node == me or not core.has_secrets() then
+    if node == me or not mk.config.has_secrets() then
       reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
   end)

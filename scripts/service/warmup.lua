@@ -8,35 +8,36 @@
 --   N              N short attempts come first, because the service was fast or an extension was in vain.
 --   "slow"         The last successful attempt needed the extension, so every attempt gets it.
 local mk = require "moonkeeper"
-local core = require "moonkeeper.core"
-local failures = require "moonkeeper.singleton.failures"
-local keys = require "moonkeeper.singleton.keys"
 
 local SHORT_ATTEMPTS = 10
 local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the attempt.
 
 local warmup = {}
 
-local function load(group) return (keys.get(group.singleton.name, "warmup")) end
+local function key_of(group) return (group.singleton:state().key:gsub("holder$", "warmup")) end
 
+local function load(group) return (mk.kv.get(key_of(group), { read = "local" })) end
+
+-- The holder must not wait for the write, and may be canceled right after the call.
 local function store(group, value)
-  if value == load(group) then return end
-  core.notify("propose", "kv", "set",
-    { key = keys.path(group.singleton.name, "warmup"), value = value, reserve = true }, {})
+  mk.task.spawn_daemon(function()
+    if value ~= load(group) then mk.kv.set(key_of(group), value, { reserve = true }) end
+  end)
 end
 
 --- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
 function warmup.extend(group, held)
   if group.warmup_ms == group.start_ms or held:has_fallback() then return 0 end
-  local short_attempts = math.tointeger(load(group)) or 0
+  local stored = load(group)
+  local short_attempts = math.tointeger(stored) or 0
   if short_attempts > 0 then
     store(group, short_attempts - 1)
     return 0
   end
   local trial = mk.health.trial()
-  if load(group) ~= "slow" then
+  if stored ~= "slow" then
     -- A trial has only one attempt. Otherwise, a host gets its second one after all others have failed.
-    if not trial and failures.penalty(group.singleton, mk.info().id) == 0 then return 0 end
+    if not trial and not group.singleton:state().is_avoided then return 0 end
     store(group, SHORT_ATTEMPTS)
   end
   return trial and TRIAL_EXTENSION_MS or group.start_ms - group.warmup_ms

@@ -11,11 +11,10 @@
 --   tried         by node, the version of the drain during which the worker has failed there
 --   trial         version of the app on whose trial all of those exits occurred, if there is one
 --   order         version of the last order that an owner has carried out; see worker.orders
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local handover = require "worker.handover"
 local probe = require "worker.probe"
-local stored = require "moonkeeper.job.stored"
+local stored = require "worker.stored"
 
 local RETRY_MS = 100
 local ARGV_BYTES_MAX = 512
@@ -33,7 +32,7 @@ end
 -- Returns the command for display, or nil if any part of it may be secret. The record is rewritten often, so
 -- a long command is shortened.
 local function abbreviate(argv)
-  if core.has_secrets() then return nil end
+  if mk.config.has_secrets() then return nil end
   local shown, bytes = {}, 0
   for i, word in ipairs(argv) do
     bytes = bytes + #word + 1

@@ -5,8 +5,6 @@
 -- `workers` has { reason, at_ms } for each worker that the node has given up on. The other fields repeat the
 -- latest entry. A key that release 0.2 has left behind has only those.
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
 
 local failover = {}
 
@@ -96,8 +94,8 @@ end
 -- Gives a worker on the leader one attempt on each voter, and then returns it to the draining node that it
 -- has left. This completes or undoes the operator's transfer, so other leader-only work is no obstacle.
 local function continue_drain(worker, state, origin)
-  if state.failed_on[origin] or not nodes.is_fallback(origin) then return end
-  local version = nodes.drain_version(origin)
+  local version = mk.job.node_state(origin).pending_drain
+  if state.failed_on[origin] or not version then return end
   state.tried[me] = math.max(version, state.tried[me] or 0)
   for _, member in ipairs(mk.cluster.members()) do
     local id, can_lead = member.id, member.online and member.voter
@@ -108,7 +106,7 @@ local function continue_drain(worker, state, origin)
     end
   end
   local reason = ("worker %s has failed on %s: %s"):format(worker.name, me, state.reason)
-  if nodes.fail_drain(origin, reason) then state.owner.move(origin) end
+  if mk.job.fail_drain(origin, reason) then state.owner.move(origin) end
 end
 
 -- Waits for wait_ms after an exit, unless the next attempt belongs on another node, which cancels the caller.
@@ -121,7 +119,7 @@ function failover.retry(settings, worker, state, wait_ms, was_healthy)
   local was_working = not is_roaming or next(state.drained) ~= nil
   if not was_healthy and was_working and owner.has_fallback() then owner.move(nil, state.reason) end
   if not was_healthy and not owner.ticket and not mk.job.is_draining() then
-    for _, origin in ipairs(names.sorted_keys(state.drained)) do continue_drain(worker, state, origin) end
+    for _, origin in ipairs(mk.sorted_keys(state.drained)) do continue_drain(worker, state, origin) end
   end
   if limit > 0 and (state.failures >= limit or is_roaming and not state.failed_on[me]) then
     give_up(settings, worker, state)

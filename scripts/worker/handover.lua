@@ -5,10 +5,9 @@
 -- the node does not lose it. For each draining node that the worker has left, the field has the value of
 -- `exits_total` at that time.
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
 local orders = require "worker.orders"
 local roster = require "worker.roster"
-local stored = require "moonkeeper.job.stored"
+local stored = require "worker.stored"
 
 local STABLE_MS = 2000 -- time for which the next process must run
 local EXITS_MAX = 5 -- consecutive exits, on any nodes, after which a worker counts as broken
@@ -30,7 +29,7 @@ end
 -- Removes the nodes whose drain has ended. This node's view may not contain a drain that has just begun, so
 -- the reads are linearizable.
 function handover.prune(drained)
-  for _, node in ipairs(names.sorted_keys(drained)) do
+  for _, node in ipairs(mk.sorted_keys(drained)) do
     local control, version = mk.kv.get(mk.job.control_key("node", node .. "/drain"))
     local is_draining = type(control) == "table" and control.state
     if not is_draining and type(version) ~= "table" then drained[node] = nil end

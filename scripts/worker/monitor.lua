@@ -1,11 +1,9 @@
 -- Reports health problems and metrics for workers. Every node compares the replicated records with the
 -- workers that are actually running on the recorded nodes.
 local mk = require "moonkeeper"
-local names = require "moonkeeper.names"
-local nodes = require "moonkeeper.job.nodes"
 local orders = require "worker.orders"
 local probe = require "worker.probe"
-local stored = require "moonkeeper.job.stored"
+local stored = require "worker.stored"
 
 local INTERVAL_MS = 1000
 local ABSENT_MS = 5000 -- longer than an election takes
@@ -64,7 +62,7 @@ local function find_problem(worker, key, record, state)
     local is_down = state ~= "running" and mk.time.wall_ms() - stored.count(record.at_ms) >= ABSENT_MS
     return { severity = (is_down or stored.count(record.exits) > 1) and "error" or "warning",
       cause = ("worker %s failed: %s"):format(name, record.reason),
-      remedy = nodes.suggest_undrain(worker, ("See its output with moonkeeper kv get %s. If a deployment "
+      remedy = mk.job.suggest_undrain(worker, ("See its output with moonkeeper kv get %s. If a deployment "
         .. "caused the failure, run moonkeeper apps rollback %s"):format(key, mk.info().app)) }
   elseif state == "queued" then
     return { after_ms = ABSENT_MS,
@@ -110,7 +108,7 @@ local function check(prefix)
   local records, states = survey(prefix)
   if not records then return nil end
   local problems, suspended = {}, 0
-  for _, name in ipairs(names.sorted_keys(watched)) do
+  for _, name in ipairs(mk.sorted_keys(watched)) do
     local metrics, record = watched[name], records[name] or {}
     if metrics then -- find_problem() can yield, and the configuration can change meanwhile.
       metrics.running:set(states[name] == "running" and 1 or 0)

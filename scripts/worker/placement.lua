@@ -13,7 +13,6 @@
 --   move(node, reason)   gives up the ownership after a failure, which cancels the caller; returns only if
 --                        that is impossible. A singleton ignores the node and chooses its successor itself.
 --   process       most recent process of the worker, which the supervising function sets
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local orders = require "worker.orders"
 
@@ -59,7 +58,7 @@ function placement.cleanup_ms(worker) return worker.stop_ms + REFUND_MS * 9 // 1
 
 -- Returns true if the hook with this name is the only leader-only work of all apps and `moonkeeper lead`.
 local function is_only_leader_work(name)
-  local hooks, status = core.request "hooks", core.request "status"
+  local hooks, status = mk.cluster.hooks(), mk.cluster.status()
   if not hooks or not status or status.has_delegated_lease then return false end
   for _, hook in ipairs(hooks) do
     local is_own = hook.app == mk.info().app and hook.name == name

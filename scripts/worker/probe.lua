@@ -1,7 +1,6 @@
 -- Lets nodes ask each other which workers they are running, and how their earlier processes ended. The
 -- replicated record is not a reliable source for this information, because a node that has lost its lease or
 -- its quorum can no longer update it.
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local roster = require "worker.roster"
 
@@ -45,7 +44,7 @@ function probe.ask(node) return (mk.cluster.call(tostring(node), topic, nil, TIM
 -- Like ask(), but reads the node's status, which is slower and slightly out of date. An app answers no calls
 -- while it is being restarted, which lasts as long as its workers take to stop.
 function probe.read_status(node)
-  for _, app in ipairs((core.request("status", tostring(node)) or {}).apps or {}) do
+  for _, app in ipairs((mk.cluster.status(tostring(node)) or {}).apps or {}) do
     if app.app == mk.info().app and app.workers then
       local tokens = {}
       for _, entry in ipairs(app.workers.list) do tokens[entry.name] = entry.token end

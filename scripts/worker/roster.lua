@@ -4,7 +4,6 @@
 --   { prefix, list = { { name, placement, pid, token, is_stopping }, ... } }
 --
 -- A removed worker is listed without `placement` until its process has exited.
-local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 
 local PUBLISH_MS = 50 -- minimum interval between updates of the status
@@ -24,10 +23,10 @@ function roster.remove(name) roster.add(name, nil) end
 
 -- Registers the current task as an attempt. A task finishes only after its processes have exited.
 function roster.begin_attempt(name, token)
-  local attempt = { task = core.current(), token = token }
+  local attempt = { task = mk.task.current(), token = token }
   attempts[name] = attempt
-  core.spawn_shared(function()
-    core.wait_task(attempt.task)
+  mk.task.spawn_daemon(function()
+    attempt.task:wait()
     if attempts[name] == attempt then attempts[name] = nil end
     changed:set()
   end)
@@ -48,7 +47,7 @@ function roster.has_attempt(name) return attempts[name] ~= nil end
 
 -- Waits until the worker's last attempt on this node has finished.
 function roster.wait_stopped(name)
-  if attempts[name] then core.wait_task(attempts[name].task) end
+  if attempts[name] then attempts[name].task:wait() end
 end
 
 -- Returns the fencing token of each attempt in progress, by worker name.
@@ -89,7 +88,7 @@ function roster.start(prefix)
   mk.command("workers", list_workers, { help = "List the node's workers and their processes",
     permission = "observe", read_only = true, columns = { "name", "placement", "pid", "is_stopping" } })
   mk.job.on_drain(list_drain_reasons)
-  core.spawn_shared(function()
+  mk.task.spawn_daemon(function()
     while changed:wait() do
       changed:clear()
       mk.health.publish("workers", { prefix = prefix, list = list_workers() })

@@ -16,7 +16,7 @@ from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 APP = """local mk = require "moonkeeper"
 mk.log.info("script started")
-require("moonkeeper.lease.holder").after_removal = function() mk.log.info("changes to the host undone") end
+mk.on_remove(function() mk.log.info("changes to the host undone") end)
 """
 
 

@@ -230,12 +230,12 @@ must have exactly one of http and argv false must be a URL such as http://127.0.
 ]=])
 
 t.it("service.check omits the output of a check if the configuration has references", function()
-  local node, core = modules.new_node(), fakes.extend("moonkeeper.core", {})
+  local node = modules.new_node()
   node.exec = { run = function() return { code = 1, tail = "wrong password hunter2" } end }
-  local run = fakes.require("service.command", { moonkeeper = node, ["moonkeeper.core"] = core })
+  local run = fakes.require("service.command", { moonkeeper = node })
   local m = fakes.require("service.check", { moonkeeper = node, ["service.command"] = run })
   for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
-    function core.has_secrets() return has_secrets end
+    node.config = { has_secrets = function() return has_secrets end }
     local _, reason = m.service { check = { argv = { "probe" } } }
     t.eq(reason, "`probe` failed with exit status 1" .. ending)
   end

@@ -36,6 +36,15 @@ function trial.find()
     period_ms = app.rollout.trial_ms, rollout_id = app.rollout.id }, Trial)
 end
 
+function trial.is_rejected(number)
+  local app, err = core.request("query", "mk.apps", "history", { name = core.info().app }, { read = "local" })
+  if not app and err.code ~= "not_found" then return nil, err end
+  for _, version in ipairs(app and app.versions or {}) do
+    if version.version == number then return version.state == "failed" end
+  end
+  return false
+end
+
 -- ---- the end of the trial ------------------------------------------------------------------------
 
 local checks = {}

@@ -86,7 +86,13 @@ function nodes.drain_version(node) return drains[node or me] end
 -- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.
 function nodes.is_fallback(node) return nodes.is_draining(node) and not is_drained[node or me] end
 
--- Asks such a node to keep the leadership, which the caller then transfers. Returns true if it agrees.
+function nodes.state(node)
+  require_view()
+  return { is_witness = nodes.is_witness(node),
+    pending_drain = nodes.is_fallback(node) and nodes.drain_version(node) or nil }
+end
+
+-- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it agrees.
 function nodes.fail_drain(node, reason)
   return nodes.is_fallback(node) and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
 end

@@ -11,14 +11,12 @@ local ASK_MS, ASK_INTERVAL_MS = 1000, 200
 local INQUIRIES = 3 -- before the first suspension, because a busy voter can miss one
 local SUSPENSION_MS = 3000
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
+local UNIT_LOCKS = "lock/singleton/unit/"
 
-local shutdown = { UNIT_LOCKS = "lock/singleton/unit/" }
+local shutdown = {}
 
 local me, TOPIC = mk.info().id, "service.shutdown/"
 local suspended_until_ms, limit_ms, hook = 0, 0, nil
-
---- Returns true if no units may start.
-function shutdown.is_pending() return mk.time.now_ms() < suspended_until_ms end
 
 -- Returns true if this node is a voter, and the other voters that are not shutting down are no majority.
 local function is_needed(app, should_suspend)
@@ -36,7 +34,7 @@ end
 
 -- A node that is shutting down answers no calls, but its units stay locked until they have stopped.
 local function has_locked_units()
-  local items, err = mk.kv.list(shutdown.UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
+  local items, err = mk.kv.list(UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
   if not items then return err.code == "timeout" end
   for _, item in ipairs(items) do
     if item.lease then return true end -- The other units are unmanaged.
@@ -67,8 +65,17 @@ function shutdown.allow(stop_ms, list_apps)
     { name = "keep_quorum", timeout_ms = limit_ms + (INQUIRIES + 2) * ASK_MS })
 end
 
+local Guard = {}
+Guard.__index = Guard
+Guard.__name = "quorum guard"
+
+function Guard.allow(_, stop_ms) shutdown.allow(stop_ms) end
+
+function Guard.is_suspended() return mk.time.now_ms() < suspended_until_ms end
+
 --- Answers other nodes. suspend() begins to stop this node's units.
-function shutdown.listen(suspend)
+function shutdown.new_guard(suspend)
+  if type(suspend) ~= "function" then error("quorum_guard(suspend): suspend must be a function", 2) end
   mk.cluster.handle(TOPIC .. mk.info().app, function(should_suspend)
     if should_suspend then
       suspended_until_ms = mk.time.now_ms() + SUSPENSION_MS
@@ -76,6 +83,7 @@ function shutdown.listen(suspend)
     end
     return not core.is_node_stopping()
   end)
+  return setmetatable({}, Guard)
 end
 
 return shutdown

@@ -1,12 +1,14 @@
--- Mirrors the keys under a prefix for a library module, hiding gaps and failures of the underlying watch.
+-- mk.kv.follow: mirrors the keys under a prefix, hiding gaps and failures of the underlying watch.
 local core = require "moonkeeper.core"
+local task = require "moonkeeper.task"
 local watch = require "moonkeeper.watch"
 
 local RETRY_MS = 500
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 local function deliver(prefix, fn, versions)
-  local changes <close> = watch(prefix, { initial = true })
+  local changes <close>, err = watch(prefix, { initial = true })
+  if not changes then error(err, 0) end
   local listed = {} -- names in the current listing; nil after the listing has ended
   local function update(name, value, version)
     if versions[name] == version then return end
@@ -35,13 +37,14 @@ end
 --- Runs forever. Calls fn(name, value, version) for each existing key and each change, where `name` is the
 --- key without the prefix. A deletion has no value or version. Calls fn(nil) at the end of each listing.
 return function(prefix, fn)
+  if type(prefix) ~= "string" or type(fn) ~= "function" then
+    error("follow(prefix, fn): a string and a function are required", 2)
+  end
   local versions = {}
   -- An error in fn is reported, but must not leave the caller with a view that is never updated again.
   local function call(...)
-    local ok, err = pcall(fn, ...)
-    if ok then return end
-    core.check()
-    core.report_error("watch of " .. prefix, err)
+    local ok, err = task.try(fn, ...)
+    if not ok then core.report_error("watch of " .. prefix, err) end
   end
   while true do
     deliver(prefix, call, versions)

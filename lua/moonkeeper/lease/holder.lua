@@ -155,11 +155,6 @@ function holder.is_app_stopping() return ended ~= nil end
 -- Returns true if the application is stopping and a new generation will replace it on this node.
 function holder.is_app_restarting() return ended ~= nil and ended.is_restart end
 
--- Set by a bundled script to undo its changes to the host. Called after stop_all() if the app is removed,
--- or if another script replaces it.
----@type function?
-holder.after_removal = nil
-
 -- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
   ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }

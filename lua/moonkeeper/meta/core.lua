@@ -609,6 +609,11 @@ function core.spawn_block(...) end
 ---@return any ...
 function core.spawn_daemon(...) end
 
+-- spawn_daemon_work(fn, ...) -> Task. Like spawn_daemon, for a task of the script.
+-- (src/script/api/task.c)
+---@return any ...
+function core.spawn_daemon_work(...) end
+
 -- spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. (src/script/api/task.c)
 ---@return any ...
 function core.spawn_in_scope(...) end

@@ -202,6 +202,9 @@ local Task = {}
 ---@param ms number?
 ---@return any ...
 function Task:join(ms) end
+-- Waits for the task to finish. Unlike `join`, it leaves an error of the task uncaught.
+---@async
+function Task:wait() end
 -- Cancels the task. Its current wait and all later waits raise an error with the code "canceled".
 ---@param reason string?
 function Task:cancel(reason) end
@@ -210,6 +213,7 @@ function Task:cancel(reason) end
 function Task:done() end
 
 ---@class mk.TaskEvent
+---@field is_set boolean Whether the event is set.
 local TaskEvent = {}
 -- Sets the event and wakes all waiters. Later waits return immediately.
 function TaskEvent:set() end
@@ -246,6 +250,20 @@ mk.task = {}
 ---@param fn async fun(...)
 ---@return mk.Task
 function mk.task.spawn(fn, ...) end
+-- Runs fn in a task that belongs to the application and is canceled after its other work. The task has the
+-- caller's permissions, but not its lease or leadership. During a reload, it waits for the switch.
+---@param fn async fun(...): ...
+---@return mk.Task
+function mk.task.spawn_daemon(fn, ...) end
+-- Returns the running task.
+---@return mk.Task
+function mk.task.current() end
+-- Cancels the children of the current task.
+---@param reason string?
+function mk.task.cancel_children(reason) end
+-- Lets the current task and its future children run between long computations of the application, as lease
+-- renewals do.
+function mk.task.set_urgent() end
 -- Suspends the current task for ms milliseconds.
 ---@async
 ---@param ms number
@@ -640,6 +658,13 @@ function mk.kv.protect(prefix, opts) end
 ---@param opts mk.WatchOptions?
 ---@return mk.Watch watch, mk.Error? err, nil, mk.Watch? closer
 function mk.kv.watch(prefix, opts) end
+-- Calls fn for each key with a prefix and for each change, until the task is canceled. `name` omits the
+-- prefix, a deletion has no version, and a nil name ends a listing. After a gap, fn receives the
+-- differences. Its errors are reported but do not end the call.
+---@async
+---@param prefix string
+---@param fn async fun(name: string?, value: any, version: integer?)
+function mk.kv.follow(prefix, fn) end
 -- Creates or resumes a [durable subscription](kv.md#durable-subscriptions) and calls fn(changes, lead)
 -- on the leader for each batch. Removing the hook stops delivery but keeps the subscription. In an
 -- `as_user` route, the call fails with `denied`.
@@ -683,6 +708,11 @@ function Lease:is_lost() end
 -- Returns how long the lease will remain valid if it is not renewed.
 ---@return integer
 function Lease:remaining_ms() end
+-- Returns the phase of the work under the lease.
+---@return "active"|"stopping"|"released"
+function Lease:phase() end
+-- Clears the health problems of its failed cleanup commands.
+function Lease:clear_problems() end
 -- Waits until the lease becomes invalid. Returns false on timeout.
 ---@async
 ---@param ms number?
@@ -822,7 +852,16 @@ function Held:set_starting(is_starting, detail) end
 ---@return boolean
 function Held:has_fallback() end
 
+---@class mk.SingletonState
+---@field key string Same as `held.key`.
+---@field holder string? ID of the holder.
+---@field failed_ms integer? Monotonic time of the last failure on this node.
+---@field is_backing_off boolean Whether this node is pausing before it competes again.
+---@field is_avoided boolean Whether other nodes are tried first because of a failure.
+
 ---@class mk.Singleton
+---@field ttl_ms integer Effective value of the option.
+---@field grace_ms integer Effective value of the option.
 local Singleton = {}
 -- Returns the `mk.Held` object if this node is the holder, or nil otherwise.
 ---@return mk.Held?
@@ -830,6 +869,9 @@ function Singleton:held() end
 -- Returns true if this node passes the health check. Otherwise, returns false and the reason for the failure.
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
+-- Returns this node's view of the singleton.
+---@return mk.SingletonState
+function Singleton:state() end
 -- Declares whether the singleton currently has nothing to do, for example because an operator has stopped
 -- its work. `moonkeeper drain` does not wait for an idle singleton, and a vacancy is not a problem. Call it
 -- on every node.
@@ -1038,7 +1080,7 @@ function mk.job.fingerprint(settings) end
 function mk.job.process_id() end
 
 -- Keeps the application's view of the labels and drain states of all nodes up to date. Calls `fn` when the
--- view is complete and after each change. The four functions below require this view.
+-- view is complete and after each change. The seven functions below require this view.
 ---@param fn fun()
 function mk.job.watch_nodes(fn) end
 
@@ -1064,6 +1106,22 @@ function mk.job.allows(placement, node) end
 ---@param node string? defaults to this node
 ---@return boolean
 function mk.job.is_eligible(placement, node) end
+-- Returns `is_witness`, and in `pending_drain` the log index of a drain that has not yet succeeded.
+---@param node string? defaults to this node
+---@return { is_witness: boolean, pending_drain: integer? } state
+function mk.job.node_state(node) end
+-- Fails a pending drain, so that the caller can return the leadership to that node. Returns true if the node
+-- agrees.
+---@async
+---@param node string
+---@param reason string
+---@return boolean
+function mk.job.fail_drain(node, reason) end
+-- Adds advice to the remedy of a problem if the placement permits a draining node.
+---@param placement mk.Placement
+---@param remedy string
+---@return string
+function mk.job.suggest_undrain(placement, remedy) end
 
 -- Declares that a job is configured on this node. If it has a `user`, the node tells the cluster whether its
 -- host allows that account, and otherwise reports a problem. Call the result when the job is removed.
@@ -1087,6 +1145,20 @@ function mk.job.watch_controls(kind, fn) end
 ---@param name string
 ---@return string
 function mk.job.control_key(kind, name) end
+-- Calls `suspend` repeatedly on the remaining nodes when a graceful shutdown is about to end the quorum. The
+-- shutdown waits while any key under `lock/singleton/unit/` has a lease.
+---@param suspend fun()
+---@return mk.QuorumGuard
+function mk.job.quorum_guard(suspend) end
+
+---@class mk.QuorumGuard
+local QuorumGuard = {}
+-- Raises the limit of that wait, which is initially 0.
+---@param stop_ms integer
+function QuorumGuard:allow(stop_ms) end
+-- Returns true while no work should start.
+---@return boolean
+function QuorumGuard:is_suspended() end
 
 -- Queues ------------------------------------------------------------------------------------------
 
@@ -1529,6 +1601,15 @@ function mk.cluster.members() end
 ---@async
 ---@return { limit_bytes: integer, reserve_limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
 function mk.cluster.quota() end
+-- Returns the result of the RPC method `status` for a member, by default this node.
+---@async
+---@param id string?
+---@return table? status, mk.Error? err
+function mk.cluster.status(id) end
+-- Returns the result of the RPC method `hooks`, which covers all applications on this node.
+---@async
+---@return table[]? hooks, mk.Error? err
+function mk.cluster.hooks() end
 -- Adds a member as a non-voting learner.
 ---@async
 ---@param id string
@@ -1628,6 +1709,15 @@ mk.config = {}
 ---@param default any
 ---@return any
 function mk.config.get(path, default) end
+-- Returns true if the configuration contains a resolved reference.
+---@return boolean
+function mk.config.has_secrets() end
+-- Returns the text of an error for storing or publishing. If the configuration has secrets, it logs the
+-- error under the label `where`, and returns a placeholder.
+---@param where string
+---@param err any
+---@return string
+function mk.config.redact(where, err) end
 -- Validates the application's configuration, fills in defaults and returns it. Raises an error that
 -- lists the invalid settings.
 ---@param schema table<string, mk.ConfigRule>
@@ -1861,6 +1951,11 @@ function Trial:fail(reason) end
 ---@async
 ---@return mk.Trial? trial
 function mk.health.trial() end
+-- Returns true if a version of this application has failed its trial.
+---@async
+---@param version integer
+---@return boolean? rejected, mk.Error? err
+function mk.health.is_rejected(version) end
 -- Extends the trial of a deployment for as long as `fn` returns a reason, for example because the work that
 -- would reveal a defect has not started yet. Each node calls `fn` about four times per second once the trial
 -- period has elapsed, and logs the reason. A call must return within 5 seconds. There is no limit on the
@@ -1886,6 +1981,10 @@ function mk.history.record(kind, message, opts) end
 -- `mk.saved` in the new generation.
 ---@param fn (async fun(): any)?
 function mk.on_reload(fn) end
+-- Sets the function that undoes the application's changes to the host. It runs when the application is
+-- removed or replaced by a different script, after its leases have been released.
+---@param fn async fun()
+function mk.on_remove(fn) end
 -- Result of the previous generation's mk.on_reload callback, or nil.
 ---@type any
 mk.saved = nil
@@ -1983,6 +2082,10 @@ mk.null = {}
 ---@param t table?
 ---@return table
 function mk.array(t) end
+-- Returns the keys of a table in order. They must be all strings or all numbers.
+---@param t table
+---@return any[]
+function mk.sorted_keys(t) end
 
 -- Cryptography ------------------------------------------------------------------------------------
 

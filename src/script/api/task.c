@@ -128,6 +128,13 @@ static int core_spawn_daemon(lua_State *L)
     return 1;
 }
 
+/* spawn_daemon_work(fn, ...) -> Task. Like spawn_daemon, for a task of the script. */
+static int core_spawn_daemon_work(lua_State *L)
+{
+    core_spawn_daemon(L);
+    return mark_as_work(L);
+}
+
 /* start_daemon(fn, ...) -> Task. Like spawn_daemon, but the task starts even during a reload.
  * Intended for tasks that look after a process or lease that the caller is already using. */
 static int core_start_daemon(lua_State *L)
@@ -471,6 +478,13 @@ static int core_wait_task(lua_State *L)
     return task_wait(L, UINT64_MAX, on_woken, 0);
 }
 
+/* Task:wait() */
+static int task_wait_method(lua_State *L)
+{
+    task_check_canceled(L);
+    return core_wait_task(L);
+}
+
 /* failed(task) -> true if the task raised an error, was canceled or was killed */
 static int core_failed(lua_State *L)
 {
@@ -673,6 +687,7 @@ void api_task_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
         {"join", task_join},
+        {"wait", task_wait_method},
         {"cancel", task_cancel_method},
         {"done", task_done},
         {NULL, NULL},
@@ -696,6 +711,7 @@ void api_task_add(lua_State *L)
         {"spawn_in_scope", core_spawn_in_scope},
         {"spawn_timer", core_spawn_timer},
         {"spawn_daemon", core_spawn_daemon},
+        {"spawn_daemon_work", core_spawn_daemon_work},
         {"start_daemon", core_start_daemon},
         {"spawn_shared", core_spawn_shared},
         {"spawn_block", core_spawn_block},
