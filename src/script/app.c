@@ -165,7 +165,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     sources_init(&app->sources, spec);
     app->kind = spec->kind;
     app->version = spec->version;
-    app_add_secrets(app, spec->secrets);
+    app_add_secrets(app, spec->secrets, spec->secret_values);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
                                                                : host->options.limits.memory_bytes);
     app->memory.fail_after = host->fail_after;
@@ -224,7 +224,7 @@ void app_mark_started(struct app *app)
     }
 }
 
-void app_add_secrets(struct app *app, const char *secrets)
+void app_add_secrets(struct app *app, const char *secrets, struct bytes values)
 {
     if (secrets == NULL) {
         return;
@@ -235,6 +235,8 @@ void app_add_secrets(struct app *app, const char *secrets)
                       app->name, secrets);
     free(app->withheld_error);
     app->withheld_error = alloc_string(buffer_text(&text));
+    slice_close(&app->secret_values);
+    app->secret_values = slice_copy(values);
     buffer_close(&text);
 }
 
@@ -313,6 +315,7 @@ void app_free(struct app *app)
     free(app->name);
     free(app->path);
     slice_close(&app->config);
+    slice_close(&app->secret_values);
     sources_close(&app->sources);
     line_counts_close(&app->line_counts);
     app_set_uncaught(app, NULL, NULL);

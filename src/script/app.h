@@ -16,7 +16,7 @@ void app_mark_failed(struct app *app, const char *failure, const char *traceback
 void app_set_uncaught(struct app *app, const char *message, const char *traceback);
 /* Records that the app has access to the secrets described by script_app.secrets. NULL has no
  * effect, because an app can remember a value that is no longer in its configuration. */
-void app_add_secrets(struct app *app, const char *secrets);
+void app_add_secrets(struct app *app, const char *secrets, struct bytes values);
 /* Returns the text to store or publish for an error that the app's code produced. A script can
  * transform a secret in any way, so the whole text is replaced if the app has one. */
 const char *app_public_error(const struct app *app, const char *message);

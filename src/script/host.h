@@ -147,6 +147,7 @@ struct app {
     char last_error[256]; /* last reported error, including its location */
     uint64_t last_error_us;
     char *withheld_error;         /* replaces the text of errors; NULL unless the app has secrets */
+    struct slice secret_values;   /* see struct script_app */
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
     char *reload_error;                              /* error from the last reload, or NULL */

@@ -137,7 +137,7 @@ static void start_main_chunk(struct handover *h)
 {
     bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
     if (old_has_secrets && h->saved.size > 0 && h->staged->withheld_error == NULL) {
-        app_add_secrets(h->staged, "a secret in mk.saved");
+        app_add_secrets(h->staged, "a secret in mk.saved", slice_bytes(h->old->secret_values));
     }
     struct task *task;
     TAILQ_FOREACH (task, &h->staged->tasks, app_link) {
@@ -654,11 +654,11 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
                !sources_are_current(&h->old->sources, spec)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
-        app_add_secrets(h->old, spec->secrets);
+        app_add_secrets(h->old, spec->secrets, spec->secret_values);
         keep_generation(h, "unchanged");
     } else {
         h->phase = PHASE_RECONFIGURE;
-        app_add_secrets(h->old, spec->secrets);
+        app_add_secrets(h->old, spec->secrets, spec->secret_values);
         h->reconfiguration = (struct reconfiguration){.app = h->old,
                                                       .config = spec->config,
                                                       .version = spec->version.number,

@@ -210,6 +210,7 @@ struct script_app {
     /* Describes the settings that hold secrets, or is NULL if there are none. The text of the app's
      * errors then appears only in the log; see app_public_error(). */
     const char *secrets;
+    struct bytes secret_values; /* their text, as concatenated MessagePack strings */
     const char *lua_path;       /* package.path; NULL to search the script's directory */
     const char *lua_path_extra; /* appended to lua_path; may be NULL */
     const char *lua_cpath;      /* package.cpath; NULL: no C modules. Ignored in simulation */

@@ -43,10 +43,12 @@ local function build_spec(name, version, encoded, is_running)
   local is_strict = is_trial or is_running
   local config, secrets =
     references.resolve(bundle.config, core.fs.read, is_strict and describe_node or nil, name)
+  local values = references.list_values(name)
+  for i, value in ipairs(values) do values[i] = core.msgpack.encode(value) end
   return {
     kind = "deployed", version = version.version, hash = version.hash, path = bundle.path,
     files = core.msgpack.encode(bundle.files), lint = is_trial,
-    config = core.msgpack.encode(config), secrets = secrets,
+    config = core.msgpack.encode(config), secrets = secrets, secret_values = secrets and table.concat(values),
   }
 end
 

@@ -132,6 +132,9 @@ function references.resolve(config, read_file, describe_node, app)
   return config, paths[1] and table.concat(paths, ", ")
 end
 
+--- Returns the strings that have come from references of the app, including those of earlier versions.
+function references.list_values(app) return names.sorted_keys(sources[app] or {}) end
+
 --- Replaces each string that came from a reference of the app with a placeholder such as "<file /etc/token>",
 --- and returns the value. Tables are changed in place.
 function references.conceal(app, value)

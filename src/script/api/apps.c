@@ -196,7 +196,7 @@ static struct bytes push_field(lua_State *L, const char *key)
     return bytes_of(text, size);
 }
 
-/* Reads the spec in argument 2. Its strings stay on the stack. Stack: [-0, +11]. */
+/* Reads the spec in argument 2. Its strings stay on the stack. Stack: [-0, +12]. */
 static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
 {
     lua_getfield(L, 2, "kind");
@@ -206,6 +206,7 @@ static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
     spec->source = (const char *)push_field(L, "source").data;
     spec->lua_path_extra = (const char *)push_field(L, "lua_path").data;
     spec->secrets = (const char *)push_field(L, "secrets").data;
+    spec->secret_values = push_field(L, "secret_values");
     spec->files = push_field(L, "files");
     spec->config = push_field(L, "config");
     lua_getfield(L, 2, "hash");

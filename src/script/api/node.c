@@ -6,6 +6,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/debug/display.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -384,7 +385,7 @@ static struct log_field to_log_field(lua_State *L, const char *key, int index)
                                        : log_f64(key, lua_tonumber(L, index));
     default: {
         size_t size;
-        const char *text = luaL_tolstring(L, index, &size);
+        const char *text = display_push_value(L, index, &size);
         return log_raw(key, bytes_of(text, size));
     }
     }
@@ -485,14 +486,13 @@ static int core_log(lua_State *L)
     const struct app *app = thread_app(L);
     const struct log *log = app->host->options.log;
     int level = luaL_checkoption(L, 1, NULL, levels);
-    size_t size;
-    const char *message = luaL_tolstring(L, 2, &size);
     struct log_field fields[LOG_FIELDS_MAX + REPORT_FIELDS_MAX];
     struct builtin_fields builtin;
     if (log == NULL || level < (int)log->level) {
         return 0;
     }
-    size_t count = 0;
+    size_t size, count = 0;
+    const char *message = display_push_value(L, 2, &size);
     builtin.count = report_fields(app, app->host->current, builtin.at);
     if (lua_istable(L, 3)) {
         count = push_fields(L, 3, &builtin, fields);

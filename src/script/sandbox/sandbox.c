@@ -5,6 +5,7 @@
 #include <string.h>
 #include <time.h>
 
+#include "script/debug/display.h"
 #include "script/host.h"
 #include "script/report.h"
 #include "script/sandbox/coroutine.h"
@@ -90,7 +91,7 @@ static int print_to_log(lua_State *L)
         if (i > 1) {
             luaL_addchar(&line, ' ');
         }
-        luaL_tolstring(L, i, NULL);
+        display_push_value(L, i, NULL);
         luaL_addvalue(&line);
     }
     luaL_pushresult(&line);
