@@ -134,9 +134,9 @@ static void write_action(struct buffer *out, const struct script_action *a)
 {
     write_array(out, 12);
     write_u64(out, a->host + 1);
-    write_text(out, script_action_kind_name(a->kind));
-    write_text(out, a->call);
-    write_text(out, a->subject);
+    write_text(out, script_action_kind_name(a->what.kind));
+    write_text(out, a->what.call);
+    write_text(out, a->what.subject);
     write_text(out, a->site.app);
     write_text(out, a->site.line);
     write_text(out, a->site.callers);
@@ -151,9 +151,8 @@ static void write_action(struct buffer *out, const struct script_action *a)
  * the scripts do, and for the reads by which a test polls. */
 static bool is_background(const struct script_action *a)
 {
-    return a->is_blocking || strcmp(a->call, "lease_keep") == 0 ||
-           strcmp(a->site.app, "(manager)") == 0 ||
-           (a->kind == ACTION_READ && strcmp(a->site.app, "eval") == 0);
+    return action_is_background(&a->what) || strcmp(a->site.app, "(manager)") == 0 ||
+           (a->what.kind == ACTION_READ && strcmp(a->site.app, "eval") == 0);
 }
 
 /* Writes three lists, so that frequent actions do not displace the important ones. */
@@ -163,7 +162,7 @@ static void write_actions(struct buffer *out, struct target *t)
     const struct script_actions *all = t->vtable->actions != NULL ? t->vtable->actions(t) : NULL;
     for (uint64_t number = 1; all != NULL && number <= script_actions_count(all); number++) {
         const struct script_action *a = script_actions_at(all, number);
-        if (a->kind == ACTION_ACQUIRE || a->kind == ACTION_RELEASE) {
+        if (a->what.kind == ACTION_ACQUIRE || a->what.kind == ACTION_RELEASE) {
             write_action(&leases, a);
         } else {
             write_action(is_background(a) ? &background : &actions, a);

@@ -10,7 +10,6 @@
 #include "base/url.h"
 #include "node/api/params.h"
 #include "sim/sim_net.h"
-#include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -25,16 +24,6 @@ struct script_actions {
     /* For each host, the numbers (uint64_t) of the actions whose replies are queued. */
     struct buffer replied[SIM_NET_HOSTS_MAX];
 };
-
-const char *script_action_kind_name(enum script_action_kind kind)
-{
-    static const char *const names[] = {
-        [ACTION_HTTP] = "http",       [ACTION_PROGRAM] = "program", [ACTION_READ] = "read",
-        [ACTION_WRITE] = "write",     [ACTION_MESSAGE] = "message", [ACTION_ACQUIRE] = "acquire",
-        [ACTION_RELEASE] = "release", [ACTION_SOCKET] = "socket",   [ACTION_FILE] = "file",
-    };
-    return names[kind];
-}
 
 const char *call_fault_name(enum call_fault_kind kind)
 {
@@ -128,15 +117,15 @@ static uint64_t announce(const struct script_actions *all, const char *mock)
     write_map(&input, 13);
     write_text_field(&input, "point", a->returned_us != 0 ? "after" : "before");
     write_text_field(&input, "mock", mock);
-    write_text_field(&input, "kind", script_action_kind_name(a->kind));
-    write_text_field(&input, "call", a->call);
+    write_text_field(&input, "kind", script_action_kind_name(a->what.kind));
+    write_text_field(&input, "call", a->what.call);
     write_text(&input, "subject");
-    write_bin(&input, bytes_of_string(a->subject));
+    write_bin(&input, bytes_of_string(a->what.subject));
     write_text_field(&input, "app", a->site.app);
     write_text_field(&input, "at", a->site.line);
     write_text_field(&input, "callers", a->site.callers);
     write_bool_field(&input, "is_library", a->site.is_library);
-    write_bool_field(&input, "is_blocking", a->is_blocking);
+    write_bool_field(&input, "is_blocking", a->what.is_blocking);
     write_bool_field(&input, "is_stream", a->is_stream);
     write_u64_field(&input, "timeout_ms", a->timeout_us / US_PER_MS);
     write_u64_field(&input, "ttl_ms", a->ttl_ms);
@@ -217,37 +206,9 @@ static struct script_action *add_action(struct script_actions *all,
     }
     struct script_action *a = &all->actions[all->count++];
     *a = (struct script_action){
-        .host = origin.host, .kind = kind, .called_us = world_now_us(all->world)};
+        .host = origin.host, .what.kind = kind, .called_us = world_now_us(all->world)};
     script_host_call_site(origin.scripts, &a->site);
     return a;
-}
-
-/* Appends text to a string as a single line. */
-static void add_text(char *out, size_t capacity, struct bytes text)
-{
-    size_t size = strlen(out);
-    for (size_t i = 0; i < text.size; i++) {
-        if (size == capacity - 1) {
-            memcpy(out + size - 3, "...", 3);
-            break;
-        }
-        out[size++] = text.data[i] < ' ' || text.data[i] == 0x7f ? ' ' : (char)text.data[i];
-    }
-    out[size] = 0;
-}
-
-static void add_call(struct script_action *a, struct bytes text)
-{
-    add_text(a->call, sizeof a->call, text);
-}
-
-/* Appends a word to the subject. */
-static void add_subject(struct script_action *a, struct bytes text)
-{
-    if (a->subject[0] != 0 && text.size > 0) {
-        add_text(a->subject, sizeof a->subject, bytes_of_string(" "));
-    }
-    add_text(a->subject, sizeof a->subject, text);
 }
 
 uint64_t script_actions_begin_http(struct script_actions *all, struct script_action_origin origin,
@@ -258,8 +219,8 @@ uint64_t script_actions_begin_http(struct script_actions *all, struct script_act
     }
     char url[URL_TEXT_MAX];
     struct script_action *a = add_action(all, origin, ACTION_HTTP);
-    add_call(a, bytes_of_string(spec->method));
-    add_subject(a, bytes_of_string(url_text(spec->url, url)));
+    action_add_call(&a->what, bytes_of_string(spec->method));
+    action_add_subject(&a->what, bytes_of_string(url_text(spec->url, url)));
     a->timeout_us = spec->timeout_us;
     return announce(all, mock_url);
 }
@@ -271,13 +232,13 @@ uint64_t script_actions_begin_socket(struct script_actions *all, struct script_a
         return 0;
     }
     struct script_action *a = add_action(all, origin, ACTION_SOCKET);
-    add_call(a, bytes_of_string(what->call));
-    add_subject(a, bytes_of_string(what->address));
+    action_add_call(&a->what, bytes_of_string(what->call));
+    action_add_subject(&a->what, bytes_of_string(what->address));
     struct bytes text = what->data;
     while (text.size > 0 && text.data[text.size - 1] <= ' ') {
         text.size--;
     }
-    add_subject(a, text);
+    action_add_subject(&a->what, text);
     a->is_stream = !what->is_datagram;
     a->timeout_us = what->timeout_us;
     return announce(all, what->address);
@@ -290,9 +251,9 @@ uint64_t script_actions_begin_program(struct script_actions *all,
         return 0;
     }
     struct script_action *a = add_action(all, origin, ACTION_PROGRAM);
-    add_call(a, bytes_of_string(argv[0]));
+    action_add_call(&a->what, bytes_of_string(argv[0]));
     for (size_t i = 1; argv[i] != NULL; i++) {
-        add_subject(a, bytes_of_string(argv[i]));
+        action_add_subject(&a->what, bytes_of_string(argv[i]));
     }
     return announce(all, argv[0]);
 }
@@ -300,16 +261,12 @@ uint64_t script_actions_begin_program(struct script_actions *all,
 uint64_t script_actions_begin_file(struct script_actions *all, struct script_action_origin origin,
                                    const struct files_request *request)
 {
-    static const char *const names[] = {
-        [FILES_READ] = "fs.read",      [FILES_WRITE] = "fs.write",   [FILES_STAT] = "fs.stat",
-        [FILES_LIST] = "fs.list",      [FILES_REMOVE] = "fs.remove", [FILES_APPEND] = "fs.append",
-        [FILES_DISCARD] = "fs.discard"};
     if (!is_recording(all)) {
         return 0;
     }
     struct script_action *a = add_action(all, origin, ACTION_FILE);
-    add_call(a, bytes_of_string(names[request->operation]));
-    add_subject(a, bytes_of_string(request->path));
+    action_add_call(&a->what, bytes_of_string(action_file_call(request->operation)));
+    action_add_subject(&a->what, bytes_of_string(request->path));
     return announce(all, "mk.fs");
 }
 
@@ -319,8 +276,8 @@ void script_actions_add_lease(struct script_actions *all, struct script_action_o
     if (is_recording(all)) {
         struct script_action *a =
             add_action(all, origin, is_held ? ACTION_ACQUIRE : ACTION_RELEASE);
-        add_call(a, bytes_of_string(script_action_kind_name(a->kind)));
-        add_subject(a, bytes_of_string(name));
+        action_add_call(&a->what, bytes_of_string(script_action_kind_name(a->what.kind)));
+        action_add_subject(&a->what, bytes_of_string(name));
         a->effect_us = a->returned_us = a->called_us;
         announce(all, "");
     }
@@ -328,73 +285,31 @@ void script_actions_add_lease(struct script_actions *all, struct script_action_o
 
 /* ---- requests to the node -------------------------------------------------------------------- */
 
-/* Returns the contents of a string, or no bytes for another value. */
-static struct bytes text_of(struct bytes value)
+static uint64_t request_timeout_us(struct bytes encoded_ms)
 {
-    struct reader r = reader_of(value);
-    struct bytes text = read_str_or_bin(&r, SIZE_MAX);
-    return r.err == ERR_OK ? text : (struct bytes){0};
-}
-
-/* Describes the arguments and options of a command or query. */
-static void describe_arguments(struct script_action *a, struct bytes args, struct bytes options)
-{
-    add_subject(a, text_of(view_get(args, "key")));
-    add_subject(a, text_of(view_get(args, "prefix")));
-    add_subject(a, text_of(view_get(args, "name")));
-    struct bytes ops = view_get(args, "ops");
-    for (uint32_t i = 0; i < view_count(ops) && strlen(a->subject) < sizeof a->subject - 1; i++) {
-        add_subject(a, text_of(view_get(view_at(ops, i), "key")));
-    }
-    a->ttl_ms = view_u64(args, "ttl_ms");
-    a->is_blocking = !view_is_nil(view_get(options, "changed_from"));
-    /* A local read involves no other node, and a blocking read is expected to time out. */
-    if (!a->is_blocking && !bytes_is(text_of(view_get(options, "read")), "local")) {
-        uint64_t timeout_ms = view_u64(options, "timeout_ms");
-        a->timeout_us = params_clamp_timeout(timeout_ms != 0 ? timeout_ms : DEFAULT_TIMEOUT_MS);
-    }
-}
-
-/* Describes the parameters [machine, name, args, options]. */
-static void describe_machine_call(struct script_action *a, struct bytes params)
-{
-    struct bytes machine = text_of(view_at(params, 0));
-    if (!bytes_is(machine, "kv")) {
-        add_call(a, machine);
-        add_call(a, bytes_of_string("."));
-    }
-    add_call(a, text_of(view_at(params, 1)));
-    describe_arguments(a, view_at(params, 2), view_at(params, 3));
+    uint64_t timeout_ms = view_as_u64(encoded_ms);
+    return params_clamp_timeout(timeout_ms != 0 ? timeout_ms : DEFAULT_TIMEOUT_MS);
 }
 
 uint64_t script_actions_begin_request(struct script_actions *all,
                                       struct script_action_origin origin,
                                       const struct script_request *request)
 {
-    if (!is_recording(all)) {
+    struct action what = {0};
+    struct action_params params;
+    if (!is_recording(all) || !action_describe_request(request, &what, &params)) {
         return 0;
     }
-    struct bytes method = bytes_of_string(request->method), params = slice_bytes(request->params);
-    if (bytes_is(method, "propose") || bytes_is(method, "propose_remotely")) {
-        describe_machine_call(add_action(all, origin, ACTION_WRITE), params);
-    } else if (bytes_is(method, "renew_leases")) {
-        add_call(add_action(all, origin, ACTION_WRITE), bytes_of_string("lease_keep"));
-    } else if (bytes_is(method, "query")) {
-        describe_machine_call(add_action(all, origin, ACTION_READ), params);
-    } else if (bytes_is(method, "range")) {
-        struct script_action *a = add_action(all, origin, ACTION_READ);
-        add_call(a, bytes_of_string("list"));
-        describe_arguments(a, view_at(params, 0), view_at(params, 1));
-    } else if (bytes_is(method, "cluster_call") || bytes_is(method, "cluster_send")) {
-        struct script_action *a = add_action(all, origin, ACTION_MESSAGE);
-        add_call(a, bytes_of_string(bytes_is(method, "cluster_call") ? "call" : "send"));
-        add_subject(a, text_of(view_at(params, 1)));
-        if (bytes_is(method, "cluster_call")) {
-            uint64_t timeout_ms = view_as_u64(view_at(params, 3));
-            a->timeout_us = params_clamp_timeout(timeout_ms != 0 ? timeout_ms : DEFAULT_TIMEOUT_MS);
-        }
-    } else {
-        return 0;
+    struct script_action *a = add_action(all, origin, what.kind);
+    a->what = what;
+    a->ttl_ms = view_u64(params.args, "ttl_ms");
+    char level[16];
+    /* A local read involves no other node, and a blocking read is expected to time out. */
+    if (params.args.size > 0 && !what.is_blocking &&
+        strcmp(view_text(params.options, "read", level, sizeof level), "local") != 0) {
+        a->timeout_us = request_timeout_us(view_get(params.options, "timeout_ms"));
+    } else if (strcmp(request->method, "cluster_call") == 0) {
+        a->timeout_us = request_timeout_us(view_at(slice_bytes(request->params), 3));
     }
     return announce(all, "");
 }

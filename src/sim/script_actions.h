@@ -1,5 +1,5 @@
-/* The actions of scripts: the calls by which they affect, or depend on, anything outside their own
- * process. Tests aim faults at actions, and reports display them.
+/* The actions (script/action.h) of simulated scripts. Tests aim faults at actions, and reports
+ * display them.
  *
  * An action passes up to three points. At each, the observer is called before the simulation
  * continues, so that it can inject a fault at that exact time:
@@ -20,23 +20,10 @@
 #include <stdint.h>
 
 #include "base/err.h"
+#include "script/action.h"
 #include "script/script.h"
 #include "sim/mock_handler.h"
 #include "sim/world.h"
-
-enum script_action_kind {
-    ACTION_HTTP,
-    ACTION_SOCKET, /* connecting or sending; the reply is the next input from the server */
-    ACTION_PROGRAM,
-    ACTION_FILE,
-    ACTION_READ,
-    ACTION_WRITE,
-    ACTION_MESSAGE, /* mk.cluster.call or mk.cluster.send */
-    ACTION_ACQUIRE,
-    ACTION_RELEASE,
-};
-/* Returns the name that tests use, such as "http". */
-const char *script_action_kind_name(enum script_action_kind kind);
 
 /* What a test can do to one call. lua/moonkeeper/test/fault_kinds.lua decides which calls each fault
  * applies to; the ports ignore other combinations. */
@@ -63,21 +50,12 @@ struct call_fault {
     int status; /* HTTP status or exit code */
 };
 
-enum { ACTION_CALL_MAX = 64, ACTION_SUBJECT_MAX = 160 };
-
-/* Texts are only displayed. One that is too long ends with "...". */
 struct script_action {
     uint32_t host;
-    enum script_action_kind kind;
-    /* The HTTP method, the program, the file operation, the kv command or query, "MACHINE.NAME" for
-     * another state machine, or the name of the kind. */
-    char call[ACTION_CALL_MAX];
-    /* The URL, the arguments, the key, the topic, or a lease such as "the lock deploy". */
-    char subject[ACTION_SUBJECT_MAX];
+    struct action what;
     struct script_call_site site;
     uint64_t timeout_us; /* time after which a lost call fails; 0 if the call cannot be lost */
     uint64_t ttl_ms;     /* TTL that the command requests for a lease, or 0 */
-    bool is_blocking;    /* a read that waits for a change */
     bool is_stream;      /* a call on a stream socket, which can be reset */
     struct call_fault fault;
     uint64_t called_us;

@@ -173,7 +173,7 @@ static void on_lost_call_due(void *ctx, uint64_t action)
         r = LIST_NEXT(r, link);
     }
     if (r != NULL) {
-        bool is_write = script_actions_at(p->options.actions, action)->kind == ACTION_WRITE;
+        bool is_write = script_actions_at(p->options.actions, action)->what.kind == ACTION_WRITE;
         enum err err = is_write ? ERR_OUTCOME_UNKNOWN : ERR_TIMEOUT;
         uint64_t id = r->id;
         complete_recorded(s, r, err);
