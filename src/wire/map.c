@@ -54,3 +54,12 @@ void map_end(struct open_map map)
     memcpy(out->data + map.header_offset, header, header_bytes);
     out->size--; /* The header has replaced the reserved byte. */
 }
+
+void write_array_field_take(struct buffer *out, const char *key, uint32_t count,
+                            struct buffer *items)
+{
+    write_text(out, key);
+    write_array(out, count);
+    write_raw(out, buffer_bytes(items));
+    buffer_close(items);
+}

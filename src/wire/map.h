@@ -23,4 +23,8 @@ struct open_map map_begin(struct buffer *out);
  * and writes the header. May move the contents, which invalidates offsets into them. */
 void map_end(struct open_map map);
 
+/* Writes a key and an array of `count` encoded items, and closes their buffer. */
+void write_array_field_take(struct buffer *out, const char *key, uint32_t count,
+                            struct buffer *items);
+
 #endif

@@ -58,13 +58,10 @@ static enum err list_tasks(struct script_host *host, struct reader *params, stru
         }
     }
     struct open_map map = map_begin(out);
-    write_text(out, "tasks");
-    write_array(out, count);
-    buffer_add_bytes(out, buffer_bytes(&tasks));
+    write_array_field_take(out, "tasks", count, &tasks);
     write_text(out, "more");
     write_bool(out, task != NULL);
     map_end(map);
-    buffer_close(&tasks);
     return ERR_OK;
 }
 
