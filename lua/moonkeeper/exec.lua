@@ -51,9 +51,12 @@ function Process:__tostring()
   return ("process %d (%s)"):format(self.pid, self.program)
 end
 
+local function label_wait(p) return core.begin_span("wait", ("%s (pid %d)"):format(p.program, p.pid)) end
+
 -- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error on
 -- timeout.
 function Process:wait(ms)
+  local _ <close> = label_wait(self)
   if not self.exited:wait(ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
@@ -73,6 +76,7 @@ end
 
 -- Sends the stop signal, then KILL after stop_ms. Returns the exit status.
 function Process:stop()
+  local _ <close> = label_wait(self)
   if not self.exited.is_set then
     request_stop(self)
     if not self.exited:wait(self.stop_ms) then self:kill() end
@@ -83,6 +87,7 @@ end
 
 -- Returns when all data has been written to the pipe, possibly before the process reads it.
 function Process:write(data)
+  local _ <close> = label_wait(self)
   local _, err = core.process_write(self.handle, data)
   if err then return nil, err end
   return true
@@ -122,6 +127,7 @@ function Process:read_line(ms)
       return line
     end
     if self.at_eof then return nil end
+    local _ <close> = label_wait(self)
     local data, err = read(self, "stdout", until_ms and math.max(0, until_ms - core.now_ms()))
     if err then return nil, err end
     self.unread, self.from = self.unread:sub(self.from) .. (data or ""), 1
@@ -304,6 +310,7 @@ end
 
 -- The second half of exec.run(). Returns an mk.RunResult.
 function exec.finish_run(p, opts)
+  local _ <close> = label_wait(p)
   local result, collected = { timed_out = false, truncated = false }, {}
   for stream, kind in pairs(p.output) do
     if kind == "capture" then

@@ -114,11 +114,7 @@ local Attempt = {
   end,
 }
 
--- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
--- released, the task finishes, or the node is disconnected for longer than ttl_ms.
-function lock.acquire(name, opts)
-  opts = opts or {}
-  check_args(name, opts, acquire_options, 2)
+local function acquire(name, opts)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
   local function limits() return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) } end
@@ -144,6 +140,18 @@ function lock.acquire(name, opts)
   return nil, err
 end
 
+-- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
+-- released, the task finishes, or the node is disconnected for longer than ttl_ms.
+function lock.acquire(name, opts)
+  opts = opts or {}
+  check_args(name, opts, acquire_options, 2)
+  local span <close> = core.begin_span("acquire", "the lock " .. name)
+  local held, err = acquire(name, opts)
+  core.end_span(span, err and err.code or "ok")
+  if not held then return nil, err end
+  return held
+end
+
 -- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
 -- be acquired or is lost; losing the lock cancels fn. The lock is released only after all tasks and
 -- processes started by fn have finished and the lock's cleanup commands have succeeded.
@@ -155,6 +163,7 @@ function lock.with(name, opts, fn)
   local held, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
   if not held then return nil, err end
   held.lease.outlasts_shutdown = opts.stop_on_shutdown == false
+  local _ <close> = core.begin_span("wait", "holding the lock " .. name)
   return held.lease:run(fn, held)
 end
 

@@ -118,6 +118,7 @@ local function run(self)
     core.join_children()
     core.call_atomic(unregister, self)
   end)
+  local _ <close> = core.begin_span("wait", "the singleton " .. self.name)
   candidate.run(self)
 end
 

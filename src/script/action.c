@@ -10,6 +10,7 @@ const char *script_action_kind_name(enum script_action_kind kind)
         [ACTION_HTTP] = "http",       [ACTION_PROGRAM] = "program", [ACTION_READ] = "read",
         [ACTION_WRITE] = "write",     [ACTION_MESSAGE] = "message", [ACTION_ACQUIRE] = "acquire",
         [ACTION_RELEASE] = "release", [ACTION_SOCKET] = "socket",   [ACTION_FILE] = "file",
+        [ACTION_HOLD] = "hold",       [ACTION_HOOK] = "hook",       [ACTION_ERROR] = "error",
     };
     return names[kind];
 }

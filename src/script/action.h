@@ -15,6 +15,10 @@ enum script_action_kind {
     ACTION_MESSAGE, /* mk.cluster.call or mk.cluster.send */
     ACTION_ACQUIRE,
     ACTION_RELEASE,
+    /* The rest occur only in the trace of a live app. */
+    ACTION_HOLD,  /* the time from acquiring a lease to releasing it */
+    ACTION_HOOK,  /* a call of a hook, timer, route or handler */
+    ACTION_ERROR, /* an uncaught error */
 };
 /* Returns the name that tests use, such as "http". */
 const char *script_action_kind_name(enum script_action_kind kind);

@@ -164,6 +164,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->config = slice_copy(spec->config);
     sources_init(&app->sources, spec);
     app->kind = spec->kind;
+    app->traces_only_errors = spec->kind == SCRIPT_APP_MANAGER || spec->kind == SCRIPT_APP_EVAL;
     app->version = spec->version;
     app_add_secrets(app, spec->secrets, spec->secret_values);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES

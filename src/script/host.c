@@ -81,6 +81,9 @@ struct script_host *script_host_new(const struct script_options *options)
     host->node_cluster = copy_or_empty(options->node.cluster);
     host->started_us = host_now_us(host);
     host->log_buffer = log_buffer_new();
+    host->tracing.trace = trace_new(TRACE_BYTES_MAX);
+    host->tracing.epoch = (uint64_t)clock_wall_ms(options->clock) * 1000;
+    TAILQ_INIT(&host->tracing.spans);
     TAILQ_INIT(&host->apps);
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
@@ -148,6 +151,8 @@ void script_host_free(struct script_host *host)
     problems_close(&host->published_problems);
     pthread_mutex_destroy(&host->publish_lock);
     log_buffer_free(host->log_buffer);
+    trace_free(host->tracing.trace);
+    buffer_close(&host->tracing.site);
     free(host->node_id);
     free(host->node_addr);
     free(host->node_version);

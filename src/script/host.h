@@ -136,6 +136,7 @@ struct app {
     char *failure;   /* APP_FAILED: the error */
     char *traceback; /* APP_FAILED: stack trace; may be NULL */
     bool main_ended;
+    bool traces_only_errors;
     enum app_phase phase;
     struct hook_list staged_hooks; /* APP_STAGED: used instead of host->hooks */
     uint32_t generation;           /* starts at 1 */
@@ -159,6 +160,16 @@ struct app {
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);
+
+/* See debug/span.h. */
+struct tracing {
+    struct trace *trace;
+    TAILQ_HEAD(, span) spans; /* oldest first */
+    uint64_t epoch;
+    int64_t wall_offset_us; /* Unix time minus monotonic time */
+    bool has_changed;       /* since the app manager last read the trace */
+    struct buffer site;     /* scratch space */
+};
 
 struct script_host {
     struct script_options options;
@@ -213,6 +224,7 @@ struct script_host {
     uint64_t runs;
     _Atomic uint64_t current_run; /* see script_host_current_run() */
     struct log_buffer *log_buffer;
+    struct tracing tracing;
 
     /* Preemption state; see preempt.h. running and tick are shared with a signal handler on the
      * same thread. */

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "script/debug/log_buffer.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "wire/reason.h"
@@ -263,6 +264,7 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     }
     uint64_t now_us = host_now_us(app->host);
     memory_pressure_on_error(app, task, message);
+    span_add_error(app, where, e.traceback);
     app->errors++;
     app->host->unpublished = true;
     /* Anyone can cause these errors, so they must not affect a rollout or the node's health. */

@@ -9,6 +9,7 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 #include "script/api/api.h"
+#include "script/debug/span.h"
 #include "script/manager.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
@@ -331,6 +332,7 @@ static int send_handler_result(lua_State *L)
     lua_Integer status = luaL_checkinteger(L, 3);
     const char *body = luaL_checklstring(L, 5, &body_size);
     serve_check_status(L, status);
+    span_end_with_status(&completion->task->run, "", (int)status);
     struct buffer list = {0};
     serve_write_fields(&list, fields, count);
     send_response(s, &(struct http_reply){.status = (int)status,
@@ -570,6 +572,7 @@ static int spawn_handler(lua_State *L)
                                    .on_finish = on_handler_finished,
                                    .owner = s};
     s->task = task_spawn(L, &spec, 1);
+    span_begin_run(s->task, &s->route->origin);
     s->task->is_call = true;
     s->task->is_anonymous = s->is_anonymous;
     s->task->awaits_work = true;

@@ -5,6 +5,7 @@
 #include "base/hash_table.h"
 #include "script/host.h"
 #include "script/route.h"
+#include "script/tasks/location.h"
 
 /* Policy for cross-origin requests. */
 enum route_origin_policy {
@@ -14,6 +15,7 @@ enum route_origin_policy {
 };
 
 struct route {
+    struct task_location origin; /* the line that registered the route */
     uint64_t id;
     struct app *app;
     char *method; /* "*": any */

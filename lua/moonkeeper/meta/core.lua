@@ -38,6 +38,12 @@ function core.base64.encode(...) end
 ---@return any ...
 function core.base64.encode_url(...) end
 
+-- begin_span("acquire" | "hold" | "wait", subject) -> span, which is canceled when it is closed.
+-- "wait" is not traced. Except for "hold", the span names the waits of the current task, unless an
+-- enclosing span does. (src/script/api/span.c)
+---@return any ...
+function core.begin_span(...) end
+
 -- blocked_ms() -> total time for which urgent tasks could not run because of other tasks
 -- (src/script/api/task.c)
 ---@return any ...
@@ -145,6 +151,10 @@ function core.embedded_file(...) end
 -- emit(event, payload): dispatches an event to all apps on this node (src/script/api/hook.c)
 ---@return any ...
 function core.emit(...) end
+
+-- end_span(span, outcome): does nothing if the span has ended (src/script/api/span.c)
+---@return any ...
+function core.end_span(...) end
 
 -- error(code, message) -> an error object (src/script/api/task.c)
 ---@return any ...
@@ -660,6 +670,11 @@ function core.status(...) end
 -- ticket() -> ID of the current task's next wait (src/script/api/task.c)
 ---@return any ...
 function core.ticket(...) end
+
+-- trace_only_errors(): for an app whose actions are the requests of its clients
+-- (src/script/api/span.c)
+---@return any ...
+function core.trace_only_errors(...) end
 
 -- try(fn, ...): like pcall, for library code that raises the error again after some cleanup. The error
 -- is reported as if fn had been called directly. (src/script/tasks/task.h)

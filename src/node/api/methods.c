@@ -130,6 +130,10 @@ const struct node_method node_methods[] = {
      method_app_console, METHOD_ACTS_ON_APP},
     {"app_restart", "admin", "[member id], app, [fresh], [timeout_ms]", "{node} or {node, error}",
      "restart an app on one member", method_app_restart, METHOD_ACTS_ON_APP},
+    {"app_trace", "admin", "member id, app, [epoch], [after]",
+     "{records, discarded, epoch, next, more, pending, omitted}",
+     "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",
+     method_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
     {"job_output", "any", "member id, {queue, kind, id, token, offset}",
      "{offset, data} or {error}",
      "return the next output of an attempt that the member has kept, at or after a byte offset. "

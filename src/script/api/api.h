@@ -49,6 +49,7 @@ void api_lead_add(lua_State *L);
 void api_metrics_add(lua_State *L);
 void api_modules_add(lua_State *L); /* modules.c */
 void api_net_add(lua_State *L);
+void api_span_add(lua_State *L);
 void api_node_add(lua_State *L);
 
 /* Register metatables. Stack: [-0, +0]. */

@@ -243,7 +243,7 @@ static int on_started(lua_State *L, int status, lua_KContext ctx)
     int results = request_result(L);
     if (results == 2) {
         uint64_t *id = lua_touserdata(L, 3);
-        process_release(task->app->host, *id);
+        process_fail(task->app->host, *id, task->reply_err);
         return 2;
     }
     lua_pushvalue(L, 3);
@@ -450,7 +450,7 @@ static int on_exited(lua_State *L, int status, lua_KContext ctx)
     (void)ctx;
     int results = request_result(L);
     if (results == 1) {
-        process_mark_exited(thread_app(L)->host, check_process(L));
+        process_mark_exited(thread_app(L)->host, check_process(L), (int)lua_tointeger(L, -1));
     }
     return results;
 }

@@ -5,6 +5,7 @@
 
 #include "port/files.h"
 #include "script/api/api.h"
+#include "script/debug/span.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -71,7 +72,7 @@ static int on_result(lua_State *L, int status, lua_KContext ctx)
 static int submit(lua_State *L, const struct files_request *request, lua_KFunction on_reply)
 {
     const struct files_port *port = get_files_port(L);
-    task_require_waitable(L);
+    struct task *task = task_require_waitable(L);
     if (request->data.size > FILES_BYTES_MAX) {
         return report_fail(L, ERR_TOO_LARGE, "file exceeds 4 MiB");
     }
@@ -79,6 +80,8 @@ static int submit(lua_State *L, const struct files_request *request, lua_KFuncti
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
+    task->request =
+        span_begin(task->app, ACTION_FILE, action_file_call(request->operation), request->path);
     port->submit(port->ctx, call, request);
     return request_await(L, UINT64_MAX, on_reply);
 }

@@ -5,6 +5,8 @@
 
 #include "port/http.h"
 #include "script/api/api.h"
+#include "script/debug/span.h"
+#include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/serve.h"
@@ -129,6 +131,7 @@ static int core_http_request(lua_State *L)
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
     task->cancel_request = cancel_request;
+    task->request = span_begin_http(task->app, &spec);
     port->request(port->ctx, call, &spec);
     return request_await(L, UINT64_MAX, on_response);
 }
@@ -193,12 +196,13 @@ static int core_http_route(lua_State *L)
     task_require_script_permissions(L, "register a route");
     uint64_t id, replaced;
     struct errmsg errmsg = {""};
-    const struct route spec = {.method = (char *)(uintptr_t)method,
-                               .pattern = (char *)(uintptr_t)pattern,
-                               .timeout_us = (uint64_t)timeout_ms * US_PER_MS,
-                               .origin_policy = check_origin_policy(L, 5),
-                               .permission = (char *)(uintptr_t)check_route_permission(L, 6),
-                               .as_user = lua_toboolean(L, 7)};
+    struct route spec = {.method = (char *)(uintptr_t)method,
+                         .pattern = (char *)(uintptr_t)pattern,
+                         .timeout_us = (uint64_t)timeout_ms * US_PER_MS,
+                         .origin_policy = check_origin_policy(L, 5),
+                         .permission = (char *)(uintptr_t)check_route_permission(L, 6),
+                         .as_user = lua_toboolean(L, 7)};
+    task_info_locate(L, &spec.origin);
     if (route_add(thread_app(L), &spec, &id, &replaced, &errmsg) != ERR_OK) {
         lua_pushnil(L);
         lua_pushstring(L, errmsg.text);

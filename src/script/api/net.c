@@ -5,10 +5,12 @@
  * Times are deadlines in ms on the clock of now_ms(). `lease_ms` is the deadline of the locks and
  * singletons that govern the call, or nil. Leadership is checked here. */
 #include <lauxlib.h>
+#include <stdio.h>
 
 #include "base/min.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
@@ -78,6 +80,19 @@ static enum err check_leases(struct script_host *host, const struct task *owner,
     return ERR_OK;
 }
 
+/* Traces the request that the current task has just begun. */
+static void trace_wait(const struct script_socket *s, const char *call)
+{
+    s->app->host->current->request = span_begin(s->app, ACTION_SOCKET, call, s->address);
+}
+
+/* Traces a call that has completed without waiting. */
+static void trace_result(const struct script_socket *s, const char *call, enum err err)
+{
+    struct span *span = span_begin(s->app, ACTION_SOCKET, call, s->address);
+    span_end(&span, err_name(err));
+}
+
 /* ---- connecting ------------------------------------------------------------------------------ */
 
 /* socket_connect(record, owner, host, port, is_datagram, until_ms, lease_ms) -> true | nil, err
@@ -118,8 +133,11 @@ static int core_socket_connect(lua_State *L)
         lua_setfield(L, 1, "id");
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    script_socket_add(app, owner, port->connect(port->ctx, call, &spec))->is_datagram =
-        spec.is_datagram;
+    struct script_socket *s = script_socket_add(app, owner, port->connect(port->ctx, call, &spec));
+    s->is_datagram = spec.is_datagram;
+    snprintf(s->address, sizeof s->address, strchr(spec.host, ':') != NULL ? "[%s]:%u" : "%s:%u",
+             spec.host, spec.port);
+    trace_wait(s, "connect");
     return request_await(L, until_us, request_on_done);
 }
 
@@ -142,6 +160,7 @@ static int core_socket_start_tls(lua_State *L)
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
+    trace_wait(s, "start_tls");
     get_port(L)->start_tls(s->handle, call, &tls);
     return request_await(L, until_us, request_on_done);
 }
@@ -187,6 +206,7 @@ static int await_ready(lua_State *L, struct script_socket *s, enum socket_direct
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
+    trace_wait(s, direction == SOCKET_SEND ? "send" : "receive");
     get_port(L)->wait(s->handle, call, direction);
     return request_await(L, until_us, on_ready);
 }
@@ -228,6 +248,7 @@ static int core_socket_send(lua_State *L)
     if (e == ERR_BUSY) {
         return await_ready(L, s, SOCKET_SEND);
     }
+    trace_result(s, "send", e);
     if (e != ERR_OK) {
         return fail_socket(L, s, e, errmsg.text);
     }
@@ -257,6 +278,7 @@ static int core_socket_receive(lua_State *L)
         return await_ready(L, s, SOCKET_RECEIVE);
     }
     if (e != ERR_OK) {
+        trace_result(s, "receive", e);
         return fail_socket(L, s, e, errmsg.text);
     }
     lua_pushlstring(L, (const char *)data, size);

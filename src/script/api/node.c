@@ -610,6 +610,7 @@ int api_core_open(lua_State *L)
     api_fs_add(L);
     api_http_add(L);
     api_net_add(L);
+    api_span_add(L);
     api_health_open(L);
     lua_setfield(L, -2, "health");
     api_json_open(L);

@@ -6,6 +6,7 @@
 #include "base/min.h"
 #include "script/api/api.h"
 #include "script/debug/dead_tasks.h"
+#include "script/debug/span.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
 #include "script/tasks/task.h"
@@ -88,6 +89,8 @@ static int core_spawn_named(lua_State *L)
     snprintf(where, sizeof where, "%s", luaL_checkstring(L, 1));
     lua_remove(L, 1);
     spawn(L, get_spawn_parent(L), where);
+    struct task *task = lua_touserdata(L, -1);
+    span_begin_run(task, &task->origin);
     return mark_as_work(L);
 }
 

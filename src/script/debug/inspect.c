@@ -4,6 +4,7 @@
 
 #include "script/app.h"
 #include "script/debug/log_buffer.h"
+#include "script/debug/span.h"
 #include "script/debug/task_info.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -95,6 +96,21 @@ static enum err list_logs(struct script_host *host, struct reader *params, struc
     return ERR_OK;
 }
 
+/* app_trace: app, [epoch], [after] -> see span_write_page() */
+static enum err list_actions(struct script_host *host, struct reader *params, struct buffer *out,
+                             struct errmsg *errmsg)
+{
+    char name[SCRIPT_NAME_MAX];
+    read_text(params, name, sizeof name);
+    uint64_t epoch = read_optional_number(params, 0);
+    uint64_t after = read_optional_number(params, 0);
+    if (reader_end(params) != ERR_OK || name[0] == 0) {
+        return err_format(errmsg, ERR_INVALID, "app_trace takes member id, app, [epoch], [after]");
+    }
+    span_write_page(host, name, epoch == host->tracing.epoch ? after : 0, out);
+    return ERR_OK;
+}
+
 /* log_level: [level] -> level */
 static enum err change_log_level(struct log *log, struct reader *params, struct buffer *out,
                                  struct errmsg *errmsg)
@@ -128,6 +144,9 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
     }
     if (strcmp(method, "app_logs") == 0) {
         return list_logs(host, &params, out, errmsg);
+    }
+    if (strcmp(method, "app_trace") == 0) {
+        return list_actions(host, &params, out, errmsg);
     }
     if (strcmp(method, "hooks") == 0) {
         host_publish_lists(host);

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/text.h"
+#include "script/debug/span.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -36,18 +37,23 @@ static void set_location(const lua_Debug *frame, int line, struct task_location 
     out->line = line > 0 ? line : 1;
 }
 
-void task_info_set_origin(lua_State *L, struct task *task)
+bool task_info_locate(lua_State *L, struct task_location *out)
 {
     lua_Debug frame;
     for (int level = 1; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
         lua_getinfo(L, "Sl", &frame);
         if (is_script_frame(&frame)) {
-            set_location(&frame, frame.currentline, &task->origin);
-            return;
+            set_location(&frame, frame.currentline, out);
+            return true;
         }
     }
+    return false;
+}
+
+void task_info_set_origin(lua_State *L, struct task *task)
+{
     const struct task *creator = task->app->host->current;
-    if (creator != NULL) {
+    if (!task_info_locate(L, &task->origin) && creator != NULL) {
         task->origin = creator->origin;
     }
 }
@@ -80,11 +86,14 @@ static void add_caller(const char *file, const char *line, struct script_call_si
 
 static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
 {
+    if (!is_script_frame(frame) && (out->line[0] != 0 || !is_library_frame(frame))) {
+        return;
+    }
     char line[sizeof out->line];
     snprintf(line, sizeof line, "%s:%d", frame->short_src, frame->currentline);
     if (is_script_frame(frame) && !out->is_library) {
         add_caller(frame->short_src, line, out);
-    } else if (is_script_frame(frame) || (out->line[0] == 0 && is_library_frame(frame))) {
+    } else {
         memcpy(out->line, line, sizeof line);
         out->is_library = is_library_frame(frame);
     }
@@ -192,6 +201,14 @@ static const char *describe_wait(const struct task *task, const struct stack_sum
     return s->call[0] != 0 ? s->call : "unknown";
 }
 
+/* Returns true for a task that the library runs for itself, such as the renewal of a lease. A task
+ * of the script has none of its lines on the stack after a tail call, so that test is not enough. */
+static bool is_internal(const struct task *task, const struct stack_summary *s)
+{
+    return task->kind == TASK_SPAWNED && s->current.line == 0 && task->wait == NULL &&
+           !task->is_work && !task->is_block && !task->is_call;
+}
+
 static void put_text(struct buffer *out, const char *key, const char *text)
 {
     write_text(out, key);
@@ -223,6 +240,7 @@ void task_info_write(const struct task *task, struct buffer *out)
     uint64_t due_us = task->alarm.at_us > now_us ? task->alarm.at_us - now_us : 0;
     struct stack_summary stack = {0};
     summarize_stack(task, &stack);
+    const struct span *span = task->wait != NULL ? task->wait : task->request;
     struct open_map map = map_begin(out);
     write_text(out, "id");
     write_u64(out, task->id);
@@ -232,12 +250,14 @@ void task_info_write(const struct task *task, struct buffer *out)
     put_text(out, "label", task->where);
     put_location(out, "origin", task->origin.line != 0 ? &task->origin : &stack.entry);
     put_text(out, "wait", describe_wait(task, &stack));
+    put_text(out, "target", span != NULL ? span->what.subject : "");
+    write_bool_field(out, "internal", is_internal(task, &stack));
     put_location(out, "location", &stack.current);
     put_text(out, "traceback", buffer_text(&stack.traceback));
     write_text(out, "age_ms");
     write_u64(out, (now_us - task->created_us) / US_PER_MS);
     put_optional(out, "wait_ms", task->state == TASK_WAITING,
-                 (now_us - task->waiting_since_us) / US_PER_MS);
+                 (now_us - (span != NULL ? span->started_us : task->waiting_since_us)) / US_PER_MS);
     put_optional(out, "due_ms", deadline_is_set(&task->alarm), due_us / US_PER_MS);
     write_text(out, "canceled");
     write_bool(out, task->canceled != ERR_OK);

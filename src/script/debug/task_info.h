@@ -5,11 +5,14 @@
 
 #include "script/tasks/task.h"
 
+/* Finds the innermost line of the script that is calling. Returns false if there is none.
+ * Stack: [-0, +0]. */
+bool task_info_locate(lua_State *L, struct task_location *out);
 /* Sets the origin of a task that L has just spawned. Stack: [-0, +0]. */
 void task_info_set_origin(lua_State *L, struct task *task);
 
-/* Appends {id, parent, app, kind, label, origin, wait, location, traceback, age_ms, wait_ms,
- * due_ms, canceled}. The task must not be running. */
+/* Appends {id, parent, app, kind, label, origin, wait, target, location, traceback, age_ms,
+ * wait_ms, due_ms, canceled, internal}. The task must not be running. */
 void task_info_write(const struct task *task, struct buffer *out);
 
 #endif

@@ -11,6 +11,8 @@
 #include "script/app.h"
 #include "script/debug/console.h"
 #include "script/debug/inspect.h"
+#include "script/debug/span.h"
+#include "script/debug/task_info.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -126,6 +128,7 @@ struct handler *handler_add(lua_State *L, const char *topic)
         handler_remove(L, old);
     }
     handler->app = app;
+    task_info_locate(L, &handler->origin);
     LIST_INSERT_HEAD(&app->host->handlers, handler, link);
     return handler;
 }
@@ -312,6 +315,7 @@ static int spawn_handler_task(lua_State *L)
     struct task_spec spec = {
         .kind = TASK_CALL, .where = where, .on_finish = on_call_finished, .owner = call};
     call->task = task_spawn(L, &spec, 2);
+    span_begin_run(call->task, &s->handler->origin);
     call->task->completes_early = true;
     return 0;
 }

@@ -8,6 +8,7 @@
 
 #include "script/inbox.h"
 #include "script/tasks/deadlines.h"
+#include "script/tasks/location.h"
 
 struct app;
 struct handler;
@@ -30,6 +31,7 @@ LIST_HEAD(call_list, call);
 struct handler {
     struct app *app; /* NULL after removal */
     char topic[SCRIPT_TOPIC_MAX];
+    struct task_location origin;
     LIST_ENTRY(handler) link;
 };
 LIST_HEAD(handler_list, handler);

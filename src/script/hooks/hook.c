@@ -8,6 +8,7 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "script/debug/task_info.h"
 #include "script/manager.h"
 #include "script/thread.h"
 
@@ -310,6 +311,7 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     /* Nothing below can raise. */
     init_hook(hook, app, spec);
     hook->kind = kind;
+    task_info_locate(L, &hook->origin);
     election_on_register(hook);
     struct hook *old = find_hook(app, hook->event, hook->name);
     if (old != NULL) {

@@ -10,6 +10,7 @@
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
+#include "script/debug/trace.h"
 #include "script/hooks/commit_event.h"
 #include "script/host.h"
 #include "script/tasks/task.h"
@@ -46,7 +47,9 @@ struct hook {
     struct app *app;
     char event[sizeof((struct script_event *)0)->name];
     char name[SCRIPT_NAME_MAX];
-    char where[TASK_WHERE_MAX]; /* task label, e.g. "hook commit/audit" */
+    char where[TASK_WHERE_MAX];  /* task label, e.g. "hook commit/audit" */
+    struct task_location origin; /* the line that registered the hook */
+    struct trace_run traced;     /* HOOK_COMMIT: the record of its successful calls */
     enum hook_kind kind;
     enum hook_state state;
     bool removed;

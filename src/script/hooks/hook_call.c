@@ -6,6 +6,7 @@
 
 #include "base/assert.h"
 #include "lua/value.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
 
@@ -89,6 +90,9 @@ static int start_call(lua_State *L)
     hook_restrict_call(L, hook);
     hook->call->event_term = term;
     hook->call->event_index = index;
+    if (hook->kind != HOOK_COMMIT) {
+        span_begin_run(hook->call, &hook->origin);
+    }
     return 0;
 }
 
@@ -199,6 +203,9 @@ void hook_on_call_finished(struct task *task)
     hook->durations_us[(hook->calls - 1) % HOOK_DURATIONS] =
         took_us < UINT32_MAX ? (uint32_t)took_us : UINT32_MAX;
     histogram_add(&hook->durations, took_us);
+    if (hook->kind == HOOK_COMMIT) {
+        span_add_commit_call(hook, task, took_us);
+    }
     hook->killed += task->outcome == TASK_WAS_KILLED;
     hook->call = NULL;
     deadline_clear(&host->deadlines, &hook->timeout);

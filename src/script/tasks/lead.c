@@ -7,6 +7,7 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "script/api/api.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/tasks/request.h"
@@ -258,6 +259,7 @@ static int start_run(lua_State *L)
                              .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
+    span_begin_run(hook->call, &hook->origin);
     hook->call->is_scope = true;
     hook->call->is_owner = true;
     hook->call->grace_us = hook->lead.grace_us;

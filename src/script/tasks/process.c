@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "script/debug/span.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 
@@ -13,6 +14,8 @@ uint64_t process_add(struct app *app, struct task *owner, const struct process_s
     if (spec->cleanup.timeout_us == 0) {
         p->scopes = spec->scopes;
     }
+    p->span = span_begin(app, ACTION_PROGRAM, spec->cleanup.timeout_us == 0 ? "run" : "defer",
+                         spec->argv[0]);
     LIST_INSERT_HEAD(&app->host->processes, p, link);
     return p->id;
 }
@@ -54,16 +57,18 @@ static struct process *find_process(struct script_host *host, uint64_t id)
     return NULL;
 }
 
-void process_mark_exited(struct script_host *host, uint64_t id)
+void process_mark_exited(struct script_host *host, uint64_t id, int status)
 {
     struct process *p = find_process(host, id);
     if (p != NULL) {
         p->exited = true;
+        span_end_with_status(&p->span, status < 0 ? "signal " : "exit ", abs(status));
     }
 }
 
 static void remove_process(struct process *p)
 {
+    span_end(&p->span, "killed");
     LIST_REMOVE(p, link);
     free(p);
 }
@@ -93,6 +98,15 @@ void process_release(struct script_host *host, uint64_t id)
 {
     struct process *p = find_process(host, id);
     if (p != NULL) {
+        release(host, p);
+    }
+}
+
+void process_fail(struct script_host *host, uint64_t id, enum err err)
+{
+    struct process *p = find_process(host, id);
+    if (p != NULL) {
+        span_end(&p->span, err_name(err));
         release(host, p);
     }
 }

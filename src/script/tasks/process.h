@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
+#include "base/err.h"
 #include "port/process.h"
 
 struct app;
@@ -23,6 +24,7 @@ struct process {
     bool exited;                  /* the whole process tree has exited */
     uint64_t release;             /* ID of the pending release call, or 0 */
     struct process_scopes scopes; /* empty for a cleanup command */
+    struct span *span;            /* see debug/span.h */
     LIST_ENTRY(process) link;
 };
 LIST_HEAD(process_list, process);
@@ -37,8 +39,10 @@ uint64_t process_add(struct app *app, struct task *owner, const struct process_s
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
 /* Returns true if the task or a descendant owns a process that has not been released. */
 bool process_exists_under(const struct task *ancestor);
-/* Records that the process has exited. */
-void process_mark_exited(struct script_host *host, uint64_t id);
+/* Records that the process has exited with a code or a negated signal number. */
+void process_mark_exited(struct script_host *host, uint64_t id, int status);
+/* Releases a process that could not be started. */
+void process_fail(struct script_host *host, uint64_t id, enum err err);
 /* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
 void process_release(struct script_host *host, uint64_t id);
 /* Completes a release call, which may allow the owner to finish. Ignores unknown call IDs. */

@@ -5,6 +5,7 @@
 
 #include "base/alloc.h"
 #include "lua/value.h"
+#include "script/debug/span.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
@@ -23,6 +24,12 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
         request->principal = slice_ref(host->current->principal);
         request->account = host->current->account;
         request->ignores_soft_limit = heap_claim_is_finisher(host->current);
+        struct span *span = span_begin_request(host->current->app, request);
+        if (id == host->current->request_id) {
+            host->current->request = span;
+        } else {
+            span_end(&span, "sent");
+        }
         if (host->current->lead != NULL) {
             lead_observe_request(host->current->lead, request);
         }
@@ -163,6 +170,7 @@ void request_complete(struct script_host *host, uint64_t id, enum err err, char 
         return;
     }
     task->request_id = 0;
+    span_end_with_reply(&task->request, err, slice_bytes(result_take));
     free(task->reply_message);
     slice_close(&task->reply);
     task->reply_err = err;

@@ -13,6 +13,7 @@
 #include <sys/queue.h>
 
 #include "port/sockets.h"
+#include "script/action.h"
 #include "script/tasks/deadlines.h"
 
 struct app;
@@ -23,9 +24,10 @@ struct script_socket {
     struct app *app;
     struct task *owner; /* NULL if owned by the app */
     void *handle;
-    bool has_leased_data; /* the last send was governed by a lease */
-    bool is_sending;      /* the kernel has accepted only a part of the last send */
-    uint64_t until_us;    /* time at which unacknowledged data is discarded, or UINT64_MAX */
+    char address[ACTION_SUBJECT_MAX]; /* for display */
+    bool has_leased_data;             /* the last send was governed by a lease */
+    bool is_sending;                  /* the kernel has accepted only a part of the last send */
+    uint64_t until_us; /* time at which unacknowledged data is discarded, or UINT64_MAX */
     bool is_datagram, is_draining;
     uint64_t poll_us; /* while draining: the time between two checks */
     struct deadline poll;

@@ -9,6 +9,7 @@
 #include "base/min.h"
 #include "base/text.h"
 #include "script/debug/dead_tasks.h"
+#include "script/debug/span.h"
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
@@ -224,6 +225,7 @@ static int task_main(lua_State *L)
 static void on_alarm(struct deadline *d)
 {
     struct task *task = (struct task *)((char *)d - offsetof(struct task, alarm));
+    span_end(&task->request, "timeout");
     task_wake(task, WAKE_TIME);
 }
 
@@ -519,6 +521,7 @@ void task_clear_wait(struct task *task)
         task->wait_queue = NULL;
     }
     if (task->request_id != 0) {
+        span_end(&task->request, "canceled");
         request_table_remove(&host->requests, task->request_id);
         if (task->cancel_request != NULL) {
             task->cancel_request(host, task->request_id);

@@ -16,6 +16,7 @@
 
 #include "auth/share.h"
 #include "script/host.h"
+#include "script/tasks/location.h"
 
 enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
 enum task_state {
@@ -47,12 +48,6 @@ enum {
 };
 
 enum { TASK_WHERE_MAX = 128, TASK_CATCHES_MAX = 16 };
-
-/* A line of a script. */
-struct task_location {
-    char file[LUA_IDSIZE];
-    int line; /* 0 if unknown */
-};
 
 struct task {
     struct app *app;
@@ -99,6 +94,11 @@ struct task {
     struct task_list *queue; /* the list that contains run_link, or NULL */
     bool is_urgent;          /* maintains a lease; inherited from the creator (run_queue.h) */
     bool held;               /* suspended until its staged app is activated (reload.h) */
+
+    /* Spans (debug/span.h); each may be NULL. */
+    struct span *run;     /* the task itself, if it calls a callback */
+    struct span *request; /* the pending request */
+    struct span *wait;    /* borrowed: a library call that may consist of several waits */
 
     /* Waiting. */
     uint64_t waiting_since_us;

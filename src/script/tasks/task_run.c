@@ -9,6 +9,7 @@
 #include "base/text.h"
 #include "script/app.h"
 #include "script/debug/dead_tasks.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/memory_pressure.h"
@@ -225,6 +226,7 @@ static void finalize_task(struct task *task)
     if (task->on_finish != NULL) {
         task->on_finish(task);
     }
+    span_end_task(task);
     struct task *joiner;
     while ((joiner = TAILQ_FIRST(&task->joiners)) != NULL) {
         task_wake(joiner, WAKE_CALL); /* removes the joiner from the list */
@@ -453,6 +455,7 @@ void task_drop_all(struct app *app)
         if (!app->host->dead) {
             close_threads(task);
         }
+        span_end_task(task);
         drop_resources(task);
         task->state = TASK_ENDED;
     }

@@ -1,0 +1,75 @@
+/* moonkeeper.core: spans (debug/span.h) for the actions and waits that are implemented in Lua. */
+#include "script/debug/span.h"
+
+#include <lauxlib.h>
+
+#include "script/api/api.h"
+#include "script/thread.h"
+
+#define SPAN_TYPE "moonkeeper.span"
+
+static int close_span(lua_State *L)
+{
+    span_end(luaL_checkudata(L, 1, SPAN_TYPE), "canceled");
+    return 0;
+}
+
+/* begin_span("acquire" | "hold" | "wait", subject) -> span, which is canceled when it is closed.
+ * "wait" is not traced. Except for "hold", the span names the waits of the current task, unless an
+ * enclosing span does. */
+static int core_begin_span(lua_State *L)
+{
+    enum { ACQUIRE, HOLD, WAIT };
+    static const char *const kinds[] = {"acquire", "hold", "wait", NULL};
+    static const luaL_Reg metamethods[] = {
+        {"__close", close_span}, {"__gc", close_span}, {"__metatable", NULL}, {NULL, NULL}};
+    struct app *app = thread_app(L);
+    int kind = luaL_checkoption(L, 1, NULL, kinds);
+    const char *subject = luaL_checkstring(L, 2);
+    struct span **slot = lua_newuserdatauv(L, sizeof(struct span *), 0);
+    *slot = NULL;
+    if (luaL_getmetatable(L, SPAN_TYPE) == LUA_TNIL) { /* It is registered only when complete. */
+        lua_pop(L, 1);
+        luaL_newlib(L, metamethods);
+        lua_pushvalue(L, -1);
+        lua_setfield(L, LUA_REGISTRYINDEX, SPAN_TYPE);
+    }
+    lua_setmetatable(L, -2);
+    *slot = kind == WAIT ? span_begin_label(app, subject)
+                         : span_begin(app, kind == HOLD ? ACTION_HOLD : ACTION_ACQUIRE, kinds[kind],
+                                      subject);
+    struct task *task = app->host->current;
+    if (*slot != NULL && kind != HOLD && task != NULL && task->wait == NULL) {
+        task->wait = *slot;
+        task->wait->waiter = task;
+    }
+    return 1;
+}
+
+/* end_span(span, outcome): does nothing if the span has ended */
+static int core_end_span(lua_State *L)
+{
+    size_t size;
+    const char *outcome = luaL_checklstring(L, 2, &size);
+    luaL_argcheck(L, size < ACTION_CALL_MAX, 2, "too long");
+    span_end(luaL_checkudata(L, 1, SPAN_TYPE), outcome);
+    return 0;
+}
+
+/* trace_only_errors(): for an app whose actions are the requests of its clients */
+static int core_trace_only_errors(lua_State *L)
+{
+    thread_app(L)->traces_only_errors = true;
+    return 0;
+}
+
+void api_span_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"begin_span", core_begin_span},
+        {"end_span", core_end_span},
+        {"trace_only_errors", core_trace_only_errors},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}
