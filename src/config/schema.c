@@ -225,9 +225,10 @@ const struct setting config_schema[] = {
     GROUP("log", log_settings, "logging settings"),
     GROUP("limits", limits_settings, "resource limits", .simulated = true),
     GROUP("snapshot", snapshot_settings, "snapshot and log retention settings", .simulated = true),
-    SETTING("event_history", BOOL, event_history,
-            "record events for `moonkeeper events` and keep a copy of the history on this node",
-            .def = "true", .simulated = true),
+    SETTING(
+        "event_history", BOOL, event_history,
+        "record events for `moonkeeper events`, and save them and the trace of apps on this node",
+        .def = "true", .simulated = true),
     SETTING("deployed_apps", BOOL, deployed_apps,
             "run the applications deployed with `moonkeeper apps deploy` on this node",
             .def = "true"),

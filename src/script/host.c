@@ -84,6 +84,7 @@ struct script_host *script_host_new(const struct script_options *options)
     host->tracing.trace = trace_new(TRACE_BYTES_MAX);
     host->tracing.epoch = (uint64_t)clock_wall_ms(options->clock) * 1000;
     TAILQ_INIT(&host->tracing.spans);
+    TAILQ_INIT(&host->tracing.waiters);
     TAILQ_INIT(&host->apps);
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);

@@ -166,9 +166,10 @@ struct tracing {
     struct trace *trace;
     TAILQ_HEAD(, span) spans; /* oldest first */
     uint64_t epoch;
-    int64_t wall_offset_us; /* Unix time minus monotonic time */
-    bool has_changed;       /* since the app manager last read the trace */
-    struct buffer site;     /* scratch space */
+    int64_t wall_offset_us;   /* Unix time minus monotonic time */
+    bool has_changed;         /* since the app manager last read the trace */
+    struct task_list waiters; /* for has_changed */
+    struct buffer site;       /* scratch space */
 };
 
 struct script_host {

@@ -2,7 +2,10 @@
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 
-if host.state().event_history then require "moonkeeper.history.recorder" end
+if host.state().event_history then
+  require "moonkeeper.history.recorder"
+  require "moonkeeper.apps.saved_trace"
+end
 require "moonkeeper.apps.job_output"
 require "moonkeeper.apps.operations"
 require "moonkeeper.apps.revocations"

@@ -8,8 +8,10 @@
 #include <string.h>
 
 #include "base/text.h"
+#include "lua/value.h"
 #include "script/api/api.h"
 #include "script/debug/console.h"
+#include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/manager.h"
 #include "script/tasks/request.h"
@@ -359,6 +361,40 @@ static int host_set_problem(lua_State *L)
     return luaL_argerror(L, 1, "unknown problem code");
 }
 
+/* wait_trace(): waits until the trace has changed since the last call of read_trace() */
+static int host_wait_trace(lua_State *L)
+{
+    struct tracing *t = &get_host(L)->tracing;
+    if (t->has_changed) {
+        return 0;
+    }
+    task_enqueue_waiter(task_require_waitable(L), &t->waiters);
+    return task_wait(L, UINT64_MAX, on_woken, 0);
+}
+
+/* read_trace(after) -> the encoded page of span_write_page() for all apps, next, more */
+static int host_read_trace(lua_State *L)
+{
+    uint64_t after = (uint64_t)luaL_checkinteger(L, 1);
+    struct buffer *page = value_buffer_push(L);
+    span_write_page(get_host(L), "", after, page);
+    get_host(L)->tracing.has_changed = view_bool(buffer_bytes(page), "more");
+    lua_pushlstring(L, (const char *)page->data, page->size);
+    lua_pushinteger(L, (lua_Integer)view_u64(buffer_bytes(page), "next"));
+    lua_pushboolean(L, get_host(L)->tracing.has_changed);
+    buffer_close(page);
+    return 3;
+}
+
+/* restore_trace(page) -> false if the page is malformed */
+static int host_restore_trace(lua_State *L)
+{
+    size_t size;
+    const char *page = luaL_checklstring(L, 1, &size);
+    lua_pushboolean(L, trace_restore(get_host(L)->tracing.trace, bytes_of(page, size)));
+    return 1;
+}
+
 int api_apps_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
@@ -369,10 +405,13 @@ int api_apps_open(lua_State *L)
         {"load", host_load},
         {"mark_caught_up", host_mark_caught_up},
         {"notify", host_notify},
+        {"read_trace", host_read_trace},
+        {"restore_trace", host_restore_trace},
         {"set_problem", host_set_problem},
         {"set_witness", host_set_witness},
         {"state", host_state},
         {"wait", host_wait},
+        {"wait_trace", host_wait_trace},
         {NULL, NULL},
     };
     luaL_newlib(L, functions);

@@ -26,6 +26,14 @@ static void format_location(const struct task_location *location, struct script_
     }
 }
 
+static void mark_changed(struct tracing *t)
+{
+    t->has_changed = true;
+    if (!TAILQ_EMPTY(&t->waiters)) {
+        task_wake(TAILQ_FIRST(&t->waiters), WAKE_CALL);
+    }
+}
+
 /* ---- beginning ------------------------------------------------------------------------------- */
 
 static struct action new_action(const struct app *app, enum script_action_kind kind,
@@ -47,7 +55,9 @@ static struct span *new_span(struct app *app, const struct action *what, bool is
     s->is_quiet = is_quiet;
     text_copy(s->site.app, sizeof s->site.app, app->name);
     TAILQ_INSERT_TAIL(&app->host->tracing.spans, s, link);
-    app->host->tracing.has_changed |= !is_quiet;
+    if (!is_quiet) {
+        mark_changed(&app->host->tracing);
+    }
     return s;
 }
 
@@ -161,7 +171,7 @@ static struct trace_run finish(struct span **slot, const char *outcome)
         uint64_t now_us = host_now_us(s->host);
         const struct trace_entry entry = to_entry(s, outcome, now_us);
         run = trace_add(t->trace, &entry, now_us);
-        t->has_changed = true;
+        mark_changed(t);
     }
     if (s->waiter != NULL) {
         s->waiter->wait = NULL;

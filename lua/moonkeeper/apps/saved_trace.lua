@@ -1,0 +1,104 @@
+-- Saves the trace (src/script/debug/trace.h), so that it outlives the node's process.
+--
+-- A journal consists of the files .mk-trace/JOURNAL.PART. It begins with a copy of the whole trace, and new
+-- records are appended once per second without syncing. When it has doubled in size, a new journal is written
+-- and the old one is deleted, starting with part 1. The oldest journal that has a part 1 is thus the valid
+-- one. Each file is a sequence of pages with their checksums.
+local core = require "moonkeeper.core"
+local crypto = require "moonkeeper.crypto"
+local host = require "moonkeeper.apps.host"
+local task = require "moonkeeper.task"
+
+local DIR, FRAME = ".mk-trace", "<s4s1"
+local PART_BYTES = 1 << 20
+local PAGES_MAX = 256 -- per save, in case records arrive faster than the disk accepts them
+local SAVE_MS, RETRY_MS = 1000, 10000
+local OUTCOME = 3 -- position in a record
+
+local valid = 0 -- number of the valid journal
+local current -- that journal, unless appending to it is unsafe: { number, after, bytes, bytes_max }
+local stopping, idle = task.event(), task.event()
+
+local function path_of(number, part) return ("%s/%010d.%04d"):format(DIR, number, part) end
+
+local function list_files()
+  local names, err = core.fs.list(DIR)
+  if err and err.code ~= "not_found" then error(err, 0) end
+  return names or {}
+end
+
+local function delete_other_journals()
+  for _, name in ipairs(list_files()) do
+    if tonumber(name:match "^%d*") ~= valid then assert(core.discard_file(DIR .. "/" .. name)) end
+  end
+end
+
+-- Restores the pages of a file up to any damage, and returns the last of them.
+local function load_part(path)
+  local data, position, last = assert(core.fs.read(path)), 1, nil
+  while position <= #data do
+    local ok, page, checksum, following = pcall(string.unpack, FRAME, data, position)
+    if not ok or checksum ~= crypto.hash("sha256", page) or not host.restore_trace(page) then
+      return core.log("warn", "skipped a damaged part of the saved trace", { file = path })
+    end
+    position, last = following, page
+    task.checkpoint()
+  end
+  return last
+end
+
+local function load()
+  local last
+  for _, name in ipairs(list_files()) do
+    local number = tonumber(name:match "^%d*")
+    if valid == 0 and name:find "^%d+%.0001$" then valid = number end
+    if number == valid then last = load_part(DIR .. "/" .. name) end
+  end
+  local pending = last and assert(core.msgpack.decode(last)).pending or core.array {}
+  for _, record in ipairs(pending) do record[OUTCOME] = "unknown" end
+  host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
+end
+
+local function append(journal)
+  for _ = 1, PAGES_MAX do
+    local page, after, has_more = host.read_trace(journal.after)
+    local frame = FRAME:pack(page, crypto.hash("sha256", page))
+    assert(core.append_file(path_of(journal.number, journal.bytes // PART_BYTES + 1), frame))
+    journal.after, journal.bytes = after, journal.bytes + #frame
+    if not has_more then return end
+  end
+end
+
+local function save()
+  if current and current.bytes < current.bytes_max then return append(current) end
+  delete_other_journals() -- An earlier attempt may have left a partial copy.
+  current = { number = valid + 1, after = 0, bytes = 0 }
+  append(current)
+  valid, current.bytes_max = current.number, 2 * current.bytes + PART_BYTES
+  delete_other_journals()
+end
+
+core.spawn_work(function()
+  local ok, err = pcall(load)
+  if not ok then core.log("warn", "cannot read the saved trace; replacing it", { err = tostring(err) }) end
+  while true do
+    idle:set()
+    host.wait_trace()
+    idle:clear()
+    stopping:wait(SAVE_MS)
+    repeat
+      ok, err = pcall(save)
+      host.set_problem("history_not_saved", "trace", err and "cannot save the trace: " .. tostring(err))
+      if not ok then
+        current = nil -- Its last page may be incomplete.
+        idle:set()
+        core.sleep(RETRY_MS)
+      end
+    until ok
+  end
+end)
+
+core.on("shutdown", function()
+  stopping:set()
+  idle:wait(SAVE_MS)
+end, { name = "trace" })
