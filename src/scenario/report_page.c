@@ -107,13 +107,11 @@ static void write_data(const struct suite *s, const struct report_style *style, 
 
 /* Appends the data as JSON that is safe inside a script element. '<' can occur only in a string,
  * where an escape sequence is equivalent. */
-static void add_data(const struct suite *s, const struct report_style *style, struct buffer *out)
+static void add_data(struct bytes data, struct buffer *out)
 {
-    struct buffer data = {0}, json = {0};
+    struct buffer json = {0};
     struct errmsg errmsg;
-    write_data(s, style, &data);
-    enum err e = json_from_msgpack(buffer_bytes(&data), &(struct json_style){.lenient = true},
-                                   &json, &errmsg);
+    enum err e = json_from_msgpack(data, &(struct json_style){.lenient = true}, &json, &errmsg);
     ASSERT(e == ERR_OK);
     for (size_t i = 0; i < json.size; i++) {
         if (json.data[i] == '<') {
@@ -123,7 +121,6 @@ static void add_data(const struct suite *s, const struct report_style *style, st
         }
     }
     buffer_add_u8(out, '\n');
-    buffer_close(&data);
     buffer_close(&json);
 }
 
@@ -140,15 +137,14 @@ static struct bytes find_file(struct bytes name)
 }
 
 /* In index.html, a line "@NAME" stands for the file NAME, and "@data" for the results. */
-enum err report_page_write(const struct suite *s, const struct report_style *style,
-                           const char *path, struct errmsg *errmsg)
+enum err report_page_write_data(struct bytes data, const char *path, struct errmsg *errmsg)
 {
     struct buffer page = {0};
     const char *line = (const char *)find_file(bytes_of_string("index.html")).data;
     while (*line != 0) {
         size_t size = strcspn(line, "\n");
         if (bytes_is(bytes_of(line, size), "@data")) {
-            add_data(s, style, &page);
+            add_data(data, &page);
         } else if (line[0] == '@') {
             buffer_add_bytes(&page, find_file(bytes_of(line + 1, size - 1)));
         } else {
@@ -158,5 +154,15 @@ enum err report_page_write(const struct suite *s, const struct report_style *sty
     }
     enum err e = scenario_file_write(path, buffer_bytes(&page), errmsg);
     buffer_close(&page);
+    return e;
+}
+
+enum err report_page_write(const struct suite *s, const struct report_style *style,
+                           const char *path, struct errmsg *errmsg)
+{
+    struct buffer data = {0};
+    write_data(s, style, &data);
+    enum err e = report_page_write_data(buffer_bytes(&data), path, errmsg);
+    buffer_close(&data);
     return e;
 }

@@ -10,5 +10,7 @@
  * and seeds. Errors: see scenario_file_write(). */
 enum err report_page_write(const struct suite *s, const struct report_style *style,
                            const char *path, struct errmsg *errmsg);
+/* Writes the page for other MessagePack data; see showTrace() in page/main.js. */
+enum err report_page_write_data(struct bytes data, const char *path, struct errmsg *errmsg);
 
 #endif

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests `moonkeeper apps tasks`, `apps logs` and `apps log-level`."""
+"""Tests `moonkeeper apps tasks`, `apps trace`, `apps logs` and `apps log-level`."""
 import json
 import os
 import subprocess
@@ -63,6 +63,14 @@ class AppDebugging(unittest.TestCase):
             self.assertRegex(tasks, rf"{node} +app .* task +\S*app.lua:3 +\d+\w+ +task.recv")
             self.assertRegex(tasks, rf"{node} +app .* timer +\S*app.lua:4 ")
         self.assertIn("app.lua:2: in 'hang'", tasks)
+
+        actions = self.apps("trace", "app", "--subject", "echo", "-o", "json").stdout.splitlines()
+        self.assertEqual(sorted((action["node"], action["source"][-9:]) for action in map(json.loads, actions)),
+                         [("n1", "app.lua:5"), ("n2", "app.lua:5")])
+        report = os.path.join(self.cluster.directory, "trace.html")
+        self.apps("trace", "app", "--report", report)
+        with open(report, encoding="utf-8") as f:
+            self.assertIn('"run echo"', f.read())
 
         follower = self.enterContext(subprocess.Popen([BINARY, "apps", "logs", "app", "-f", "-n", "1"], text=True,
                                                       env=environment(self.env), stdout=subprocess.PIPE))

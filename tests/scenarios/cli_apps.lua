@@ -408,7 +408,8 @@ t.it("apps tasks lists the tasks of all nodes", function()
     end
     return { tasks = { task(2, { parent = 1, origin = "a.lua:3", location = "a", canceled = true,
       due_ms = 7200000 }),
-      task(3, { kind = "timer" }), task(4, { kind = "helper" }) } }
+      task(3, { kind = "timer" }), task(4, { kind = "helper", target = "x" }),
+      task(5, { internal = true }) } }
   end
   table.insert(cli.replies.status.apps, { app = "stopped" })
   cli:run("apps tasks", "apps tasks app --node=n1 --output=simple", "apps tasks app --node=n2",
@@ -427,7 +428,7 @@ NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE
 n1|app|1|-|label|-|1999ms|sleep|2s|-
 n1|app|2|1|task|a.lua:3|1999ms|sleep (canceled)|-|2h
 n1|app|3|-|timer|-|1999ms|sleep|-|-
-n1|app|4|-|helper|-|1999ms|sleep|-|-
+n1|app|4|-|helper|-|1999ms|sleep: x|-|-
 
 Traceback of n1/1, n1/2:
     a.lua:1

@@ -94,12 +94,14 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "machines and subscriptions remain.",
   },
   {
-    name = "tasks", arguments = "[NAME]", max = 1, run = tasks, flags = { NODE_FLAG },
+    name = "tasks", arguments = "[NAME]", max = 1, run = tasks,
+    flags = { { "all", nil, "include internal tasks, such as lease renewals" }, NODE_FLAG },
     summary = "list tasks and timers with their tracebacks",
     about = "List the tasks and timers of the apps on all nodes. ORIGIN is the line that created a task, "
       .. "WAIT is the call that blocks it, and DUE is the time until it wakes up by itself, if known. "
       .. "Requires the admin permission.",
   },
+  (require "moonkeeper.cli.apps.trace"),
   {
     name = "logs", arguments = "[NAME]", max = 1, run = logs,
     summary = "show recent output of scripts and their programs",

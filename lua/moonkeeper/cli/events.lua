@@ -4,16 +4,7 @@ local mk = require "moonkeeper"
 local track_changes = require "moonkeeper.history.changes"
 
 local POLL_MS = 500
-local TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03-29 02:30"'
 local STYLES = { warning = "warn", error = "bad", critical = "bad" }
-
-local function parse_since(flags)
-  if not flags.since then return math.mininteger end
-  if flags.since:find "^%d+%-" then return cli.schedule("@daily", "UTC"):parse(flags.since) end
-  local days = flags.since:match "^(%d+)d$"
-  local age_ms = flags.since:find "%a$" and cli.duration(days and 24 * days .. "h" or flags.since)
-  return age_ms and cli.now_ms() - age_ms or cli.invalid_flag(flags, "since", TIME_FORMATS)
-end
 
 local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
@@ -55,7 +46,8 @@ local function follow(reader)
 end
 
 local function run(_, flags)
-  local reader = { since_ms = parse_since(flags), app = flags.app, is_new = track_changes() }
+  local reader = { since_ms = cli.past_time_flag(flags, "since") or math.mininteger, app = flags.app,
+    is_new = track_changes() }
   cli.check(nil, poll(reader))
   local status = cli.request("status", reader.node)
   if status and status.leader == "" then
@@ -70,7 +62,7 @@ return {
     .. "moves, failed or skipped runs, deployments, and changes of membership and health. Each node keeps a "
     .. "copy, so this command does not need a quorum. With -o json, print one object per line.",
   flags = {
-    { "since", "TIME", "earliest event: " .. TIME_FORMATS },
+    { "since", "TIME", "earliest event: " .. cli.TIME_FORMATS },
     { "app", "NAME", "show only the events of this app" },
     { "follow", false, "keep printing new events", "f" },
   },

@@ -10,6 +10,7 @@ local COLORS = { warn = "\27[33m", bad = "\27[31m" }
 
 local cli = setmetatable({}, { __index = core })
 
+cli.TIME_FORMATS = 'a duration such as 10m or 2d, or a UTC time such as "2026-03-29 02:30"'
 cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
 
 -- ---- output and errors ---------------------------------------------------------------------------
@@ -115,6 +116,16 @@ end
 function cli.integer_flag(flags, name, expected)
   return flags[name]
     and (cli.integer(flags[name]) or cli.invalid_flag(flags, name, expected or "a non-negative integer"))
+end
+
+-- Returns the Unix time in ms of a flag in one of cli.TIME_FORMATS, or nil if the flag is absent.
+function cli.past_time_flag(flags, name)
+  local text = flags[name]
+  if not text then return nil end
+  if text:find "^%d+%-" then return cli.schedule("@daily", "UTC"):parse(text) end
+  local days = text:match "^(%d+)d$"
+  local age_ms = text:find "%a$" and cli.duration(days and 24 * days .. "h" or text)
+  return age_ms and cli.now_ms() - age_ms or cli.invalid_flag(flags, name, cli.TIME_FORMATS)
 end
 
 -- ---- requests ------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@
 #include "lua/value.h"
 #include "machine/machine.h"
 #include "os/lua_files.h"
+#include "scenario/report_page.h"
 
 /* list_lua_files(path) -> relative paths | nil if path is not a directory. Exits on failure. */
 static int core_list_lua_files(lua_State *L)
@@ -67,10 +68,21 @@ static int core_lint_machine(lua_State *L)
     return 3;
 }
 
+/* write_timeline(path, data): writes the page of `apps trace --report`. Exits on failure. */
+static int core_write_timeline(lua_State *L)
+{
+    struct errmsg errmsg = {""};
+    const char *path = luaL_checkstring(L, 1);
+    struct bytes data = buffer_bytes(bindings_encode(L, 2));
+    bindings_check(L, report_page_write_data(data, path, &errmsg), &errmsg);
+    return 0;
+}
+
 const luaL_Reg bindings_app_functions[] = {
     {"lint_app", core_lint_app},
     {"lint_machine", core_lint_machine},
     {"list_lua_files", core_list_lua_files},
     {"read_config", core_read_config},
+    {"write_timeline", core_write_timeline},
     {NULL, NULL},
 };

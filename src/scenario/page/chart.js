@@ -147,7 +147,7 @@ class Chart {
       for (const row of lane.rows) painter.text("muted", row.name, GUTTER - 10, middle(row), { align: "right" });
     }
     painter.fill("border", 1, 0, height - 1, this.width, 1);
-    painter.text("muted", "Time (s)", GUTTER - 10, 9, { align: "right" });
+    painter.text("muted", `Time (${TIME_UNIT})`, GUTTER - 10, 9, { align: "right" });
     painter.context.beginPath();
     painter.context.rect(GUTTER, 0, this.width - GUTTER, height);
     painter.context.clip();

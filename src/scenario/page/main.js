@@ -11,7 +11,6 @@ const LIST_NAMES = {
 };
 
 const $ = (id) => document.getElementById(id);
-const data = JSON.parse($("data").textContent);
 
 let run, model, faults, chart;
 
@@ -73,6 +72,20 @@ function showRun(index) {
   // The clusters are in the order in which they were closed, so a failure most likely concerns the last.
   setOptions("clusters", run.clusters.map((cluster) => `Cluster ${cluster.number}`), run.clusters.length - 1);
   showCluster();
+}
+
+function showTrace() {
+  [model, faults] = [new Model(data.cluster), []];
+  document.title = `${data.app} – moonkeeper apps trace`;
+  document.querySelector(".brand").textContent = "moonkeeper apps trace";
+  const unused = "#runs, #outcome, .columns, .replay, #more, #clusters, #show-failure, label:has(#background)";
+  for (const part of document.querySelectorAll(unused)) part.hidden = true;
+  setText("name", data.app);
+  setText("facts", [model.start, model.end].map((us) => new Date(us / 1000).toJSON()).join(" to "));
+  setText("time", `Time (${TIME_UNIT})`);
+  $("notes").replaceChildren(...data.notes.map((note) => element("div", {}, note)));
+  rebuildChart();
+  select();
 }
 
 function showFaults() {
@@ -142,7 +155,7 @@ function showFailure() {
 }
 
 function describe(item) {
-  const time = (us) => us !== undefined && `${formatTime(us)} s`;
+  const time = (us) => us !== undefined && `${formatTime(us)} ${TIME_UNIT}`;
   const hasEnded = item.end > item.start && item.end < model.end;
   const fields = [
     ["Node", nameLane(item.node)], ["Source", item.source], ["Outcome", item.outcome],
@@ -275,10 +288,12 @@ function listen() {
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", update);
 }
 
-showTotals();
-setOptions("runs", data.runs.map((each, i) => `${i + 1} of ${data.runs.length}: ${each.name}`), 0);
-document.querySelector("main").hidden = data.runs.length === 0;
-if (data.runs.length > 0) {
-  listen();
-  showRun(0);
+listen();
+if (isTrace) {
+  showTrace();
+} else {
+  showTotals();
+  setOptions("runs", data.runs.map((each, i) => `${i + 1} of ${data.runs.length}: ${each.name}`), 0);
+  document.querySelector("main").hidden = data.runs.length === 0;
+  if (data.runs.length > 0) showRun(0);
 }

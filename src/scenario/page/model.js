@@ -13,8 +13,22 @@
 //   isBlamed     The failure message mentions its time.
 
 const ROWS = [
-  "Raft", "Faults", "Leases", "Programs", "HTTP", "Sockets", "Files", "Messages", "Writes", "Reads", "Log", "Outages",
+  "Raft", "Faults", "Hooks", "Leases", "Programs", "HTTP", "Sockets", "Files", "Messages", "Writes", "Reads", "Log",
+  "Outages",
 ];
+
+// The row and color of each kind of action or event.
+const PLACES = {
+  http: ["HTTP", "http"], program: ["Programs", "program"], message: ["Messages", "http"],
+  socket: ["Sockets", "http"], file: ["Files", "program"], write: ["Writes", "write"], read: ["Reads", "read"],
+  hook: ["Hooks", "read"], acquire: ["Leases", "election"], hold: ["Leases", "lease"], error: ["Log", "fault"],
+  event: ["Log", "log"], problem: ["Faults", "fault"],
+};
+
+const data = JSON.parse(document.getElementById("data").textContent);
+// The page shows the trace of a live app, with Unix times, instead of tests.
+const isTrace = data.app !== undefined;
+const TIME_UNIT = isTrace ? "UTC" : "s";
 
 // By the names in sim/script_actions.c.
 const CALL_FAULTS = {
@@ -22,7 +36,7 @@ const CALL_FAULTS = {
   error: "injected", slow: "slow", late: "request late",
 };
 
-const formatTime = (us) => (us / 1e6).toFixed(6);
+const formatTime = (us) => (isTrace ? new Date(us / 1000).toJSON().slice(11, -1) : (us / 1e6).toFixed(6));
 
 function formatDuration(us) {
   const units = [[7200e6, 3600e6, "h"], [120e6, 60e6, "min"], [1e6, 1e6, "s"], [0, 1e3, "ms"]];
@@ -32,7 +46,7 @@ function formatDuration(us) {
 
 const formatStep = (ms) => (ms < 0 ? "−" : "+") + formatDuration(Math.abs(ms) * 1000);
 
-const nameLane = (node) => (node === 0 ? "Work" : `n${node}`);
+const nameLane = (node) => (node === 0 ? "Work" : data.cluster?.names[node - 1] ?? `n${node}`);
 
 const byTime = ([a], [b]) => a - b;
 
@@ -42,11 +56,20 @@ class Model {
   items = [];
 
   constructor(cluster) {
-    const lists = Object.fromEntries(Object.entries(cluster.lists).map(([name, list]) => [name, list.items]));
     this.nodes = cluster.nodes;
     this.start = cluster.start_us;
     this.end = Math.max(cluster.end_us, this.start + 1);
-    this.addStates(lists.states);
+    if (cluster.lists) this.addRecording(cluster);
+    else this.addTrace(cluster);
+    this.items = this.items.filter((item) => item.row === "Outages" || (item.node >= 1 && item.node <= this.nodes));
+    // An aimed fault has the same time as the call that triggers it and as the exit that it causes.
+    const rank = (item) => ["Faults", "Raft"].indexOf(item.row);
+    this.items.sort((a, b) => a.start - b.start || rank(a) - rank(b));
+  }
+
+  addRecording(cluster) {
+    const lists = Object.fromEntries(Object.entries(cluster.lists).map(([name, list]) => [name, list.items]));
+    this.addStates([...this.lateStarts(lists.states), ...lists.states]);
     this.addFaults(lists.faults);
     this.addTestCalls(lists.calls);
     this.addLeases(lists.leases.map(parseAction));
@@ -59,10 +82,16 @@ class Model {
     for (const run of lists.programs) this.addProgram(run, takeCall);
     for (const request of lists.requests) this.addRequest(request, takeCall);
     for (const mark of lists.logs) this.addLog(mark);
-    this.items = this.items.filter((item) => item.row === "Outages" || (item.node >= 1 && item.node <= this.nodes));
-    // An aimed fault has the same time as the call that triggers it and as the exit that it causes.
-    const rank = (item) => ["Faults", "Raft"].indexOf(item.row);
-    this.items.sort((a, b) => a.start - b.start || rank(a) - rank(b));
+  }
+
+  // See lua/moonkeeper/cli/apps/trace_report.lua.
+  addTrace({ states, items }) {
+    this.addStates(states);
+    this.items = this.items.filter((state) => state.end > this.start);
+    for (const item of items) {
+      const [row, kind] = PLACES[item.kind];
+      this.add({ ...item, row, kind });
+    }
   }
 
   add(fields) {
@@ -93,7 +122,7 @@ class Model {
   addStates(marks) {
     const open = new Map();
     this.exits = new Map();
-    for (const [start, node, kind, reason, term] of [...this.lateStarts(marks), ...marks].sort(byTime)) {
+    for (const [start, node, kind, reason, term] of marks.sort(byTime)) {
       const previous = open.get(node);
       const isElection = kind.endsWith("candidate");
       // A real node can report a role before the runner sees it start, and its exit is noted twice.
@@ -195,10 +224,7 @@ class Model {
   }
 
   addCall(action, isBackground) {
-    const [row, kind] = {
-      http: ["HTTP", "http"], program: ["Programs", "program"], message: ["Messages", "http"],
-      socket: ["Sockets", "http"], file: ["Files", "program"], write: ["Writes", "write"], read: ["Reads", "read"],
-    }[action.kind];
+    const [row, kind] = PLACES[action.kind];
     const label = `${action.call} ${action.subject}`.trim();
     const end = action.returned || this.exitAfter(action.node, action.called);
     const isAbandoned = !action.returned && end < this.end;

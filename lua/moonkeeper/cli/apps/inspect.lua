@@ -70,4 +70,13 @@ function inspect.list_hosts(name, flags)
   return ids, grace_ms
 end
 
+-- Exits if all members deny that they run the app.
+function inspect.check_app(members, name)
+  for _, id in ipairs(members) do
+    local _, err = inspect.request(id, "app_tasks", name, math.maxinteger)
+    if not err or err.code ~= "not_found" then return end
+  end
+  inspect.fail_unknown_app(name)
+end
+
 return inspect

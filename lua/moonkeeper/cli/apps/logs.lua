@@ -76,19 +76,11 @@ local function poll(reader)
   return lines
 end
 
-local function check_app_exists(reader)
-  for _, id in ipairs(reader.members) do
-    local _, err = inspect.request(id, "app_tasks", reader.app, math.maxinteger)
-    if not err or err.code ~= "not_found" then return end
-  end
-  inspect.fail_unknown_app(reader.app)
-end
-
 return function(args, flags)
   local reader = { app = args[1], tail = cli.integer_flag(flags, "lines") or DEFAULT_LINES,
     members = inspect.members(flags), cursors = {}, exit_code = 0 }
   local lines = poll(reader)
-  if reader.app and #lines == 0 and not flags.follow then check_app_exists(reader) end
+  if reader.app and #lines == 0 and not flags.follow then inspect.check_app(reader.members, reader.app) end
   print_merged(lines, reader.tail)
   while flags.follow do
     cli.sleep(POLL_MS)

@@ -39,10 +39,11 @@ local function full_id(task) return task.node .. "/" .. task.id end
 
 local function to_row(task)
   local is_spawned = task.kind == "task" or task.kind == "timer" or task.kind == "helper"
+  local wait = (task.target or "") ~= "" and task.wait .. ": " .. task.target or task.wait
   return {
     task.node, task.app, task.id, math.type(task.parent) and task.parent or "-",
     is_spawned and task.kind or task.label, task.origin ~= "" and task.origin or "-",
-    format_duration(task.age_ms), task.canceled and task.wait .. " (canceled)" or task.wait,
+    format_duration(task.age_ms), task.canceled and wait .. " (canceled)" or wait,
     format_duration(task.wait_ms), format_duration(task.due_ms),
   }
 end
@@ -62,6 +63,14 @@ local function print_tracebacks(tasks)
   end
 end
 
+local function without_internal(tasks)
+  local visible = mk.array {}
+  for _, task in ipairs(tasks) do
+    if not task.internal then visible[#visible + 1] = task end
+  end
+  return visible
+end
+
 return function(args, flags)
   local name, tasks, exit_code, is_known = args[1], mk.array {}, 0, false
   for _, id in ipairs(inspect.members(flags)) do
@@ -70,6 +79,7 @@ return function(args, flags)
     is_known = is_known or not err
   end
   if name and not is_known and exit_code == 0 then inspect.fail_unknown_app(name) end
+  if not flags.all then tasks = without_internal(tasks) end
   if cli.output == "simple" then
     for _, task in ipairs(tasks) do cli.printf("%s", full_id(task)) end
   else
