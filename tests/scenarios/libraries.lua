@@ -79,6 +79,8 @@ check("cjson follows its own rules for numbers and tables", [=[
 > cjson, safe = require "cjson", require "cjson.safe"
 > cjson.encode { 1.0, nil, {}, cjson.empty_array, { [0] = cjson.null }, cjson.decode "[[],{},0.5]" }
 [1,null,{},[],{"0":null},[[],{},0.5]]
+> cjson.decode '{"a":1,"a":2}'
+{a=2}
 > safe.encode_empty_table_as_object(false); return safe.encode {} .. cjson.encode {}
 []{}
 > pcall(cjson.decode, "{"), safe.decode "{", safe.encode { [99] = 1 }

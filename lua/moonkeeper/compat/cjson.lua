@@ -38,7 +38,7 @@ local function normalize(value, is_empty_object, depth)
 end
 
 local function decode(text)
-  local value, err = json.decode(text)
+  local value, err = core.json.decode_lenient(text)
   if err then core.usage_error(err.message) end
   return value
 end

@@ -303,6 +303,11 @@ function core.json.converter(...) end
 ---@return any ...
 function core.json.decode(...) end
 
+-- json.decode_lenient(text) -> value | nil, err. Like json.decode, but the last of several equal keys
+-- wins. (src/script/api/json.c)
+---@return any ...
+function core.json.decode_lenient(...) end
+
 -- json.decode_request(text) -> value | nil, err. Like json.decode, but limits the number of values, so
 -- that one client cannot stall or exhaust an app that serves others. (src/script/api/json.c)
 ---@return any ...

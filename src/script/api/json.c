@@ -132,12 +132,12 @@ static int parse_step(lua_State *L, struct preempt_steps *steps)
         return PREEMPT_AGAIN;
     }
     c->builder = (struct value_builder){.reader = reader_of(buffer_bytes(&c->packed)),
-                                        .rejects_duplicate_keys = true};
+                                        .rejects_duplicate_keys = c->parser.checked_keys_max > 0};
     steps->step = build_step;
     return build_step(L, steps);
 }
 
-static int decode_up_to(lua_State *L, size_t values_max)
+static int decode_up_to(lua_State *L, size_t values_max, bool checks_keys)
 {
     /* The parser reports the position of a duplicate key, but must sort the keys in one step. The
      * builder finds the duplicates in larger objects. */
@@ -147,7 +147,7 @@ static int decode_up_to(lua_State *L, size_t values_max)
     struct conversion *c = push_conversion(L);
     json_parser_init(&c->parser, bytes_of(text, size), &c->packed);
     c->parser.values_max = values_max;
-    c->parser.checked_keys_max = SORTED_KEYS_MAX;
+    c->parser.checked_keys_max = checks_keys ? SORTED_KEYS_MAX : 0;
     c->steps.step = parse_step;
     return preempt_run_steps(L, &c->steps);
 }
@@ -155,7 +155,14 @@ static int decode_up_to(lua_State *L, size_t values_max)
 /* json.decode(text) -> value | nil, err. null decodes to mk.null. Stack: [-1, +1 or +2]. */
 static int json_decode(lua_State *L)
 {
-    return decode_up_to(L, INT32_MAX);
+    return decode_up_to(L, INT32_MAX, true);
+}
+
+/* json.decode_lenient(text) -> value | nil, err. Like json.decode, but the last of several equal keys
+ * wins. Stack: [-1, +1 or +2]. */
+static int json_decode_lenient(lua_State *L)
+{
+    return decode_up_to(L, INT32_MAX, false);
 }
 
 /* json.decode_request(text) -> value | nil, err. Like json.decode, but limits the number of values,
@@ -163,7 +170,7 @@ static int json_decode(lua_State *L)
 static int json_decode_request(lua_State *L)
 {
     enum { REQUEST_VALUES_MAX = 1 << 16 };
-    return decode_up_to(L, REQUEST_VALUES_MAX);
+    return decode_up_to(L, REQUEST_VALUES_MAX, true);
 }
 
 int api_json_open(lua_State *L)
@@ -171,6 +178,7 @@ int api_json_open(lua_State *L)
     static const luaL_Reg functions[] = {{"converter", json_converter},
                                          {"encode", json_encode},
                                          {"decode", json_decode},
+                                         {"decode_lenient", json_decode_lenient},
                                          {"decode_request", json_decode_request},
                                          {NULL, NULL}};
     luaL_newlib(L, functions);
