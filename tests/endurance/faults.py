@@ -2,6 +2,7 @@
 import concurrent.futures
 import contextlib
 import itertools
+import re
 import signal
 
 from apps import DEFECTS, RUNNERS, SOURCES, UNITS
@@ -11,17 +12,20 @@ from virtual_ip import checked, kill_together, process_tree, send_signal
 
 NAMES = ["process_crash", "runner_crash", "crash_of_all_processes", "restart", "reboot", "host_failure", "quorum_loss",
          "pause", "partition", "one_way_partition", "link_failure", "drain", "drain_and_upgrade", "drain_and_reboot",
-         "deployment", "broken_deployment", "deployment_during_fault"]
+         "deployment", "broken_deployment", "deployment_during_fault", "repeated_deployments", "broken_host",
+         "all_hosts_broken", "reinstallation"]
 STOP_S = 120  # A shutdown waits for the cron runs.
 STEP_DOWN_S = 3  # time for a leader to notice that it has lost its quorum
 DURATIONS_S = [0.5, 2, 4, 7, 12, 20]  # on both sides of the election timeout and of the leases
+LONG_S, AVAILABLE_S = 12, 45
+DEPLOYMENTS = 12  # more than the number of versions that a cluster keeps
 
 
 class Faults:
-    def __init__(self, administrator, rng, survivor, log, wait):
-        """No fault ends the node on the host `survivor`. wait(seconds) raises the failures of checks."""
+    def __init__(self, administrator, rng, survivor, test):
+        """No fault ends the node on the host `survivor`. The waits of `test` raise the failures of checks."""
         self.administrator, self.hosts, self.rng = administrator, administrator.hosts, rng
-        self.mortal, self.log, self.wait = self.hosts.others(survivor), log, wait
+        self.mortal, self.test, self.log, self.wait = self.hosts.others(survivor), test, test.log, test.wait
         self.restarted = set()  # (host, unit) of the processes that were ended on purpose
         self.drain_monitor, self.quorum_clock = DrainMonitor(), QuorumClock()
 
@@ -41,10 +45,31 @@ class Faults:
         self.restarted.update((host, unit) for unit in units)
         return host
 
-    def hold(self, durations=DURATIONS_S):
+    def hold(self, durations=DURATIONS_S, has_quorum=True):
+        """A long fault does not end until every service works in spite of it."""
         seconds = self.rng.choice(durations)
         self.log(f"  duration: {seconds} s")
         self.wait(seconds)
+        if has_quorum and seconds >= LONG_S:
+            self.test.await_progress(AVAILABLE_S)
+
+    def await_report(self, pattern, must_fail):
+        def find_missing():
+            status = self.administrator.run("status")
+            is_reported = re.search(pattern, status.stdout) and (status.returncode != 0 or not must_fail)
+            return [] if is_reported else [status.stdout + status.stderr]
+        self.test.await_none(find_missing, f"status with {pattern!r}", AVAILABLE_S)
+
+    @contextlib.contextmanager
+    def broken(self, hosts):
+        """Makes the cron jobs and nginx fail on hosts whose nodes stay healthy."""
+        for host in hosts:
+            host.sh("touch /etc/broken")
+        for host in hosts:
+            send_signal(host.processes("nginx.service"), signal.SIGKILL)
+        yield
+        for host in hosts:
+            host.sh("rm /etc/broken")
 
     @contextlib.contextmanager
     def drained(self, host):
@@ -90,6 +115,7 @@ class Faults:
         host = self.choose_to_restart()
         host.power_cut()
         self.hold()
+        self.await_report(f"{host.name} +unreachable", must_fail=True)
         host.boot()
 
     def quorum_loss(self):
@@ -98,7 +124,7 @@ class Faults:
             host.power_cut()
         self.wait(STEP_DOWN_S)
         with self.quorum_clock.stopped():
-            self.hold([20, 25])
+            self.hold([20, 25], has_quorum=False)
         for host in self.mortal:
             host.boot()
 
@@ -137,6 +163,31 @@ class Faults:
     def drain_and_reboot(self):
         with self.drained(host := self.choose_to_restart()):
             host.reboot(STOP_S)
+
+    def broken_host(self):
+        holders = [host for host in self.hosts.nodes if host.processes("nginx.service")]
+        host = self.choose(holders or self.hosts.nodes)
+        with self.broken([host]):
+            if holders:
+                self.await_report(rf"{host.name} \((failing|backoff)\)", must_fail=False)
+            self.hold([LONG_S])
+
+    def all_hosts_broken(self):
+        with self.broken(self.hosts.nodes):
+            for work in "service/web", "job short":
+                self.await_report(rf"{work} .*\n  error", must_fail=True)
+
+    def reinstallation(self):
+        """Reinstalls packages without a drain, as unattended upgrades do."""
+        for host in self.hosts.nodes:
+            host.sh("apt-get -qy install --reinstall nginx", timeout=STOP_S)
+        self.choose_to_restart().install()
+
+    def repeated_deployments(self):
+        name = self.choose_app()
+        for _ in range(DEPLOYMENTS):
+            checked(self.administrator.deploy(name, "--trial", "0"))
+            self.wait(0.1)
 
     def choose_app(self):
         name = self.rng.choice(list(SOURCES))

@@ -1,4 +1,4 @@
-"""Checks of outage reporting, of drained nodes and of memory use."""
+"""Checks of outage reporting, of drained nodes and of resource use."""
 import collections
 import contextlib
 import os
@@ -19,6 +19,7 @@ MEMORY_LIMIT_KIB = 256 << 10
 # The growth is meaningful only if the first half of the run fills the history and includes snapshots.
 GROWTH_RUN_S = 1800
 GROWTH_FACTOR, GROWTH_KIB, GROWTH_DESCRIPTORS = 1.1, 8 << 10, 32
+GROWTH_DISK_KIB = 64 << 10  # The log is compacted in whole segments.
 
 
 class OutageMonitor(Activity):
@@ -93,14 +94,23 @@ class DrainMonitor(Activity):
                 self.record_progress()
 
 
-class MemoryMonitor(Activity):
+def measure_disk_kib(directory):
+    blocks = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                blocks += os.lstat(os.path.join(parent, name)).st_blocks
+    return blocks // 2
+
+
+class ResourceMonitor(Activity):
     """Limits the memory of all nodes, and detects growth on the host that is never restarted."""
     interval_s = 5
 
-    def __init__(self, hosts, survivor, log):
-        super().__init__("memory")
-        self.hosts, self.survivor, self.log = hosts, survivor, log
-        self.samples = []  # (KiB, open descriptors) of the survivor
+    def __init__(self, hosts, survivor, data_directory, log):
+        super().__init__("resources")
+        self.hosts, self.survivor, self.data_directory, self.log = hosts, survivor, data_directory, log
+        self.samples = []  # (KiB, open descriptors, KiB on disk) of the survivor
 
     def step(self):
         for host in self.hosts.nodes:
@@ -109,19 +119,21 @@ class MemoryMonitor(Activity):
                 self.log(f"{host.name} uses {kib} KiB and {descriptors} descriptors", echo=False)
                 assert kib < MEMORY_LIMIT_KIB, f"{host.name} uses {kib} KiB"
                 if host is self.survivor:
-                    self.samples.append((kib, descriptors))
+                    self.samples.append((kib, descriptors, measure_disk_kib(self.data_directory)))
 
     def check_growth(self, seconds):
         """Compares the two halves of the run, and returns a summary. It uses the median number of descriptors,
         because faults leave abandoned connections for a while."""
         middle = len(self.samples) // 2
-        (old_kib, old_descriptors), (kib, descriptors) = (
-            (max(kib for kib, _ in half), statistics.median_high(count for _, count in half))
+        (old_kib, old_descriptors, old_disk_kib), (kib, descriptors, disk_kib) = (
+            (max(s[0] for s in half), statistics.median_high(s[1] for s in half), max(s[2] for s in half))
             for half in (self.samples[:middle], self.samples[middle:]))
         summary = (f"{self.survivor.name} peaked at {old_kib >> 10} MiB in the first half and {kib >> 10} MiB in the "
-                   f"second, with a median of {old_descriptors} and {descriptors} descriptors")
+                   f"second, with a median of {old_descriptors} and {descriptors} descriptors, and at most "
+                   f"{old_disk_kib >> 10} and {disk_kib >> 10} MiB on disk")
         if seconds < GROWTH_RUN_S:
             return f"{summary} (growth is not checked in runs shorter than {GROWTH_RUN_S // 60} minutes)"
         assert kib <= old_kib * GROWTH_FACTOR + GROWTH_KIB, f"memory is growing: {summary}"
         assert descriptors <= old_descriptors + GROWTH_DESCRIPTORS, f"descriptors are leaking: {summary}"
+        assert disk_kib <= old_disk_kib * GROWTH_FACTOR + GROWTH_DISK_KIB, f"disk usage is growing: {summary}"
         return summary

@@ -3,6 +3,7 @@
 # Usage: record.sh FILE PROGRAM [ARGUMENT...]
 #
 # All hosts share FILE and one kernel, so a file lock detects overlapping programs without a clock.
+[ ! -e /etc/broken ] || exit 3 # see Faults.broken()
 exec 9>>"$1"
 shift
 if flock --nonblock 9; then lock=exclusive; else lock=overlapping; fi

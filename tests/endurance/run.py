@@ -35,7 +35,7 @@ class Endurance:
         self.log(f"seed {seed}, files in {directory}")
         self.administrator = administrator = apps.Administrator(hosts)
         survivor = self.rng.choice(hosts.nodes)
-        self.faults = faults.Faults(administrator, self.rng, survivor, self.log, self.wait)
+        self.faults = faults.Faults(administrator, self.rng, survivor, self)
         self.fault_counts, self.pids = collections.Counter(), self.find_pids()
 
         revisions = workloads.Revisions()
@@ -48,8 +48,8 @@ class Endurance:
         self.services = [*self.writers, self.reader, self.journal, self.watcher, self.subscriber, self.leases,
                          *(self.jobs[job] for job in TRIGGERED_JOBS), self.address, self.group]
         self.outages = monitors.OutageMonitor(administrator, self.services, self.log)
-        self.memory = monitors.MemoryMonitor(hosts, survivor, self.log)
-        self.activities = {*self.services, *self.jobs.values(), self.outages, self.memory, self.faults.drain_monitor,
+        self.resources = monitors.ResourceMonitor(hosts, survivor, directory / survivor.name, self.log)
+        self.activities = {*self.services, *self.jobs.values(), self.outages, self.resources, self.faults.drain_monitor,
                            *(workloads.CronTrigger(administrator, job) for job in TRIGGERED_JOBS)}
 
     def find_pids(self):
@@ -72,12 +72,16 @@ class Endurance:
                 if activity.failure:
                     raise AssertionError(f"{activity.name}: {activity.failure}") from activity.failure
 
-    def await_none(self, find_pending, what):
+    def await_none(self, find_pending, what, seconds=RECOVERY_S):
         """Waits until find_pending() returns an empty list."""
-        end = time.monotonic() + RECOVERY_S
+        end = time.monotonic() + seconds
         while pending := find_pending():
-            assert time.monotonic() < end, f"no {what} within {RECOVERY_S} s: {', '.join(pending)}"
+            assert time.monotonic() < end, f"no {what} within {seconds} s: {', '.join(pending)}"
             self.wait(1)
+
+    def await_progress(self, seconds):
+        since = time.monotonic()
+        self.await_none(lambda: [s.name for s in self.services if s.progress_time < since], "progress", seconds)
 
     def await_recovery(self):
         """Waits until the cluster is healthy and every service has made progress."""
@@ -85,8 +89,7 @@ class Endurance:
             status = self.administrator.run("status")
             return [status.stdout + status.stderr] if status.returncode != 0 else []
         self.await_none(find_problems, "healthy status")
-        since = time.monotonic()
-        self.await_none(lambda: [s.name for s in self.services if s.progress_time < since], "progress")
+        self.await_progress(RECOVERY_S)
         old_pids, self.pids = self.pids, self.find_pids()
         for (host, unit), pid in self.pids.items():
             assert (host, unit) in self.faults.restarted or pid == old_pids[host, unit], f"{unit} crashed on {host.name}"
@@ -113,11 +116,11 @@ class Endurance:
         self.await_none(lambda: [consumer.name for consumer in (self.watcher, self.subscriber) if any(
             consumer.changes.latest.get(writer.key, 0) < writer.count for writer in self.writers)], "delivery")
         journal.check(self.hosts, [self.journal.writer], RECOVERY_S)
-        self.wait(2 * self.memory.interval_s if len(self.memory.samples) < 2 else 1)
+        self.wait(2 * self.resources.interval_s if len(self.resources.samples) < 2 else 1)
         self.await_none(lambda: [job.name for job in self.jobs.values() if not job.count], "scheduled run")
         self.await_none(lambda: [] if self.leases.expired else [self.leases.name], "expiration")
 
-    def print_summary(self, memory):
+    def print_summary(self, resources):
         counts = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in sorted(self.fault_counts.items()))
         runs = ", ".join(f"{job.count} {name}" for name, job in self.jobs.items())
         longest = ", ".join(f"{name} {seconds:.0f} s" for name, seconds in self.outages.longest.items())
@@ -136,7 +139,7 @@ drains: {self.faults.drain_monitor.count} inspections of drained hosts; no work 
 virtual IP: {self.address.moves} moves and {self.address.count} answered probes; never two holders
 outages: {len(self.outages.reported)} longer than {monitors.OUTAGE_S} s, counted per service; all reported by status
 longest outages: {longest or f"all below {monitors.SUSPECT_S} s"}
-memory: {memory}""")
+resources: {resources}""")
 
     def run(self, seconds, names):
         try:
@@ -148,7 +151,7 @@ memory: {memory}""")
             self.await_recovery()
             self.inject_faults(seconds, names)
             self.check_delivery()
-            self.print_summary(self.memory.check_growth(seconds))
+            self.print_summary(self.resources.check_growth(seconds))
         except Exception as error:
             self.log(f"FAILED: {error}")
             for command in "status", "events":
@@ -182,7 +185,7 @@ def main():
     parser.add_argument("--faults", nargs="+", choices=faults.NAMES, default=faults.NAMES, metavar="NAME",
                         help=f"faults to inject (default: {', '.join(faults.NAMES)})")
     options = parser.parse_args()
-    enter_namespaces(downloads=())
+    enter_namespaces(downloads=("nginx",))
     directory, hosts = pathlib.Path(tempfile.mkdtemp(prefix="moonkeeper-endurance-")), Hosts()
     apps.mount_directories(hosts, directory)
     with hosts:

@@ -265,12 +265,13 @@ class CronObserver(Activity):
 class ServiceObserver(Activity):
     """Checks that the units of the service group are on one host, and sends requests to the group's address."""
 
-    def __init__(self, hosts, directory):
+    def __init__(self, hosts, directory=None):
+        """With a directory, the records of nginx are checked too."""
         super().__init__("service group")
-        self.hosts, self.records, self.starts = hosts, Records(directory, "nginx", "root"), 0
+        self.hosts, self.records, self.starts = hosts, directory and Records(directory, "nginx", "root"), 0
 
     def step(self):
-        self.starts += len(list(self.records.read()))
+        self.starts += len(list(self.records.read())) if self.records else 0
         # The group can move between two looks, so the first host must still have the mount afterward.
         mounted = [host for host in self.hosts.nodes if web_service.is_mounted(host)]
         assert len(mounted) < 2 or not web_service.is_mounted(mounted[0]), \

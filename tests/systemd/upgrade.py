@@ -12,6 +12,7 @@ import unittest
 
 sys.path[:0] = (os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", name) for name in ("lib", "endurance"))
 import journal  # noqa: E402
+import web_service  # noqa: E402
 import workloads  # noqa: E402
 from apps import VIP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
@@ -116,7 +117,8 @@ class Upgrade(HostsTest):
             host.sh(f"""dpkg --install /opt/old/moonkeeper_*.deb
                 install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf""")
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
-            host.sh("systemctl daemon-reload")
+            web_service.install(host)
+            host.sh("systemctl enable --now moonkeeper-runner@root.socket")
         cls.hosts.create_cluster(install)
         cls.hosts.each(f"sed -i 's/^return {{/& {SETTINGS}/' /etc/moonkeeper/node.lua; systemctl restart moonkeeper")
         cls.hosts.wait_settled()
@@ -238,6 +240,8 @@ class Upgrade(HostsTest):
         self.old_cluster_version = first.status()["cluster_version"]
         for name, config in APPS.items():
             self.hosts.deploy(name, "bundled:" + name, f"return {{ {config} }}")
+        web_service.deploy(self.hosts)
+        self.start(workloads.ServiceObserver(self.hosts))
         self.token = first.sh("moonkeeper users add operator --admin")
         administrator = types.SimpleNamespace(hosts=self.hosts, token=self.token)
         self.address = workloads.AddressObserver(self.hosts)
