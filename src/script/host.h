@@ -138,6 +138,7 @@ struct app {
     bool main_ended;
     bool traces_only_errors;
     enum app_phase phase;
+    bool daemons_canceled;         /* APP_STOPPING: the regular tasks have finished */
     struct hook_list staged_hooks; /* APP_STAGED: used instead of host->hooks */
     uint32_t generation;           /* starts at 1 */
     bool declared;                 /* mk.config.declare() was called */

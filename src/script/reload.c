@@ -48,7 +48,6 @@ struct handover {
     enum phase phase;
     struct deadline timeout;
     bool timed_out;
-    bool daemons_canceled; /* daemon tasks have been canceled */
     bool processes_killed; /* leftover processes have been killed */
     struct buffer saved;
     struct reconfiguration reconfiguration;
@@ -565,8 +564,8 @@ static void stop_step(struct handover *h)
         activate_generation(h);
     } else if (h->old->tasks_count == 0) {
         return;
-    } else if (!h->daemons_canceled && !has_regular_tasks(h->old)) {
-        h->daemons_canceled = true;
+    } else if (!h->old->daemons_canceled && !has_regular_tasks(h->old)) {
+        h->old->daemons_canceled = true;
         cancel_root_tasks(h->old, true);
     }
 }

@@ -103,3 +103,11 @@ t.it("cleanup code can catch the cancellation at each step, and other errors rep
   t.eq(caught, 8)
   t.eq({ mk.task.try(error, "failure", 0) }, { false, "failure" })
 end)
+
+t.it("a daemon that starts its successor cannot keep an app from stopping", function()
+  local script = "tests/scenarios/scripts/respawning_daemon.lua"
+  local c <close> = t.cluster { n = 1, scripts = { script } }
+  c:start()
+  c:wait_leader()
+  t.ok(c:reload(1, { scripts = { { script = script, config = { changed = true } } } }))
+end)

@@ -135,6 +135,10 @@ static int core_spawn_daemon(lua_State *L)
 static int core_spawn_daemon_work(lua_State *L)
 {
     core_spawn_daemon(L);
+    struct task *task = lua_touserdata(L, -1);
+    if (task->app->daemons_canceled) { /* Otherwise, the app would never finish stopping. */
+        task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
+    }
     return mark_as_work(L);
 }
 
@@ -484,6 +488,7 @@ static int core_wait_task(lua_State *L)
 /* Task:wait() */
 static int task_wait_method(lua_State *L)
 {
+    luaL_argcheck(L, lua_isnoneornil(L, 2), 2, "wait takes no time limit; use join");
     task_check_canceled(L);
     return core_wait_task(L);
 }
