@@ -19,6 +19,7 @@ local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
 local RETRY_MS, OBSERVE_MS = 1000, 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
+local RELEASE_POLL_MS = 100
 
 ---@class service.Kind How a script names its groups.
 ---@field name string Prefix of singletons, metrics and log messages.
@@ -162,7 +163,10 @@ local function watch_host(group)
     group.inspected:set()
     mk.task.sleep((reason or group.stray_unit) and RETRY_MS or OBSERVE_MS)
     local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
-    if held and group.user then held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) end
+    if held and group.user and held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) then
+      -- Until the cleanup has finished, a surviving unit appears to be still in use.
+      while held.lease:phase() ~= "released" do mk.task.sleep(RELEASE_POLL_MS) end
+    end
   end
 end
 
