@@ -11,7 +11,7 @@ function json.encode(value, opts)
   if not indent or indent < 0 or indent > INDENT_MAX then
     error("indent must be between 0 and " .. INDENT_MAX, 2)
   end
-  return core.json.encode(value, indent, false)
+  return core.json.encode(value, indent, false, opts and opts.yield)
 end
 
 return json

@@ -16,11 +16,8 @@ function receiver.check_headers(headers)
   end
 end
 
--- Encodes with a fresh CPU budget, because the writer of a forwarded value controls how long that takes.
-function receiver.encode(value)
-  mk.task.checkpoint()
-  return mk.json.encode(value)
-end
+-- The writer of a forwarded value controls how long it takes to encode, and must not delay other events.
+function receiver.encode(value) return mk.json.encode(value, { yield = true }) end
 
 -- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410),
 -- Request Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.

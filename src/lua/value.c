@@ -560,6 +560,15 @@ static bool build_value(struct decoder *d, struct value_builder *b)
     }
     bool is_map = type == WIRE_MAP;
     uint32_t count = is_map ? read_map(d->r) : read_array(d->r);
+    /* The enclosing tables have already claimed some of the remaining input for their elements. */
+    uint64_t expected = count;
+    for (unsigned i = 0; i < b->depth; i++) {
+        expected += b->levels[i].count - b->levels[i].stored - 1;
+    }
+    if (expected > reader_left(d->r)) {
+        reader_fail(d->r, ERR_TRUNCATED);
+        return false;
+    }
     luaL_checkstack(d->L, LUA_MINSTACK, NULL);
     lua_createtable(d->L, is_map ? 0 : (int)count, is_map ? (int)count : 0);
     if (!is_map) {

@@ -90,6 +90,8 @@ struct value_writer {
      * error stops the encoding. May be NULL. */
     enum err (*table)(struct value_writer *w, int index, void *ctx);
     void *ctx;
+    /* Additional charge for sorting each key of a large map. State machines must leave it 0. */
+    uint32_t sort_units;
     bool has_unlimited_maps; /* disables VALUE_MAP_ENTRIES_MAX */
     uint32_t depth;
     char where[160]; /* path of the rejected value, e.g. ".user.tags[3]" */

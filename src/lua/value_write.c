@@ -156,8 +156,9 @@ static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
         return err_format(w->errmsg, ERR_TOO_LARGE, "the table has more than %d entries",
                           (int)VALUE_MAP_ENTRIES_MAX);
     }
+    enum { SMALL_MAP_KEYS = 256 };
     *count_out = count;
-    return spend(w, count * UNITS_PER_PAIR);
+    return spend(w, count * (UNITS_PER_PAIR + (count > SMALL_MAP_KEYS ? w->sort_units : 0)));
 }
 
 static enum err write_sorted(struct value_writer *w, struct pair *pairs, size_t count, int base)
@@ -356,10 +357,12 @@ enum err value_encode_large(lua_State *L, int index, size_t memory_bytes, struct
     /* Every kind of value occupies at least two bytes per unit. Without the meter, a few tables that
      * refer to each other many times could take seconds to fill the output. */
     struct meter meter = {.left = memory_bytes / 2};
+    enum { SORT_UNITS = 24 };
     const struct value_writer w = {.L = L,
                                    .out = out,
                                    .end_bytes_max = memory_bytes,
                                    .meter = &meter,
+                                   .sort_units = SORT_UNITS,
                                    .has_unlimited_maps = true};
     enum err e = encode_with(w, index, errmsg);
     return meter.exhausted ? err_format(errmsg, ERR_TOO_LARGE, "the value is too large") : e;

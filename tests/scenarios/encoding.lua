@@ -52,3 +52,16 @@ t.it("MessagePack with deep nesting or colliding keys is rejected", function()
   t.ok(mk.msgpack.decode(table.concat(parts)))
   t.err("too_large", mk.msgpack.decode("\x94" .. table.concat(parts):rep(4)))
 end)
+
+t.it("nested lengths cannot claim the same input", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  local bytes = ("\xdf\0\1\0\1\0"):rep(32) .. ("\0"):rep(131074)
+  t.eq(c:node(1):eval("return (pcall(mk.msgpack.decode, ...))", bytes), true)
+end)
+
+t.it("other tasks run while JSON is encoded with yield", function()
+  local map, other = build_map(5000), mk.task.spawn(os.time)
+  t.eq(mk.json.encode(map, { yield = true }), mk.json.encode(map))
+  t.ok(other:done())
+end)

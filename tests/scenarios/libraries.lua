@@ -98,7 +98,7 @@ true
 ]=])
 
 check("a script cannot replace the finalizer of a buffer", [=[
-> buffer = select(2, require "moonkeeper.core".json.converter("\1", 0, false, true))
+> buffer = select(2, require "moonkeeper.core".json.converter("\1"))
 > getmetatable(buffer), buffer.__index
 false nil
 ]=])

@@ -313,7 +313,7 @@ function core.json.decode_lenient(...) end
 ---@return any ...
 function core.json.decode_request(...) end
 
--- json.encode(value, indent, is_lenient) -> text. Raises: unrepresentable value.
+-- json.encode(value, indent, is_lenient, yields?) -> text. Raises: unrepresentable value.
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end

@@ -2013,9 +2013,10 @@ function mk.shutdown() end
 
 ---@class mk.json
 mk.json = {}
--- Encodes a value as JSON. `opts.indent` enables pretty-printing with that many spaces per level.
+-- Encodes a value as JSON. `opts.indent` enables pretty-printing with that many spaces per level. With
+-- `opts.yield`, the app's other tasks run while a copy of the value is encoded.
 ---@param value any
----@param opts {indent: integer, [string]: mk.UnknownOption}?
+---@param opts {indent: integer?, yield: boolean?, [string]: mk.UnknownOption}?
 ---@return string
 function mk.json.encode(value, opts) end
 -- Decodes JSON text with up to 24 levels of nesting.

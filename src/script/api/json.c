@@ -98,11 +98,23 @@ static int write_step(lua_State *L, struct preempt_steps *steps)
     return 1;
 }
 
-/* json.encode(value, indent, is_lenient) -> text. Stack: [-3, +1]. Raises: unrepresentable value. */
+/* Lets the app's other tasks run between the steps of the conversion on top of the stack. */
+static int write_yielding(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    task_require_waitable(L);
+    int results = write_step(L, lua_touserdata(L, -1));
+    return results == PREEMPT_AGAIN ? task_yield(L, write_yielding) : results;
+}
+
+/* json.encode(value, indent, is_lenient, yields?) -> text. Stack: [-4, +1].
+ * Raises: unrepresentable value. */
 static int json_encode(lua_State *L)
 {
     const struct json_style style = {.indent = (unsigned)luaL_checkinteger(L, 2),
                                      .lenient = lua_toboolean(L, 3)};
+    const bool yields = lua_toboolean(L, 4);
     struct conversion *c = push_conversion(L);
     struct errmsg errmsg;
     if (value_encode_large(L, 1, thread_app(L)->memory.limit_bytes, &c->packed, &errmsg) !=
@@ -111,7 +123,7 @@ static int json_encode(lua_State *L)
     }
     c->writer = (struct json_writer){.reader = reader_of(buffer_bytes(&c->packed)), .style = style};
     c->steps.step = write_step;
-    return preempt_run_steps(L, &c->steps);
+    return yields ? write_yielding(L, LUA_OK, 0) : preempt_run_steps(L, &c->steps);
 }
 
 static int build_step(lua_State *L, struct preempt_steps *steps)
