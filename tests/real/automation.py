@@ -21,6 +21,7 @@ APPS = """{ script = "bundled:cron", config = { jobs = {
   { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" }, sticky = true } } } }"""
 FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
+    "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
 }
 
@@ -56,6 +57,7 @@ reads users refresh
 reads snapshot status
 reads version
 reads help errors
+holds apps remove nothing
 holds users remove nobody
 holds workers stop --all
 """
@@ -78,17 +80,23 @@ sets users limit ann --leases 7
 acts users rotate ann
 sets users remove ann
 acts snapshot save
-reads apps deploy app app.lua --trial 0
+sets apps deploy app app.lua --trial 0
 reads apps history app
 reads apps show app
 reads apps call app
 reads apps console app 1
 acts apps restart app
 sets apps log-level debug
-reads apps remove app
+sets apps remove app
+acts apps rollback app
+sets apps deploy app app.lua --trial 0 --config config.lua
+sets apps rollback app 1
+sets apps remove app --purge
+fails apps rollback app
 sets subscriptions delete feed
 """
 WORK = """
+fails apps remove cron
 streams cron logs job
 sets cron pause job
 sets cron resume job
@@ -140,7 +148,7 @@ EXEMPT = {
     "prints a document in another format": "manual, completion",
     "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "
     "services manage, services unmanage",
-    "is not converted yet": "init, join, invite, log, apps rollback, reload, announce, users certificate, certificates, "
+    "is not converted yet": "init, join, invite, log, reload, announce, users certificate, certificates, "
     "backup, restore, recover, lint, test, bench, check-history",
 }
 
@@ -221,7 +229,8 @@ class Rules(unittest.TestCase):
     def test_all_hosts_run_the_same_command_at_once(self):
         self.start()
         with concurrent.futures.ThreadPoolExecutor(3) as pool:
-            for command in "users add ann --observe", "labels add n1 ssd", "users remove ann":
+            for command in ("users add ann --observe", "labels add n1 ssd", "users remove ann",
+                            "apps deploy app app.lua --trial 100ms", "apps remove app", "apps rollback app 1"):
                 replies = pool.map(lambda node: json.loads(self.succeed(command, node=node)), self.cluster.nodes)
                 self.assertCountEqual([reply["changed"] for reply in replies], [True, False, False], command)
 

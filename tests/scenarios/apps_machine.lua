@@ -203,6 +203,42 @@ t.describe("the versions of an app", function()
     t.eq(m:propose("rollback", { name = "app" }), { version = 1 })
   end)
 
+  t.it("survive a removal and failed deployments", function()
+    local m <close> = start_machine "apps.sm.lua"
+    roll_out(m, "one")
+    local id = t.ok(m:propose("deploy", deploy_args { bundle = "two" })).id
+    t.eq(m:propose("deploy", deploy_args { bundle = "two" }), { version = 2, id = id, joined = true })
+    t.eq(m:propose("remove", { name = "app", keep = true }), { name = "app" })
+    t.eq(m:propose("remove", { name = "app", keep = true }), { name = "app", unchanged = true })
+    t.eq(m:query "list", {})
+    t.eq(summarize(m), "failed: the app was removed during the rollout")
+    for _ = 1, 10 do
+      t.ok(m:propose("deploy", deploy_args()))
+      t.ok(t.ok(m:query "list").app.rollout)
+      t.ok(m:propose("rollback", { name = "app" }))
+    end
+    t.eq(m:propose("rollback", { name = "app" }), { version = 1 })
+    t.eq(m:propose("rollback", { name = "app", version = 1 }), { version = 1, unchanged = true })
+  end)
+
+  t.it("are kept for the last eight removed apps, unless new apps need the room", function()
+    local m <close> = start_machine "apps.sm.lua"
+    local function add(name)
+      local id = t.ok(m:propose("deploy", deploy_args { name = name })).id
+      t.ok(m:propose("plan", { name = name, id = id, nodes = { "a" } }))
+      t.ok(m:propose("claim", { name = name, id = id, node = "a", incarnation = "1" }))
+      t.ok(m:propose("report", { name = name, id = id, node = "a", state = "confirmed" }))
+    end
+    for i = 1, 64 do add("app" .. i) end
+    for i = 9, 1, -1 do t.ok(m:propose("remove", { name = "app" .. i, keep = true })) end
+    t.err("not_found", m:query("history", { name = "app9" }))
+    add "new"
+    t.ok(m:query("history", { name = "app8" }))
+    add "newer"
+    t.err("not_found", m:query("history", { name = "app8" }))
+    t.eq(m:propose("rollback", { name = "app7" }), { version = 1 })
+  end)
+
   t.it("are deleted with the app, which also ends its rollout", function()
     local m <close> = start_machine "apps.sm.lua"
     local first = roll_out(m, "one")

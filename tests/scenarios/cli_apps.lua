@@ -121,7 +121,7 @@ $ apps deploy app app.lua --output=json
 ! app: keeping the configuration of version 2
 > load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
 > propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
-print: {bytes=99 hash=h2 id=20 origin=app.lua state=accepted version=2 wall_ms=1700000000000}
+print: {bytes=99 changed=false hash=h2 id=20 origin=app.lua state=accepted version=2 wall_ms=1700000000000}
 ]]
   end)
 
@@ -173,6 +173,32 @@ error (timeout): cannot follow the rollout, which continues in the cluster: time
   try: moonkeeper apps history app
 exit 1
 ]]
+  end)
+
+  t.it("fails unless the reachable nodes run the accepted version", function()
+    local cli, accepted = new_deployer(2), version(2, "accepted")
+    cli.replies["mk.apps deploy"].joined = true
+    cli.replies["status n3"] = status("n3", { apps = running(1), stuck = {} })
+    for _, current in ipairs { accepted, version(1, "accepted") } do
+      cli.replies["mk.apps history"] = { current = current, versions = { accepted } }
+      cli:run "apps deploy app app.lua"
+    end
+    local start = [[
+$ apps deploy app app.lua
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps deploy {bundle=app/app.lua hash=21403214 name=app origin=app.lua} {id=ID timeout_ms=5000}
+! app: waiting for the identical rollout of version 2
+]]
+    cli:expect(start .. [[
+!   n3: the node is stuck
+error (rejected): the change is committed, but some nodes have not applied it
+  try: moonkeeper status
+exit 1
+]] .. start .. [[
+error (conflict): version 2 of "app" has already been replaced
+  try: moonkeeper apps history app
+exit 1
+]])
   end)
 
   t.it("rejects an invalid app before it changes the cluster", function()
@@ -346,6 +372,7 @@ t.it("apps rollback and remove wait for the nodes", function()
   cli:run "apps remove app"
   t.eq(cli.sleeps, 600, "waits for a minute")
   cli.replies.status, cli.replies["mk.apps rollback"] = status "n1", { canceled = 1 }
+  cli.replies["mk.apps remove"] = sequence(failure("rejected", "unknown argument keep"), { name = "app" })
   cli:run("apps remove app", "apps rollback app")
   cli:expect [[
 $ apps rollback app
@@ -355,7 +382,7 @@ app: rolled back to version 1
 $ apps rollback app 1 --output=json
 > propose mk.apps rollback {name=app version=1} {id=ID timeout_ms=5000}
 ! app: canceled the rollout of version 2
-print: {canceled=2 version=1}
+print: {canceled=2 changed=true version=1}
 $ apps rollback app
 > propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
 ! app: canceled the rollout of version 2
@@ -373,16 +400,18 @@ error (rejected): the change is committed, but some nodes have not applied it
   try: moonkeeper status
 exit 1
 $ apps remove app
-> propose mk.apps remove {name=app} {id=ID timeout_ms=5000}
+> propose mk.apps remove {keep=true name=app} {id=ID timeout_ms=5000}
 ! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
 !   n1: has not switched yet; see its log
 error (rejected): the change is committed, but some nodes have not applied it
   try: moonkeeper status
 exit 1
 $ apps remove app
-> propose mk.apps remove {name=app} {id=ID timeout_ms=5000}
+> propose mk.apps remove {keep=true name=app} {id=ID timeout_ms=5000}
+> load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
+> propose mk.apps remove {keep=true name=app} {id=ID timeout_ms=5000}
 ! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
-app: removed
+app: removed; to restore it: moonkeeper apps rollback app
 $ apps rollback app
 > propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
 ! app: canceled the rollout of version 1

@@ -23,9 +23,9 @@ return {
     about = [[
 Check an app, store it as a new version, and switch the nodes to it one at a time. If the version fails
 to load, raises an uncaught error or crashes a node before the trial period ends, all nodes return to the
-previous version and the exit code is 1. A failing child process, such as a job or worker, does not cause
-a rollback; the command only warns about the problems that the app reports at the end of the trial. The
-rollout continues if this command is interrupted.
+previous version and the exit code is 1. The same applies if a worker or service of the new version cannot
+start or keeps failing. Other problems, such as a failed cron job, cause only a warning. The rollout
+continues if this command is interrupted. If an identical version is on trial, the command waits for it.
 
 FILE is deployed with the modules and state machines that it names. DIRECTORY is deployed with all of its
 Lua files; the main script is init.lua, main.lua or NAME.lua. In the configuration, each node replaces
@@ -62,7 +62,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     summary = "return to an earlier version",
     about = "Switch all nodes to VERSION at once, without a trial. The default is the version that the "
       .. "current one replaced; during a rollout, the default is to cancel the rollout. A rollback restores "
-      .. "source and configuration, but not data or state machines.",
+      .. "source and configuration, but not data or state machines. It also restores a removed app.",
   },
   {
     name = "restart", arguments = "NAME", min = 1, run = restart,
@@ -89,9 +89,10 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   },
   {
     name = "remove", arguments = "NAME", min = 1, run = versions.remove,
-    summary = "stop an app and delete its versions",
-    about = "Stop a deployed app on all nodes and delete all of its versions. Its data, state "
-      .. "machines and subscriptions remain.",
+    summary = "stop an app on all nodes",
+    about = "Stop a deployed app on all nodes. Its data, state machines and subscriptions remain. The "
+      .. "cluster keeps the versions of up to eight removed apps for apps rollback.",
+    flags = { { "purge", false, "also delete the stored versions" } },
   },
   {
     name = "tasks", arguments = "[NAME]", max = 1, run = tasks,

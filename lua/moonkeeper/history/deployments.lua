@@ -8,7 +8,7 @@ local store = require "moonkeeper.history.store"
 local function record(name, kind, version, message, fields)
   fields = fields or {}
   fields.source, fields.kind, fields.app, fields.message = "deployment", kind, name, message
-  fields.id = version and ("%s/%d"):format(kind, version.id)
+  fields.id = version and ("%s/%d"):format(kind, version.restored or version.id)
   store.record(fields)
 end
 
@@ -43,12 +43,19 @@ local function compare(name, old, new)
   end
 end
 
-local previous = {}
+local previous -- nil before the first query
 
 ---@param apps table The latest result of the query.
 return function(apps)
-  for name, app in pairs(apps) do compare(name, previous[name] or {}, app) end
-  for name, app in pairs(previous) do
+  for name, app in pairs(apps) do
+    local old = previous and previous[name] or {}
+    compare(name, old, app)
+    if previous and not old.current and app.current and app.current.restored then
+      record(name, "rollback", app.current,
+        ("version %d of %s was restored"):format(app.current.version, name))
+    end
+  end
+  for name, app in pairs(previous or {}) do
     local version = app.candidate or app.current
     if version and not apps[name] then record(name, "app_removed", version, name .. " was removed") end
   end

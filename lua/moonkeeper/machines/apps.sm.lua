@@ -1,11 +1,14 @@
 -- Deployed apps, their versions and their rollouts. Installed by the first `moonkeeper apps deploy`.
 -- lua/moonkeeper/apps/README.md describes the rollout protocol.
 --
---   st.apps[name]      { current, latest, versions }. current is the number of the version that
---                      nodes run outside a rollout; it is nil until a rollout has succeeded.
+--   st.apps[name]      { current, latest, versions, removed, restorable }. current is the number of the
+--                      version that nodes run outside a rollout; it is nil until a rollout has succeeded.
+--                      A removed app has no current version. removed is the log index of the removal,
+--                      and restorable is the version that was current until then.
 --     versions[number] { version, id, hash, origin, bytes, wall_ms, user, previous, state, failure }.
 --                      id is the log index of the deployment, which is unique even if the app is
 --                      removed and deployed again. state is "trial", "accepted" or "failed".
+--                      restored is the log index of the latest rollback that undid a removal.
 --   st.bundles[id]     encoded source and configuration (moonkeeper.apps.bundle)
 --   st.rollouts[name]  { id, version, trial_ms, timeout_ms, phase, deadline, nodes }. phase is
 --                      "planning", "switching", "trial" or "confirming".
@@ -15,7 +18,7 @@
 -- Deadlines are in cluster time. After a release, any edit to this file, even to a comment, requires
 -- a new state machine version.
 
-local APPS_MAX, VERSIONS_MAX, ROLLOUTS_MAX, NODES_MAX = 64, 10, 8, 64
+local APPS_MAX, REMOVED_MAX, VERSIONS_MAX, ROLLOUTS_MAX, NODES_MAX = 64, 8, 10, 8, 64
 local NAME_BYTES_MAX, TEXT_BYTES_MAX, BUNDLE_BYTES_MAX = 63, 8192, 1536 * 1024
 local TRIAL_MS, TIMEOUT_MS, DURATION_MS_MAX = 10000, 15000, 24 * 3600 * 1000
 
@@ -203,10 +206,15 @@ end
 
 -- ---- administration ------------------------------------------------------------------------------
 
+local function find_rollback_target(app)
+  if app.current then return app.versions[app.current].previous end
+  return app.restorable
+end
+
 -- Deletes the oldest version other than the current one and its rollback target, so that failed
 -- deployments never displace the versions that work.
 local function delete_oldest_version(st, app)
-  local previous = app.current and app.versions[app.current].previous
+  local previous = find_rollback_target(app)
   for number, version in pairs(app.versions) do
     if number ~= app.current and number ~= previous then
       st.bundles[version.id] = nil
@@ -216,34 +224,55 @@ local function delete_oldest_version(st, app)
   end
 end
 
+local function delete_app(st, name)
+  for _, version in pairs(st.apps[name].versions) do st.bundles[version.id] = nil end
+  st.apps[name], st.rollouts[name] = nil, nil
+end
+
+-- Deletes the app that was removed first if there are more than `count_max` removed apps.
+local function limit_removed(st, count_max)
+  local count, oldest = 0, nil
+  for name, app in pairs(st.apps) do
+    if app.removed then
+      count = count + 1
+      if not oldest or app.removed < st.apps[oldest].removed then oldest = name end
+    end
+  end
+  if count > count_max then delete_app(st, oldest) end
+end
+
 local function find_or_add_app(st, name)
   if not st.apps[name] then
+    if count_keys(st.apps) >= APPS_MAX then limit_removed(st, 0) end
     if count_keys(st.apps) >= APPS_MAX then raise("rejected", "cannot deploy more than %d apps", APPS_MAX) end
     st.apps[name] = { latest = 0, versions = {} }
   end
   return st.apps[name]
 end
 
--- { name, bundle, hash, origin, trial_ms?, timeout_ms? } -> { version, id, unchanged? }: stores a
--- version and starts its rollout. timeout_ms is the maximum time to wait for a node to report.
+-- { name, bundle, hash, origin, trial_ms?, timeout_ms? } -> { version, id, unchanged?, joined? }: stores a
+-- version and starts its rollout, unless the same bundle is current (unchanged) or on trial (joined).
+-- timeout_ms is the maximum time to wait for a node to report.
 local function deploy(st, args, meta)
   mk.only(args, "name bundle hash origin trial_ms timeout_ms")
   local name, bundle = check_name(args.name), check_text("bundle", args.bundle, BUNDLE_BYTES_MAX)
-  if st.rollouts[name] then
+  local rollout, app = st.rollouts[name], st.apps[name]
+  local current = app and app.current and app.versions[app.current]
+  if rollout and st.bundles[rollout.id] == bundle then
+    return { version = rollout.version, id = rollout.id, joined = true }
+  elseif rollout then
     raise("conflict", 'cannot deploy "%s": version %d is being rolled out. Wait for it, or cancel it with '
-      .. "moonkeeper apps rollback %s", name, st.rollouts[name].version, name)
+      .. "moonkeeper apps rollback %s", name, rollout.version, name)
+  elseif current and st.bundles[current.id] == bundle then
+    return { version = current.version, id = current.id, unchanged = true }
   elseif count_keys(st.rollouts) >= ROLLOUTS_MAX then -- The limit bounds the cost of wake().
     raise("conflict", 'cannot deploy "%s": %d rollouts are in progress. Wait for one', name, ROLLOUTS_MAX)
   end
-  local app = find_or_add_app(st, name)
-  local current = app.current and app.versions[app.current]
-  if current and st.bundles[current.id] == bundle then
-    return { version = current.version, id = current.id, unchanged = true }
-  end
+  app = find_or_add_app(st, name)
   if count_keys(app.versions) >= VERSIONS_MAX then delete_oldest_version(st, app) end
   local id, number = meta.index, app.latest + 1
   local timeout_ms = check_duration("timeout_ms", args.timeout_ms or TIMEOUT_MS)
-  app.latest, st.bundles[id] = number, bundle
+  app.latest, app.removed, st.bundles[id] = number, nil, bundle
   app.versions[number] = {
     version = number, id = id, bytes = bundle:len(), wall_ms = meta.wall_ms, user = meta.admin,
     hash = check_text("hash", args.hash, 16), origin = check_text("origin", args.origin, TEXT_BYTES_MAX),
@@ -257,8 +286,8 @@ local function deploy(st, args, meta)
   return { version = number, id = id }
 end
 
--- { name, version? } -> { version?, canceled? }: makes an accepted version current on all nodes at
--- once. A trial would be counterproductive, because a crash caused by the outgoing version would
+-- { name, version? } -> { version?, canceled?, unchanged? }: makes an accepted version current on all nodes
+-- at once. A trial would be counterproductive, because a crash caused by the outgoing version would
 -- reinstate that version. Cancels a rollout in progress; without a version, that is the only effect.
 local function rollback(st, args, meta)
   mk.only(args, "name version")
@@ -267,25 +296,37 @@ local function rollback(st, args, meta)
   local canceled = st.rollouts[name] and st.rollouts[name].version
   if canceled then finish(st, name, "an administrator canceled the rollout") end
   if args.version or not canceled then
-    local number = args.version or app.current and app.versions[app.current].previous
+    local number = args.version or find_rollback_target(app)
     if not number then raise("not_found", 'cannot roll back "%s": there is no earlier version', name) end
     local version = app.versions[number]
     if not version or version.state ~= "accepted" then
       raise("not_found", 'cannot roll back "%s": version %s %s. See moonkeeper apps history %s', name,
         tostring(number), version and "did not pass its trial" or "is not stored", name)
     end
-    app.current = version.version
+    if number == app.current and not canceled then return { version = number, unchanged = true } end
+    if not app.current then version.restored = meta.index end
+    app.current, app.removed = version.version, nil
   end
   return { version = app.current, canceled = canceled }
 end
 
--- { name }: deletes an app and all of its versions.
+-- { name, keep? } -> { name, unchanged? }: stops an app. Its versions are deleted unless `keep` is set and
+-- one of them can be restored.
 local function remove(st, args, meta)
-  mk.only(args, "name")
+  mk.only(args, "name keep")
   meta.quota "exempt"
-  for _, version in pairs(require_app(st, args.name).versions) do st.bundles[version.id] = nil end
-  st.apps[args.name], st.rollouts[args.name] = nil, nil
-  return { name = args.name }
+  local name, app = args.name, require_app(st, args.name)
+  local restorable = app.current or app.restorable
+  if not args.keep or not restorable then
+    delete_app(st, name)
+  elseif app.removed then
+    return { name = name, unchanged = true }
+  else
+    if st.rollouts[name] then finish(st, name, "the app was removed during the rollout") end
+    app.current, app.removed, app.restorable = nil, meta.index, restorable
+    limit_removed(st, REMOVED_MAX)
+  end
+  return { name = name }
 end
 
 -- ---- queries -------------------------------------------------------------------------------------
@@ -301,10 +342,12 @@ local function describe(st, name)
   }
 end
 
--- Returns the description of each app by name.
+-- Returns the description of each app by name, except for removed apps.
 local function list(st)
   local apps = {}
-  for name in pairs(st.apps) do apps[name] = describe(st, name) end
+  for name, app in pairs(st.apps) do
+    if not app.removed then apps[name] = describe(st, name) end
+  end
   return apps
 end
 

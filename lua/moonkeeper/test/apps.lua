@@ -128,7 +128,7 @@ end
 
 function apps.remove(c, name)
   c.deployed[name] = nil
-  return c:propose(MACHINE, "remove", { name = name })
+  return c:propose(MACHINE, "remove", { name = name, keep = true })
 end
 
 -- ---- faults --------------------------------------------------------------------------------------

@@ -151,15 +151,24 @@ end
 
 return function(args, flags)
   local name, deployment = args[1], prepare(args[1], args[2], flags)
-  cli.call("load", cli.embedded_file "moonkeeper/machines/apps.sm.lua", { timeout_ms = cli.timeout_ms() })
+  cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
-  if not stored.unchanged then
+  if stored.joined then
+    cli.note(("%s: waiting for the identical rollout of version %d"):format(name, stored.version))
+  elseif not stored.unchanged then
     cli.note(("%s: rolling out version %d (%s)"):format(name, stored.version, deployment.hash))
   end
   local version, history = follow(name, stored.id)
   local current = history.current and history.current.version
-  if version.failure then cli.note(version.failure) end
-  inventory.await_version(name, current)
+  if version.failure then
+    cli.note(version.failure)
+    inventory.await_version(name, current)
+  elseif current ~= version.version then
+    cli.fail("conflict", ('version %d of "%s" has already been replaced'):format(version.version, name),
+      "moonkeeper apps history " .. name)
+  else
+    versions.require_applied(name, current)
+  end
   if not current then versions.note_subscriptions(name) end
   if current then machines.note_newer(history.current) end
   if version.failure then
@@ -167,6 +176,7 @@ return function(args, flags)
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),
       "fixing the error and deploying again")
   end
+  version.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then
     cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
   else

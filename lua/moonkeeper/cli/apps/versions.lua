@@ -55,11 +55,22 @@ function versions.history(args)
   end
 end
 
--- Waits for the nodes to apply a committed change, and prints the result.
-local function finish(name, result, summary)
-  if not inventory.await_version(name, result.version) then
+--- Installs or upgrades the state machine. Returns the results of cli.request().
+function versions.load_machine()
+  return cli.request("load", cli.embedded_file "moonkeeper/machines/apps.sm.lua",
+    { timeout_ms = cli.timeout_ms() })
+end
+
+--- Exits unless all reachable nodes switch to this version or, if it is nil, stop the app.
+function versions.require_applied(name, number)
+  if not inventory.await_version(name, number) then
     cli.fail("rejected", "the change is committed, but some nodes have not applied it", "moonkeeper status")
   end
+end
+
+local function finish(name, result, summary)
+  versions.require_applied(name, result.version)
+  result.changed, result.unchanged = not result.unchanged, nil
   if cli.output == "table" then cli.printf("%s: %s", name, summary) else cli.print(result) end
 end
 
@@ -85,11 +96,16 @@ end
 
 function versions.rollback(args)
   local name, number = parse_operands(args)
+  local former = check(name, versions.request("query", "history", { name = name })).current
   local result = check(name, versions.request("propose", "rollback", { name = name, version = number }))
+  -- Version 1 of the state machine does not report this, and a rollback must not depend on an upgrade.
+  if former and former.version == number and not result.canceled then result.unchanged = true end
   if result.canceled then cli.note(name .. ": canceled the rollout of version " .. result.canceled) end
   if not result.version then versions.note_subscriptions(name) end
   if result.version then machines.note_newer(cli.query("mk.apps", "history", { name = name }).current) end
-  finish(name, result, result.version and "rolled back to version " .. result.version or "stopped")
+  local summary = former and "rolled back to version %d" or "restored version %d"
+  if result.unchanged then summary = "version %d is already current" end
+  finish(name, result, result.version and summary:format(result.version) or "stopped")
 end
 
 --- Warns about subscriptions left behind by a stopped app, because the subscription backlogs keep growing.
@@ -103,10 +119,27 @@ function versions.note_subscriptions(name)
   end
 end
 
-function versions.remove(args)
-  local result = check(args[1], versions.request("propose", "remove", { name = args[1] }))
-  versions.note_subscriptions(args[1])
-  finish(args[1], result, "removed")
+function versions.remove(args, flags)
+  local name = args[1]
+  local app = cli.check_deletion(versions.request("query", "history", { name = name }))
+  local own = not app and inventory.find(cli.call "status", name)
+  if own and own.kind ~= "deployed" then
+    cli.fail("rejected", ('cannot remove "%s": it is a local app'):format(name),
+      "removing it from node.lua and running moonkeeper reload")
+  end
+  local request = { name = name, keep = not flags.purge or nil }
+  local result, err = versions.request("propose", "remove", request)
+  if err and err.code == "rejected" and request.keep then -- Version 1 of the state machine cannot keep it.
+    cli.check(versions.load_machine())
+    result, err = versions.request("propose", "remove", request)
+  end
+  result = cli.check_deletion(result, err) or { name = name, unchanged = true }
+  versions.note_subscriptions(name)
+  local summary = result.unchanged and "not deployed" or "removed"
+  if request.keep and app and app.current then
+    summary = summary .. "; to restore it: moonkeeper apps rollback " .. name
+  end
+  finish(name, result, summary)
 end
 
 return versions
